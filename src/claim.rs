@@ -21,8 +21,8 @@ const REFUSAL_TTL_SECONDS: u64 = 24 * 60 * 60;
 /// point.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "machine id {id} is in use by the living machine {other} (boot id {boot_id}): give one of them another, with \
-     `systemd-id128 new >/etc/machine-id` and a reboot"
+    "machine id {id} is in use by the running machine {other} (boot id {boot_id}); run `systemd-id128 new \
+     >/etc/machine-id` on one of the two machines and reboot it"
 )]
 pub struct DuplicateMachineId {
     pub id: MachineId,

@@ -64,7 +64,7 @@ impl<K: Ord + Clone> LogThrottle<K> {
     }
 
     fn should_log_at(&self, kind: &K, now: Instant) -> Option<u64> {
-        let mut state = self.0.lock().expect("repeats lock poisoned");
+        let mut state = self.0.lock().expect("log throttle lock poisoned");
         let LogThrottleState { kinds, others } = &mut *state;
         if let Some(entry) = kinds.get_mut(kind) {
             return entry.should_log_again(now);

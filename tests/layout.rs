@@ -43,7 +43,8 @@ const PURE: [&str; 29] = [
 ];
 
 /// What no pure room may name: runtimes, disks, buses, clocks, chance, hash order, files, sockets.
-const IMPURE: [&str; 12] = [
+const IMPURE: [&str; 13] = [
+    "crate::random",
     "tokio",
     "sled",
     "zbus",
@@ -76,8 +77,8 @@ const OUTSIDE: [(&str, &str); 14] = [
     ("warp", "store/http/"),
     ("zbus", "systemd/"),
     ("reqwest", "client/"),
-    ("hickory_resolver", "client/"),
-    ("hickory_server", "heartbeat/dns/"),
+    ("hickory_server::resolver", "client/"),
+    ("hickory_server::server", "heartbeat/dns/"),
     ("minijinja", "heartbeat/render"),
     ("rustls", "trust/"),
     ("tokio_rustls", "trust/"),
@@ -276,7 +277,7 @@ fn all_output_passes_the_control_character_filter() {
 fn modules_depend_downwards_only() {
     for source in sources() {
         let module = source.path.split(['/', '.']).next().unwrap_or_default();
-        if ["main", "lib", "ids"].contains(&module) {
+        if ["main", "lib", "ids", "random"].contains(&module) {
             assert!(!source.code.contains("crate::"), "src/{} must use no module", source.path);
             continue;
         }
@@ -287,7 +288,7 @@ fn modules_depend_downwards_only() {
             let rest = &source.code[position + start.len()..];
             let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
             assert!(
-                used == module || below.contains(&used),
+                used == module || used == "random" || below.contains(&used),
                 "src/{}: {module} must not use {used}",
                 source.path
             );

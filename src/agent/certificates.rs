@@ -145,7 +145,9 @@ impl CertificateRenewer {
                 self.ca_keys_fetched = Some((trusted, Instant::now()));
                 Ok(())
             }
-            Ok(outcome) => Err(EnrollmentError::KeyCommand(format!("it {outcome}"))),
+            Ok(outcome) => {
+                Err(EnrollmentError::KeyCommand(format!("the command that fetches the key {outcome}")))
+            }
             Err(error) => Err(EnrollmentError::KeyCommand(format_error_chain(&error))),
         }
     }

@@ -29,7 +29,8 @@ const MAGIC_CLOSE: &[u8] = b"V";
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterWatchdogError {
     #[error(
-        "{0} is fed by another program, most likely systemd (RuntimeWatchdogSec= in systemd-system.conf(5)): switch one of them off"
+        "{0} is in use by another program, probably systemd (RuntimeWatchdogSec= in systemd-system.conf(5)); disable \
+         that watchdog or agent.machine_watchdog"
     )]
     DeviceBusy(PathBuf),
     #[error("{0}: {1}")]
@@ -41,7 +42,7 @@ const START_CHECK_DELAY: Duration = Duration::from_secs(5);
 
 /// Starts or stops the watchdog service. Failures are only logged.
 pub async fn apply_setting(systemd: &Systemd, enabled: bool) {
-    let unit: UnitName = SERVICE.parse().expect("the name of a unit");
+    let unit: UnitName = SERVICE.parse().expect("constant is a valid unit name");
     let result = match enabled {
         true => systemd.start(&unit, &|| {}).await.map(drop),
         false => match systemd.status(std::slice::from_ref(&unit)).await {

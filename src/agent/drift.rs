@@ -22,12 +22,12 @@ pub(super) fn detect_drift(
     let mut drift = Vec::new();
     let fragment = &status.fragment;
     if !fragment.is_empty() && !files.fragment_paths(unit).contains(fragment) {
-        drift.push(format!("its text is {fragment}"));
+        drift.push(format!("unit file overridden by {fragment}"));
     } else if files.is_edited(unit, hash) {
         drift.push(format!("{} was edited", files.unit_path(unit).display()));
     }
     let hidden = files.host_files(unit, directories).into_iter().filter(|file| file != fragment);
-    drift.extend(hidden.map(|file| format!("hides {file}, which has come later")));
+    drift.extend(hidden.map(|file| format!("shadows {file}, which was added later")));
     let type_wide_dir = format!("{}.d", unit.suffix());
     let is_unit_specific = |path: &&String| {
         let path = Path::new(path);

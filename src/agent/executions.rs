@@ -173,7 +173,7 @@ impl RunExecution {
         let outcome = match started {
             Err(reason) => ExecutionOutcome::Refused(reason),
             Ok(()) if execution.boot_id != self.boot_id => {
-                ExecutionOutcome::Unknown("the machine has rebooted while it ran".into())
+                ExecutionOutcome::Unknown("the machine rebooted while the command was running".into())
             }
             Ok(()) => tokio::select! {
                 outcome = self.wait_for_exit(&bus) => outcome,
@@ -293,12 +293,12 @@ impl RunExecution {
     /// Only if the command definitely did not start.
     async fn start_command(&self, bus: &Bus, run: &RunRecord) -> Result<(), String> {
         let mut argv = run.command.clone();
-        let program = argv.first_mut().ok_or("there is no command")?;
-        *program = find_program(program).ok_or_else(|| format!("there is no program {program}"))?;
+        let program = argv.first_mut().ok_or("the command is empty")?;
+        *program = find_program(program).ok_or_else(|| format!("program {program} not found"))?;
         if let Some(user) = &run.user
             && !User::from_name(user).is_ok_and(|found| found.is_some())
         {
-            return Err(format!("there is no user {user}"));
+            return Err(format!("user {user} does not exist"));
         }
         let environment = [("MUSTER_RUN", self.run.as_str()), ("MUSTER_MACHINE", self.me.as_str())];
         let command = TransientCommand {
@@ -334,7 +334,9 @@ impl RunExecution {
         loop {
             match persistent_run::wait_for_exit(bus, &self.run.unit_name()).await {
                 Ok(Some(outcome)) => return to_execution_outcome(outcome),
-                Ok(None) => return ExecutionOutcome::Unknown("systemd does not know of it any more".into()),
+                Ok(None) => {
+                    return ExecutionOutcome::Unknown("the command's transient unit no longer exists".into());
+                }
                 Err(error) => {
                     tracing::debug!(run = %self.run, error = %format_error_chain(&error), "cannot read the state of the run's unit; retrying")
                 }
@@ -389,7 +391,7 @@ fn to_execution_outcome(outcome: transient::TransientOutcome) -> ExecutionOutcom
         transient::TransientOutcome::Killed(signal) => ExecutionOutcome::Killed(signal),
         transient::TransientOutcome::TimedOut => ExecutionOutcome::TimedOut,
         transient::TransientOutcome::Interrupted(result) => {
-            ExecutionOutcome::Unknown(format!("it was broken off: {result}"))
+            ExecutionOutcome::Unknown(format!("the command was interrupted: {result}"))
         }
     }
 }

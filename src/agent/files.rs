@@ -88,7 +88,7 @@ impl AgentFiles {
             environment: String::new(),
         };
         for path in [&files.units, &files.completed_path, &files.run_history] {
-            std::fs::create_dir_all(path).map_err(file_error("cannot make", path))?;
+            std::fs::create_dir_all(path).map_err(file_error("cannot create", path))?;
         }
         Ok(files)
     }
@@ -210,7 +210,7 @@ impl AgentFiles {
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", partition::LEASE_GUARD_SERVICE));
         }
         if let Some(directory) = path.parent() {
-            std::fs::create_dir_all(directory).map_err(file_error("cannot make", directory))?;
+            std::fs::create_dir_all(directory).map_err(file_error("cannot create", directory))?;
         }
         write_atomically(&path, &text)
     }

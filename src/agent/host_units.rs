@@ -20,26 +20,27 @@ pub fn host_conflict(
         return Some(format!("{unit} is refused: {reason}"));
     }
     let reason = if let Some(file) = files.first() {
-        format!("this machine has {file}")
+        format!("it conflicts with the local file {file}")
     } else if origin.id != unit.as_str() {
-        format!("on this machine that is another name of {}", origin.id)
+        format!("the name is an alias of {} on this machine", origin.id)
     } else if agent_paths.contains(&origin.fragment) {
         return None;
     } else if unit.suffix() == "slice" && origin.fragment.is_empty() && origin.active == "inactive" {
         // systemd creates any slice on demand.
         return None;
     } else if origin.load == "loaded" {
-        let from = if origin.fragment.is_empty() { "without a file" } else { &origin.fragment };
-        format!("this machine has loaded a unit of that name ({from})")
+        let from = if origin.fragment.is_empty() { "no unit file" } else { &origin.fragment };
+        format!("a local unit with the same name is loaded ({from})")
     } else if origin.load == "masked" {
         "that name is masked on this machine".into()
     } else if !matches!(origin.active.as_str(), "inactive" | "failed") {
-        format!("a unit of that name is {} on this machine", origin.active)
+        format!("a local unit with the same name is {}", origin.active)
     } else {
         return None;
     };
     Some(format!(
-        "{unit} is refused: {reason}; destroy it, or free the name and run systemctl daemon-reload there"
+        "{unit} is refused: {reason}; destroy the cluster unit, or free the name and run `systemctl daemon-reload` on \
+         the machine"
     ))
 }
 

@@ -23,7 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The lease guard could not refresh its key in the store in time.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the store has not answered for {} s: units that must not run twice are stopped here, because others may start them soon",
+    "cannot renew the lease in the store within {}s; stopping OnPartition=stop units, because other machines may \
+     start them soon",
     WATCHDOG_TIMEOUT.as_secs()
 )]
 pub struct LeaseGuardExpired;

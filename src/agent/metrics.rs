@@ -31,7 +31,7 @@ impl AgentMetrics {
         let registry = Registry::new();
         let jobs = HistogramOpts::new(
             "muster_agent_job_seconds",
-            "Time that systemd took for a unit's job, by what that was and how it ended.",
+            "Duration of systemd jobs in seconds, by job type and result.",
         );
         let this = Self {
             engine: schedule::EngineMetrics::new(&registry)?,
@@ -40,12 +40,12 @@ impl AgentMetrics {
                 "1 if this machine is registered in the cluster.",
             )?,
             units: IntGaugeVec::new(
-                Opts::new("muster_agent_units", "Units of the cluster on this machine, by systemd's state."),
+                Opts::new("muster_agent_units", "Number of cluster units on this machine, by systemd state."),
                 &["state"],
             )?,
             drifted: IntGauge::new(
                 "muster_agent_units_drifted",
-                "Units that this machine has masked, edited or completed by itself.",
+                "Number of cluster units with a local mask, edit or drop-in on this machine.",
             )?,
             jobs: HistogramVec::new(jobs.buckets(exponential_buckets(0.001, 2.0, 18)?), &["job", "result"])?,
             registry,

@@ -161,7 +161,7 @@ async fn wait_for_registration(
         return is_registered;
     }
     let is_unreachable =
-        reachability.lock().expect("contact lock poisoned").may_declare_dead_from().is_none();
+        reachability.lock().expect("reachability lock poisoned").may_declare_dead_from().is_none();
     if is_unreachable {
         driver.start_saved_units(saved).await;
     }

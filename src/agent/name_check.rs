@@ -62,7 +62,7 @@ impl UnitNameChecker {
             match host_conflict(&unit, &origin, &host_files, &files.fragment_paths(&unit)) {
                 Some(why) => {
                     if self.logged.insert(unit.clone(), why.clone()).as_ref() != Some(&why) {
-                        tracing::warn!(%unit, reason = %why, "unit refused because the host uses its name");
+                        tracing::warn!(%unit, reason = %why, "cluster unit refused because its name conflicts with a local unit");
                     }
                     self.refused.insert(unit, (unit_request, why));
                 }

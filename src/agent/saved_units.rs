@@ -69,7 +69,7 @@ pub async fn save_changes(folder: PathBuf, mut updates: watch::Receiver<SavedUni
         let (saved, target_dir) = (updates.borrow_and_update().clone(), folder.clone());
         let written = tokio::task::spawn_blocking(move || write_saved_units(&target_dir, &saved)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
-            tracing::warn!(folder = %folder.display(), %error, "cannot save the running units; a boot without the store may not start them");
+            tracing::warn!(directory = %folder.display(), %error, "cannot save the running units; a boot without the store may not start them");
         }
     }
 }

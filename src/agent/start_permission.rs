@@ -40,12 +40,12 @@ async fn check_assignment(
     let stored = match stored {
         Ok(response) => response.node.value.unwrap_or_default(),
         Err(error) if error.is_not_found() => String::new(),
-        Err(error) => return Err(format!("the store does not say whether it is to run here: {error}")),
+        Err(error) => return Err(format!("cannot confirm the unit's assignment with the store: {error}")),
     };
     let is_allowed = serde_json::from_str::<AssignmentRecord>(&stored).is_ok_and(|stored| {
         may_start(&stored) && stored.moved_to.is_none() && stored.generation == generation
     });
-    if is_allowed { Ok(()) } else { Err("it is not to run here any more".into()) }
+    if is_allowed { Ok(()) } else { Err("the unit is no longer assigned to run on this machine".into()) }
 }
 
 /// Asks the store whether an `OnPartition=stop` unit may start here. systemd runs this check before every start.
@@ -77,7 +77,7 @@ pub async fn request_start(
     };
     match client.put(&model::unit_state_key(me, unit), &put).await {
         Err(error) if !error.is_already_exists() => {
-            return Err(format!("the store does not take that it starts: {error}"));
+            return Err(format!("cannot record the unit's start in the store: {error}"));
         }
         _ => {}
     }

@@ -12,10 +12,10 @@ pub(super) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str
         tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));
     let (text, record) = (text?, record?);
     if record.hash != hash {
-        return Err(format!("its text is {} by now, and not {hash}", record.hash));
+        return Err(format!("the unit file has changed: its hash is now {}, not {hash}", record.hash));
     }
     if unitfile::hash(&text) != hash {
-        return Err(format!("the text under {} is not the one with that hash", model::unit_file_key(hash)));
+        return Err(format!("the unit file at {} does not match its hash", model::unit_file_key(hash)));
     }
     Ok(text)
 }
@@ -24,7 +24,7 @@ pub(super) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str
 async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord, String> {
     let parse_record = |text: String| {
         serde_json::from_str::<UnitRecord>(&text)
-            .map_err(|error| format!("its record cannot be read: {error}"))
+            .map_err(|error| format!("cannot parse the unit record: {error}"))
     };
     let own_record = read_value(client, model::unit_record_key(unit)).await;
     let Some(template) = unit.template().filter(|_| own_record.is_err()) else {
@@ -44,6 +44,6 @@ async fn read_value(client: &Client, key: String) -> Result<String, String> {
     match client.get(&key, &GetOptions::linearizable()).await {
         Ok(response) => Ok(response.node.value.unwrap_or_default()),
         Err(error) if error.is_not_found() => Err(format!("{key} is not in the store")),
-        Err(error) => Err(format!("{key} cannot be read: {error}")),
+        Err(error) => Err(format!("cannot read {key}: {error}")),
     }
 }

@@ -75,12 +75,15 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
     let Set { name, units, machines, max_unavailable } = args;
     if !budget::is_name(&name) {
-        return Err(Failure::usage(format!("\"{name}\" is no name of a budget: letters, digits, - and _")));
+        return Err(Failure::usage(format!(
+            "invalid budget name \"{name}\": expected letters, digits, - and _"
+        )));
     }
     let mut metadata = BTreeMap::new();
     for text in &machines {
         let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
-        let (key, value) = pair.ok_or_else(|| Failure::usage(format!("\"{text}\" is no KEY=VALUE")))?;
+        let (key, value) =
+            pair.ok_or_else(|| Failure::usage(format!("invalid metadata \"{text}\": expected KEY=VALUE")))?;
         metadata.insert(key.to_string(), value.to_string());
     }
     // The `.service` suffix is optional, as in unit names.
@@ -90,7 +93,9 @@ async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
         !text.is_empty() && !text.contains('/') && !UnitPatterns::new(std::slice::from_ref(text)).is_empty()
     };
     if let Some(invalid) = units.iter().find(|text| !is_pattern(text)) {
-        return Err(Failure::usage(format!("\"{invalid}\" is no pattern of names of units")));
+        return Err(Failure::usage(format!(
+            "invalid unit pattern \"{invalid}\": expected a unit name or a pattern such as 'db@*'"
+        )));
     }
     let units: Vec<String> = expand_all_braces(&units)?.iter().map(with_suffix).collect();
     let key = budget::record_key(&name);
@@ -128,9 +133,11 @@ async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
         match client.put(&key, &put).await {
             Ok(_) => {
                 let count = budget_store::budget_members(&cluster, &name, &after).members.len();
-                outln!("{name}: at most {max_unavailable} of {count} may be away");
+                outln!("{name}: at most {max_unavailable} of {count} may be unavailable");
                 if count == 0 {
-                    errln!("muster: nothing that it counts is there yet: muster unit ls, muster machine ls");
+                    errln!(
+                        "muster: the budget matches no units or machines yet; run `muster unit ls` or `muster machine ls`"
+                    );
                 }
                 return Ok(());
             }
@@ -159,14 +166,14 @@ async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
         let counts = budget.units.iter().cloned();
         let metadata = budget.machines.iter().map(|(key, value)| format!("{key}={value}"));
         let limit = format!("{} of {}", budget.max_unavailable, membership.members.len());
-        let only = (!budget.only.is_empty()).then(|| "a run's machines".to_string());
+        let only = (!budget.only.is_empty()).then(|| "machines of a run".to_string());
         let counts = counts.chain(metadata).chain(only).collect::<Vec<_>>().join(",");
         let mut details: Vec<Vec<String>> =
             budget.holders.iter().map(|slot| holder_row(slot, &machines)).collect();
         let is_held = |member: &String| budget.holders.iter().any(|slot| slot.what == *member);
         let down = membership.down.iter().filter(|member| !is_held(member));
         details.extend(down.map(|member| {
-            vec![machines.with_host_names(member), "is down".into(), String::new(), String::new()]
+            vec![machines.with_host_names(member), "down".into(), String::new(), String::new()]
         }));
         if details.is_empty() {
             details.push(vec![String::new(); 4]);
@@ -180,7 +187,10 @@ async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
     match output {
         Format::Json => jsonln!(serde_json::to_string(&documents)?),
         Format::Simple | Format::Extended => {
-            out!("{}", table::render(&["BUDGET", "COUNTS", "MAX", "AWAY", "BY", "FOR", "REASON"], &rows));
+            out!(
+                "{}",
+                table::render(&["BUDGET", "SELECTOR", "MAX", "UNAVAILABLE", "CAUSE", "AGE", "REASON"], &rows)
+            );
         }
     }
     Ok(())
@@ -192,8 +202,11 @@ fn holder_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String> {
     let cause = match slot.by {
         DisruptionCause::Reboot => format!("reboot{machine_suffix}"),
         DisruptionCause::Move => "move".into(),
-        DisruptionCause::Stop => "a person".into(),
-        DisruptionCause::Run => format!("a command{machine_suffix}"),
+        DisruptionCause::Stop => "user".into(),
+        DisruptionCause::Run => slot
+            .machine
+            .as_ref()
+            .map_or_else(|| "run".to_string(), |id| format!("run on {}", machines.display_name(id))),
     };
     let time = table::format_duration(slot.since.seconds_until(wall_time()));
     vec![machines.with_host_names(&slot.what), cause, time, machines.with_host_names(&slot.reason)]
@@ -217,7 +230,7 @@ async fn remove_budgets(client: &Client, names: &[String]) -> Result<(), Failure
     if unknown.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(format!("there is no budget called {}", join_quoted(&unknown))))
+    Err(Failure::new(format!("budget {} not found", join_quoted(&unknown))))
 }
 
 fn join_quoted(names: &[&str]) -> String {
@@ -248,7 +261,7 @@ pub(super) async fn reserve_slots<'a>(
     let slots: Vec<BudgetSlot> = units.into_iter().map(slot).collect();
     budget_store::reserve_slots(client, &slots).await.map_err(|error| match error {
         budget_store::BudgetError::Exhausted { .. } => {
-            Failure::new(format!("nothing was done: {error}; --force does it all the same"))
+            Failure::new(format!("nothing was changed: {error}; use --force to override"))
         }
         error => Failure::new(error),
     })

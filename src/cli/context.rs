@@ -15,11 +15,11 @@ use crate::config::{
 use crate::heartbeat::export::ServiceListFormat;
 
 /// Start of the client's error message when all endpoints are unavailable.
-const UNAVAILABLE_PREFIX: &str = "no endpoint of the store answers";
+const UNAVAILABLE_PREFIX: &str = "no store endpoint is available";
 
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
     /// Client URLs of store nodes, tried in turn; the scheme defaults to https if certificates are configured [default:
     /// 127.0.0.1:2379]
@@ -198,7 +198,7 @@ impl Context {
     pub fn no_cluster_hint(&self) -> Option<&'static str> {
         let has_endpoints = self.endpoints.is_some()
             || self.section::<ClientFragment>().is_ok_and(|client| client.endpoints.is_some());
-        (!has_endpoints).then_some("muster: no cluster is configured on this machine: run muster init or muster join, or pass --endpoints")
+        (!has_endpoints).then_some("muster: no cluster is configured on this machine: run `muster init` or `muster join`, or pass --endpoints")
     }
 
     /// Takes a configuration error of the form `section.key: …` and appends the file or environment variable that set

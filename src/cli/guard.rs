@@ -43,7 +43,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             generation.ok_or_else(|| Failure::usage(format!("{GENERATION_VARIABLE} is not set")))?;
         let check = async {
             let permission = start_permission::request_start(&client, &machine_id, &unit, generation).await;
-            permission.map_err(|reason| Failure::new(format!("{unit} does not start: {reason}")))
+            permission.map_err(|reason| Failure::new(format!("refusing to start {unit}: {reason}")))
         };
         return block_on(check);
     }

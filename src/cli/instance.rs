@@ -70,8 +70,9 @@ pub(super) fn lock_directory(service: &str, directory: &Path) -> Result<(), Fail
 /// If `failure` is an "address in use" error, appends a hint that `service` may already be running.
 pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Failure {
     if failure.message.contains(&io::Error::from(nix::errno::Errno::EADDRINUSE).to_string()) {
-        failure.message +=
-            &format!("; {service} or another program is already running there (ss -tulpn shows which)");
+        failure.message += &format!(
+            "; {service} or another program is already running there (run `ss -tulpn` to see which)"
+        );
     }
     failure
 }

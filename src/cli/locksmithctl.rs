@@ -154,7 +154,7 @@ fn run(argv: &[String]) -> Result<(), Failure> {
             block_on(dispatch(command, arguments, &lock, &records))
         }
         "send-need-reboot" => Err(Failure::new(
-            "Error sending signal: there is no update_engine to send it for; muster reboot request asks for a reboot",
+            "Error sending signal: update_engine signals are not supported; run `muster reboot request` instead",
         )),
         _ => {
             outln!("locksmithctl: unknown subcommand: \"{command}\"\nRun 'locksmithctl help' for usage.");
@@ -256,7 +256,7 @@ async fn dispatch(
 async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
     let to_failure = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
     if let Some(other) = records.other_group(id).await.map_err(|error| to_failure(&error))? {
-        return Err(to_failure(&format!("this machine reboots with the group {other}: -group {other}")));
+        return Err(to_failure(&format!("this machine is in reboot group {other}; use -group {other}")));
     }
     acquire_slot(lock, id).await?;
     let members = records.list_rebootd_infos().await.map_err(|error| to_failure(&error))?;

@@ -108,10 +108,10 @@ fn parse_levels(directives: &str) -> Result<Targets, Failure> {
         let (module, level) =
             part.rsplit_once('=').map_or((None, part), |(module, level)| (Some(module), level));
         if level.trim().is_empty() || level.parse::<LevelFilter>().is_err() {
-            return Err(invalid_levels_failure(format!("\"{}\" is no level", level.trim())));
+            return Err(invalid_levels_failure(format!("invalid level \"{}\"", level.trim())));
         }
         if module.is_some_and(|module| module.trim().is_empty()) {
-            return Err(invalid_levels_failure(format!("\"{part}\" names no module")));
+            return Err(invalid_levels_failure(format!("missing module name in \"{part}\"")));
         }
     }
     // A store setting controls audit logging, regardless of `MUSTER_LOG`.

@@ -71,7 +71,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind}
     subcommand_required = true,
     arg_required_else_help = false,
     max_term_width = 100,
-    after_help = "muster help COMMAND says more of a command, muster help topics lists what else there is to read."
+    after_help = "Run `muster help COMMAND` for help on a command, or `muster help topics` to list the manual's pages."
 )]
 pub struct Cli {
     #[command(flatten)]
@@ -170,7 +170,9 @@ fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
 fn run(cli: Cli) -> Result<(), Failure> {
     let context = Context::load(cli.global)?;
     if context.service_format.is_some() && !matches!(&cli.command, Command::Heartbeat(args) if args.is_ls()) {
-        return Err(Failure::usage("-o env, hosts, haproxy and prometheus are for muster heartbeat ls"));
+        return Err(Failure::usage(
+            "-o env, hosts, haproxy and prometheus are supported only by `muster heartbeat ls`",
+        ));
     }
     dispatch(cli.command, &context).map_err(|failure| context.with_hint(failure))
 }

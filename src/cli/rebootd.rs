@@ -17,8 +17,9 @@ use crate::systemd::{Bus, notify, watchdog};
 /// Run this machine's reboot coordinator.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Reboots the machine when `muster reboot request` asks for it, with `[rebootd] strategy = \"lock\"` also when the machine itself \
-        does (/run/reboot-required), but only while it holds its group's lock, and gives the lock back once the machine is back and well."
+    after_help = "Reboots this machine after `muster reboot request`. With `[rebootd] strategy = \"lock\"`, a local trigger such \
+     as /run/reboot-required also starts a reboot. The coordinator acquires the group's lock before the reboot and \
+     releases it once the machine is healthy again."
 )]
 pub struct Args {
     /// Group of machines that share one lock [default: default]

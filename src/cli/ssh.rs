@@ -37,9 +37,8 @@ pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let view = block_on(ClusterView::load(&client))?;
     let machine = resolve_target(&view, &args.target)?;
-    let address = ssh_address(&view, &machine).ok_or_else(|| {
-        Failure::new(format!("{} says no address that can be one", view.machine_name(&machine)))
-    })?;
+    let address = ssh_address(&view, &machine)
+        .ok_or_else(|| Failure::new(format!("{} reports no valid address", view.machine_name(&machine))))?;
     let mut ssh = Command::new("ssh");
     ssh.args(args.login.iter().flat_map(|user| ["-l", user.as_str()]));
     ssh.args(args.port.iter().flat_map(|port| ["-p".to_string(), port.to_string()]));
@@ -61,7 +60,7 @@ fn resolve_target(view: &ClusterView, target: &str) -> Result<MachineId, Failure
         return Err(lookup_error);
     }
     let unit_machine = view.running_on(&unit).or_else(|| view.placed_on(&unit)).cloned();
-    unit_machine.ok_or_else(|| Failure::new(format!("{unit} is on no machine")))
+    unit_machine.ok_or_else(|| Failure::new(format!("{unit} is not placed on any machine")))
 }
 
 /// Returns the host of the machine's agent API, or else its first address.

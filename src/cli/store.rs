@@ -47,8 +47,8 @@ const WRONG_DATA_STATUS: u8 = 4;
 #[derive(clap::Args, Debug)]
 #[command(
     args_override_self = true,
-    after_help = "Exit status: 0 stopped as asked; 1 failed; 3 removed from its cluster; 4 its data folder \
-                  is not the one that the cluster knows, or of an earlier cluster; 64 wrong use."
+    after_help = "Exit status: 0 clean shutdown; 1 failure; 3 the member was removed from its cluster; 4 the data directory does \
+     not match the cluster's record of this member, or belongs to an earlier cluster; 64 usage error."
 )]
 pub struct Args {
     #[command(flatten)]
@@ -95,14 +95,14 @@ fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
     if Uid::effective().is_root() && service.is_some_and(|user| user.uid.as_raw() == ancestor.uid()) {
         if is_in_use(&absolute) {
             return Err(Failure::usage(format!(
-                "a store node is already running in {} (systemctl status muster-store); to run it by hand, stop it \
-                 and put runuser -u {DAEMON_USER} -- before this command",
+                "a store node is already running in {} (systemctl status muster-store); to run it manually, stop it \
+                 and prefix this command with `runuser -u {DAEMON_USER} --`",
                 absolute.display()
             )));
         }
         return Err(Failure::usage(format!(
-            "{} belongs to the user {DAEMON_USER}, as whom muster-store.service runs: stop that, and put \
-             runuser -u {DAEMON_USER} -- before this command",
+            "{} belongs to the user {DAEMON_USER}, which runs muster-store.service: stop the service and prefix this \
+             command with `runuser -u {DAEMON_USER} --`",
             data_dir.display()
         )));
     }
@@ -124,8 +124,9 @@ fn require_no_cluster() -> Result<(), Failure> {
     let has = |file| directory.read(file).is_ok_and(|text| text.is_some());
     if has(enrollment::EnrollmentFile::Machine) && !has(enrollment::EnrollmentFile::Store) {
         return Err(Failure::usage(
-            "this machine is in a cluster, and has no node of the store: to give it one, muster leave, and muster join with a token \
-             of muster token create --store. A store of its own is started with --listen-client-urls",
+            "this machine is in a cluster but is not a store member: to make it one, run `muster leave`, then `muster \
+             join` with a token from `muster token create --store`. To start a separate store, pass \
+             --listen-client-urls",
         ));
     }
     Ok(())

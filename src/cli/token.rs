@@ -88,7 +88,7 @@ fn parse_lifetime(text: &str) -> Result<TokenLifetime, String> {
     }
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if time < Duration::from_secs(1) {
-        return Err("a second is the least".into());
+        return Err("expected at least 1s".into());
     }
     Ok(TokenLifetime(Some(time)))
 }
@@ -105,7 +105,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let spec = TokenSpec { role, machines: create.machines.0, lifetime: create.ttl.0 };
             // Fails if the service user does not exist, in which case this machine has not joined a cluster.
             let directory = EnrollmentDir::system().map_err(|_| {
-                Failure::new("make tokens on a machine that has joined by muster init or muster join")
+                Failure::new("create tokens on a machine that was set up with `muster init` or `muster join`")
             })?;
             let new_token = block_on(self::create_token(&client, &directory, &spec))?;
             match context.output {
@@ -154,10 +154,10 @@ pub(super) async fn create_token(
     spec: &TokenSpec,
 ) -> Result<NewToken, Failure> {
     let authority = directory.read(EnrollmentFile::Authority)?.ok_or_else(|| {
-        Failure::new("this machine knows no authority: make tokens on one that has joined by muster init or muster join")
+        Failure::new("CA certificate not found: create tokens on a machine that was set up with `muster init` or `muster join`")
     })?;
     let authority = Fingerprint::first_in_pem(&authority)
-        .ok_or_else(|| Failure::new("the authority's certificate cannot be read"))?;
+        .ok_or_else(|| Failure::new("cannot parse the CA certificate"))?;
     let members = client.members().await?;
     let urls = members.iter().flat_map(|member| &member.client_urls);
     let mut addresses: Vec<TokenAddress> = urls.filter_map(|url| parse_token_address(url)).collect();
@@ -167,7 +167,7 @@ pub(super) async fn create_token(
     let text = ParsedJoinToken::new(addresses, authority, secret)?.reveal();
     let now = wall_time();
     let until = spec.lifetime.map(|lifetime| now.checked_add(lifetime)).transpose();
-    let until = until.map_err(|_| Failure::usage("no token can last that long"))?;
+    let until = until.map_err(|_| Failure::usage("the token's TTL is too long"))?;
     let record = JoinToken {
         part: spec.role,
         machines: spec.machines,
@@ -200,14 +200,14 @@ async fn list_tokens(client: &Client, format: Format) -> Result<(), Failure> {
     let now = wall_time();
     let row = |(id, token): &(String, JoinToken)| {
         let role = match token.part {
-            JoinRole::Auto => "store up to three",
+            JoinRole::Auto => "store (up to 3 members)",
             JoinRole::Store => "store",
             JoinRole::Helper => "no store",
         };
-        let uses_left = token.remaining_uses().map_or("any number".into(), |uses_left| uses_left.to_string());
+        let uses_left = token.remaining_uses().map_or("unlimited".into(), |uses_left| uses_left.to_string());
         let state = match token.until {
             _ if token.revoked => "revoked".into(),
-            None => "until it is revoked".into(),
+            None => "never".into(),
             Some(until) if until.seconds_until(now) > 0 => "expired".into(),
             Some(until) => table::format_duration(RecordTime::new(now).seconds_until(until.into())),
         };
@@ -215,7 +215,7 @@ async fn list_tokens(client: &Client, format: Format) -> Result<(), Failure> {
         vec![id.get(..ID_PREFIX_LEN).unwrap_or(id).into(), role.into(), uses_left, state, users.join(",")]
     };
     let rows: Vec<_> = tokens.iter().map(row).collect();
-    out!("{}", table::render(&["ID", "FOR", "MACHINES LEFT", "LASTS", "USED BY"], &rows));
+    out!("{}", table::render(&["ID", "ROLE", "USES LEFT", "EXPIRES IN", "USED BY"], &rows));
     Ok(())
 }
 
@@ -227,11 +227,11 @@ async fn revoke_token(client: &Client, text: &str) -> Result<(), Failure> {
         tokens.iter().map(|(known, _)| known).filter(|known| known.starts_with(&id)).collect();
     let id = match found[..] {
         [one] if !id.is_empty() => one,
-        [] => return Err(Failure::new("there is no such token: muster token ls shows those that there are")),
-        _ => return Err(Failure::new("several tokens begin so: give more of the id")),
+        [] => return Err(Failure::new("token not found: run `muster token ls` to list the tokens")),
+        _ => return Err(Failure::new("several tokens match this prefix: use a longer ID")),
     };
     revoke_record(client, &records::key(id)).await?;
-    outln!("token {} lets nobody in any more", id.get(..ID_PREFIX_LEN).unwrap_or(id));
+    outln!("token {} revoked", id.get(..ID_PREFIX_LEN).unwrap_or(id));
     Ok(())
 }
 

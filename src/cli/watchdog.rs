@@ -18,7 +18,8 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
     if !settings.machine_watchdog {
         return Err(Failure::usage(
-            "agent.machine_watchdog is not set: this machine is not rebooted when it loses the cluster",
+            "the cluster watchdog is disabled: set agent.machine_watchdog to reboot this machine when it loses \
+             contact with the cluster",
         ));
     }
     let client_settings = context.machine_settings()?;

@@ -62,26 +62,28 @@ impl Client {
         let operation = match request.path.strip_prefix(KEYS_PATH) {
             Some(key) if is_read => format!("read {}", percent_decode(key)),
             Some(key) => format!("write {}", percent_decode(key)),
-            None => format!("{} {}, which takes the role root", request.method, request.path),
+            None => format!("{} {}, which requires the root role", request.method, request.path),
         };
         let (user, advice) = match &self.user_name {
             // A machine authenticates by certificate and has no password.
             Some(name) if name.starts_with(crate::model::builtin_roles::MACHINE_USER_PREFIX) => (
                 format!("user {name}"),
                 format!(
-                    "; `muster doctor` checks the machine's ID, `muster user get {name}` shows the roles, `muster role setup` repairs them"
+                    "; check the machine ID with `muster doctor` and the roles with `muster user get {name}`, or \
+                     repair the roles with `muster role setup`"
                 ),
             ),
             Some(name) => (
                 format!("user {name}"),
                 format!(
-                    ", or the password is wrong; `muster user get {name}` shows the roles, `muster role setup` mends Muster's"
+                    ", or the password is wrong; run `muster user get {name}` to list the roles, or `muster role \
+                     setup` to repair the built-in roles"
                 ),
             ),
             None => (
-                "whoever does not say who they are".into(),
-                ": give a user (-u, [client] username) or a certificate that names one, which `muster user cert` makes on a member of the \
-                 store"
+                "an anonymous client".into(),
+                "; specify a user (-u, [client] username) or a user certificate (create one with `muster user cert` \
+                 on a store member)"
                     .into(),
             ),
         };

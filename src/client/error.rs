@@ -89,15 +89,15 @@ pub enum ClientError {
     },
 
     /// No endpoint served the request. A write was certainly not applied, so it is safe to retry.
-    #[error("no endpoint of the store answers: {}", format_attempts(.attempts))]
+    #[error("no store endpoint is available: {}", format_attempts(.attempts))]
     Unavailable { attempts: Vec<FailedAttempt> },
 
     /// A write got no response. It may have been applied, or may be applied later. Do a quorum read before retrying.
-    #[error("the write may or may not have been carried out: {attempt}")]
+    #[error("the write may or may not have been applied: {attempt}")]
     UnknownOutcome { attempt: FailedAttempt },
 
     /// The response does not follow the etcd v2 API.
-    #[error("not an answer of the etcd v2 API: {attempt}")]
+    #[error("not an etcd v2 API response: {attempt}")]
     Malformed { attempt: FailedAttempt },
 
     /// The current user may not read the client's key or one of its certificates.

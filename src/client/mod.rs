@@ -128,7 +128,7 @@ impl Client {
         let http = build_http(KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT)?;
         let watch_http = build_http(WATCH_KEEPALIVE_INTERVAL, WATCH_TCP_USER_TIMEOUT)?;
         if settings.endpoints.is_empty() {
-            return Err(ClientError::Setup { problem: "no endpoint is known".into() });
+            return Err(ClientError::Setup { problem: "no endpoints are configured".into() });
         }
         let endpoints = Arc::new(Endpoints::new(settings.endpoints.clone()));
         Ok(Self {

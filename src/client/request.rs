@@ -109,7 +109,7 @@ impl RequestFailure {
             u64::try_from(timeout.as_millis().next_multiple_of(10)).unwrap_or(u64::MAX),
         );
         Self {
-            text: format!("no answer within {}", humantime::format_duration(timeout)),
+            text: format!("timed out after {}", humantime::format_duration(timeout)),
             sent: true,
             disconnected: false,
         }
@@ -136,7 +136,7 @@ impl RequestFailure {
             text = next.to_string();
             let io_error_kind = next.downcast_ref::<io::Error>().map(io::Error::kind);
             if io_error_kind == Some(io::ErrorKind::UnexpectedEof) {
-                text = "the connection broke off".into();
+                text = "connection closed unexpectedly".into();
                 break;
             }
             cause = next.source();

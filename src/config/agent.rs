@@ -99,7 +99,7 @@ impl TryFrom<AgentFragment> for AgentSettings {
             return Err(ConfigError::for_key(
                 "agent",
                 "metadata",
-                format!("\"{key}\" is no key: it must have no ="),
+                format!("invalid key \"{key}\": must not be empty or contain ="),
             ));
         }
         let moves = fragment.rebalance_moves.unwrap_or(6);
@@ -153,7 +153,8 @@ fn parse_secure_listener(
         None if text.is_some_and(|text| !text.is_empty()) => Err(ConfigError::for_key(
             "agent",
             "listen",
-            "beyond this machine it has to be https://, with agent.tls.trusted_ca_file and client_cert_auth = true",
+            "expected http:// on a loopback address, or https:// with agent.tls.trusted_ca_file and client_cert_auth \
+             = true",
         )),
         address => Ok(address),
     }

@@ -84,7 +84,7 @@ impl TryFrom<ClientFragment> for ClientSettings {
         }
         let request_timeout = fragment.request_timeout.map_or(Duration::from_secs(5), |s| s.0);
         if request_timeout.is_zero() {
-            return Err(ConfigError::for_key("client", "request_timeout", "must be longer than nothing"));
+            return Err(ConfigError::for_key("client", "request_timeout", "must be greater than zero"));
         }
         let credentials = match (fragment.username, fragment.password) {
             (None, _) => None,
@@ -92,7 +92,8 @@ impl TryFrom<ClientFragment> for ClientSettings {
                 return Err(ConfigError::for_key(
                     "client",
                     "username",
-                    "must be a name without a colon, at which HTTP would end it: users such as machine:ID come by a certificate",
+                    "must not be empty or contain a colon (the HTTP Basic separator); users such as machine:ID \
+                     authenticate with a certificate",
                 ));
             }
             (Some(username), password) => {
@@ -110,7 +111,7 @@ impl TryFrom<ClientFragment> for ClientSettings {
 
 fn read_password_file(file: &Path) -> Result<String, ConfigError> {
     let text = std::fs::read_to_string(file).map_err(|error| {
-        ConfigError::for_key("client", "password_file", format!("{} cannot be read: {error}", file.display()))
+        ConfigError::for_key("client", "password_file", format!("cannot read {}: {error}", file.display()))
     })?;
     Ok(text.lines().next().unwrap_or_default().into())
 }
@@ -122,7 +123,7 @@ fn parse_endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
             "client",
             "endpoints",
             format!(
-                "\"{}\" is not an endpoint such as http://{DEFAULT_ENDPOINT}: {reason}",
+                "invalid endpoint \"{}\": {reason} (example: http://{DEFAULT_ENDPOINT})",
                 redact_userinfo(text)
             ),
         )
@@ -133,7 +134,7 @@ fn parse_endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
         return Err(invalid(&"the scheme must be http or https"));
     }
     if url.host().is_none() {
-        return Err(invalid(&"it names no host"));
+        return Err(invalid(&"missing host"));
     }
     let has_port =
         host_and_port(text.trim()).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());

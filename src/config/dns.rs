@@ -56,7 +56,7 @@ impl TryFrom<DnsFragment> for DnsSettings {
         };
         let domain = domain.trim_end_matches('.').to_string();
         if !domain.split('.').all(is_label) {
-            return Err(invalid("domain", format!("\"{domain}\" is no domain")));
+            return Err(invalid("domain", format!("invalid domain \"{domain}\"")));
         }
         let ttl = fragment.ttl.map_or(0, |span| span.0.as_secs());
         Ok(Self {

@@ -13,7 +13,7 @@ impl<'de> Deserialize<'de> for HumanDuration {
         let text = String::deserialize(deserializer)?;
         humantime::parse_duration(&text)
             .map(HumanDuration)
-            .map_err(|e| D::Error::custom(format!("expected a length of time such as 10s or 1m30s: {e}")))
+            .map_err(|e| D::Error::custom(format!("expected a duration such as 10s or 1m30s: {e}")))
     }
 }
 
@@ -29,7 +29,7 @@ impl std::str::FromStr for MillisDuration {
             Ok(number) => Ok(Self(Duration::from_millis(number))),
             Err(_) => humantime::parse_duration(text)
                 .map(Self)
-                .map_err(|e| format!("expected milliseconds or a length of time such as 100ms: {e}")),
+                .map_err(|e| format!("expected milliseconds or a duration such as 100ms: {e}")),
         }
     }
 }
@@ -42,7 +42,7 @@ impl<'de> Deserialize<'de> for MillisDuration {
             type Value = MillisDuration;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("milliseconds or a length of time such as 100ms")
+                f.write_str("milliseconds or a duration such as 100ms")
             }
 
             fn visit_u64<E: Error>(self, number: u64) -> Result<MillisDuration, E> {

@@ -15,7 +15,7 @@ use super::{
 /// The top-level tables allowed in a configuration file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "deserialised for its checks alone")]
+#[expect(dead_code, reason = "deserialized only for validation")]
 struct KnownSections {
     store: Option<IgnoredAny>,
     agent: Option<IgnoredAny>,
@@ -29,7 +29,7 @@ struct KnownSections {
 macro_rules! only {
     ($name:ident: $fragment:ty) => {{
         #[derive(Deserialize)]
-        #[expect(dead_code, reason = "deserialised for its checks alone")]
+        #[expect(dead_code, reason = "deserialized only for validation")]
         struct Only {
             $name: Option<$fragment>,
         }
@@ -80,7 +80,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigE
         let line_text = text.lines().nth(line - 1).unwrap_or_default().trim();
         let message = match line_text.split('=').next().map(str::trim) {
             // Both the line and the parser's message could reveal the password.
-            Some("password" | "client.password") => "`password = …`: expected one text in quotes".into(),
+            Some("password" | "client.password") => "`password = …`: expected a single quoted string".into(),
             _ if line_text.contains("://") => {
                 format!("`{}`: {}", redact_userinfo(line_text), redact_userinfo(e.message()))
             }

@@ -32,13 +32,13 @@ impl TryFrom<HeartbeatFragment> for HeartbeatSettings {
     fn try_from(fragment: HeartbeatFragment) -> Result<Self, ConfigError> {
         let ttl = fragment.ttl.map_or(Duration::from_secs(10), |span| span.0);
         if ttl > MAX_TTL {
-            return Err(ConfigError::for_key("heartbeat", "ttl", "must be a year at most"));
+            return Err(ConfigError::for_key("heartbeat", "ttl", "must be at most one year"));
         }
         if ttl.as_secs() == 0 || ttl.subsec_nanos() != 0 {
             return Err(ConfigError::for_key(
                 "heartbeat",
                 "ttl",
-                "must be whole seconds, such as 5s: the store counts in no smaller unit",
+                "must be whole seconds, at least 1s: the store does not support fractional TTLs",
             ));
         }
         Ok(Self { ttl: ttl.as_secs() })

@@ -30,11 +30,13 @@ pub fn parse_listen(
         "https" if tls.is_none() => {
             Err(invalid(format!("{text} needs {section}.tls.cert_file and key_file")))
         }
-        "http" if is_plaintext_remote(&url) && !text.contains("://") => {
-            Err(invalid(format!("{text} is open to the network: say http:// if it is to be, or https://")))
-        }
+        "http" if is_plaintext_remote(&url) && !text.contains("://") => Err(invalid(format!(
+            "{text} is reachable from the network and needs a scheme: https://, or http:// to serve without TLS"
+        ))),
         "http" | "https" if url.port().is_some() => Ok(Some((url, tls))),
-        "http" | "https" => Err(invalid(format!("{text} names no port: {suggested_port} is usual"))),
+        "http" | "https" => {
+            Err(invalid(format!("missing port in {text}; the usual port is {suggested_port}")))
+        }
         _ => Err(invalid(format!("{text}: the scheme must be http or https"))),
     }
 }

@@ -33,7 +33,7 @@ fn list_or_split<'de, D: Deserializer<'de>>(
     split: fn(&str) -> Vec<String>,
 ) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected a text or a list of texts")]
+    #[serde(untagged, expecting = "expected a string or a list of strings")]
     enum Either {
         One(String),
         Many(Vec<String>),
@@ -48,7 +48,7 @@ fn list_or_split<'de, D: Deserializer<'de>>(
 /// is involved.
 pub fn command_words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected a command: a text or a list of texts")]
+    #[serde(untagged, expecting = "expected a command as a string or a list of strings")]
     enum Either {
         One(String),
         Many(Vec<String>),

@@ -168,7 +168,7 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
         };
         let check_interval = duration_or(fragment.check_interval, 1);
         if check_interval.is_zero() {
-            return Err(setting_error("check_interval", "must be longer than nothing"));
+            return Err(setting_error("check_interval", "must be greater than zero"));
         }
         let trigger = validate_command("trigger_command", fragment.trigger_command.clone())?;
         let status = fragment.trigger_status.unwrap_or(1);
@@ -233,7 +233,8 @@ fn parse_strategy(text: Option<&str>) -> Result<RebootStrategy, ConfigError> {
         Some("reboot") => Ok(RebootStrategy::Reboot),
         Some("best-effort") => Err(setting_error(
             "strategy",
-            "best-effort rebooted without the lock whenever the store did not answer: expected off, lock or reboot",
+            "best-effort is not supported because it reboots without the lock if the store is unavailable: expected \
+             off, lock or reboot",
         )),
         Some(other) => Err(setting_error("strategy", format!("\"{other}\": expected off, lock or reboot"))),
     }
@@ -248,7 +249,7 @@ fn parse_method(text: Option<&str>, has_command: bool) -> Result<Option<RebootMe
         Some("kexec") => Some(RebootMethod::Kexec),
         Some("power-off" | "poweroff") => Some(RebootMethod::PowerOff),
         Some("command") if has_command => Some(RebootMethod::Command),
-        Some("command") => return Err(setting_error("method", "command needs method_command")),
+        Some("command") => return Err(setting_error("method", "\"command\" requires method_command")),
         Some(other) => {
             let known = "auto, reboot, soft-reboot, kexec, power-off or command";
             return Err(setting_error("method", format!("\"{other}\": expected {known}")));
@@ -256,7 +257,7 @@ fn parse_method(text: Option<&str>, has_command: bool) -> Result<Option<RebootMe
     };
     match (method, has_command) {
         (Some(RebootMethod::Command), _) | (_, false) => Ok(method),
-        _ => Err(setting_error("method_command", "is of use to method = \"command\" alone")),
+        _ => Err(setting_error("method_command", "requires method = \"command\"")),
     }
 }
 
@@ -285,7 +286,7 @@ fn parse_sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigErr
         if path.is_absolute() {
             Ok(path)
         } else {
-            Err(setting_error("sentinels", format!("{text} is no absolute path")))
+            Err(setting_error("sentinels", format!("{text} is not an absolute path")))
         }
     };
     all.into_iter().filter(|text| !text.is_empty()).map(path).collect()
@@ -295,7 +296,7 @@ fn parse_sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigErr
 fn validate_command(key: &str, words: Option<Vec<String>>) -> Result<Option<Vec<String>>, ConfigError> {
     match &words {
         Some(words) if !words.first().is_some_and(|program| program.starts_with('/')) => {
-            Err(setting_error(key, "expected a program by its absolute path, and its arguments"))
+            Err(setting_error(key, "expected the absolute path of a program, followed by its arguments"))
         }
         _ => Ok(words),
     }
@@ -309,15 +310,18 @@ fn parse_prometheus(
         (None, None) => Ok(None),
         (Some(url), Some(query)) => match Url::parse(&url) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(Some((url, query))),
-            _ => Err(setting_error("prometheus_url", format!("{url} is no URL with http or https"))),
+            _ => Err(setting_error(
+                "prometheus_url",
+                format!("invalid URL \"{url}\": expected http:// or https://"),
+            )),
         },
-        _ => Err(setting_error("prometheus_url", "and prometheus_query need each other")),
+        _ => Err(setting_error("prometheus_url", "must be set together with prometheus_query")),
     }
 }
 
 fn validate_metrics(enabled: bool, has_listener: bool) -> Result<bool, ConfigError> {
     if enabled && !has_listener {
-        Err(setting_error("metrics", "are served where listen says, and that is not set"))
+        Err(setting_error("metrics", "requires rebootd.listen, the address on which metrics are served"))
     } else {
         Ok(enabled)
     }
@@ -330,7 +334,7 @@ fn validate_listen_secret(text: Option<String>) -> Result<Option<String>, Config
     match text {
         Some(text) if !is_valid(&text) => Err(setting_error(
             "listen_secret",
-            "expected letters, digits, -, _, . and ~ as they stand in a path",
+            "expected only letters, digits, -, _, . and ~, because the secret is part of a URL path",
         )),
         text => Ok(text),
     }
@@ -348,7 +352,7 @@ fn parse_windows(fragment: &RebootdFragment) -> Result<Vec<TimeWindow>, ConfigEr
     let single_window = match (&fragment.window_start, fragment.window_length) {
         (Some(start), Some(length)) => Some(WindowFragment { start: start.clone(), length, time_zone: None }),
         (None, None) => None,
-        _ => return Err(setting_error("window_start", "and window_length need each other")),
+        _ => return Err(setting_error("window_start", "must be set together with window_length")),
     };
     let all = fragment.windows.iter().flatten().cloned().chain(single_window);
     all.map(|window| {
@@ -359,10 +363,7 @@ fn parse_windows(fragment: &RebootdFragment) -> Result<Vec<TimeWindow>, ConfigEr
         let start = CalendarSpec::parse(&window.start, zone, |name| TimeZone::get(name).ok());
         let length = window.length.0;
         if length.is_zero() || length > Duration::from_secs(7 * 24 * 60 * 60) {
-            return Err(setting_error(
-                "windows",
-                "a length is expected that is more than nothing and at most 7days",
-            ));
+            return Err(setting_error("windows", "the length must be greater than zero and at most 7days"));
         }
         Ok(TimeWindow { start: start.map_err(|error| setting_error("windows", error))?, length })
     })

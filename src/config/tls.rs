@@ -203,9 +203,9 @@ impl ListenerTlsFragment {
         let years = self.self_signed_cert_validity.unwrap_or(1);
         let identity = match (self.cert_file, self.key_file, self.auto_tls.unwrap_or_default()) {
             (Some(cert), Some(key), _) => CertificateSource::Files(KeyPairFiles { cert, key }),
-            (Some(_), None, _) => return bad("key_file", "is missing: the key that belongs to cert_file"),
+            (Some(_), None, _) => return bad("key_file", "is required if cert_file is set"),
             (None, Some(_), _) => {
-                return bad("cert_file", "is missing: the certificate that belongs to key_file");
+                return bad("cert_file", "is required if key_file is set");
             }
             (None, None, true) => CertificateSource::SelfSigned { dir: directory, years },
             (None, None, false) => return Ok(None),
@@ -215,7 +215,7 @@ impl ListenerTlsFragment {
         }
         let allowed = match (self.allowed_cn, self.allowed_hostname) {
             (Some(_), Some(_)) => {
-                return bad("allowed_cn", "and allowed_hostname exclude each other: give one of them");
+                return bad("allowed_cn", "cannot be combined with allowed_hostname; set only one of them");
             }
             (Some(name), None) => Some(AllowedName::CommonName(name)),
             (None, Some(name)) => Some(AllowedName::Hostname(name)),
@@ -231,7 +231,7 @@ impl ListenerTlsFragment {
         if renewal_grace > Duration::from_secs(MAX_RENEWAL_GRACE_SECONDS) {
             return bad(
                 "renewal_grace",
-                "must be at most 60 days: whoever is barred is forgotten 60 days after the certificate has ended",
+                "must be at most 60 days, because a revocation is kept for only 60 days after the certificate expires",
             );
         }
         let common_name_is_user =
@@ -239,7 +239,7 @@ impl ListenerTlsFragment {
         if !renewal_grace.is_zero() && !common_name_is_user {
             return bad(
                 "renewal_grace",
-                "needs client_cert_auth: certificates are renewed for those who show one",
+                "requires client_cert_auth, because a client must present its certificate to renew it",
             );
         }
         let auth = match self.client_cert_auth {
@@ -322,11 +322,11 @@ impl TryFrom<ClientTlsFragment> for ClientTls {
             (Some(cert), Some(key)) => Ok(Some(KeyPairFiles { cert, key })),
             (None, None) => Ok(None),
             (Some(_), None) => {
-                let message = format!("is missing: the key that belongs to {prefix}cert_file");
+                let message = format!("is required if {prefix}cert_file is set");
                 Err(ConfigError::for_key("client", &format!("tls.{prefix}key_file"), message))
             }
             (None, Some(_)) => {
-                let message = format!("is missing: the certificate that belongs to {prefix}key_file");
+                let message = format!("is required if {prefix}key_file is set");
                 Err(ConfigError::for_key("client", &format!("tls.{prefix}cert_file"), message))
             }
         };

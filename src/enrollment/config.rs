@@ -89,7 +89,7 @@ impl GeneratedConfig {
     fn to_toml(&self, directory: &EnrollmentDir) -> String {
         let path = |file| toml_string(&directory.path(file).display().to_string());
         let mut text =
-            "# Settings of your own belong into a file in muster.toml.d beside this one: they win over it.\n"
+            "# Do not edit. To override these settings, add a file to the muster.toml.d directory next to this file.\n"
                 .to_string();
         match &self.role {
             MachineRole::FirstMember(FirstMemberConfig { name, host, token, is_local_only }) => {
@@ -105,7 +105,8 @@ impl GeneratedConfig {
                 text += &store_section(name, host, false);
                 text += &format!("join = {}\n", toml_array(members));
                 if *is_read_replica {
-                    text += "# Until there are three members.\nread_replica = true\n";
+                    text += "# Join without a vote; `muster join` promotes this member once there are three members.\n\
+                     read_replica = true\n";
                 }
                 text += &store_tls_sections(&path, false);
             }
@@ -184,7 +185,10 @@ fn store_tls_sections(path: &impl Fn(EnrollmentFile) -> String, is_local_only: b
     // Until access control is enabled, every client has root access, so require a certificate.
     let client_auth = match is_local_only {
         true => "client_cert_auth = true",
-        false => "# Who shows none may do nothing but join.\nclient_cert_auth = \"optional\"",
+        false => {
+            "# Clients without a certificate authenticate with a password or a join token, or get the guest role.\n\
+         client_cert_auth = \"optional\""
+        }
     };
     format!(
         "\n[store.tls]\n{files}{client_auth}\n\

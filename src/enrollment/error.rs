@@ -24,13 +24,14 @@ pub enum EnrollmentError {
     },
     /// The user of the unprivileged daemons, or the group of their keys, is missing.
     #[error(
-        "there is no user muster, or no group muster-keys: run muster install, or systemd-sysusers if Muster is installed"
+        "the user muster or the group muster-keys does not exist: run `muster install`, or `systemd-sysusers` if \
+         Muster is already installed"
     )]
     NoUser,
     /// The configuration file was written or edited by hand.
     #[error(
-        "{} was not written by muster init or muster join, or was changed since: move it out of the way, and put settings of \
-         your own into a file in muster.toml.d beside it",
+        "{} was edited, or was not written by `muster init` or `muster join`: move it elsewhere, and put your own \
+         settings in a file in the muster.toml.d directory next to it",
         path.display()
     )]
     ForeignConfig { path: PathBuf },
@@ -41,33 +42,33 @@ pub enum EnrollmentError {
     Certificate(#[from] TrustError),
     /// The cluster uses an external CA.
     #[error(
-        "this cluster has no authority of its own (muster init makes one): to change yours, replace its files everywhere, at \
-         first by both authorities together"
+        "this cluster has no built-in CA (`muster init` creates one): to rotate an external CA, first trust both the \
+         old and the new CA on every machine, then replace the certificates and remove the old CA"
     )]
     NoAuthority,
-    #[error("the record of the authority cannot be read: {0}")]
+    #[error("cannot parse the CA record: {0}")]
     Record(#[source] serde_json::Error),
     #[error(transparent)]
     Store(Box<ClientError>),
     /// The file was sealed on another machine, or this machine has lost its sealing key.
-    #[error("{} cannot be unsealed on this machine: {cause}", path.display())]
+    #[error("cannot unseal {} on this machine: {cause}", path.display())]
     Seal {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
     /// No store member provided the key of a CA.
-    #[error("this member of the store cannot get the key of the authority {authority}: {problems}")]
+    #[error("this store member cannot fetch the key of CA {authority}: {problems}")]
     Keys {
         authority: Fingerprint,
         /// The errors from all members that were asked.
         problems: String,
     },
     #[error(
-        "this member of the store has no key to sign certificates with ({0}): `muster cert key` as root says why"
+        "this store member has no CA key to sign certificates with ({0}): run `muster cert key` as root for details"
     )]
     KeyCommand(String),
-    #[error("the store does not renew {}: {cause}{advice}", path.display())]
+    #[error("cannot renew {} through the store: {cause}{advice}", path.display())]
     Renewal {
         path: PathBuf,
         /// Suggested fix; may be empty.

@@ -22,8 +22,8 @@ const CERTIFICATES: [EnrollmentFile; 3] =
     [EnrollmentFile::Machine, EnrollmentFile::Store, EnrollmentFile::Root];
 
 /// Appended to the error when an expired certificate cannot be renewed.
-const EXPIRED_ADVICE: &str = ". It has expired: compare the clocks; on a member of the store run muster cert recover, on any other machine \
-                     muster leave --force, and muster join with a new token";
+const EXPIRED_ADVICE: &str = ". The certificate has expired: check the machines' clocks. On a store member, run `muster cert recover`. On any \
+ other machine, run `muster leave --force`, then `muster join` with a new token";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalCertificate {

@@ -98,7 +98,7 @@ impl EnrollmentDir {
         std::fs::create_dir_all(directory)?;
         run_systemd_creds(&["encrypt", CREDENTIAL_NAME_ARG, NO_PCRS_ARG], Path::new("-"), &new, keys)?;
         if run_systemd_creds(&["decrypt", CREDENTIAL_NAME_ARG], &new, Path::new("-"), "")? != keys {
-            return Err(io::Error::other("they are others when they are unsealed"));
+            return Err(io::Error::other("the unsealed CA keys differ from the originals"));
         }
         let file = Open::open(&new)?;
         file.set_permissions(Permissions::from_mode(0o600))?;

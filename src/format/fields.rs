@@ -12,10 +12,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The enum variant was added by a newer version.
-    #[error("kind {kind} is not known")]
+    #[error("unknown kind {kind}")]
     UnknownKind { kind: u32 },
     /// A newer version appended fields.
-    #[error("it has {bytes} bytes of fields that are not known")]
+    #[error("{bytes} bytes of unknown fields")]
     UnknownFields {
         /// Number of unread trailing bytes.
         bytes: usize,

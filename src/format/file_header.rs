@@ -19,13 +19,13 @@ pub struct FileHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileFormatError {
     /// The file is of another kind, or corrupt.
-    #[error("it does not begin as a {what} of Muster does")]
+    #[error("not a Muster {what}: invalid header")]
     WrongKind {
         /// Expected file kind.
         what: &'static str,
     },
     #[error(
-        "it was written by an earlier version (form {form}), which this one does not read: it reads form {read}"
+        "it was written by an earlier version of Muster in format {form}; this version reads only format {read}"
     )]
     OldFormat {
         /// Format number of the file.
@@ -34,7 +34,8 @@ pub enum FileFormatError {
         read: u16,
     },
     #[error(
-        "it was written by a later version of Muster: its form is {form}, and this one reads form {read}; use that version"
+        "it was written by a later version of Muster in format {form}, but this version reads only format {read}; use \
+         the later version"
     )]
     NewFormat {
         /// Format number of the file.
@@ -43,14 +44,16 @@ pub enum FileFormatError {
         read: u16,
     },
     /// The contents require a newer version.
-    #[error("it needs Muster {needed} or later, and this one does {can}")]
+    #[error("it needs Muster {needed} or later, but this binary supports only up to {can}")]
     TooNew {
         needed: Version,
         /// Newest version that this process supports.
         can: Version,
     },
     /// The contents are older than [`MIN_VERSION`].
-    #[error("it is of Muster {found}, and this one reads {lowest} and later: upgrade one version at a time")]
+    #[error(
+        "it was written by Muster {found}, but this binary reads only {lowest} and later; upgrade one version at a time"
+    )]
     TooOld { found: Version, lowest: Version },
 }
 

@@ -13,7 +13,7 @@ pub enum HeartbeatError {
     /// The key repeatedly appeared and disappeared between the requests of one beat.
     #[error("the heartbeat's key vanished {0} times while it was being written; its TTL may be too short")]
     KeyVanished(u32),
-    #[error("cannot write the heartbeat's value: {0}")]
+    #[error("cannot serialize the heartbeat record: {0}")]
     Value(#[from] serde_json::Error),
 }
 

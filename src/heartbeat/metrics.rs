@@ -35,7 +35,7 @@ pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
         client,
         None,
         |change| {
-            count_event(&mut event_counts.lock().expect("nobody panics with it"), &change);
+            count_event(&mut event_counts.lock().expect("event counts lock poisoned"), &change);
             async { Ok::<(), Infallible>(()) }
         },
         |message| tracing::warn!(error = %message, "cannot watch heartbeats; counters may miss events"),
@@ -50,9 +50,9 @@ pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
             match mirror.statuses() {
                 Some(statuses) => text_response(
                     StatusCode::OK,
-                    render_metrics(&statuses, &mut event_counts.lock().expect("nobody panics with it")),
+                    render_metrics(&statuses, &mut event_counts.lock().expect("event counts lock poisoned")),
                 ),
-                None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the store has not answered yet\n"),
+                None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the store has not responded yet\n"),
             }
         }
     });
@@ -95,14 +95,14 @@ fn render_metrics(statuses: &[HeartbeatStatus], event_counts: &mut EventCountsBy
     let mut add = |kind, name: &str, help, values: Vec<(&str, i64)>| {
         metrics.add_metric(kind, &format!("muster_heartbeat_{name}"), help, "service", values);
     };
-    add(MetricKind::Gauge, "alive", "How many beat.", sum(|_| 1).into_iter().collect());
-    let lost = "How often one was lost since this process began.";
+    add(MetricKind::Gauge, "alive", "Number of live heartbeats.", sum(|_| 1).into_iter().collect());
+    let lost = "Number of heartbeat losses since this process started.";
     add(MetricKind::Counter, "lost_total", lost, counted(|events| events.lost).collect());
-    let back = "How often one was back after that.";
+    let back = "Number of recoveries of lost heartbeats since this process started.";
     add(MetricKind::Counter, "back_total", back, counted(|events| events.back).collect());
-    let late = "How often those that beat now were late, but not lost.";
+    let late = "Number of times that the currently live heartbeats were late without being lost.";
     add(MetricKind::Gauge, "late", late, sum(|status| reported_counters(status).late).into_iter().collect());
-    let restarts = "How often those that beat now were started anew.";
+    let restarts = "Number of restarts of the currently live service instances.";
     add(
         MetricKind::Gauge,
         "restarts",

@@ -140,7 +140,7 @@ impl HealthChecker {
             let attempt = attempt.map(|result| result.unwrap_or_else(|_| Err("the check panicked".into())));
             let attempt = timeout(time_limit, attempt).await;
             attempt
-                .unwrap_or_else(|_| Err(format!("no answer in {time_limit:?}")))
+                .unwrap_or_else(|_| Err(format!("timed out after {time_limit:?}")))
                 .map_err(|reason| format!("{check}: {reason}"))
         });
         join_all(attempts).await.into_iter().collect()
@@ -159,7 +159,9 @@ impl HealthChecker {
     }
 
     async fn check_watchdog(&self) -> Result<(), String> {
-        let Some((systemd, unit)) = &self.systemd else { return Err("that is for units".into()) };
+        let Some((systemd, unit)) = &self.systemd else {
+            return Err("this check requires a systemd unit".into());
+        };
         let report = systemd.self_report(unit).await.map_err(|error| error.to_string())?;
         if report.watchdog_limit_us == 0 {
             return Err(format!("{unit} has no WatchdogSec="));
@@ -168,16 +170,18 @@ impl HealthChecker {
         if report.watchdog_us > 0 && since_ping_us <= report.watchdog_limit_us {
             return Ok(());
         }
-        Err(format!("silent for {} ms", since_ping_us / 1000))
+        Err(format!("no watchdog ping for {} ms", since_ping_us / 1000))
     }
 
     async fn check_command(&self, argv: &[String]) -> Result<(), String> {
-        let Some((program, arguments)) = argv.split_first() else { return Err("there is none".into()) };
+        let Some((program, arguments)) = argv.split_first() else {
+            return Err("the command is empty".into());
+        };
         let Some(bus) = &self.bus else {
             let mut command = tokio::process::Command::new(program);
             let status = command.args(arguments).kill_on_drop(true).status().await;
             let status = status.map_err(|error| error.to_string())?;
-            return if status.success() { Ok(()) } else { Err(format!("ended with {status}")) };
+            return if status.success() { Ok(()) } else { Err(format!("command failed with {status}")) };
         };
         let command = transient::TransientCommand {
             purpose: "check",
@@ -189,7 +193,7 @@ impl HealthChecker {
         };
         match transient::run(bus, &command).await {
             Ok(TransientOutcome::Exited(0)) => Ok(()),
-            Ok(ended) => Err(format!("it {ended}")),
+            Ok(ended) => Err(format!("command {ended}")),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -104,7 +104,7 @@ impl HeartbeatSender {
                 Ok(_) => return Ok(HeartbeatOutcome::Created),
                 // Another process sends heartbeats under the same name.
                 Err(error) if error.is_already_exists() => {}
-                Err(cause) => return Err(HeartbeatError::store("begin the heartbeat")(cause)),
+                Err(cause) => return Err(HeartbeatError::store("create the heartbeat")(cause)),
             }
         }
         Err(HeartbeatError::KeyVanished(MAX_CREATE_ATTEMPTS))
@@ -116,7 +116,7 @@ impl HeartbeatSender {
         match self.client.put(&self.key, &refresh_options(remaining_ttl)).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
-            Err(cause) => Err(HeartbeatError::store("shorten the heartbeat")(cause)),
+            Err(cause) => Err(HeartbeatError::store("shorten the heartbeat's TTL")(cause)),
         }
     }
 
@@ -135,7 +135,7 @@ impl HeartbeatSender {
         match self.client.delete(&self.key, &DeleteOptions::default()).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
-            Err(cause) => Err(HeartbeatError::store("end the heartbeat")(cause)),
+            Err(cause) => Err(HeartbeatError::store("delete the heartbeat")(cause)),
         }
     }
 
@@ -173,7 +173,7 @@ impl HeartbeatSender {
         match self.client.put(&self.key, &options).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_compare_failed() || error.is_not_found() => Ok(()),
-            Err(cause) => Err(HeartbeatError::store("describe the heartbeat")(cause)),
+            Err(cause) => Err(HeartbeatError::store("update the heartbeat record")(cause)),
         }
     }
 }

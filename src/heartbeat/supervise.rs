@@ -191,7 +191,7 @@ async fn read_unit_status(systemd: &Systemd, unit: &UnitName) -> Result<UnitStat
     let result = systemd.status(std::slice::from_ref(unit)).await;
     let text = |error: BusError| format!("{unit}: {error}");
     let status = result.map_err(text)?.into_iter().find(|status| status.name == *unit);
-    status.ok_or_else(|| format!("{unit}: systemd says nothing of it"))
+    status.ok_or_else(|| format!("{unit}: systemd returned no status"))
 }
 
 #[cfg(test)]

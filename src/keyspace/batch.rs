@@ -12,16 +12,18 @@ const TYPICAL_COMMAND_BYTES: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// A command is newer than the cluster version.
-    #[error("it needs version {needed} of the cluster, which is at {cluster}: upgrade all members")]
+    #[error(
+        "the command needs cluster version {needed}, but the cluster is at {cluster}: upgrade all members"
+    )]
     ClusterVersionTooLow { needed: Version, cluster: Version },
     /// A newer version of Muster wrote the batch.
-    #[error("it needs Muster {needed} or later, and this one does {can}")]
+    #[error("it needs Muster {needed} or later, but this binary supports only up to {can}")]
     TooNew {
         needed: Version,
         /// Highest version that this process supports.
         can: Version,
     },
-    #[error("its commands cannot be read: {0}")]
+    #[error("cannot decode its commands: {0}")]
     Damaged(String),
 }
 
@@ -74,11 +76,13 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
     let mut commands = Vec::with_capacity(count);
     while !rest.is_empty() {
         let (record, after) =
-            record::split(rest).ok_or_else(|| BatchError::Damaged("a command is cut off".into()))?;
+            record::split(rest).ok_or_else(|| BatchError::Damaged("a command is truncated".into()))?;
         let command: Command = crate::format::decode(record)?;
         if command.min_version() > version {
             let since = command.min_version();
-            return Err(BatchError::Damaged(format!("version {version} has no such command, {since} has")));
+            return Err(BatchError::Damaged(format!(
+                "a command needs version {since}, but the batch has version {version}"
+            )));
         }
         commands.push(command);
         rest = after;
@@ -89,7 +93,7 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
 fn split_version(bytes: &[u8]) -> Result<(Version, &[u8]), BatchError> {
     let (version, rest) = bytes
         .split_first_chunk::<VERSION_BYTES>()
-        .ok_or_else(|| BatchError::Damaged("it has no version".into()))?;
+        .ok_or_else(|| BatchError::Damaged("the version is missing".into()))?;
     Ok((Version::from_number(u16::from_le_bytes(*version)), rest))
 }
 

@@ -64,9 +64,9 @@ impl KeyspaceEvent {
     ) -> Self {
         debug_assert!(
             prev.as_ref().is_none_or(|prev| prev.node.key == node.node.key),
-            "{action:?} of {node:?} has {prev:?} before it"
+            "{action:?} of {node:?} has a previous node with a different key: {prev:?}"
         );
-        debug_assert!(!action.is_removal() || prev.is_some(), "{action:?} of {node:?} removes nothing");
+        debug_assert!(!action.is_removal() || prev.is_some(), "{action:?} of {node:?} has no previous node");
         Self { action, index, node, prev, silent }
     }
 

@@ -240,11 +240,11 @@ impl Keyspace {
         let result = self.execute_command(command, changes);
         debug_assert!(
             result.is_ok() || changes.len() == changes_before,
-            "{command:?} is refused and told of"
+            "rejected command {command:?} produced events"
         );
         debug_assert!(
             result.is_ok() || self.index == index_after_expiry,
-            "{command:?} is refused and takes an index"
+            "rejected command {command:?} consumed an index"
         );
         self.counters.count_command(command, &result);
         debug_assert!(

@@ -141,7 +141,7 @@ impl Keyspace {
         }
         let removed = descendants.iter().map(|node| node.key.clone()).collect();
         self.deferred_drops.nodes(descendants);
-        debug_assert!(!self.tree.has_children(path), "something is left below {key:?}");
+        debug_assert!(!self.tree.has_children(path), "{key:?} still has children");
         let old = self.tree.remove(path).expect("only existing nodes are removed");
         self.deadlines.remove(&old);
         self.overwritten_bytes.count_node(&old, None);
@@ -176,7 +176,7 @@ impl Keyspace {
                 Some(node) if node.is_dir() => {}
                 Some(node) => return Err(KeyError::NotDirectory { file: node.key.clone() }),
                 None => {
-                    let key = Key::parse(ancestor).expect("what lies above a key is a key");
+                    let key = Key::parse(ancestor).expect("an ancestor of a valid key is valid");
                     self.put_node(TreeNode {
                         key,
                         kind: NodeKind::Dir,
@@ -192,10 +192,10 @@ impl Keyspace {
 
     /// Inserts or replaces a node and updates the deadline index.
     fn put_node(&mut self, node: TreeNode) -> Arc<TreeNode> {
-        assert!(!node.key.is_root(), "the root has no node, and {node:?} was to be one");
+        assert!(!node.key.is_root(), "cannot store {node:?} at the root key");
         debug_assert!(
             node.created <= node.modified && node.modified <= self.index + 1,
-            "{node:?} is from the future: the next index is {}",
+            "{node:?} has invalid indexes: the next index is {}",
             self.index + 1
         );
         let node = Arc::new(node);

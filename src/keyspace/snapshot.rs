@@ -149,7 +149,7 @@ impl Keyspace {
             }
             KeyspaceRecord::Event(event) => {
                 if event.index > self.index || event.index <= self.history.newest_index() {
-                    return Err(BackupError::Damaged { what: "its changes are not in order".into() });
+                    return Err(BackupError::Damaged { what: "its events are out of order".into() });
                 }
                 if event.index >= self.history.oldest_index(self.index) {
                     self.history.push(event);
@@ -167,7 +167,8 @@ impl Keyspace {
                 let damaged =
                     |detail: &dyn std::fmt::Display| BackupError::Damaged { what: detail.to_string() };
                 let record = format::decode(&bytes).map_err(|e| damaged(&e))?;
-                let staging = self.staging.as_mut().ok_or_else(|| damaged(&"nothing is staged"))?;
+                let staging =
+                    self.staging.as_mut().ok_or_else(|| damaged(&"a staged record has no staging header"))?;
                 staging.add_record(record)?;
             }
             KeyspaceRecord::Version(version) => self.version = version,

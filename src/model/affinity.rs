@@ -48,11 +48,11 @@ impl Affinity {
             ("MaxPerMachine", "") => self.max_per_machine = None,
             ("MaxPerMachine", _) => {
                 let count = value.parse().ok().filter(|count| *count > 0);
-                self.max_per_machine = Some(count.ok_or("expected a number from 1 on")?);
+                self.max_per_machine = Some(count.ok_or("expected a positive integer")?);
             }
             ("Spread", "") => self.spread.clear(),
             ("Spread", key) if is_metadata_key(key) => self.spread.push(key.into()),
-            ("Spread", _) => return Err("expected a key of machines' metadata, such as rack".into()),
+            ("Spread", _) => return Err("expected a machine metadata key, such as rack".into()),
             ("Prefer", "") => self.wishes.retain(|rule| rule.weight < 0),
             ("Avoid", "") => self.wishes.retain(|rule| rule.weight > 0),
             _ => {
@@ -88,7 +88,7 @@ fn is_metadata_key(text: &str) -> bool {
 
 /// Parses `KEY=VALUE` or `KEY=VALUE:WEIGHT`.
 fn parse_rule(text: &str) -> Result<AffinityRule, String> {
-    let expected = || format!("expected KEY=VALUE or KEY=VALUE:WEIGHT, the weight from 1 to {MAX_WEIGHT}");
+    let expected = || format!("expected KEY=VALUE or KEY=VALUE:WEIGHT, with a weight from 1 to {MAX_WEIGHT}");
     let (key, rest) = text.split_once('=').filter(|(key, _)| is_metadata_key(key)).ok_or_else(expected)?;
     let (value, weight) = match rest.rsplit_once(':') {
         Some((value, weight)) => (value, weight.parse().map_err(|_| expected())?),

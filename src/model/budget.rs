@@ -70,7 +70,7 @@ pub enum MaxUnavailable {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is no number and no percentage such as 25%")]
+#[error("invalid limit \"{0}\": expected a number or a percentage such as 25%")]
 pub struct ParseMaxUnavailableError(String);
 
 /// The units or machines that a budget covers.
@@ -177,9 +177,15 @@ impl Budget {
         // Reserving a member that is already unavailable is always allowed.
         if unavailable_after.len() > limit && unavailable_after != unavailable {
             let names = unavailable.iter().cloned().collect::<Vec<_>>().join(", ");
-            let unavailable =
-                if names.is_empty() { "nothing is away yet".into() } else { format!("away: {names}") };
-            return Err(format!("at most {limit} of {} may be away, {unavailable}", covered.members.len()));
+            let unavailable = if names.is_empty() {
+                "currently unavailable: none".into()
+            } else {
+                format!("currently unavailable: {names}")
+            };
+            return Err(format!(
+                "at most {limit} of {} may be unavailable, {unavailable}",
+                covered.members.len()
+            ));
         }
         let is_new = |slot: &&BudgetSlot| {
             !self.holders.iter().any(|held| (&held.what, held.by) == (&slot.what, slot.by))

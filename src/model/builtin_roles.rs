@@ -226,12 +226,12 @@ fn contents_pattern(directory: &str) -> String {
 /// Returns a human-readable description of a built-in role.
 pub fn role_description(role: &str) -> Option<String> {
     let description = match role {
-        "root" => "may do everything",
-        "guest" => "whoever does not say who they are",
-        "machine" => "what the agent and rebootd of every machine need",
-        "operator" => "people who start units, reboot machines and change settings",
-        "viewer" => "people and programs that only look",
-        _ => return parse_machine_user(role).map(|id| format!("what is machine {id}'s own")),
+        "root" => "full access",
+        "guest" => "anonymous clients",
+        "machine" => "shared permissions of every machine's agent and rebootd",
+        "operator" => "users who start units, reboot machines and change settings",
+        "viewer" => "read-only users and programs",
+        _ => return parse_machine_user(role).map(|id| format!("access to the keys of machine {id}")),
     };
     Some(description.into())
 }

@@ -33,7 +33,7 @@ pub struct CalendarSpec {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is no calendar expression of systemd's, such as \"Mon..Fri 22:00\" (systemd.time(7))")]
+#[error("invalid calendar expression \"{0}\": expected systemd.time(7) syntax, such as \"Mon..Fri 22:00\"")]
 pub struct ParseCalendarError(String);
 
 #[derive(Clone, Debug, PartialEq, Eq)]

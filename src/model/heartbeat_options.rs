@@ -26,7 +26,8 @@ pub enum HealthCheck {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "\"{0}\" is no check: expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its arguments"
+    "invalid health check \"{0}\": expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its \
+     arguments"
 )]
 pub struct ParseHealthCheckError(String);
 
@@ -112,7 +113,7 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
         set_option(&mut options, &entry.key, &value).map_err(|problem| value_error(entry, problem))?;
     }
     match (is_enabled, dependent_option) {
-        (None, Some(entry)) => Err(value_error(entry, "needs Heartbeat=yes beside it".into())),
+        (None, Some(entry)) => Err(value_error(entry, "requires Heartbeat=yes".into())),
         (Some(true), _) => Ok(Some(options)),
         _ => Ok(None),
     }

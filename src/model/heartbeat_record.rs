@@ -81,7 +81,9 @@ pub fn validate_tag(tag: &str) -> Result<(), String> {
         || tag.len() > MAX_TAG_BYTES
         || tag.contains(|c: char| c.is_control() || c.is_whitespace())
     {
-        return Err(format!("a tag is a word of 1 to {MAX_TAG_BYTES} bytes without blanks"));
+        return Err(format!(
+            "a tag must be 1 to {MAX_TAG_BYTES} bytes long, without spaces or control characters"
+        ));
     }
     Ok(())
 }
@@ -206,14 +208,14 @@ pub fn heartbeats_dir(name: &HeartbeatName) -> String {
 /// Returns the key of a standalone heartbeat, which has its own TTL.
 pub fn heartbeat_key(name: &HeartbeatName, id: &MachineId) -> String {
     let key = format!("{}/{id}", heartbeats_dir(name));
-    debug_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())), "what is written is read");
+    debug_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())), "the key must round-trip");
     key
 }
 
 /// Returns the key of a heartbeat that expires with its machine's presence.
 pub fn machine_heartbeat_key(id: &MachineId, name: &HeartbeatName) -> String {
     let key = format!("{MACHINES}/{id}/beats/{}", name.to_key_component());
-    debug_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())), "what is written is read");
+    debug_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())), "the key must round-trip");
     key
 }
 

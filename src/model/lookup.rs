@@ -18,14 +18,14 @@ pub struct KnownMachine {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MachineLookupError {
-    #[error("no machine is called \"{text}\"; there {}{}", format_known_machines(known), absent_machine_hint(*nameless))]
+    #[error("machine \"{text}\" not found; known {}{}", format_known_machines(known), absent_machine_hint(*nameless))]
     Unknown {
         text: String,
         known: Vec<String>,
         /// Whether some machines have no known host name.
         nameless: bool,
     },
-    #[error("\"{text}\" may be any of {}", join_truncated(candidates))]
+    #[error("machine name \"{text}\" is ambiguous: it matches {}", join_truncated(candidates))]
     Ambiguous { text: String, candidates: Vec<String> },
 }
 
@@ -85,15 +85,15 @@ pub fn find<'a>(known: &'a [KnownMachine], text: &str) -> Result<&'a MachineId, 
 
 fn format_known_machines(known: &[String]) -> String {
     match known {
-        [] => "is none".into(),
-        [one] => format!("is {one}"),
-        several => format!("are {}", join_truncated(several)),
+        [] => "machines: none".into(),
+        [one] => format!("machine: {one}"),
+        several => format!("machines: {}", join_truncated(several)),
     }
 }
 
 fn absent_machine_hint(nameless: bool) -> &'static str {
     if nameless {
-        " (a machine that is away is named by its id, which its journal and `muster reboot status -o json` have)"
+        " (specify an absent machine by its ID; find the ID in its journal or with `muster reboot status -o json`)"
     } else {
         ""
     }

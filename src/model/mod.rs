@@ -150,7 +150,7 @@ pub fn parse_assignment_key(key: &str) -> Option<(MachineId, UnitName)> {
 
 /// Returns the directory of the holders and waiters of an application lock.
 pub fn lock_dir(name: &str) -> String {
-    debug_assert!(!name.contains('/'), "{name} is no single component of a key");
+    debug_assert!(!name.contains('/'), "{name} is not a single key component");
     format!("{LOCKS}/{name}")
 }
 
@@ -163,7 +163,7 @@ pub fn parse_machine_settings_key(key: &str) -> Option<MachineId> {
 }
 
 pub fn refused_machine_key(id: &MachineId, boot_id: &str) -> String {
-    debug_assert!(!boot_id.contains('/'), "{boot_id} is no single component of a key");
+    debug_assert!(!boot_id.contains('/'), "{boot_id} is not a single key component");
     format!("{REFUSED_MACHINES}/{id}/{boot_id}")
 }
 

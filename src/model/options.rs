@@ -175,14 +175,15 @@ impl UnitOptions {
                 problem: problem.into(),
             };
             if unit.instance().is_none() && [REPLICAS, "MaxPerMachine", "Spread"].contains(&option) {
-                return Err(value_error("it counts instances of a template, and this unit is none"));
+                return Err(value_error("applies only to templates and their instances"));
             }
             // Replicas share their template's options, so specifiers cannot differ per replica.
             if unit.is_template()
                 && ["%i", "%n", "%N"].iter().any(|specifier| entry.value.contains(specifier))
             {
-                specifier_error = specifier_error
-                    .or(Some(value_error("with Replicas= it would be the same for all of them")));
+                specifier_error = specifier_error.or(Some(value_error(
+                    "%i, %n and %N cannot be used with Replicas=, because all replicas share this value",
+                )));
             }
             for value in split_quoted_values(&entry.value) {
                 // A template's value with `%i` can be validated only for an instance.
@@ -233,7 +234,7 @@ impl UnitOptions {
                     ("", _) => None,
                     ("infinity", _) => Some(u32::MAX),
                     (_, Ok(limit)) if limit > 0 => Some(limit),
-                    _ => return Err("expected a number from 1 on, or infinity".into()),
+                    _ => return Err("expected a positive integer or infinity".into()),
                 };
             }
             "Budget" if !value.is_empty() => {

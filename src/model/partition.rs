@@ -51,10 +51,16 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
         _ => return Err(value_error(policy_entry, "expected keep or stop".into())),
     }
     if unit.suffix() != "service" {
-        return Err(value_error(policy_entry, "only services can be stopped for certain".into()));
+        return Err(value_error(
+            policy_entry,
+            "supported only for services; other unit types cannot be guaranteed to stop".into(),
+        ));
     }
     if UnitOptions::parse(unit, text)?.global {
-        return Err(value_error(policy_entry, "a unit with Global=true runs on every machine".into()));
+        return Err(value_error(
+            policy_entry,
+            "cannot be combined with Global=true, which runs the unit on every machine".into(),
+        ));
     }
     let service = |key: &'static str| {
         entries.iter().filter(move |entry| &*entry.section == "Service" && entry.key == key)
@@ -74,7 +80,7 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
         if let Some(entry) = service(key).rfind(is_valid).filter(may_leave_processes) {
             return Err(value_error(
                 entry,
-                "with OnPartition=stop, something of the unit could go on for ever".into(),
+                "not allowed with OnPartition=stop, because processes could keep running after the unit stops".into(),
             ));
         }
     }
@@ -82,14 +88,13 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
         &*entry.section == "Service" && matches!(entry.key.as_str(), "TimeoutStopSec" | "TimeoutSec")
     });
     let Some(limit) = limits.next_back() else {
-        let problem =
-            "needs a TimeoutStopSec= in [Service]: other machines wait as long as the unit may take to stop";
+        let problem = "requires TimeoutStopSec= in [Service], which determines how long other machines wait for the unit to stop";
         return Err(value_error(policy_entry, problem.into()));
     };
     let span = parse_time_span(&limit.value).filter(|span| !span.is_zero() && *span <= MAX_STOP_TIMEOUT);
     let Some(span) = span else {
         let problem =
-            format!("with OnPartition=stop, expected a time of at most {} s", MAX_STOP_TIMEOUT.as_secs());
+            format!("OnPartition=stop requires a nonzero timeout of at most {}s", MAX_STOP_TIMEOUT.as_secs());
         return Err(value_error(limit, problem));
     };
     let total = span.checked_mul(stop_phase_count(&entries)).unwrap_or(Duration::MAX);

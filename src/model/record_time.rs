@@ -13,7 +13,10 @@ impl RecordTime {
     /// Truncates `at` to whole seconds.
     pub fn new(at: Timestamp) -> Self {
         let second = Timestamp::from_second(at.as_second()).unwrap_or(at);
-        debug_assert!(second.subsec_nanosecond() == 0, "{second} is no whole second of {at}");
+        debug_assert!(
+            second.subsec_nanosecond() == 0,
+            "{at} was truncated to {second}, which is not a whole second"
+        );
         Self(second)
     }
 

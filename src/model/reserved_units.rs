@@ -133,10 +133,10 @@ pub fn reserved_reason(unit: &UnitName) -> Option<String> {
     let (name, stem, kind) = (unit.as_str(), unit.stem(), unit.suffix());
     let has_prefix = |prefixes: &[&str], text: &str| prefixes.iter().any(|prefix| text.starts_with(prefix));
     if SYSTEMD_CREATED_TYPES.contains(&kind) {
-        return Some(format!("systemd makes every .{kind} unit itself"));
+        return Some(format!("only systemd creates .{kind} units"));
     }
     if name.starts_with("muster-") {
-        return Some("it is Muster's own".into());
+        return Some("the muster- prefix is reserved".into());
     }
     let is_essential = match kind {
         "target" => TARGETS.contains(&stem),
@@ -150,7 +150,8 @@ pub fn reserved_reason(unit: &UnitName) -> Option<String> {
         }
         _ => false,
     };
-    (is_essential || has_prefix(&RESERVED_PREFIXES, name)).then(|| "every machine needs its own".into())
+    (is_essential || has_prefix(&RESERVED_PREFIXES, name))
+        .then(|| "the name is reserved for an essential system unit".into())
 }
 
 #[cfg(test)]

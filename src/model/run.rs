@@ -111,7 +111,7 @@ pub struct RunAssignment {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is no name of a run: {RUN_ID_DIGITS} digits such as 3f80ac12")]
+#[error("invalid run ID \"{0}\": expected {RUN_ID_DIGITS} hexadecimal digits, such as 3f80ac12")]
 pub struct ParseRunIdError(String);
 
 impl RunId {
@@ -125,7 +125,7 @@ impl RunId {
 
     /// Returns the name of the service that executes the command on each machine.
     pub fn unit_name(&self) -> UnitName {
-        format!("muster-run-{self}.service").parse().expect("the name of a unit")
+        format!("muster-run-{self}.service").parse().expect("a run ID forms a valid unit name")
     }
 
     /// Returns the name of the budget that enforces this run's `--max-away` limit.
@@ -235,12 +235,12 @@ impl fmt::Display for ExecutionOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exited(0) => f.write_str("done"),
-            Self::Exited(status) => write!(f, "ended with status {status}"),
-            Self::Killed(signal) => write!(f, "was ended by signal {signal}"),
-            Self::TimedOut => f.write_str("took too long"),
+            Self::Exited(status) => write!(f, "exited with status {status}"),
+            Self::Killed(signal) => write!(f, "was killed by signal {signal}"),
+            Self::TimedOut => f.write_str("timed out"),
             Self::Stopped => f.write_str("was stopped"),
             Self::Refused(reason) => write!(f, "not started: {reason}"),
-            Self::Unknown(reason) => write!(f, "nobody knows: {reason}"),
+            Self::Unknown(reason) => write!(f, "result unknown: {reason}"),
         }
     }
 }

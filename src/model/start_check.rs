@@ -60,8 +60,8 @@ pub(super) fn validate(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
     let sandbox = Sandbox(entries);
     if let (Some(root), Some(other)) = (sandbox.root_option(), sandbox.option_needing_root()) {
         return Err(root.error(format!(
-            "the start check of OnPartition=stop cannot run in this root directory; \
-             add RootDirectoryStartOnly=yes, with which {}= applies to the host's root",
+            "the start check of OnPartition=stop cannot run in this root directory; add RootDirectoryStartOnly=yes, \
+             which makes {}= apply to the host's root",
             other.key
         )));
     }

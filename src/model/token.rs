@@ -76,12 +76,13 @@ pub struct TokenUse {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenRejection {
-    #[error("this token has expired: make another one on a machine that has joined (muster token create)")]
+    #[error("this token has expired; run `muster token create` on a cluster machine to get a new one")]
     Expired,
-    #[error("this token was revoked: make another one on a machine that has joined (muster token create)")]
+    #[error("this token was revoked; run `muster token create` on a cluster machine to get a new one")]
     Revoked,
     /// The token has reached its use limit.
-    #[error("this token was used by {}, and is for no more: make another one on a machine that has joined (muster token create)", by.join(", "))]
+    #[error("this token was used by {} and has reached its use limit; run `muster token create` on a cluster machine to get a \
+     new one", by.join(", "))]
     Used {
         /// Host names of the last few machines that used the token.
         by: Vec<String>,

@@ -56,7 +56,7 @@ impl DirectoryTree {
         let KeyChange { key, index, state } = *change;
         debug_assert!(
             dir.starts_with('/') && !dir.ends_with('/'),
-            "\"{dir}\" is not how a directory is named"
+            "directory \"{dir}\" must have a leading slash and no trailing slash"
         );
         let (existed, count) = (self.exists, self.files.len());
         let value = match state {

@@ -34,7 +34,7 @@ impl fmt::Display for DesiredUnitState {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is none of inactive, loaded, launched")]
+#[error("invalid desired state \"{0}\": expected inactive, loaded or launched")]
 pub struct ParseDesiredStateError(String);
 
 impl FromStr for DesiredUnitState {

@@ -36,17 +36,17 @@ impl UnitFileEntry {
 /// A syntax error or an invalid cluster option in a unit file. Line numbers start at 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitFileError {
-    #[error("the file is empty, which systemd takes for a mask (systemd.unit(5))")]
+    #[error("the file is empty, so systemd would treat the unit as masked (systemd.unit(5))")]
     Empty,
     #[error("line {line}: \"{text}\" is neither [Section] nor Key=value")]
     Syntax { line: usize, text: String },
     /// A line contains a control character other than tab.
-    #[error("line {line}: a unit file is text, and this line holds a byte that is not: {byte:#04x}")]
+    #[error("line {line}: invalid control character {byte:#04x}; a unit file must be plain text")]
     Binary { line: usize, byte: u8 },
     #[error("line {line} is longer than {MAX_LINE_BYTES} bytes")]
     LineTooLong { line: usize },
     /// An assignment before the first section.
-    #[error("line {line}: {key}= stands before the first [Section]")]
+    #[error("line {line}: {key}= appears before the first [Section]")]
     NoSection { line: usize, key: String },
     /// An unknown option in `[X-Fleet]` or `[X-Muster]`.
     #[error("line {line}: [{section}] has no option {key}={}", meant.map(|meant| format!(": did you mean {meant}=?")).unwrap_or_default())]
@@ -95,7 +95,10 @@ pub fn validate_manageable(text: &str) -> Result<(), UnitFileError> {
     let mut refuses = ["RefuseManualStart", "RefuseManualStop"].into_iter().filter_map(last);
     match refuses.find(|entry| parse_bool(&entry.value) == Some(true)) {
         None => Ok(()),
-        Some(entry) => Err(entry.error("the cluster could not do that".into())),
+        Some(entry) => {
+            Err(entry
+                .error("not supported, because the cluster must be able to start and stop the unit".into()))
+        }
     }
 }
 
@@ -224,7 +227,7 @@ fn is_comment(line: &str) -> bool {
 /// Returns the hex SHA-1 of a unit file, under which the file is stored.
 pub fn hash(text: &str) -> String {
     let hash: String = Sha1::digest(text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-    debug_assert!(hash.len() == 40, "{hash} is no SHA-1");
+    debug_assert!(hash.len() == 40, "{hash} is not a SHA-1 hash");
     hash
 }
 

@@ -18,7 +18,7 @@ const FORMAT_VERSION: u16 = 1;
 
 /// Recovery advice appended to errors about a corrupt data directory.
 pub const DAMAGE_ADVICE: &str =
-    "remove this member from the cluster, empty its data folder and add it again, or restore a backup";
+    "remove this member from the cluster, empty its data directory and add it again, or restore a backup";
 
 /// File and directory names that show that a node has already used a data directory.
 const DATA_DIR_ENTRIES: [&str; 4] = ["log", "state", "snapshots", "watermark"];
@@ -33,8 +33,8 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
         None if DATA_DIR_ENTRIES.iter().any(|name| data_dir.join(name).exists()) => {
             let path = data_dir.join(FILE_NAME);
             let message = format!(
-                "{}: damaged: it is missing, though there is data; or a version before 0.1 wrote that, which is not \
-                 read any more (take a backup with that version and restore it with this one); otherwise {DAMAGE_ADVICE}",
+                "{}: damaged: the file is missing, but the directory contains data. If a version before 0.1 wrote the \
+                 data, take a backup with that version and restore it with this one; otherwise {DAMAGE_ADVICE}",
                 path.display()
             );
             Err(io::Error::new(io::ErrorKind::InvalidData, message))
@@ -83,7 +83,7 @@ pub(super) fn parse(bytes: &[u8]) -> io::Result<Version> {
         }
         _ if !checksum_matches => Err(invalid_data(&"damaged: its checksum is wrong")),
         Ok(Some((line, _))) => Ok(line.version),
-        Ok(None) => Err(invalid_data(&"damaged: it has no first line")),
+        Ok(None) => Err(invalid_data(&"damaged: its header line is missing")),
         Err(error) => Err(invalid_data(&error)),
     }
 }

@@ -89,11 +89,11 @@ impl MetadataStore {
 
 pub(super) fn decode_value<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> io::Result<T> {
     let invalid_data =
-        |message| io::Error::new(io::ErrorKind::InvalidData, format!("{key} beside the log: {message}"));
+        |message| io::Error::new(io::ErrorKind::InvalidData, format!("member metadata {key}: {message}"));
     let Some((&FORMAT_VERSION, fields)) = bytes.split_first() else {
         let version = bytes.first().copied().unwrap_or_default();
         return Err(invalid_data(format!(
-            "damaged: its form is {version}, and this one reads form {FORMAT_VERSION}"
+            "damaged: found format {version}, expected format {FORMAT_VERSION}"
         )));
     };
     format::decode(fields).map_err(|error| invalid_data(format!("damaged: {error}")))
@@ -109,7 +109,7 @@ fn open_error(directory: &Path, error: sled::Error) -> io::Error {
         sled::Error::Io(error) => io::Error::new(error.kind(), format!("{directory}: {error}")),
         other => io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("damaged {directory}: sled cannot read it: {other}"),
+            format!("damaged {directory}: cannot open the sled database: {other}"),
         ),
     }
 }

@@ -83,53 +83,53 @@ impl RaftLayerMetrics {
             leader_changes: new_counter(
                 r,
                 "etcd_server_leader_changes_seen_total",
-                "Leaders that were seen to come.",
+                "Number of leader changes seen.",
             )?,
             flush: time_histogram(
                 r,
                 "etcd_disk_wal_fsync_duration_seconds",
-                "How long flushes of raft's log took.",
+                "Duration of Raft log flushes.",
                 14,
             )?,
             append: time_histogram(
                 r,
                 "muster_disk_append_duration_seconds",
-                "From an append to raft's log until it was durable.",
+                "Time until a Raft log append is durable.",
                 14,
             )?,
             flush_appends: size_histogram(
                 r,
                 "muster_disk_flush_appends",
-                "Appends that one flush made durable.",
+                "Number of appends per Raft log flush.",
                 8,
             )?,
             log_bytes: new_counter(
                 r,
                 "etcd_disk_wal_write_bytes_total",
-                "Bytes of entries written to raft's log.",
+                "Bytes of entries written to the Raft log.",
             )?,
             batch_commands: size_histogram(
                 r,
                 "muster_raft_batch_commands",
-                "Commands in one entry of the log.",
+                "Number of commands per Raft log entry.",
                 10,
             )?,
             snapshot_save: time_histogram(
                 r,
                 "etcd_debugging_snap_save_total_duration_seconds",
-                "How long writing snapshots took.",
+                "Time taken to write a snapshot.",
                 16,
             )?,
             snapshot_install: time_histogram(
                 r,
                 "muster_snapshot_install_duration_seconds",
-                "How long loading received snapshots took.",
+                "Time taken to load a received snapshot.",
                 16,
             )?,
             log_full: new_counter(
                 r,
                 "muster_disk_writes_held_total",
-                "Times that writers had to wait until a snapshot made room for the log.",
+                "Number of times the Raft log reached its disk limit and blocked writes until a snapshot completed.",
             )?,
             installing: new_gauge(
                 r,
@@ -160,13 +160,11 @@ fn register_peer_metrics(r: &Registry) -> prometheus::Result<(HistogramVec, IntC
     let to = &["To"];
     let round_trip = duration_options(
         "etcd_network_peer_round_trip_time_seconds",
-        "From an AppendEntries to its answer.",
+        "Round-trip time of AppendEntries requests.",
         14,
     )?;
-    let send_failures = Opts::new(
-        "etcd_network_peer_sent_failures_total",
-        "Messages to a member that were not delivered or not answered in time.",
-    );
+    let send_failures =
+        Opts::new("etcd_network_peer_sent_failures_total", "Messages to a member that failed or timed out.");
     Ok((
         register_metric(r, HistogramVec::new(round_trip, to)?)?,
         register_metric(r, IntCounterVec::new(send_failures, to)?)?,

@@ -59,7 +59,7 @@ pub struct RaftNode {
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The deadline passed. A proposal may still take effect.
-    #[error("no leader with a quorum answered in time")]
+    #[error("timed out waiting for a leader with a quorum")]
     TimedOut,
     /// No leader with a quorum was reachable. Nothing was proposed.
     #[error("no leader")]
@@ -96,8 +96,8 @@ impl RaftNode {
         // Entries in neither the log nor the snapshot are lost. Refuse to start with incomplete state.
         let applied = state.read().applied;
         if log.last_purged_id() > applied {
-            let message =
-                "damaged: the log begins behind the newest snapshot; a snapshot is missing in snapshots/";
+            let message = "damaged: entries between the newest snapshot and the start of the log are lost; a snapshot is \
+                 missing in snapshots/";
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let statistics = Arc::new(RaftStatistics::new(metrics));
@@ -126,7 +126,7 @@ impl RaftNode {
         let holds = peers.purge_holds().clone();
         let compacting =
             compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.kept_entries());
-        tasks.spawn(&signal, "compaction of the log", compacting);
+        tasks.spawn(&signal, "log compaction", compacting);
         let watcher =
             revocation::watch_revocations(state.clone(), peers.dialer().clone(), revocations.clone());
         tasks.spawn(&signal, "revocation tracking", watcher);
@@ -290,7 +290,7 @@ impl RaftNode {
         let mut applied = self.state.watch_applied();
         match tokio::time::timeout_at(deadline.into(), applied.wait_for(|applied| *applied >= index)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(NodeError::Stopped("its state machine is gone".into())),
+            Ok(Err(_)) => Err(NodeError::Stopped("its state machine has shut down".into())),
             Err(_) => Err(NodeError::TimedOut),
         }
     }
@@ -397,7 +397,7 @@ impl RaftNode {
             return PeerResponse::NoQuorum;
         }
         if tokio::time::timeout(LOG_SPACE_TIMEOUT, self.log.disk_limit().wait_below_limit()).await.is_err() {
-            return PeerResponse::Failed("the leader's log has no room until a snapshot is finished".into());
+            return PeerResponse::Failed("the leader's log is full until a snapshot completes".into());
         }
         // The request may have reached a follower, which must not advance the cluster clock.
         let clock = if self.is_leader() { self.advance_clock() } else { self.read_clock() };
@@ -437,7 +437,7 @@ impl RaftNode {
         tokio::select! {
             biased;
             // Checked first: a panic also stops Raft, and is the root cause.
-            task_name = self.state.panic_signal().wait_for_panic() => format!("a panic ended {task_name}"),
+            task_name = self.state.panic_signal().wait_for_panic() => format!("{task_name} panicked"),
             reason = self.wait_for_raft_failure() => reason,
         }
     }

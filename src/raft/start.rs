@@ -27,10 +27,10 @@ impl RaftNode {
             "the heartbeat timer",
             election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval),
         );
-        node.spawn_supervised("the pinging of members", ping::run(node.clone()));
-        node.spawn_supervised("the reconciliation of members", reconcile::run(node.clone()));
+        node.spawn_supervised("the member ping task", ping::run(node.clone()));
+        node.spawn_supervised("membership reconciliation", reconcile::run(node.clone()));
         node.spawn_supervised("removal detection", rejection_monitor::run(node.clone()));
-        node.spawn_supervised("the record of the founding", record_bootstrap::run(node.clone()));
+        node.spawn_supervised("the bootstrap record task", record_bootstrap::run(node.clone()));
         Ok(node)
     }
 }

@@ -52,12 +52,14 @@ impl RaftNode {
     /// Explains to an operator why this node makes no progress.
     pub fn waiting_reason(&self) -> String {
         let rejections = self.peers.registry().recent_rejections();
-        let refused: Vec<String> =
-            rejections.values().map(|r| format!("member {:x} refuses it: {}", r.by, r.refusal)).collect();
+        let refused: Vec<String> = rejections
+            .values()
+            .map(|r| format!("member {:x} rejects this member: {}", r.by, r.refusal))
+            .collect();
         let leader = match (self.leader(), self.acting_leader()) {
-            (_, Some(leader)) => format!("member {leader:x} leads, but has not answered yet"),
-            (Some(leader), None) => format!("member {leader:x} led, and is not heard any more"),
-            (None, None) => "a majority of the members must be there to elect one".into(),
+            (_, Some(leader)) => format!("leader {leader:x} has not responded yet"),
+            (Some(leader), None) => format!("lost contact with leader {leader:x}"),
+            (None, None) => "a majority of the members must be reachable to elect a leader".into(),
         };
         std::iter::once(leader).chain(refused).collect::<Vec<_>>().join("; ")
     }

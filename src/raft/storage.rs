@@ -65,13 +65,13 @@ impl Storage {
         let log = LogStore::open(data_dir, identity.is_some(), metrics.clone())?;
         let newest = snapshot_dir.newest_path()?;
         if identity.is_none() && (newest.is_some() || !log.is_untouched()) {
-            let message = format!("damaged {}/state: it does not say whose the log is", data_dir.display());
+            let message = format!("damaged {}/state: the member identity is missing", data_dir.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let record = join_record::read(&metadata)?;
         if record.is_none() && log.has_vote() {
             let message =
-                format!("damaged {}/state: it does not say who founded the cluster", data_dir.display());
+                format!("damaged {}/state: the record of joining the cluster is missing", data_dir.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let data_dir_id = join_record::data_dir_id(&metadata)?;
@@ -136,8 +136,8 @@ fn require_free_bytes(directory: &Path, needed: u64) -> io::Result<()> {
     if disk.blocks() > 0 && free < needed {
         let [free, needed] = [free, needed].map(|bytes| bytes.div_ceil(1 << 20));
         let message = format!(
-            "No space left on device: {free} MiB are free, but the next segment of the log and the next snapshot take \
-             {needed} MiB; make room and start again"
+            "No space left on device: {free} MiB are free, but the next log segment and snapshot need {needed} MiB; \
+             free up disk space and restart"
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }

@@ -20,14 +20,15 @@ pub enum RebootError {
     #[error(transparent)]
     Semaphore(#[from] SemaphoreError),
     /// Every compare-and-swap attempt on the lock lost a race.
-    #[error("the reboot lock was changed by others {0} times in a row")]
+    #[error("cannot update the reboot lock: {0} attempts in a row conflicted with concurrent changes")]
     Contended(u32),
     #[error(
-        "there is no group \"{0}\" of machines: no coordinator has it in its settings, and nobody has set its maximum"
+        "reboot group \"{0}\" does not exist; set `group` in a machine's [rebootd] settings, or create the group with \
+         `muster reboot set-max`"
     )]
     NoGroup(String),
     /// A record is malformed, possibly after a manual edit.
-    #[error("the value of {key} is not understood: {cause}")]
+    #[error("cannot parse the value of {key}: {cause}")]
     Record { key: String, cause: serde_json::Error },
     /// A call to systemd or logind failed.
     #[error("{}", format_error_chain(.0))]
@@ -39,7 +40,7 @@ pub enum RebootError {
     #[error(transparent)]
     Duplicate(#[from] DuplicateMachineId),
     /// The machine has an unfinished reboot in its former group.
-    #[error("this machine has yet to finish its reboot in group {0}")]
+    #[error("this machine has an unfinished reboot in group {0}")]
     Unfinished(RebootGroup),
     /// A bug in the coordinator.
     #[error(transparent)]

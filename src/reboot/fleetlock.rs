@@ -132,7 +132,7 @@ fn parse_request(
         ));
     }
     let body: FleetLockBody = serde_json::from_slice(request.body()).map_err(|error| {
-        FleetLockError::bad_request("invalid_client_identity", format!("the body: {error}"))
+        FleetLockError::bad_request("invalid_client_identity", format!("invalid request body: {error}"))
     })?;
     let FleetLockParams { id, group } = body.client_params;
     let id = id
@@ -143,7 +143,7 @@ fn parse_request(
     let group = parsed.ok_or_else(|| {
         FleetLockError::bad_request(
             "invalid_client_identity",
-            format!("group: expected letters, digits, . and -, not \"{group}\""),
+            format!("invalid group \"{group}\": expected letters, digits, . and -"),
         )
     })?;
     Ok((action, FleetLockClient { id, group }))

@@ -51,9 +51,9 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
         .map(|m| m.name.as_str())
         .collect();
     let detail = match members.len() {
-        1 | 2 => "; [rebootd] keep_quorum = false allows that".to_string(),
+        1 | 2 => "; set [rebootd] keep_quorum = false to reboot anyway".to_string(),
         _ if missing.is_empty() => String::new(),
-        _ => format!(" ({} away)", missing.join(", ")),
+        _ => format!(" ({} unavailable)", missing.join(", ")),
     };
     let unresolved = members.iter().find(|m| m.unresolved);
     let down = members
@@ -65,7 +65,7 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
         (None, None) => String::new(),
     };
     Err(format!(
-        "{QUORUM_AT_RISK}: {remaining} of {} members would stay, {majority} are needed{detail}{advice}",
+        "{QUORUM_AT_RISK}: {remaining} of {} members would remain, {majority} are needed{detail}{advice}",
         members.len()
     ))
 }
@@ -75,8 +75,8 @@ pub fn check_system_state(before: Option<&str>, current: &str) -> Result<(), Str
     match before {
         _ if current == "running" => Ok(()),
         Some(before) if before == current && !is_transitional(current) => Ok(()),
-        Some(before) => Err(format!("systemd says {current}, before the reboot it said {before}")),
-        None => Err(format!("systemd says {current}, not running")),
+        Some(before) => Err(format!("the system state is {current}, but was {before} before the reboot")),
+        None => Err(format!("the system state is {current}, expected running")),
     }
 }
 
@@ -89,20 +89,22 @@ pub fn is_transitional(state: &str) -> bool {
 pub fn check_local_member(members: &[StoreMemberHealth]) -> Result<(), String> {
     let Some(local) = members.iter().find(|member| member.is_local) else { return Ok(()) };
     if !local.healthy {
-        return Err(format!("the store's member {} on this machine is not healthy", local.name));
+        return Err(format!("store member {} on this machine is unhealthy", local.name));
     }
     let others = members.iter().filter(|member| !member.is_local);
     let Some(target) = others.clone().filter_map(|member| member.index).max() else {
         return if others.count() == 0 {
             Ok(())
         } else {
-            Err("no other member of the store says how far it is".into())
+            Err("no other store member reports its index".into())
         };
     };
     match local.index {
         Some(index) if index >= target => Ok(()),
-        Some(index) => Err(format!("the store's member {} is at index {index} of {target}", local.name)),
-        None => Err(format!("the store's member {} does not say how far it is", local.name)),
+        Some(index) => {
+            Err(format!("store member {} is catching up: at index {index} of {target}", local.name))
+        }
+        None => Err(format!("store member {} does not report its index", local.name)),
     }
 }
 

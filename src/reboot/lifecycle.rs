@@ -33,7 +33,7 @@ pub enum RebootEvent {
 
 /// An event that is not allowed in a phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{event:?} cannot happen while {phase}")]
+#[error("invalid reboot event {event:?} in phase {phase}")]
 pub struct InvalidTransition {
     pub phase: RebootPhase,
     pub event: RebootEvent,

@@ -33,20 +33,20 @@ pub fn choose(
 ) -> Result<(RebootMethod, &'static str), &'static str> {
     match configured {
         Some(RebootMethod::SoftReboot) if !capabilities.soft_reboot => {
-            Err("this machine's systemd knows no soft-reboots")
+            Err("this machine's systemd does not support soft-reboot")
         }
         Some(RebootMethod::Kexec) if !capabilities.kexec => Err("no kernel is loaded for kexec"),
-        Some(method) => Ok((method, "it is set so")),
+        Some(method) => Ok((method, "set in the configuration")),
         None => Ok(match scope {
             RebootScope::Userspace if capabilities.soft_reboot => {
                 (RebootMethod::SoftReboot, "only programs and libraries have changed")
             }
             RebootScope::Userspace | RebootScope::Kernel if capabilities.kexec => {
-                (RebootMethod::Kexec, "a kernel is loaded")
+                (RebootMethod::Kexec, "a kernel is loaded for kexec")
             }
-            RebootScope::Userspace => (RebootMethod::Reboot, "this machine can do nothing cheaper"),
+            RebootScope::Userspace => (RebootMethod::Reboot, "neither soft-reboot nor kexec is available"),
             RebootScope::Kernel => (RebootMethod::Reboot, "the kernel has changed"),
-            RebootScope::All => (RebootMethod::Reboot, "nobody says what has changed"),
+            RebootScope::All => (RebootMethod::Reboot, "the changes are unknown or need a full reboot"),
         }),
     }
 }

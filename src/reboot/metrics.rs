@@ -27,16 +27,16 @@ pub fn render(
     let count = |predicate: fn(&super::overview::MachineRebootStatus) -> bool| {
         i64::try_from(overview.machines.iter().filter(|status| predicate(status)).count()).unwrap_or(i64::MAX)
     };
-    add_gauge("lock_slots", "How many machines of the group may be away.", overview.max);
-    add_gauge("lock_holders", "How many hold the lock.", count(|status| status.holds));
+    add_gauge("lock_slots", "Maximum number of machines in the group that may reboot at once.", overview.max);
+    add_gauge("lock_holders", "Number of machines that hold the reboot lock.", count(|status| status.holds));
     add_gauge(
         "lock_waiting",
-        "How many are on their way without it.",
+        "Number of machines with a pending reboot that do not hold the lock.",
         count(|status| !status.holds && status.is_pending()),
     );
     add_gauge(
         "stopped",
-        "Machines that have not become well, which stop the roll-out.",
+        "Number of unhealthy machines that block the rollout.",
         count(|status| status.stuck),
     );
     add_gauge("paused", "Whether the group's reboots are paused.", i64::from(overview.paused.is_some()));
@@ -45,13 +45,17 @@ pub fn render(
         "Whether this machine needs a reboot.",
         i64::from(pending.is_some() || required.is_some()),
     );
-    add_gauge("required_since_seconds", "Since when, in seconds since 1970; 0 if it is not.", since);
+    add_gauge(
+        "required_since_seconds",
+        "Unix time since which this machine has needed a reboot; 0 if it needs none.",
+        since,
+    );
     add_gauge(
         "required_for_seconds",
-        "For how long that is so.",
+        "Seconds for which this machine has needed a reboot; 0 if it needs none.",
         i64::try_from(waited_seconds).unwrap_or(i64::MAX),
     );
-    add_gauge("window_open", "Whether this machine may reboot at this time.", i64::from(is_window_open));
+    add_gauge("window_open", "Whether this machine's reboot window is open.", i64::from(is_window_open));
     metrics.to_string()
 }
 

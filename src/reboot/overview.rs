@@ -22,7 +22,7 @@ const PHASE_LOCKED: &str = "locked";
 const PHASE_REQUESTED: &str = "requested";
 /// `waits_for` text in the `requested` pseudo-phase.
 const UNANSWERED_REQUEST_HINT: &str =
-    "its rebootd has not taken it up: does it run, with this group in its settings?";
+    "rebootd has not picked up the request; check that it is running and configured for this group";
 /// Seconds that rebootd normally has to pick up a new request.
 const PICKUP_GRACE_SECONDS: u64 = 10;
 /// Pseudo-phase: a trigger is present but ignored because of an earlier reboot.
@@ -200,7 +200,7 @@ async fn present_machines(client: &Client) -> Result<BTreeSet<MachineId>, Reboot
             Ok(names.filter_map(|node| node.key.rsplit('/').next()?.parse().ok()).collect())
         }
         Err(error) if error.is_not_found() => Ok(BTreeSet::new()),
-        Err(cause) => Err(RebootError::store("read which machines are there")(cause)),
+        Err(cause) => Err(RebootError::store("list the registered machines")(cause)),
     }
 }
 

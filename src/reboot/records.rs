@@ -35,23 +35,23 @@ impl RebootRecords {
 
     /// Returns the record of a machine's reboot in progress, if any.
     pub async fn read_reboot(&self, id: &MachineId) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
-        let (response, _) = self.read(&self.group.record_key(id), "read the record of a reboot").await?;
+        let (response, _) = self.read(&self.group.record_key(id), "read the reboot record").await?;
         response.map(|response| parse_record(&response.node)).transpose()
     }
 
     /// Writes a machine's reboot record and returns its index. Safe to repeat.
     pub async fn put_reboot(&self, id: &MachineId, record: &RebootRecord) -> Result<u64, RebootError> {
-        let response = self.put(&self.group.record_key(id), record, "write the record of a reboot").await?;
+        let response = self.put(&self.group.record_key(id), record, "write the reboot record").await?;
         Ok(response.node.modified_index)
     }
 
     pub async fn remove_reboot(&self, id: &MachineId) -> Result<(), RebootError> {
-        self.remove(&self.group.record_key(id), None, "remove the record of a reboot").await
+        self.remove(&self.group.record_key(id), None, "remove the reboot record").await
     }
 
     /// Removes another machine's record unless it has changed since `index`. Returns whether the record is gone.
     pub async fn remove_reboot_at(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
-        self.remove(&self.group.record_key(id), Some(index), "remove the record of a reboot").await?;
+        self.remove(&self.group.record_key(id), Some(index), "remove the reboot record").await?;
         Ok(self.read_reboot(id).await?.is_none())
     }
 
@@ -66,7 +66,7 @@ impl RebootRecords {
         id: &MachineId,
     ) -> Result<Indexed<Option<Indexed<RebootRequest>>>, RebootError> {
         let key = self.group.request_key(id);
-        let (response, index) = self.read(&key, "read the request for a reboot").await?;
+        let (response, index) = self.read(&key, "read the reboot request").await?;
         let Some(response) = response else { return Ok((None, index)) };
         let request = RebootRequest::parse(value_or_empty(&response.node.value))
             .map_err(|cause| RebootError::Record { key, cause })?;
@@ -74,14 +74,13 @@ impl RebootRecords {
     }
 
     pub async fn put_request(&self, id: &MachineId, request: &RebootRequest) -> Result<u64, RebootError> {
-        let response =
-            self.put(&self.group.request_key(id), request, "write the request for a reboot").await?;
+        let response = self.put(&self.group.request_key(id), request, "write the reboot request").await?;
         Ok(response.node.modified_index)
     }
 
     /// Removes a request. With `index`, removes it only if it is unchanged since then.
     pub async fn remove_request(&self, id: &MachineId, index: Option<u64>) -> Result<(), RebootError> {
-        self.remove(&self.group.request_key(id), index, "remove the request for a reboot").await
+        self.remove(&self.group.request_key(id), index, "remove the reboot request").await
     }
 
     pub async fn list_requests(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRequest>>, RebootError> {
@@ -123,7 +122,7 @@ impl RebootRecords {
         info: &RebootdInfo,
     ) -> Result<RebootdInfo, RebootError> {
         let key = self.group.rebootd_info_key(id);
-        let (stored, _) = self.read(&key, "read what a coordinator says of itself").await?;
+        let (stored, _) = self.read(&key, "read the machine's rebootd record").await?;
         let stored = stored.and_then(|response| {
             serde_json::from_str::<RebootdInfo>(value_or_empty(&response.node.value)).ok()
         });
@@ -142,7 +141,7 @@ impl RebootRecords {
             required.since = before.since;
         }
         if stored.as_ref() != Some(&info) {
-            self.put(&key, &info, "write what a coordinator says of itself").await?;
+            self.put(&key, &info, "write the machine's rebootd record").await?;
         }
         Ok(info)
     }
@@ -162,13 +161,13 @@ impl RebootRecords {
     /// Returns the group's slot limit if it is set as a percentage.
     pub async fn read_percentage_limit(&self) -> Result<Option<MaxUnavailable>, RebootError> {
         let (response, _) =
-            self.read(&self.group.max_unavailable_key(), "read how many of the group may be away").await?;
+            self.read(&self.group.max_unavailable_key(), "read the group's percentage limit").await?;
         Ok(response.and_then(|response| value_or_empty(&response.node.value).trim().parse().ok()))
     }
 
     /// Sets the percentage limit, or removes it if `None`.
     pub async fn put_percentage_limit(&self, limit: Option<MaxUnavailable>) -> Result<(), RebootError> {
-        let (key, operation) = (self.group.max_unavailable_key(), "write how many of the group may be away");
+        let (key, operation) = (self.group.max_unavailable_key(), "write the group's percentage limit");
         match limit {
             Some(limit) => {
                 let options = PutOptions { value: Some(limit.to_string()), ..PutOptions::default() };
@@ -181,7 +180,7 @@ impl RebootRecords {
     /// Returns the pause that applies to a machine: the group's, or else its own.
     pub async fn effective_pause(&self, id: &MachineId) -> Result<Option<RebootPause>, RebootError> {
         for key in [self.group.pause_key(), self.group.machine_pause_key(id)] {
-            if let (Some(response), _) = self.read(&key, "read whether reboots are paused").await? {
+            if let (Some(response), _) = self.read(&key, "check whether reboots are paused").await? {
                 return Ok(Some(parse_record(&response.node)?.0));
             }
         }
@@ -194,7 +193,7 @@ impl RebootRecords {
     }
 
     pub async fn group_pause(&self) -> Result<Option<RebootPause>, RebootError> {
-        let (response, _) = self.read(&self.group.pause_key(), "read whether reboots are paused").await?;
+        let (response, _) = self.read(&self.group.pause_key(), "check whether reboots are paused").await?;
         response.map(|response| Ok(parse_record(&response.node)?.0)).transpose()
     }
 
@@ -211,8 +210,8 @@ impl RebootRecords {
     /// Removes a machine's pause, or the group's if `id` is `None`. Returns whether it existed.
     pub async fn remove_pause(&self, id: Option<&MachineId>) -> Result<bool, RebootError> {
         let key = id.map_or_else(|| self.group.pause_key(), |id| self.group.machine_pause_key(id));
-        let existed = self.read(&key, "read whether reboots are paused").await?.0.is_some();
-        self.remove(&key, None, "end the pause of reboots").await?;
+        let existed = self.read(&key, "check whether reboots are paused").await?.0.is_some();
+        self.remove(&key, None, "resume reboots").await?;
         Ok(existed)
     }
 
@@ -264,7 +263,7 @@ impl RebootRecords {
         directory: &str,
         parse: impl Fn(&str) -> Result<T, serde_json::Error>,
     ) -> Result<BTreeMap<MachineId, Indexed<T>>, RebootError> {
-        let (response, _) = self.read(directory, "list the records of reboots").await?;
+        let (response, _) = self.read(directory, "list the reboot records").await?;
         let mut records = BTreeMap::new();
         for node in response.into_iter().flat_map(|response| response.node.nodes) {
             let name = node.key.rsplit('/').next().unwrap_or_default();

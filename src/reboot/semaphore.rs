@@ -27,16 +27,16 @@ pub enum SemaphoreChange {
 #[derive(Debug, thiserror::Error)]
 pub enum SemaphoreError {
     /// The document is invalid JSON, lacks `max`, or has a holder that is not a machine id.
-    #[error("the reboot lock's document is not understood: {cause}: {text}")]
+    #[error("cannot parse the reboot lock: {cause}: {text}")]
     Document {
         /// The document as read.
         text: String,
         cause: serde_json::Error,
     },
     /// All slots are taken by others.
-    #[error("the lock is taken: {} of at most {max}, by {}", holders.len(), format_holders(holders))]
+    #[error("the lock is taken: {} of {max} slots held by {}", holders.len(), format_holders(holders))]
     Full { max: i64, holders: Vec<MachineId> },
-    #[error("the maximum must be at least 1, not {0}: with less nobody could ever reboot")]
+    #[error("the maximum must be at least 1, not {0}")]
     Max(i64),
 }
 
@@ -78,7 +78,8 @@ impl RebootSemaphore {
             holders: Some(self.holders.clone()),
             others: self.unknown_fields.clone(),
         };
-        serde_json::to_string(&document).unwrap_or_else(|e| unreachable!("numbers and strings: {e}"))
+        serde_json::to_string(&document)
+            .unwrap_or_else(|e| unreachable!("numbers and strings always serialize: {e}"))
     }
 
     /// Returns the number of slots.

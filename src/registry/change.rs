@@ -152,7 +152,11 @@ pub(super) async fn replica_error(
     let stored = text::read_record(client, &template).await?;
     let count = stored.and_then(|stored| replicas::count(&template, &stored.record)).unwrap_or_default();
     let is_replica = replicas::instance_names(&template, count).any(|name| name == *unit);
-    let reason = || format!("it is one of {count} replicas: name {template}, or see muster unit scale");
+    let reason = || {
+        format!(
+            "the unit is one of {count} replicas; specify the template {template}, or run `muster unit scale`"
+        )
+    };
     Ok(is_replica.then(|| RegistryError::refused(unit, reason())))
 }
 

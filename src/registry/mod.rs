@@ -18,10 +18,10 @@ use crate::ids::UnitName;
 pub enum RegistryError {
     #[error(transparent)]
     Store(#[from] ClientError),
-    #[error("{0} is not known: muster unit ls -a lists all")]
+    #[error("unit {0} not found; run `muster unit ls -a` to list all units")]
     UnknownUnit(UnitName),
     /// Every compare-and-swap attempt lost to a concurrent change.
-    #[error("{0}: others keep changing it; nothing was done")]
+    #[error("cannot update {0}: too many concurrent changes; nothing was changed")]
     Conflict(String),
     /// The unit or the change failed validation.
     #[error("{0}")]

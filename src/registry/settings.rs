@@ -16,7 +16,7 @@ pub async fn update_machine_settings(
 ) -> Result<bool, RegistryError> {
     let key = model::machine_settings_key(id);
     let corruption_error =
-        |error: serde_json::Error| RegistryError::Corrupt(format!("{key} cannot be read: {error}"));
+        |error: serde_json::Error| RegistryError::Corrupt(format!("cannot parse {key}: {error}"));
     for _ in 0..MAX_CAS_ATTEMPTS {
         let (text, index) = match client.get(&key, &GetOptions::linearizable()).await {
             Ok(response) => (response.node.value, Some(response.node.modified_index)),

@@ -21,7 +21,7 @@ async fn require_monotonic_ttl(
     if record.partition == PartitionPolicy::Keep || client.member_statuses().await?.is_some() {
         return Ok(());
     }
-    let reason = "OnPartition=stop needs a store of Muster: on others a clock that jumps could have the unit run twice";
+    let reason = "OnPartition=stop requires a Muster store: with other stores, a clock jump could make the unit run twice";
     Err(RegistryError::refused(unit, reason))
 }
 

@@ -27,7 +27,7 @@ pub struct ParsedUnit {
 pub async fn read_record(client: &Client, unit: &UnitName) -> Result<Option<StoredUnit>, RegistryError> {
     let Some((text, index)) = read_raw_record(client, unit).await? else { return Ok(None) };
     let record = serde_json::from_str(&text).map_err(|error| {
-        RegistryError::Corrupt(format!("{} cannot be read: {error}", model::unit_record_key(unit)))
+        RegistryError::Corrupt(format!("cannot parse {}: {error}", model::unit_record_key(unit)))
     })?;
     Ok(Some(StoredUnit { record, index }))
 }
@@ -60,7 +60,7 @@ pub async fn read_text(client: &Client, unit: &UnitName, hash: &str) -> Result<S
     match client.get(&model::unit_file_key(hash), &GetOptions::linearizable()).await {
         Ok(response) => Ok(response.node.value.unwrap_or_default()),
         Err(error) if error.is_not_found() => Err(RegistryError::Corrupt(format!(
-            "{unit}: the store has no text {hash}; submit it with --replace"
+            "{unit}: unit file {hash} is missing from the store; submit the unit again with --replace"
         ))),
         Err(error) => Err(error.into()),
     }

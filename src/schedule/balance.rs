@@ -29,7 +29,7 @@ pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
                     cluster.machines.get(id).map_or(id.short().into(), |machine| machine.hostname.clone())
                 };
                 let reason =
-                    format!("evens out: {} had {load} units, {} {target_load}", name(from), name(to));
+                    format!("rebalanced: {} had {load} units, {} had {target_load}", name(from), name(to));
                 return Some(PlacementAction::Place { unit: unit.clone(), machine: to.clone(), reason });
             }
         }

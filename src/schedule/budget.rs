@@ -24,11 +24,12 @@ pub enum BudgetError {
     },
     /// The stored budget is invalid, perhaps after a manual edit.
     #[error(
-        "budget {name} cannot be read: {cause}: muster budget set writes it anew, muster budget rm removes it"
+        "budget {name} cannot be read: {cause}; run `muster budget set` to overwrite it or `muster budget rm` to \
+         remove it"
     )]
     Unreadable { name: String, cause: serde_json::Error },
     /// Every compare-and-swap lost to a concurrent write.
-    #[error("budget {0} is changed by others all the time")]
+    #[error("budget {0} cannot be updated: too many concurrent changes")]
     Contended(String),
     #[error("cannot read or change the budgets: {0}")]
     Store(#[from] ClientError),

@@ -20,7 +20,7 @@ impl ClusterState {
     ) {
         debug_assert!(
             !changed.keys().any(UnitName::is_template),
-            "what a template stands for has changed as well"
+            "a changed template affects its replicas and requires a full read"
         );
         let (mut units, mut schedule) = (BTreeMap::new(), BTreeMap::new());
         let (mut machines, mut assignments) = (BTreeMap::new(), BTreeMap::new());

@@ -297,7 +297,7 @@ fn parse_records<T: DeserializeOwned>(
                 into.insert(unit, record);
             }
             Err(error) => {
-                errors.insert(unit, format!("{key} cannot be read: {error}"));
+                errors.insert(unit, format!("cannot parse {key}: {error}"));
             }
         }
     }

@@ -291,7 +291,9 @@ impl<'a> ActiveEngine<'a> {
                     let voters = members.into_iter().filter(|member| !member.is_learner);
                     snapshot.runs.members = Some(voters.map(|member| member.client_urls).collect());
                 }
-                Err(error) => tracing::debug!(%error, "cannot list the store's members; careful runs wait"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot list the store members; runs with --max-away or --budget are delayed")
+                }
             }
         }
         snapshot
@@ -428,7 +430,7 @@ impl<'a> ActiveEngine<'a> {
     /// Returns whether absent machines count as dead and, if not, when to check again.
     fn may_declare_dead(&self) -> (bool, Option<Instant>) {
         let from = {
-            let reachability = self.engine.reachability.lock().expect("contact lock poisoned");
+            let reachability = self.engine.reachability.lock().expect("reachability lock poisoned");
             reachability.may_declare_dead_from()
         };
         match from.map(|from| self.engine.epoch + from) {

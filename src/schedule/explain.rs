@@ -36,7 +36,7 @@ pub fn unplaced_reason<'a>(
     let mut parts: Vec<String> =
         sentences.into_iter().take(MAX_LISTED_CONSTRAINTS).map(|(_, text)| text).collect();
     if more > 0 {
-        parts.push(format!("and {more} obstacles more"));
+        parts.push(format!("and {more} more reasons"));
     }
     parts.join("; ")
 }
@@ -56,7 +56,7 @@ fn describe_constraint(
     let machines = format_names(hostnames);
     let text = match constraint {
         UnmetConstraint::OtherMachine { wanted } if is_everywhere => {
-            return (true, format!("no present machine is called {wanted}"));
+            return (true, format!("no present machine matches {wanted}"));
         }
         UnmetConstraint::OtherMachine { wanted } => {
             format!("{machines} {} not {wanted}", pluralize(several, "is", "are"))
@@ -68,7 +68,11 @@ fn describe_constraint(
             format!("{machines} {} {wanted}", pluralize(several, "lacks", "lack"))
         }
         UnmetConstraint::Conflict { with, stopped } => {
-            let freed = if *stopped { " (not started; muster unit unload frees its place)" } else { "" };
+            let freed = if *stopped {
+                " (not started; run `muster unit unload` on it to free the machine)"
+            } else {
+                ""
+            };
             format!("{machines} {} with {with}{freed}", pluralize(several, "conflicts", "conflict"))
         }
         UnmetConstraint::InstanceLimit { limit } => {
@@ -76,10 +80,10 @@ fn describe_constraint(
             format!("{machines} {} {limit} {instances} already", pluralize(several, "has", "have"))
         }
         UnmetConstraint::MissingUnit { unit, placed: false } => {
-            return (true, format!("{unit} is placed nowhere"));
+            return (true, format!("{unit} is not placed on any machine"));
         }
         UnmetConstraint::MissingUnit { unit, .. } => {
-            format!("{machines} {} without {unit}", pluralize(several, "is", "are"))
+            format!("{machines} {} not have {unit}", pluralize(several, "does", "do"))
         }
         UnmetConstraint::ReplacedBy { unit } => {
             format!("{machines} {} {unit}, which replaces it", pluralize(several, "has", "have"))
@@ -88,7 +92,7 @@ fn describe_constraint(
             format!("{machines} {} a stopped agent", pluralize(several, "has", "have"))
         }
         UnmetConstraint::Leaving => {
-            format!("{machines} {} the cluster", pluralize(several, "leaves", "leave"))
+            format!("{machines} {} the cluster", pluralize(several, "is leaving", "are leaving"))
         }
         UnmetConstraint::Drained => format!("{machines} {} drained", pluralize(several, "is", "are")),
         UnmetConstraint::Rebooting => {

@@ -46,7 +46,7 @@ pub(super) async fn maintain_lease(
             acquired = lease.acquire() => acquired,
         };
         lease_sender.send_replace(Some(acquired));
-        tracing::info!("acquired the engine lease; this machine schedules units");
+        tracing::info!("acquired the scheduler lease; this machine schedules units");
         let ended = tokio::select! {
             () = stop.cancelled() => true,
             () = lease.renew(&lease_sender, acquired) => false,
@@ -56,7 +56,7 @@ pub(super) async fn maintain_lease(
             lease.release().await;
             return;
         }
-        tracing::info!("lost the engine lease; another machine may schedule units");
+        tracing::info!("lost the scheduler lease; another machine may schedule units");
     }
 }
 
@@ -78,7 +78,7 @@ impl LeaseClient {
                 Ok(Some(acquired)) => return acquired,
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "cannot acquire the engine lease; retrying");
+                    tracing::debug!(%error, "cannot acquire the scheduler lease; retrying");
                     sleep(RETRY_DELAY).await;
                 }
             }
@@ -108,13 +108,13 @@ impl LeaseClient {
             Err(error) => return Err(error),
         };
         if node.dir {
-            tracing::warn!(key = ENGINE_LEASE, "the engine lease key is a directory; removing it");
+            tracing::warn!(key = ENGINE_LEASE, "the scheduler lease key is a directory; removing it");
             self.client.delete(ENGINE_LEASE, &DeleteOptions { dir: true, ..Default::default() }).await?;
             return Ok(None);
         }
         let has_no_ttl = node.ttl.is_none();
         if has_no_ttl {
-            tracing::warn!(holder = node.value, "the engine lease has no TTL; taking it over");
+            tracing::warn!(holder = node.value, "the scheduler lease has no TTL; taking it over");
         }
         if has_no_ttl || parse_holder(&node).as_ref() == Some(&self.me) {
             let sent_at = Instant::now();
@@ -155,7 +155,7 @@ impl LeaseClient {
         loop {
             tokio::time::sleep_until(next.min(until)).await;
             if Instant::now() >= until {
-                tracing::warn!("the engine lease expired before it was renewed");
+                tracing::warn!("the scheduler lease expired before it was renewed");
                 return;
             }
             next = match timeout(until - Instant::now(), self.renew_once()).await {
@@ -166,7 +166,7 @@ impl LeaseClient {
                 }
                 Ok(Ok(None)) => return,
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "cannot renew the engine lease; retrying");
+                    tracing::debug!(%error, "cannot renew the scheduler lease; retrying");
                     Instant::now() + RETRY_DELAY
                 }
                 Err(_) => until,
@@ -202,8 +202,8 @@ impl LeaseClient {
         let options = DeleteOptions { prev_value: Some(self.value.clone()), ..Default::default() };
         match timeout(RELEASE_TIMEOUT, self.client.delete(ENGINE_LEASE, &options)).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::debug!(%error, "cannot release the engine lease; it will expire"),
-            Err(_) => tracing::debug!("releasing the engine lease timed out; it will expire"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot release the scheduler lease; it will expire"),
+            Err(_) => tracing::debug!("releasing the scheduler lease timed out; it will expire"),
         }
     }
 }

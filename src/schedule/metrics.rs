@@ -30,30 +30,36 @@ impl EngineMetrics {
     /// Creates the metrics and registers them in `registry`.
     pub fn new(registry: &Registry) -> prometheus::Result<Arc<Self>> {
         let buckets = exponential_buckets(0.001, 2.0, 14)?;
-        let plan = HistogramOpts::new("muster_engine_plan_seconds", "Time to find out what is to be done.");
+        let plan = HistogramOpts::new(
+            "muster_engine_plan_seconds",
+            "Time to compute a scheduling plan, in seconds.",
+        );
         let named = |name: &str, help: &str| Opts::new(name, help);
         let this = Self {
-            is_leader: IntGauge::new("muster_engine_leader", "1 if this machine decides where units run.")?,
+            is_leader: IntGauge::new("muster_engine_leader", "1 if this machine is the active scheduler.")?,
             lease_terms: IntCounter::new(
                 "muster_engine_tenures_total",
-                "Times that this machine began to decide.",
+                "Number of times that this machine became the active scheduler.",
             )?,
             plan_seconds: Histogram::with_opts(plan.buckets(buckets))?,
             decisions: IntCounterVec::new(
-                named("muster_engine_decisions_total", "Changes of where units run, by why."),
+                named("muster_engine_decisions_total", "Number of placement decisions, by reason."),
                 &["reason"],
             )?,
             write_conflict: IntCounter::new(
                 "muster_engine_overtaken_total",
-                "Decisions that were made anew because something had changed.",
+                "Number of scheduler writes that conflicted with a concurrent change and were planned again.",
             )?,
             units: IntGaugeVec::new(
-                named("muster_engine_units", "Units by what has become of them; only where the engine runs."),
+                named(
+                    "muster_engine_units",
+                    "Number of units by scheduling state; set only on the active scheduler.",
+                ),
                 &["state"],
             )?,
             machines: IntGauge::new(
                 "muster_engine_machines",
-                "Machines that are present; only where the engine runs.",
+                "Number of present machines; set only on the active scheduler.",
             )?,
         };
         registry.register(Box::new(this.is_leader.clone()))?;

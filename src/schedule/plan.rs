@@ -221,7 +221,7 @@ impl<'a> Planner<'a> {
 
     fn reason_to_leave(&self, unit: &UnitName, id: &MachineId) -> Option<String> {
         let Some(machine) = self.cluster.machines.get(id) else {
-            return self.cluster.may_declare_dead.then(|| format!("machine {} is gone", id.short()));
+            return self.cluster.may_declare_dead.then(|| format!("machine {} is absent", id.short()));
         };
         // Global units have not been added yet.
         let unmet = self.unmet_constraint(unit, id, true).filter(|unmet| !self.is_missing_global(unmet));
@@ -413,8 +413,8 @@ impl<'a> Planner<'a> {
         let limit = if limit == u32::MAX { String::new() } else { format!(" of {limit}") };
         let reason = match (self.cluster.refused.get(unit), retry.is_heartbeat_lost) {
             (Some((_, cause)), _) => format!("refused by {hostname}: {cause}"),
-            (_, true) => format!("its heartbeat was lost on {hostname}; try {}{limit}", failures.count),
-            _ => format!("it has failed on {hostname}; try {}{limit}", failures.count),
+            (_, true) => format!("heartbeat lost on {hostname}; retry {}{limit}", failures.count),
+            _ => format!("failed on {hostname}; retry {}{limit}", failures.count),
         };
         Some(PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures })
     }
@@ -445,9 +445,13 @@ impl<'a> Planner<'a> {
             self.rules.get(unit).map(|rules| rules.options.taste.spread.as_slice()).unwrap_or_default();
         for (key, others) in spread.iter().zip(spread_counts).filter(|_| moves) {
             let value = instance_counts::metadata_value(self.cluster.machines.get(id), key).unwrap_or("none");
-            reason.push_str(&format!("{others} more in {key}={value}, "));
+            reason.push_str(&format!("{others} other instance(s) in {key}={value}, "));
         }
-        reason.push_str(&if moves { format!("least loaded ({load})") } else { "runs there already".into() });
+        reason.push_str(&if moves {
+            format!("least loaded ({load})")
+        } else {
+            "already running on the machine".into()
+        });
         Some(Some(PlacementAction::Place { unit: unit.clone(), machine: id.clone(), reason }))
     }
 

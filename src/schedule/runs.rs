@@ -170,7 +170,7 @@ pub fn plan_steps(
         for machine in waiting {
             let Some(present) = cluster.machines.get(machine) else {
                 if cluster.may_declare_dead {
-                    let gone = ExecutionOutcome::Refused("the machine has gone".into());
+                    let gone = ExecutionOutcome::Refused("the machine is absent".into());
                     steps.push((RunStep::Abandon(id.clone(), machine.clone(), gone), BTreeSet::new()));
                 }
                 continue;
@@ -178,7 +178,7 @@ pub fn plan_steps(
             let allowed = if cluster.rebooting.contains(machine) || present.will_reboot {
                 Err(format!("{machine} is about to reboot"))
             } else if present.agent_stopped {
-                Err(format!("the agent of {machine} does not run"))
+                Err(format!("the agent of {machine} is not running"))
             } else if progress.run.careful {
                 quorum.check_quorum_without(machine).and_then(|()| reserve(id, machine))
             } else {
@@ -231,7 +231,7 @@ fn steps_in_progress(
                 steps.extend(assigned.map(|_| step(RunStep::Unassign)))
             }
             Some(_) if has_gone => {
-                let reason = "the machine has gone while it ran".into();
+                let reason = "lost contact with the machine while the command was running".into();
                 steps.push(RunStep::Abandon(id.clone(), machine.clone(), ExecutionOutcome::Unknown(reason)));
             }
             Some(_) if progress.run.stopped && !assigned.is_some_and(|assignment| assignment.stop) => {
@@ -267,7 +267,7 @@ impl<'a> QuorumCheck<'a> {
     /// run could never proceed in a store of one or two members.
     fn check_quorum_without(&self, machine: &MachineId) -> Result<(), String> {
         let Some(members) = self.members else {
-            return Err("the store does not say which members it has".into());
+            return Err("cannot list the store members".into());
         };
         let host = |urls: &Vec<String>| {
             let mut machines = self.cluster.machines.iter();

@@ -70,7 +70,7 @@ pub enum HttpPeer {
 pub enum HttpServerError {
     #[error("cannot listen on {url}: {cause}")]
     Listen { url: Url, cause: io::Error },
-    #[error("the certificate for {url} cannot be used: {cause}")]
+    #[error("cannot use the certificate for {url}: {cause}")]
     Trust { url: Url, cause: TrustError },
 }
 
@@ -224,7 +224,8 @@ async fn bind_tcp(target: impl ToSocketAddrs) -> io::Result<TcpListener> {
             Err(error) => last_error = Some(error),
         }
     }
-    Err(last_error.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "it has no address")))
+    Err(last_error
+        .unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address")))
 }
 
 /// Serves HTTP requests on `stream`, with bodies of up to `max_body_bytes` bytes.
@@ -245,9 +246,9 @@ where
                 match tokio::time::timeout(BODY_TIMEOUT, read_body(body, max_body_bytes)).await {
                     Ok(Some(bytes)) => handler(Request::from_parts(parts, bytes)).await.map(Into::into),
                     Ok(None) => {
-                        refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large or broke off\n")
+                        refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large or incomplete\n")
                     }
-                    Err(_) => refuse(StatusCode::REQUEST_TIMEOUT, "the request took too long\n"),
+                    Err(_) => refuse(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body\n"),
                 },
             )
         }

@@ -26,7 +26,7 @@ pub enum LockSessionError {
     /// An earlier contender uses the lock with a different number of slots.
     #[error("{hostname} (pid {pid}) holds or waits for this lock with {theirs} slots, not {ours}")]
     SlotMismatch { hostname: String, pid: u32, theirs: u32, ours: u32 },
-    #[error("the lock was not had in time")]
+    #[error("timed out waiting for the lock")]
     Timeout,
 }
 

@@ -19,7 +19,7 @@ pub enum StoreError {
     /// The request was still queued at its deadline; nothing was proposed.
     #[error("too many requests")]
     Busy,
-    #[error("too many watches: {0} are on this node, and max_watchers allows no more")]
+    #[error("too many watches: this node has reached max_watchers ({0})")]
     TooManyWatches(u64),
     #[error("server stopped")]
     Stopping,

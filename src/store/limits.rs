@@ -49,8 +49,7 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this process may have {open_files} files open, and a node needs at least {MIN_OPEN_FILES}: raise LimitNOFILE= or \
-     ulimit -n"
+    "the open file limit is {open_files}, but a node needs at least {MIN_OPEN_FILES}: raise LimitNOFILE= or ulimit -n"
 )]
 pub struct TooFewFiles {
     /// The process's open file limit.
@@ -105,7 +104,7 @@ impl ClientLimits {
             tracing::warn!(
                 open_files,
                 connections = max_connections,
-                "fewer client connections than max_connections: raise LimitNOFILE= or ulimit -n"
+                "open file limit is too low for max_connections; raise LimitNOFILE= or ulimit -n"
             );
         }
         Ok(Self {
@@ -121,8 +120,9 @@ impl ClientLimits {
     /// Acquires a permit to serve a new connection. At the connection limit, acquires a permit to send a refusal
     /// instead. Waits if neither kind is available.
     pub async fn acquire_connection(&self) -> ClientConnectionPermit {
-        let into_permit =
-            |permit: Result<_, AcquireError>| ResourcePermit(permit.expect("the limits are never closed"));
+        let into_permit = |permit: Result<_, AcquireError>| {
+            ResourcePermit(permit.expect("the semaphores are never closed"))
+        };
         tokio::select! {
             biased;
             permit = self.connections.clone().acquire_owned() => ClientConnectionPermit::Client(into_permit(permit)),

@@ -16,7 +16,7 @@ pub fn install(setter: impl Fn(LevelFilter) -> Result<(), String> + Send + Sync 
 
 /// Sets the log level. Fails if no setter is installed or the logger rejects the change.
 pub fn set(level: LevelFilter) -> Result<(), String> {
-    SETTER.get().ok_or("this process has no log")?(level)
+    SETTER.get().ok_or("logging is not initialized")?(level)
 }
 
 /// Parses an etcd log level (`pkg/capnslog`): its name in capitals, its first letter, or a digit.

@@ -177,10 +177,9 @@ impl Store {
             "the cluster version check",
             members::version::run(store.clone(), stop.clone()),
         );
-        store.node.spawn_supervised(
-            "the removal of empty directories",
-            empty_dir_cleanup::run(store.clone(), stop.clone()),
-        );
+        store
+            .node
+            .spawn_supervised("empty directory cleanup", empty_dir_cleanup::run(store.clone(), stop.clone()));
         Ok(store)
     }
 

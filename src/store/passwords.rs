@@ -22,7 +22,7 @@ const CACHE_TTL: Duration = Duration::from_secs(300);
 const MAX_CACHED_RESULTS: usize = 1024;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the password cannot be hashed: {0}")]
+#[error("cannot hash the password: {0}")]
 pub struct HashError(String);
 
 /// Keyed digest of a stored hash and a presented password.
@@ -87,7 +87,7 @@ impl PasswordHasher {
     }
 
     fn cache(&self) -> MutexGuard<'_, PasswordCache> {
-        self.cache.lock().expect("password memory lock poisoned")
+        self.cache.lock().expect("password cache lock poisoned")
     }
 
     fn cache_key(&self, hash: &PasswordHash, password: &[u8]) -> PasswordCacheKey {

@@ -26,10 +26,11 @@ pub enum StoreNodeError {
         table: &'static str,
         cause: TrustError,
     },
-    #[error("cannot use the data folder {folder}: {cause}")]
+    #[error("cannot use the data directory {folder}: {cause}")]
     DataDir { folder: String, cause: io::Error },
     #[error(
-        "{folder} holds the data of an etcd, which is not Muster's: choose another data folder, and copy the keys"
+        "{folder} contains etcd data, which the store cannot use: choose another data directory and copy the keys \
+         from etcd"
     )]
     EtcdData { folder: String },
     #[error("{0}")]
@@ -37,14 +38,14 @@ pub enum StoreNodeError {
     #[error(transparent)]
     Join(#[from] JoinError),
     #[error(
-        "member {member:x} was removed from its cluster for good; to have this machine join again, remove {folder} and \
-         start it with --join, or add it anew (muster member add)"
+        "member {member:x} was permanently removed from its cluster; to rejoin, delete {folder}, then start the node \
+         with --join or add it again (muster member add)"
     )]
     Removed { member: u64, folder: String },
     /// The cluster version is newer than this process supports.
     #[error(
-        "the cluster is at version {needed}, and this is Muster {}, which does versions up to {can}: start Muster {needed} \
-         or later on this folder; nothing is lost",
+        "the cluster is at version {needed}, but this is Muster {}, which supports only up to {can}: start Muster \
+         {needed} or later with this data directory; no data is lost",
         env!("CARGO_PKG_VERSION")
     )]
     VersionTooOld {
@@ -88,32 +89,33 @@ pub fn rejection_error(member: u64, directory: String, reason: RejectionReason) 
 /// Explains a permanent rejection and how to recover.
 fn rejection_message(member: u64, directory: &str, reason: RejectionReason) -> String {
     let rejoin_advice = format!(
-        "remove it (muster member remove {member:x}), empty {directory} and add it anew (muster member add, or --join)"
+        "remove the member (muster member remove {member:x}), empty {directory} and add the member again (muster \
+         member add, or --join)"
     );
     match reason {
         RejectionReason::OtherFounding(_) => format!(
-            "member {member:x} belongs to an earlier founding of its cluster: another one was founded without it, and has \
-             nothing to do with what it holds. Its data stays in {directory}: save what is needed of it (muster backup \
-             --data-dir {directory} FILE), then empty the folder and start it again to be taken into the new cluster"
+            "member {member:x} belongs to an earlier bootstrap of its cluster: a new cluster was bootstrapped without \
+             this member or its data. The data remains in {directory}. Back it up if needed (muster backup --data-dir \
+             {directory} FILE), then empty the directory and restart the node to join the new cluster"
         ),
         RejectionReason::OtherMember(expected) => format!(
-            "the data in {directory} is that of member {member:x}, but the cluster looks for member {expected:x} here: every \
-             machine needs a data folder of its own. Give {expected:x} its own folder back, or {rejoin_advice}"
+            "the data in {directory} belongs to member {member:x}, but the cluster expects member {expected:x} at \
+             this address; each member needs its own data directory. Put the data directory of {expected:x} back, or \
+             {rejoin_advice}"
         ),
         RejectionReason::Twice => format!(
-            "member {member:x} runs elsewhere, at the peer URLs that the cluster knows, with a copy of {directory}: stop one of \
-             the two. If this one is to stay, tell the cluster where it is (muster member update {member:x} URL); if it is \
-             to be a member of its own, empty {directory} and start it with --join"
+            "member {member:x} is already running at its registered peer URLs with a copy of {directory}; stop one of \
+             the two nodes. To keep this node, register its peer URL (muster member update {member:x} URL). To make \
+             it a separate member, empty {directory} and start it with --join"
         ),
         // Restoring the newest data would not help. The peers have seen the member start again since then, so they would
         // reject that data as stale.
         RejectionReason::LostEntries => {
-            format!(
-                "the cluster has nothing more to do with member {member:x}: {reason}. To have it back, {rejoin_advice}"
-            )
+            format!("the cluster rejected member {member:x}: {reason}. To rejoin, {rejoin_advice}")
         }
         reason => format!(
-            "the cluster has nothing more to do with member {member:x}: {reason}. Give its newest data back, or {rejoin_advice}"
+            "the cluster rejected member {member:x}: {reason}. Put its most recent data directory back, or \
+             {rejoin_advice}"
         ),
     }
 }

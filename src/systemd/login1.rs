@@ -36,7 +36,7 @@ pub struct Inhibitor {
 impl fmt::Display for Inhibitor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { who, why, uid, pid } = self;
-        write!(f, "{who} blocks a shutdown: {why} (process {pid} of user {uid})")
+        write!(f, "shutdown is inhibited by {who}: {why} (PID {pid}, UID {uid})")
     }
 }
 

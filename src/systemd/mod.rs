@@ -173,7 +173,7 @@ pub enum UnitChange {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum BusError {
     /// No connection to the system bus.
-    #[error("the system bus cannot be reached")]
+    #[error("cannot connect to the system bus")]
     Unreachable {
         #[source]
         cause: zbus::Error,

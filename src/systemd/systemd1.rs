@@ -165,7 +165,7 @@ async fn listen_for_signals(
         connection_sender.send_replace(None);
         jobs.connection_lost();
         // systemd drops a client's references when it disconnects.
-        referenced.lock().expect("kept units lock poisoned").clear();
+        referenced.lock().expect("unit references lock poisoned").clear();
         let mut delay = MIN_RECONNECT_DELAY;
         signals = loop {
             match SystemdSignals::subscribe(&bus).await {
@@ -285,16 +285,16 @@ impl Systemd1 {
     /// Keeps a unit loaded for the lifetime of the connection. If this fails, systemd may forget the unit's result when
     /// the unit exits.
     async fn ref_unit(&self, unit: &UnitName) {
-        if self.referenced.lock().expect("kept units lock poisoned").insert(unit.clone())
+        if self.referenced.lock().expect("unit references lock poisoned").insert(unit.clone())
             && let Err(error) = self.call_manager::<_, ()>("RefUnit", unit.as_str(), &unit.as_str()).await
         {
             tracing::debug!(%unit, %error, "RefUnit failed; the unit's result may be lost when it exits");
-            self.referenced.lock().expect("kept units lock poisoned").remove(unit);
+            self.referenced.lock().expect("unit references lock poisoned").remove(unit);
         }
     }
 
     async fn unref_unit(&self, unit: &UnitName) {
-        if self.referenced.lock().expect("kept units lock poisoned").remove(unit) {
+        if self.referenced.lock().expect("unit references lock poisoned").remove(unit) {
             // Fails if the reference belonged to an earlier connection.
             let _ = self.call_manager::<_, ()>("UnrefUnit", unit.as_str(), &unit.as_str()).await;
         }

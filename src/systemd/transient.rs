@@ -46,14 +46,14 @@ pub enum TransientOutcome {
     Interrupted(String),
 }
 
-/// Formats a phrase such as "ended with status 1".
+/// Formats a phrase such as "exited with status 1".
 impl fmt::Display for TransientOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Exited(status) => write!(f, "ended with status {status}"),
-            Self::Killed(signal) => write!(f, "was ended by signal {signal}"),
-            Self::TimedOut => f.write_str("took too long"),
-            Self::Interrupted(result) => write!(f, "was broken off: {result}"),
+            Self::Exited(status) => write!(f, "exited with status {status}"),
+            Self::Killed(signal) => write!(f, "was killed by signal {signal}"),
+            Self::TimedOut => f.write_str("timed out"),
+            Self::Interrupted(result) => write!(f, "was interrupted: {result}"),
         }
     }
 }
@@ -134,7 +134,7 @@ pub(super) fn unit_properties(command: &TransientCommand) -> Vec<(&'static str, 
         command.environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let limit = u64::try_from(command.timeout.as_micros()).unwrap_or(u64::MAX);
     let mut settings = vec![
-        ("Description", Variant::from(format!("Command of Muster's ({})", command.purpose))),
+        ("Description", Variant::from(format!("Muster command ({})", command.purpose))),
         // With `Type=oneshot`, the start job ends when the command exits.
         ("Type", Variant::from("oneshot")),
         // Pass `$` literally.

@@ -68,7 +68,7 @@ impl Certificate {
     /// Parses the first certificate in a PEM text.
     pub fn from_pem(text: &str) -> Result<Self, TrustError> {
         let all = pem::parse_certificates(text).unwrap_or_default();
-        let first = all.first().ok_or_else(|| TrustError::Certificate("there is none in the text".into()))?;
+        let first = all.first().ok_or_else(|| TrustError::Certificate("no PEM certificate found".into()))?;
         Self::from_der(first)
     }
 

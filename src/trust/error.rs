@@ -7,17 +7,19 @@ use std::path::PathBuf;
 pub enum TrustError {
     #[error("cannot read {}: {cause}{}", path.display(), permission_hint(cause))]
     Read { path: PathBuf, cause: io::Error },
+    #[error("cannot write the auto_tls certificate and key to {}: {cause}", directory.display())]
+    WriteSelfSigned { directory: PathBuf, cause: io::Error },
     #[error("{} {message}", path.display())]
     InvalidFile { path: PathBuf, message: String },
     #[error("bad certificate: {0}")]
     Certificate(String),
-    #[error("there is no cipher suite \"{name}\"; those that can be had are {}", known.join(", "))]
+    #[error("unknown cipher suite \"{name}\": expected one of {}", known.join(", "))]
     UnknownCipherSuite {
         name: String,
         /// Names of the supported cipher suites.
         known: Vec<&'static str>,
     },
-    #[error("TLS cannot be set up: {0}")]
+    #[error("cannot set up TLS: {0}")]
     Setup(String),
 }
 
@@ -40,9 +42,7 @@ impl From<tokio_rustls::rustls::Error> for TrustError {
 
 fn permission_hint(cause: &io::Error) -> &'static str {
     match cause.kind() {
-        io::ErrorKind::PermissionDenied => {
-            " (do this as its owner, or name files of your own: --cert, --key)"
-        }
+        io::ErrorKind::PermissionDenied => " (run as the file's owner, or pass your own --cert and --key)",
         _ => "",
     }
 }

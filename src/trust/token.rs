@@ -58,18 +58,19 @@ pub struct ParsedJoinToken {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("this is no join token: one begins with \"{PREFIX}\" (muster token create prints one)")]
+    #[error("invalid join token: expected the prefix \"{PREFIX}\"; run `muster token create` to get a token")]
     NotAToken,
     #[error(
-        "this token was made by another version of Muster, whose tokens this one cannot read: install that version here"
+        "this token was created by another version of Muster and has an unsupported format; install that version on \
+         this machine"
     )]
     UnsupportedVersion,
     /// The token is truncated or mistyped.
-    #[error("the token is not complete or has a mistake in it: copy it again, all of it")]
+    #[error("the token is incomplete or mistyped; copy the whole token again")]
     Damaged,
-    #[error("a token has 1 to {MAX_TOKEN_ADDRESSES} addresses, not {0}")]
+    #[error("a token must contain 1 to {MAX_TOKEN_ADDRESSES} addresses, not {0}")]
     Addresses(usize),
-    #[error("\"{0}\" is neither an address nor the name of a host")]
+    #[error("invalid host \"{0}\": expected an IP address or a host name")]
     Host(String),
 }
 

@@ -72,7 +72,7 @@ impl CertificateChecker {
     fn check_validity(&self, certificate: &Certificate) -> Result<(), AgentApiError> {
         let refuse = |reason: &str| Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
         if certificate.is_expired(wall_time().as_second()) {
-            return refuse("the certificate has ended");
+            return refuse("the certificate has expired");
         }
         // A client with a stolen CA key may have connected before that CA was replaced.
         let authorities = self.authorities.as_ref().map(std::fs::read).transpose().map_err(|error| {
@@ -84,7 +84,7 @@ impl CertificateChecker {
         if authorities.is_some_and(|pem| {
             TrustedAuthorities::from_pem(&String::from_utf8_lossy(&pem)).is_from_removed_ca(certificate)
         }) {
-            return refuse("the authority of the certificate was replaced");
+            return refuse("the CA that issued the certificate was replaced");
         }
         let Some(admission) = admission_id(certificate) else { return Ok(()) };
         match self.revocations().read(|tree| tree.files.contains_key(&revocation_key(&admission))) {
@@ -92,8 +92,8 @@ impl CertificateChecker {
             Some(true) => refuse("the certificate was revoked"),
             None => Err(AgentApiError::new(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "this machine has not heard from the store which certificates are revoked: that cannot be reached, or does not let it \
-                 read them (muster role setup)",
+                "this machine has not loaded the list of revoked certificates: the store is unreachable, or denies \
+                 access to the list (run `muster role setup`)",
             )),
         }
     }

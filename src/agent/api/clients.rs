@@ -109,7 +109,7 @@ impl StoreClients {
                 (self.machine.clone(), certificate.common_name.clone().unwrap_or_else(|| "nobody".into()))
             }
             (None, Some(HttpPeer::Network(None)) | None) => {
-                let reason = "who reads units' logs has to show a certificate, or to ask through /run/muster/fleet.sock";
+                let reason = "reading unit logs requires a client certificate or a connection through /run/muster/fleet.sock";
                 return Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
             }
         };
@@ -142,7 +142,7 @@ impl StoreClients {
     }
 
     fn for_caller(&self, caller: CallerIdentity) -> Result<Client, ClientError> {
-        let mut cache = self.caller_clients.lock().expect("nobody panics with it");
+        let mut cache = self.caller_clients.lock().expect("client cache lock poisoned");
         if let Some((_, client)) = cache.iter().find(|(cached, _)| *cached == caller) {
             return Ok(client.clone());
         }
@@ -181,7 +181,7 @@ async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), Ag
         return Ok(());
     }
     let reason = format!(
-        "{unit} is no unit of the cluster: only those who may change units may read what others write"
+        "{unit} is not a cluster unit: reading the logs of local units requires permission to change units"
     );
     Err(AgentApiError::new(StatusCode::FORBIDDEN, reason))
 }

@@ -51,7 +51,7 @@ pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> 
         }
         ("journal", _) => journal_response(api, request).await,
         ("status", _) => status_response(api, request).await,
-        _ => Err(AgentApiError::not_found("there is no such page")),
+        _ => Err(AgentApiError::not_found("page not found")),
     };
     Some(response.unwrap_or_else(|api_error| api_error.response().map(Into::into)))
 }
@@ -59,7 +59,7 @@ pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> 
 fn parse_query(text: &str) -> Result<(JournalQuery, JournalReadMode), AgentApiError> {
     let (mut query, mut follows, mut output_format) = (JournalQuery::default(), false, None);
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
-        let invalid_value = || AgentApiError::bad_request(format!("{name}=\"{value}\" makes no sense"));
+        let invalid_value = || AgentApiError::bad_request(format!("invalid {name} parameter \"{value}\""));
         match &*name {
             "unit" => query
                 .units
@@ -72,11 +72,11 @@ fn parse_query(text: &str) -> Result<(JournalQuery, JournalReadMode), AgentApiEr
             "boot" => query.this_boot = value.parse().map_err(|_| invalid_value())?,
             "follow" => follows = value.parse().map_err(|_| invalid_value())?,
             "output" => output_format = Some(value.into_owned()),
-            _ => return Err(AgentApiError::bad_request(format!("there is no parameter {name}"))),
+            _ => return Err(AgentApiError::bad_request(format!("unknown parameter {name}"))),
         }
     }
     if query.units.is_empty() {
-        return Err(AgentApiError::bad_request("name a unit: ?unit=web.service"));
+        return Err(AgentApiError::bad_request("missing unit parameter, such as ?unit=web.service"));
     }
     let mode = match output_format {
         Some(output_format) => JournalReadMode::Formatted(output_format, follows),
@@ -92,7 +92,7 @@ async fn journal_response(
 ) -> Result<Response<HttpBody>, AgentApiError> {
     let (query, mode) = parse_query(request.uri().query().unwrap_or_default())?;
     api.clients.authorize_logs(request, &query.units).await?;
-    let busy = format!("{MAX_JOURNAL_READERS} read this machine's journal already");
+    let busy = format!("too many clients are reading this machine's journal (limit {MAX_JOURNAL_READERS})");
     let permit = api.readers.clone().try_acquire_owned();
     let permit = permit.map_err(|_| AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
     let (chunks, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
@@ -125,7 +125,10 @@ async fn until_unauthorized<F: Future<Output = Result<(), AgentApiError>>>(
             Ok(Err(_)) | Err(_) => {}
         }
     }
-    AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the store does not confirm the client's rights")
+    AgentApiError::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "cannot verify the client's permissions with the store",
+    )
 }
 
 /// Streams entries until they end, the client disconnects or the client loses access.
@@ -257,7 +260,9 @@ async fn status_response(
 ) -> Result<Response<HttpBody>, AgentApiError> {
     let (query, _) = parse_query(request.uri().query().unwrap_or_default())?;
     api.clients.authorize_logs(request, &query.units).await?;
-    let [unit] = query.units.as_slice() else { return Err(AgentApiError::bad_request("name one unit")) };
+    let [unit] = query.units.as_slice() else {
+        return Err(AgentApiError::bad_request("expected exactly one unit parameter"));
+    };
     let result = systemctl::status(unit).await;
     let (code, mut text) = result.map_err(|error| AgentApiError::internal(format!("systemctl: {error}")))?;
     let recent = JournalQuery { lines: query.lines.or(Some(DEFAULT_STATUS_LINES)), this_boot: true, ..query };

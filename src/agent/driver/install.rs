@@ -39,7 +39,7 @@ impl UnitDriver {
                         .is_some()
                 {
                     return Err(refusal(format!(
-                        "{key}={name}: that unit is this machine's own, and would depend on the cluster's"
+                        "{key}={name}: a local unit must not depend on a cluster unit"
                     )));
                 }
             }
@@ -50,7 +50,7 @@ impl UnitDriver {
             let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
             let host_file = files.host_files(&alias, &directories).into_iter().find(is_foreign);
             if let Some(reason) = reserved_reason(&alias).or(host_file) {
-                return Err(refusal(format!("Alias={alias}: that name is this machine's own ({reason})")));
+                return Err(refusal(format!("Alias={alias}: the name belongs to a local unit ({reason})")));
             }
         }
         Ok(true)

@@ -284,7 +284,7 @@ impl UnitDriver {
         self.context.metrics.record_job(verb, result, ended.duration);
         let problem = match &ended.result {
             // The unit keeps running, so its state does not show the failed reload.
-            Ok(JobResult::Failed) if verb == "reload" => "it failed to reload its configuration".into(),
+            Ok(JobResult::Failed) if verb == "reload" => "reload failed".into(),
             // The unit's state explains a failure better than the job result does.
             Ok(JobResult::Failed) => {
                 missing_target.map(|target| missing_target_problem(&unit, &target)).unwrap_or_default()
@@ -293,7 +293,7 @@ impl UnitDriver {
             Ok(result) => format!("the {verb} job ended with \"{}\"", result.as_str()),
             Err(error) if ended.reload_failed => daemon_reload_error(error),
             Err(error) if error.is_not_applicable() => {
-                "it has no ExecReload=; muster unit restart starts it anew".into()
+                "cannot reload: the unit has no ExecReload=; run `muster unit restart` instead".into()
             }
             // systemd completes the job, and the unit's state shows the outcome.
             Err(BusError::ConnectionLost { .. }) if ended.queued => String::new(),
@@ -353,5 +353,5 @@ async fn start_with_reload(
 }
 
 pub(super) fn daemon_reload_error(error: &BusError) -> String {
-    format!("systemd did not read its files: {}", format_error_chain(error))
+    format!("systemd daemon-reload failed: {}", format_error_chain(error))
 }

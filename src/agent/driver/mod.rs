@@ -134,7 +134,7 @@ impl UnitDriver {
             failure_output: BTreeMap::new(),
             readers: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
-            guard: partition::LEASE_GUARD_SERVICE.parse().expect("the name of a unit"),
+            guard: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
             is_offline_start: false,
             context,
         };

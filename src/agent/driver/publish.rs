@@ -52,10 +52,10 @@ impl UnitDriver {
             let hint = match completed {
                 _ if !problem.is_empty() || status.active != "inactive" => String::new(),
                 _ if !status.failed_condition.is_empty() => {
-                    format!("not started: {} does not hold", status.failed_condition)
+                    format!("not started: {} is not met", status.failed_condition)
                 }
                 Some(completed) if completed.failed && completed.ticket.launched => {
-                    format!("systemd refuses to start it: muster unit logs {unit} says why")
+                    format!("systemd refused to start the unit; run `muster unit logs {unit}` for details")
                 }
                 _ => String::new(),
             };

@@ -51,8 +51,8 @@ impl UnitDriver {
         self.spawn_task(unit.clone(), on_panic, async move {
             let problem = match transient::run(&Bus::system(), &command).await {
                 Ok(Ended::Exited(0)) => String::new(),
-                Ok(ended) => format!("what was to help it {ended}: {}", command.argv.join(" ")),
-                Err(error) => format!("what was to help it could not be run: {}", format_error_chain(&error)),
+                Ok(ended) => format!("recovery program {ended}: {}", command.argv.join(" ")),
+                Err(error) => format!("cannot run the recovery program: {}", format_error_chain(&error)),
             };
             if !problem.is_empty() {
                 tracing::warn!(%unit, error = %problem, "heartbeat recovery program failed");

@@ -341,7 +341,7 @@ impl UnitHeartbeatSender {
                 statuses.into_iter().map(state).collect()
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot read the state of host units; their heartbeats may expire");
+                tracing::warn!(%error, "cannot read the state of local units; their heartbeats may expire");
                 // An unknown state lets the heartbeat expire instead of deleting it.
                 let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
                 let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown_state("")));

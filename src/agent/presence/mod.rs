@@ -116,8 +116,8 @@ impl MachinePresence {
                     let _ = timeout(SHUTDOWN_TIMEOUT, publisher.publish_info(&self.info)).await;
                     return Ok(());
                 }
-                ended = &mut refresh_task => ended.unwrap_or("kept no longer"),
-                () = self.publish_until_id_lost(&mut publisher, expiry) => "taken by others",
+                ended = &mut refresh_task => ended.unwrap_or("refresh task failed"),
+                () = self.publish_until_id_lost(&mut publisher, expiry) => "overwritten by another process",
             };
             // Suspend all work, because another machine may hold the id now.
             self.registered.send_replace(None);

@@ -47,7 +47,9 @@ impl PresenceRefresher {
             sleep_until(refresh_at).await;
             let sent = Instant::now();
             match self.link.track_request(self.link.client.put(&self.dir, &refresh)).await {
-                Ok(response) if response.node.created_index != self.created => return "made anew by others",
+                Ok(response) if response.node.created_index != self.created => {
+                    return "recreated by another process";
+                }
                 Ok(_) => {
                     if std::mem::take(&mut is_unreachable) {
                         tracing::info!("store reachable again; refreshed this machine's presence");

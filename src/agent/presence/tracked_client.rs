@@ -39,6 +39,6 @@ impl TrackedClient {
     }
 
     fn update_reachability(&self, update: impl FnOnce(&mut StoreReachability)) {
-        update(&mut self.reachability.lock().expect("contact lock poisoned"));
+        update(&mut self.reachability.lock().expect("reachability lock poisoned"));
     }
 }

@@ -95,7 +95,10 @@ impl BackupTarget {
         if self.force || !self.path.exists() {
             return Ok(());
         }
-        Err(Failure::usage(format!("{} exists: name another file, or use --force", self.path.display())))
+        Err(Failure::usage(format!(
+            "{} exists: choose another file, or pass --force to overwrite it",
+            self.path.display()
+        )))
     }
 
     fn write_failure(&self, error: &io::Error) -> Failure {

@@ -48,7 +48,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         say::print_formatted(context.output, &render_summary(&path, &summary, context.output)?)?;
         return Ok(());
     }
-    let path = args.file.ok_or_else(|| Failure::usage("say where to write the backup"))?;
+    let path = args.file.ok_or_else(|| Failure::usage("missing output file for the backup"))?;
     let mut target = BackupTarget::open(&path, args.force)?;
     let result = match &args.data_dir {
         Some(directory) => read_data_dir(directory, &mut target),
@@ -157,7 +157,7 @@ fn verify_chunks(reader: &mut BackupReader) -> Result<(), BackupError> {
 }
 
 fn invalid_backup_failure(download: &BackupDownload, error: &BackupError) -> Failure {
-    Failure::new(format!("what {} sent is of no use: {error}", download.endpoint()))
+    Failure::new(format!("invalid backup from {}: {error}", download.endpoint()))
 }
 
 /// Progress indicator on standard error, shown only on a terminal.

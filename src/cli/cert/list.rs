@@ -42,15 +42,15 @@ pub(super) async fn list_certificates(client: &Client, format: Format) -> Result
         .iter()
         .map(|(admission, issued, revoked)| {
             let remaining = match now.seconds_until(issued.until.into()) {
-                _ if *revoked => "barred".into(),
-                0 => "ended".into(),
+                _ if *revoked => "revoked".into(),
+                0 => "expired".into(),
                 remaining => table::format_duration(remaining),
             };
             let names = issued.names.join(",");
             vec![admission.to_string(), issued.hostname.clone(), names, issued.since.to_string(), remaining]
         })
         .collect();
-    out!("{}", table::render(&["ADMISSION", "MACHINE", "NAMES", "SINCE", "LASTS"], &rows));
+    out!("{}", table::render(&["ADMISSION", "MACHINE", "NAMES", "ADMITTED", "EXPIRES IN"], &rows));
     for warning in ca_warnings(client).await? {
         outln!("{warning}");
     }
@@ -64,18 +64,18 @@ pub(in crate::cli) async fn ca_warnings(client: &Client) -> Result<Vec<String>, 
     let mut remarks = Vec::new();
     if let Some(change) = RotationProgress::from_status(&scene) {
         remarks.push(format!(
-            "The authority is being changed ({change}): muster cert rotate-ca, on a member of the store, goes on with it"
+            "CA rotation in progress ({change}): to resume it, run `muster cert rotate-ca` on a store member"
         ));
     }
     for bearer in scene.members_without_key() {
         remarks.push(format!(
-            "{} signs no certificates: it has not got the authority's key (journalctl -u muster-agent says why)",
+            "{} cannot sign certificates because it lacks the CA key: run `journalctl -u muster-agent` there",
             bearer.display_name
         ));
     }
     for name in &scene.removed_members {
         remarks.push(format!(
-            "{name} was removed, and has a copy of the authority's key: muster cert rotate-ca makes it worthless"
+            "{name} was removed but still has a copy of the CA key: run `muster cert rotate-ca` to replace the key"
         ));
     }
     Ok(remarks)
@@ -113,18 +113,19 @@ pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Re
     let machines: Vec<String> = machines.into_iter().collect();
     match (count, machines.as_slice()) {
         (0, [machine]) => Err(Failure::new(format!(
-            "these certificates belong to the machine {machine}: muster machine remove {machine} takes it out of the cluster with them"
+            "these certificates belong to the machine {machine}: run `muster machine remove {machine}` to remove the \
+             machine and revoke them"
         ))),
         (0, [_, ..]) => Err(Failure::new(format!(
-            "{user_or_id} has certificates only as part of the machines {}, which need them; one that is to have no access any more is \
-             taken out by muster machine remove",
+            "cannot revoke the certificates of {user_or_id}: the machines {} need them; to revoke a machine's access, \
+             run `muster machine remove`",
             machines.join(", ")
         ))),
         (0, []) => Err(Failure::new(format!(
-            "no certificate was given to {user_or_id}, or all are barred: muster cert ls lists them"
+            "no certificates found for {user_or_id}, or all are already revoked: run `muster cert ls` to list them"
         ))),
         (count, _) => {
-            outln!("{user_or_id}: {count} barred");
+            outln!("{user_or_id}: {count} revoked");
             Ok(())
         }
     }

@@ -14,14 +14,14 @@ use crate::model::certificate::HeldAuthorities;
 fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
     let installed = LocalCertificate::load_all(directory)?;
     if installed.is_empty() {
-        return Err(Failure::new("this machine has no certificates: muster join gets them"));
+        return Err(Failure::new("this machine has no certificates: run `muster join` to obtain them"));
     }
     Ok(installed)
 }
 
 fn print_renewed(directory: &EnrollmentDir, installed: &LocalCertificate) -> Result<(), Failure> {
     let name = installed.certificate.common_name.as_deref().unwrap_or_default();
-    outln!("{name}: {} is new", directory.path(installed.file).display());
+    outln!("{name}: renewed {}", directory.path(installed.file).display());
     Ok(())
 }
 
@@ -46,8 +46,9 @@ pub(super) fn sign_all_locally() -> Result<(), Failure> {
     let installed = installed_certificates(&directory)?;
     let authority = directory.load_signing_ca()?.ok_or_else(|| {
         Failure::new(
-            "the authority's key is not here: run this on each member of the store. This machine renews its certificates by \
-             itself once they serve, up to 60 days after their end; later: muster leave --force, and muster join",
+            "CA key not found on this machine: run this command on each store member. Once the store is available, \
+             this machine renews its certificates automatically, up to 60 days after they expire. After that, run \
+             `muster leave --force`, then `muster join`",
         )
     })?;
     for installed in &installed {
@@ -68,7 +69,8 @@ pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     let directory = EnrollmentDir::system()?;
     directory.unseal_keys_for_store().map_err(|error| {
         Failure::new(format!(
-            "{error}. This node serves, and signs no certificates until the agent has got the key from another member"
+            "{error}. This node serves requests, but cannot sign certificates until the agent fetches the CA key from \
+             another member"
         ))
     })?;
     let now = wall_time().as_second();

@@ -69,7 +69,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         Command::Renew => local::renew_all(&context.client_settings()?.endpoints),
         Command::Recover => {
             local::sign_all_locally()?;
-            progress!("do the same on the other members of the store; nothing needs to be started again");
+            progress!("run this command on the other store members too; no restart is needed");
             Ok(())
         }
         Command::RotateCa(args) => args.run(context),

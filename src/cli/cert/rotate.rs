@@ -49,16 +49,14 @@ impl RotateCa {
         require_root()?;
         let directory = EnrollmentDir::system()?;
         if directory.read(EnrollmentFile::Store)?.is_none() {
-            return Err(Failure::new(
-                "run this on a member of the store: only those have the authority's key",
-            ));
+            return Err(Failure::new("run this command on a store member: only members have the CA key"));
         }
         let rotation = CaRotation::new(client.clone(), directory);
         let rotation_status = block_on(async {
             let rotation_status = rotation.status(wall_time()).await?;
             let skipped = resolve_holders(&rotation_status, &self.without)?;
             if rotation_status.trusted.change.is_some() {
-                progress!("going on with a change that was begun before");
+                progress!("resuming an unfinished CA rotation");
             }
             rotation.begin(&skipped, wall_time()).await?;
             complete_rotation(&rotation).await?;
@@ -72,8 +70,8 @@ impl RotateCa {
                 jsonln!(json!({ "authority": fingerprint, "since": rotation_status.trusted.since }))
             }
             Format::Simple | Format::Extended => {
-                outln!("the cluster has a new authority, SHA-256 {fingerprint}");
-                outln!("join tokens from before let nobody in any more: muster token create makes new ones");
+                outln!("the cluster has a new CA, SHA-256 {fingerprint}");
+                outln!("existing join tokens are revoked: run `muster token create` for a new one");
             }
         }
         Ok(())
@@ -119,7 +117,7 @@ async fn print_rotation_status(client: &Client, format: Format) -> Result<(), Fa
             jsonln!(json!({ "authorities": rotation_status.authorities, "change": change }));
         }
         (_, Some(change)) => outln!("{change}"),
-        (_, None) => outln!("the authority is not being changed"),
+        (_, None) => outln!("no CA rotation in progress"),
     }
     Ok(())
 }
@@ -146,16 +144,17 @@ fn stalled_hint(change: &RotationProgress) -> String {
     let mut lines: Vec<String> = Vec::new();
     if change.pending.iter().any(|holder| holder.machine.is_some()) {
         lines.push(
-            "machines that are away must be started; on others journalctl -u muster-agent says what is wrong"
+            "start any unavailable machines; on the other listed machines, run `journalctl -u muster-agent` to find \
+             the cause"
                 .into(),
         );
     }
     for user in change.pending.iter().filter(|holder| holder.machine.is_none()) {
-        lines.push(format!("{0} needs another certificate: muster user cert {0}", user.name));
+        lines.push(format!("{0} needs a new certificate: run `muster user cert {0}`", user.name));
     }
     let names: Vec<&str> = change.pending.iter().map(|holder| holder.display_name.as_str()).collect();
     lines.push(format!(
-        "to lock them out instead, break this off and run: muster cert rotate-ca --without {}",
+        "to lock them out instead, interrupt this command and run: muster cert rotate-ca --without {}",
         names.join(",")
     ));
     lines.join("\n")

@@ -23,15 +23,15 @@ pub(in crate::cli) async fn issue_user_certificate(
     let subject = CertificateSubject::user(name).map_err(Failure::usage)?;
     let folder = EnrollmentDir::system()?;
     let authority = folder.load_signing_ca()?.ok_or_else(|| {
-        Failure::new("the authority's key is not here: run this on a member of the store, as root")
+        Failure::new("CA key not found on this machine: run this command as root on a store member")
     })?;
     if out.exists() && !out.is_dir() {
-        return Err(Failure::usage(format!("--out: {} is no folder", out.display())));
+        return Err(Failure::usage(format!("--out: {} is not a directory", out.display())));
     }
     let ca_file = out.join("ca.crt");
     if std::fs::read_to_string(&ca_file).is_ok_and(|text| !is_cluster_ca(&text)) {
         return Err(Failure::new(format!(
-            "{} is of another authority, and would be replaced: name another folder with --out",
+            "{} belongs to another CA and would be overwritten: choose another directory with --out",
             ca_file.display()
         )));
     }
@@ -59,10 +59,10 @@ pub(in crate::cli) async fn issue_user_certificate(
     let trusted = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
     EnrollmentDir::export(&ca_file, &trusted, 0o644)?;
     outln!(
-        "{} and {} are {name}'s for 30 days; muster cert revoke {admission} takes them back",
+        "wrote {} and {} for {name}, valid for 30 days; to revoke them, run: muster cert revoke {admission}",
         cert_file.display(),
         key_file.display()
     );
-    outln!("{} says whom to trust", ca_file.display());
+    outln!("wrote the CA certificate to {}", ca_file.display());
     Ok(())
 }

@@ -61,13 +61,13 @@ impl LocalMachine {
         match (route_source.as_ref(), self.addresses.as_slice()) {
             (Some(address), _) | (None, [address]) => Ok(*address),
             (None, []) => {
-                Err(Failure::new("this machine has no address but loopback: connect it to a network first"))
+                Err(Failure::new("this machine has only loopback addresses: connect it to a network first"))
             }
             (None, candidates) => {
                 let candidates: Vec<String> = candidates.iter().map(IpAddr::to_string).collect();
                 let candidates = candidates.join(", ");
                 Err(Failure::usage(format!(
-                    "which address do the others reach? Give one of {candidates} with --listen"
+                    "cannot choose among the addresses {candidates}: pass --listen with the one that other machines can reach"
                 )))
             }
         }
@@ -80,7 +80,7 @@ impl LocalMachine {
 /// `/etc/hosts`.
 pub(super) fn require_local_address(advertised_host: &str) -> Result<(), Failure> {
     let host = advertised_host.trim_matches(['[', ']']);
-    let to_failure = |error| Failure::usage(format!("--listen: nobody knows where {host} is: {error}"));
+    let to_failure = |error| Failure::usage(format!("--listen: cannot resolve {host}: {error}"));
     let resolved: Vec<SocketAddr> = (host, 0).to_socket_addrs().map_err(to_failure)?.collect();
     // Prefer the IPv4 address, as the store does when it resolves a name.
     if let Some(first) =
@@ -88,14 +88,15 @@ pub(super) fn require_local_address(advertised_host: &str) -> Result<(), Failure
     {
         let hint = if host.parse::<IpAddr>().is_ok() { "" } else { " (see /etc/hosts)" };
         return Err(Failure::usage(format!(
-            "--listen: {host} is {} here{hint}, where no other machine reaches this one: give another address",
+            "--listen: {host} resolves to the loopback address {}{hint}, which other machines cannot reach: use \
+             another address",
             first.ip()
         )));
     }
     let is_not_unicast = |ip: IpAddr| ip.is_unspecified() || ip.is_multicast();
     if resolved.iter().any(|address| is_not_unicast(address.ip().to_canonical())) {
         return Err(Failure::usage(format!(
-            "--listen: {host} is not the address of one machine: give the one at which the others reach this one"
+            "--listen: {host} is not a unicast address: use the address at which other machines reach this one"
         )));
     }
     let mut resolved = resolved.into_iter();
@@ -103,7 +104,9 @@ pub(super) fn require_local_address(advertised_host: &str) -> Result<(), Failure
     if resolved.any(|address| TcpListener::bind(address).is_ok()) {
         return Ok(());
     }
-    Err(Failure::usage(format!("--listen: {host} is no address of this machine (ip address shows those)")))
+    Err(Failure::usage(format!(
+        "--listen: {host} is not an address of this machine: run `ip address` to list its addresses"
+    )))
 }
 
 /// Returns the source address that the kernel would use to reach `destination`. Sends no packet.

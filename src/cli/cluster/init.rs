@@ -94,10 +94,10 @@ impl Init {
                 Format::Json => jsonln!(new_token.to_json()),
                 Format::Simple | Format::Extended => {
                     let summary = match changed {
-                        true => "is the first machine of the cluster. On the next two",
-                        false => "is in its cluster already. On other machines",
+                        true => "is the first machine of the cluster. On the next two machines",
+                        false => "is already in a cluster. To add other machines",
                     };
-                    progress!("\n{} {summary}, within an hour:\n", host.name);
+                    progress!("\n{} {summary}, run this within an hour:\n", host.name);
                     outln!("{}", new_token.join_command());
                 }
             }
@@ -114,8 +114,8 @@ fn require_same_address(directory: &EnrollmentDir, advertised_host: &str) -> Res
         return Ok(());
     }
     Err(Failure::new(format!(
-        "this machine is set up for another address than {advertised_host} ({} names it): muster leave (with --force if it is the only one), \
-         and then muster init --listen {advertised_host}",
+        "this machine is configured with an address other than {advertised_host} (see {}): run `muster leave` (with \
+         --force if this is the only machine), then `muster init --listen {advertised_host}`",
         directory.path(EnrollmentFile::Config).display()
     )))
 }
@@ -132,13 +132,13 @@ fn create_missing_files(
     let has_config = require_generated(directory).map_err(to_failure)?;
     if has_config && directory.read(EnrollmentFile::Authority).map_err(to_failure)?.is_none() {
         return Err(Failure::new(format!(
-            "{} is what is left of another cluster: muster leave --force cleans up",
+            "{} is left over from another cluster: run `muster leave --force` to clean up",
             directory.path(EnrollmentFile::Config).display()
         )));
     }
     let (authority, is_new) = load_or_create_ca(directory, now)?;
     if is_new {
-        progress!("made the cluster's authority, SHA-256 {}", authority.fingerprint());
+        progress!("created the cluster's CA, SHA-256 {}", authority.fingerprint());
     }
     let installed = LocalCertificate::load_all(directory).map_err(to_failure)?;
     let known = installed.iter().find_map(|installed| {
@@ -207,7 +207,7 @@ fn load_or_create_ca(
     match (certificates, directory.load_signing_ca()?) {
         (Some(_), Some(known)) => Ok((known, false)),
         (Some(_), None) => Err(Failure::new(format!(
-            "this machine belongs to a cluster already ({} is there): muster leave takes it out of that one",
+            "this machine already belongs to a cluster ({} exists): run `muster leave` first",
             directory.path(EnrollmentFile::Authority).display()
         ))),
         // A key without its certificate is left over from a crash and can be replaced.
@@ -228,7 +228,7 @@ async fn wait_for_store(client: &Client) -> Result<(), Failure> {
         match client.leader().await {
             Ok(_) => return Ok(()),
             Err(error) if Instant::now() >= deadline => {
-                return Err(Failure::new(format!("the store runs and does not answer: {error}")));
+                return Err(Failure::new(format!("the store is running but does not respond: {error}")));
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
@@ -251,8 +251,8 @@ async fn enable_access_control(client: &Client, host: &LocalMachine) -> Result<(
             other => other,
         }
     };
-    enable().await.map_err(|error| Failure::new(format!("access control cannot be turned on: {error}")))?;
-    progress!("access control is on");
+    enable().await.map_err(|error| Failure::new(format!("cannot enable access control: {error}")))?;
+    progress!("access control is enabled");
     Ok(())
 }
 
@@ -297,7 +297,7 @@ async fn update_peer_url(client: &Client, advertised_host: &str) -> Result<(), F
         return Ok(());
     }
     client.update_member(&member.id, std::slice::from_ref(&url)).await?;
-    progress!("other members reach the store at {url} now, not at {}", member.peer_urls.join(", "));
+    progress!("changed the store node's peer URL to {url} (was {})", member.peer_urls.join(", "));
     Ok(())
 }
 

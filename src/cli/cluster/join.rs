@@ -81,12 +81,11 @@ impl Join {
                 update_endpoints(&directory, &members)?;
             }
             services.start_daemons(is_new).await?;
-            let role =
-                if has_store { "a member of the store" } else { "a machine without a node of the store" };
+            let role = if has_store { "a store member" } else { "a machine without a store node" };
             let outcome = if is_new {
                 "has joined the cluster as"
             } else {
-                "is in the cluster already, and the token was not used: it is"
+                "is already in the cluster, so the token was not used; it is"
             };
             outln!("{} {outcome} {role}", host.name);
             Ok(())
@@ -124,13 +123,13 @@ async fn obtain_certificates(
         && token.authority.find_certificate(&saved_ca).is_none()
     {
         return Err(Failure::new(format!(
-            "this machine belongs to another cluster already ({} is there): muster leave takes it out of that one",
+            "this machine already belongs to another cluster ({} exists): run `muster leave` first",
             directory.path(EnrollmentFile::Authority).display()
         )));
     }
     // The machine certificate is written last, so all other credentials exist if it does.
     if directory.read(EnrollmentFile::Machine)?.is_some() {
-        progress!("this machine has its certificates already");
+        progress!("this machine already has its certificates");
         return Ok(false);
     }
     let endpoints = verify_cluster_ca(directory, token).await?;
@@ -141,13 +140,13 @@ async fn obtain_certificates(
         let key = create_client(&directory.client_settings(endpoints, Some(EnrollmentFile::Store)))?
             .authority_key()
             .await;
-        let key = key.map_err(|error| Failure::new(format!("no copy of the authority's key: {error}")))?;
+        let key = key.map_err(|error| Failure::new(format!("cannot fetch the CA key: {error}")))?;
         let keys = PrivateKey::all_from_pem(&key)?;
         directory.save_authority_keys(&keys)?;
     }
     directory.write(EnrollmentFile::Authority, &response.authority)?;
     directory.write(EnrollmentFile::Machine, &response.machine)?;
-    progress!("this machine has its certificates");
+    progress!("obtained this machine's certificates");
     Ok(true)
 }
 
@@ -189,20 +188,20 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
                         .any(|old| *old == token.authority) =>
                 {
                     return Err(Failure::new(
-                        "the cluster's authority changes, and the token is for the old one: make another token \
-                         (muster token create)",
+                        "the cluster's CA is being rotated, and the token is for the old CA: run `muster token \
+                         create` on a store member for a new token",
                     ));
                 }
                 Ok(certificates) => match token.authority.find_certificate(&certificates) {
                     Some(authority) => {
                         directory.write(EnrollmentFile::Authority, &authority)?;
-                        progress!("the cluster at {endpoint} is the one that the token is for");
+                        progress!("verified that the cluster at {endpoint} matches the token");
                         return Ok(all);
                     }
                     None => {
                         return Err(Failure::new(format!(
-                            "whoever answers at {endpoint} is not the cluster that the token is for (its authority is not \
-                             {}): somebody may be in between, or the authority was changed since; nothing was told to them",
+                            "the server at {endpoint} does not match the token (expected CA {}): the connection may \
+                             be intercepted, or the CA was rotated after the token was created; no secret was sent",
                             token.authority
                         )));
                     }
@@ -212,14 +211,14 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
         }
         if Instant::now() >= deadline {
             return Err(Failure::new(format!(
-                "the cluster does not answer: {}. Does muster-store run there, and is port 2379 open on the way (firewall, \
-                 --listen of the machine that made the token)?",
+                "cannot reach the cluster: {}. Check that muster-store is running there and that port 2379 is \
+                 reachable (firewall, --listen address of the machine that created the token)",
                 errors.join("; ")
             )));
         }
         let errors = errors.join("; ");
         if last_reported != errors {
-            progress!("waiting for the cluster, which does not answer yet ({errors})");
+            progress!("waiting for the cluster to respond ({errors})");
             last_reported = errors;
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -260,11 +259,11 @@ async fn request_certificates(
             // The conflict may be the presence key of this machine's previous boot, which expires soon.
             Err(ClientError::Http { status: 409, message }) if Instant::now() < deadline => {
                 if !std::mem::replace(&mut has_reported, true) {
-                    progress!("waiting whether that is over: {message}");
+                    progress!("retrying in case this conflict is temporary: {message}");
                 }
             }
             Err(error) if error.is_unavailable() && Instant::now() < deadline => {
-                progress!("the cluster does not sign yet ({error})");
+                progress!("the cluster cannot issue certificates yet; retrying ({error})");
             }
             Err(error) => return Err(Failure::new(error)),
         }
@@ -284,7 +283,7 @@ async fn write_config(
     let listed = create_client(&directory.client_settings(token_endpoints(token)?, Some(certificate_file)))?
         .members()
         .await;
-    let listed = listed.map_err(|error| Failure::new(format!("the members are not known: {error}")))?;
+    let listed = listed.map_err(|error| Failure::new(format!("cannot list the store members: {error}")))?;
     let mut members: Vec<String> = listed.into_iter().flat_map(|member| member.client_urls).collect();
     let own_url = GeneratedConfig::client_url(advertised_host);
     members.retain(|member| *member != own_url);

@@ -22,10 +22,10 @@ use crate::model;
 use crate::reboot::cleanup;
 use crate::schedule::budget;
 
-const NOT_IN_CLUSTER: &str = "this machine is in no cluster that muster init or muster join has put it into";
+const NOT_IN_CLUSTER: &str = "this machine was not added to a cluster with `muster init` or `muster join`";
 
-const NO_CREDENTIALS: &str = "not all of this machine's files are here, and the cluster would not believe it: muster leave \
-    --force cleans up what is left here, and muster machine remove on another machine does the rest";
+const NO_CREDENTIALS: &str = "cannot authenticate to the cluster because some of this machine's files are missing: run `muster leave --force` to \
+ clean up here, then `muster machine remove` on another machine";
 
 /// Maximum number of attempts to list the store's members.
 const MAX_ATTEMPTS: usize = 3;
@@ -132,7 +132,8 @@ impl Leave {
         let may_be_clone = self.force && MachineIdChange::detect().is_some();
         if may_be_clone {
             progress!(
-                "the machine ID has changed, so the cluster keeps the old machine; muster machine remove deletes it there"
+                "the machine ID has changed, so the cluster keeps the old machine; to remove it, run `muster machine \
+                 remove` on another machine"
             );
         }
         may_be_clone
@@ -163,7 +164,7 @@ impl Leave {
             tokio::select! {
                 drained = drain(store, id, self.wait, request_drain) => drop(self.skip_if_forced(drained)?),
                 signal = signals.recv() => {
-                    let reason = format!("{signal}: this machine stays in the cluster; units that have left may come back");
+                    let reason = format!("{signal}: this machine stays in the cluster; units that have already moved may move back");
                     return Err(Failure::with_code(SIGINT_STATUS, reason));
                 }
             }
@@ -171,7 +172,7 @@ impl Leave {
         // The remaining steps cannot be undone, so a signal now exits immediately.
         tokio::spawn(async move {
             signals.recv().await;
-            errln!("muster: broken off: run muster leave again, with --force if it asks for that");
+            errln!("muster: interrupted: run `muster leave` again, with --force if it asks for that");
             std::process::exit(SIGINT_STATUS.into());
         });
         if let Some((node, member)) = node {
@@ -185,11 +186,11 @@ impl Leave {
     fn skip_if_forced<T>(&self, outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
         match outcome {
             Err(failure) if self.force => {
-                progress!("left out: {}", failure.message);
+                progress!("skipping a failed step: {}", failure.message);
                 Ok(None)
             }
             Err(failure) => {
-                let message = format!("{} (--force cleans up here all the same)", failure.message);
+                let message = format!("{} (pass --force to clean up this machine anyway)", failure.message);
                 Err(Failure { message, ..failure })
             }
             Ok(done) => Ok(Some(done)),
@@ -218,7 +219,9 @@ fn remove_partial_join(directory: &EnrollmentDir) -> Result<(), Failure> {
     if !found_any {
         return Err(Failure::new(NOT_IN_CLUSTER));
     }
-    outln!("this machine was in no cluster yet: what muster join or muster init had begun with is removed");
+    outln!(
+        "this machine had not joined a cluster; removed the files of an unfinished `muster join` or `muster init`"
+    );
     Ok(())
 }
 
@@ -244,7 +247,8 @@ async fn remove_local_state(
 async fn cancel_leaving(store: &Client, id: &MachineId) {
     if let Err(failure) = set_leaving(store, id, false).await {
         progress!(
-            "no units are placed here until systemctl restart muster-agent, or until it has left: {}",
+            "cannot cancel the drain: {}; no units are placed on this machine until you run `systemctl restart \
+             muster-agent`",
             failure.message
         );
     }
@@ -270,14 +274,14 @@ async fn own_member(store: &Client, peer_urls: &[String]) -> Result<Option<Membe
     let (own, others): (Vec<MemberInfo>, Vec<MemberInfo>) =
         members.into_iter().partition(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
     if others.is_empty() {
-        return Err(Failure::new("this is the last member of the store: the cluster would end with it"));
+        return Err(Failure::new("this is the last member of the store: leaving would destroy the cluster"));
     }
     Ok(own.into_iter().next())
 }
 
 async fn leave_store(store: &Client, own: &MemberInfo) -> Result<(), Failure> {
     store.remove_member(&own.id, Some(false)).await?;
-    progress!("the store has one member less: {}", own.name);
+    progress!("removed member {} from the store", own.name);
     Ok(())
 }
 
@@ -298,8 +302,9 @@ async fn stop_cluster_units(
 
 /// Deletes this machine's records from the store and revokes its certificates.
 async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<(), Failure> {
-    let store =
-        store.ok_or_else(|| Failure::new("no other machine is known that could bar the certificates"))?;
+    let store = store.ok_or_else(|| {
+        Failure::new("cannot revoke this machine's certificates: no other store endpoint is known")
+    })?;
     for directory in [model::machine_dir(id), model::assignments_dir(id)] {
         // A machine may only delete these keys one by one. Keys that remain either expire or are harmless.
         let files = store.read_tree(&directory).await.unwrap_or_default().files;
@@ -310,10 +315,10 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
     // Delete this machine's reboot records, so that other machines do not wait for it. If the deletion fails, an
     // operator must run `muster reboot unlock`.
     if let Err(error) = cleanup::remove_machine(store, id).await {
-        progress!("its reboots are not forgotten: {error}");
+        progress!("cannot delete this machine's reboot records: {error}");
     }
     if let Err(error) = budget::remove_machine(store, id).await {
-        progress!("budgets count it still: {error}");
+        progress!("cannot remove this machine from budgets, which still count it: {error}");
     }
     revocation_result(store.leave().await)
 }
@@ -323,10 +328,10 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
 fn revocation_result(outcome: Result<(), ClientError>) -> Result<(), Failure> {
     match outcome {
         Ok(()) | Err(ClientError::Http { status: 403, .. }) => {
-            progress!("this machine's certificates are barred");
+            progress!("this machine's certificates are revoked");
             Ok(())
         }
-        Err(error) => Err(Failure::new(format!("the certificates are not barred: {error}"))),
+        Err(error) => Err(Failure::new(format!("cannot revoke this machine's certificates: {error}"))),
     }
 }
 

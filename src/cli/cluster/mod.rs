@@ -30,7 +30,7 @@ pub(super) fn require_root() -> Result<(), Failure> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Failure::usage("only root can do that: it writes /etc/muster and starts units"))
+    Err(Failure::usage("run this command as root: it writes to /etc/muster and starts units"))
 }
 
 /// Returns whether a request for the member list was denied. Every machine in the cluster may list the members, so a
@@ -48,8 +48,8 @@ pub(super) async fn is_rejected_by_members(client: &Client) -> bool {
     join_all(client.endpoints().into_iter().map(is_rejected_by)).await.contains(&true)
 }
 
-pub(super) const REMOVED_MESSAGE: &str = "this machine was removed from its cluster: muster leave --force cleans up what is left here, and \
-                       muster join with a new token brings it back";
+pub(super) const REMOVED_MESSAGE: &str = "this machine was removed from its cluster: run `muster leave --force` to clean up, then `muster join` with a new \
+ token to rejoin";
 
 fn parse_urls(texts: &[String]) -> Result<Vec<Url>, Failure> {
     texts.iter().map(|text| Url::parse(text).map_err(|e| Failure::new(format!("{text}: {e}")))).collect()

@@ -29,28 +29,30 @@ pub(super) async fn promote_replicas(client: &Client, own_name: &str) -> Result<
                         // Status 409 is harmless: another joining machine may promote the same member.
                         Ok(()) | Err(ClientError::Http { status: 409, .. }) => {}
                         Err(error) => {
-                            return Err(Failure::new(format!("member {id} does not vote: {error}")));
+                            return Err(Failure::new(format!(
+                                "cannot promote member {id} to voter: {error}"
+                            )));
                         }
                     }
                 }
-                progress!("the store has {voters} members that vote");
+                progress!("the store has {voters} voting members");
                 return Ok(());
             }
             PromotionStep::TooFewMembers => {
-                progress!("this member has a copy of everything, and votes once there is a third one");
+                progress!("this member is a read replica; it becomes a voter when a third member joins");
                 return Ok(());
             }
             PromotionStep::Done => return Ok(()),
             PromotionStep::Wait if Instant::now() < deadline => {
                 if !std::mem::replace(&mut has_reported, true) {
-                    progress!("waiting until the new members have everything");
+                    progress!("waiting for the new members to catch up");
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             PromotionStep::Wait => {
                 return Err(Failure::new(
-                    "the new members have not got everything yet: muster member ls shows how far they are; run the same \
-                     command again to let them vote",
+                    "timed out waiting for the new members to catch up: check their progress with `muster member ls`, \
+                     then run the same command again to promote them",
                 ));
             }
         }

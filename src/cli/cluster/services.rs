@@ -80,18 +80,18 @@ impl LocalServices {
             match tokio::time::timeout(PROGRESS_INTERVAL, &mut starting).await {
                 Ok(result) => break result?,
                 Err(_) => {
-                    progress!("{unit} is still starting (journalctl -u {unit} tells what it waits for)")
+                    progress!("{unit} is still starting (run `journalctl -u {unit}` for details)")
                 }
             }
         };
         if result != JobResult::Done {
             let reason = last_error_line(unit).await.unwrap_or_else(|| result.as_str().into());
             return Err(Failure::new(format!(
-                "{unit} did not start: {reason}\nWhen that is mended, run the same command again, and it goes on from here \
-                 (journalctl -u {unit} tells more)"
+                "{unit} did not start: {reason}\n\
+                 Run `journalctl -u {unit}` for details. Fix the error, then run the same command again to resume"
             )));
         }
-        progress!("{unit} runs");
+        progress!("{unit} is running");
         Ok(())
     }
 
@@ -122,7 +122,7 @@ impl LocalServices {
         }
         for unit in units {
             retry_while_busy(&format!("stop {unit}"), || self.systemd.stop(unit)).await?;
-            progress!("{unit} is stopped here");
+            progress!("{unit} is stopped on this machine");
         }
         retry_while_busy("remove the cluster's units", || self.systemd.unlink(units)).await?;
         self.reload().await
@@ -138,7 +138,7 @@ where
     loop {
         match call().await {
             Err(error) if is_transient(&error) && tokio::time::Instant::now() < deadline => {
-                progress!("systemd does not answer; still trying to {action}");
+                progress!("systemd is not responding; still trying to {action}");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             result => return result.map_err(|error| bus_failure(action, &error)),
@@ -156,12 +156,12 @@ fn bus_failure(action: &str, error: &BusError) -> Failure {
             "Muster needs systemd and D-Bus (systemctl status dbus). When both are running"
         }
         _ if is_transient(error) => {
-            "systemd does not answer; the machine may be overloaded. When systemctl status responds"
+            "systemd is not responding; the machine may be overloaded. When `systemctl status` responds"
         }
         _ => "When that is fixed",
     };
     Failure::new(format!(
-        "cannot {action}: {}\n{advice}, run the same command again; it resumes here",
+        "cannot {action}: {}\n{advice}, run the same command again to resume",
         format_error_chain(error)
     ))
 }

@@ -20,7 +20,9 @@ const SHELLS: Shells<'static> = Shells(&[&bash::Bash, &Elvish, &Fish, &Powershel
 ///
 /// For bash, for example: muster completion bash > /etc/bash_completion.d/muster
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Names of units and machines, keys and members come from the cluster while you type.")]
+#[command(
+    after_help = "Unit names, machine names, keys and members are fetched from the cluster as you type."
+)]
 pub struct Args {
     /// Shell to print the script for
     shell: clap_complete::Shell,
@@ -29,7 +31,7 @@ pub struct Args {
 pub(super) fn run(args: Args) -> Result<(), Failure> {
     let name = args.shell.to_string();
     let shell =
-        SHELLS.completer(&name).ok_or_else(|| Failure::usage(format!("nothing is known of {name}")))?;
+        SHELLS.completer(&name).ok_or_else(|| Failure::usage(format!("unsupported shell: {name}")))?;
     let mut script = Vec::new();
     shell.write_registration(COMPLETE_VARIABLE, "muster", "muster", "muster", &mut script)?;
     if args.shell == clap_complete::Shell::Zsh {

@@ -67,11 +67,11 @@ impl SimulatedMachines {
         let seconds_left = |time: Duration| time.saturating_sub(self.since.elapsed()).as_secs();
         match self.is_down {
             true => format!(
-                "{name} has lost its power: what it ran goes elsewhere. It is back in {} s.",
+                "{name} has lost power, so its units move to other machines. It restarts in {} s.",
                 seconds_left(OUTAGE_DURATION)
             ),
             false => format!(
-                "In {} s {} loses its power.",
+                "In {} s, {} will lose power.",
                 seconds_left(OUTAGE_INTERVAL),
                 self::machine_name(self.next)
             ),

@@ -40,8 +40,8 @@ const UNITS: [(&str, &str); 2] = [
 /// and leaves nothing behind. contrib/demo runs on real systemd machines instead.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "On a terminal it shows the cluster until Ctrl-C, elsewhere once. With a COMMAND it runs that instead, which \
-    finds the cluster by MUSTER_ENDPOINTS, and ends with its status: muster demo -- bash"
+    after_help = "On a terminal, the demo shows the cluster's status until Ctrl-C; otherwise it prints the status once. With a \
+     COMMAND, it runs the command with MUSTER_ENDPOINTS set and exits with its status. Example: muster demo -- bash"
 )]
 pub struct Args {
     /// Command to run against the demo cluster
@@ -120,7 +120,7 @@ async fn wait_for_leader(client: &Client, nodes: &DemoNodes, started_at: Instant
     while let Err(error) = client.get("/", &GetOptions::linearizable()).await {
         nodes.require_running()?;
         if started_at.elapsed() > STARTUP_TIMEOUT {
-            return Err(Failure::new(format!("the store does not serve: {error}")));
+            return Err(Failure::new(format!("timed out waiting for the store: {error}")));
         }
         sleep(REFRESH_INTERVAL / 5).await;
     }
@@ -137,7 +137,7 @@ async fn wait_until_healthy(client: &Client, started_at: Instant) -> Result<Stri
         }
         if started_at.elapsed() > STARTUP_TIMEOUT {
             return Err(Failure::new(format!(
-                "the cluster is not well after {} s:\n{text}",
+                "the cluster is not healthy after {} s:\n{text}",
                 STARTUP_TIMEOUT.as_secs()
             )));
         }
@@ -156,9 +156,11 @@ async fn show_live_status(
         let (_, text) = status::health_and_screen(client).await;
         let outage_status = machines.tick();
         screen.show(format!(
-            "{text}\n{outage_status}\nIn another terminal:  export MUSTER_ENDPOINTS={endpoints}\n\
+            "{text}\n\
+             {outage_status}\n\
+             In another terminal:  export MUSTER_ENDPOINTS={endpoints}\n\
              and then, for example:  muster unit ls     muster kv set /hello world     muster help\n\
-             (muster demo -- bash begins with such a shell.) Ctrl-C ends it, and nothing of it stays.\n"
+             (`muster demo -- bash` starts such a shell.) Ctrl-C stops the demo and deletes its data.\n"
         ))?;
         sleep(REFRESH_INTERVAL).await;
     }

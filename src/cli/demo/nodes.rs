@@ -71,11 +71,8 @@ impl DemoNodes {
                     std::fs::read_to_string(self.folder.join(format!("{name}.log"))).unwrap_or_default();
                 let last = error_text.lines().rev().find_map(|line| line.strip_prefix("muster: "));
                 let fallback =
-                    format!("{status}; is there room for some megabytes in {}?", self.folder.display());
-                return Err(Failure::new(format!(
-                    "a node of the store has ended: {}",
-                    last.unwrap_or(&fallback)
-                )));
+                    format!("{status}; check that {} has a few megabytes free", self.folder.display());
+                return Err(Failure::new(format!("a store node exited: {}", last.unwrap_or(&fallback))));
             }
         }
         Ok(())

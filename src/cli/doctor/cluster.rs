@@ -31,7 +31,7 @@ pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
     let client = match Client::new(&settings) {
         Ok(client) => client,
         Err(error) => {
-            let message = format!("not looked at, nor the network, clocks and versions: {error}");
+            let message = format!("skipped the cluster, network, clock and version checks: {error}");
             return vec![Finding::unknown("cluster", message)];
         }
     };
@@ -41,7 +41,7 @@ pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
         refused if is_removed(&refused) || has_no_leader && is_rejected_by_members(&client).await => {
             return vec![Finding::failed(
                 "cluster",
-                "does not let this machine in any more: it was removed",
+                "access denied because this machine was removed",
                 "muster leave --force, then muster join with a new token",
             )];
         }
@@ -52,7 +52,8 @@ pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
             return vec![Finding::failed(
                 "store",
                 message,
-                "systemctl status muster-store on its members; muster init or muster join if this machine is in no cluster",
+                "run `systemctl status muster-store` on the store members, or `muster init` or `muster join` if this \
+                 machine is not in a cluster",
             )];
         }
     };
@@ -73,12 +74,12 @@ pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
     findings.extend(match problems {
         None => vec![Finding::unknown(
             "cluster",
-            "units and reboots are not looked at: root may read all of it on members of the store",
+            "units and reboots not checked: run `muster doctor` as root on a store member",
         )],
-        Some(problems) if problems.is_empty() => vec![Finding::ok("cluster", "all is well in it")],
+        Some(problems) if problems.is_empty() => vec![Finding::ok("cluster", "healthy")],
         Some(problems) => problems
             .into_iter()
-            .map(|problem| Finding::failed("cluster", problem, "muster status shows more"))
+            .map(|problem| Finding::failed("cluster", problem, "run `muster status` for details"))
             .collect(),
     });
     findings
@@ -94,7 +95,7 @@ async fn probe_port(url: &Url) -> Result<(), String> {
             Err(format!("refuses connections: nothing listens on port {port}"))
         }
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("is silent: it is off, or a firewall swallows port {port}")),
+        Err(_) => Err(format!("does not respond (the host is down, or a firewall blocks port {port})")),
     }
 }
 
@@ -118,11 +119,11 @@ async fn check_member_ports(members: &[MemberInfo]) -> Vec<Finding> {
     let count = targets.len();
     let unreachable = probe_ports(
         targets,
-        "there: systemctl status muster-store, and let the port through (nft list ruleset)",
+        "on that machine, run `systemctl status muster-store` and check the firewall (`nft list ruleset`)",
     )
     .await;
     match unreachable.is_empty() {
-        true => vec![Finding::ok(NETWORK, format!("all {count} addresses of the store's members answer"))],
+        true => vec![Finding::ok(NETWORK, format!("all {count} store member addresses are reachable"))],
         false => unreachable,
     }
 }
@@ -133,7 +134,8 @@ async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
         Some((info.hostname.clone(), Url::parse(info.api.as_deref()?).ok()?))
     };
     let targets = view.machines.values().filter_map(probe_target).take(MAX_PROBED_AGENTS).collect();
-    probe_ports(targets, "there: systemctl status muster-agent, and let the port through; until then its logs are read there alone").await
+    probe_ports(targets, "on that machine, run `systemctl status muster-agent` and check the firewall; until then, its logs can only be \
+     read locally").await
 }
 
 /// Reports a machine whose agent is marked as stopped. The suggested fix is `restart`, not `start`, because the service
@@ -162,13 +164,13 @@ async fn check_clocks(client: &Client, members: &[MemberInfo]) -> Vec<Finding> {
         .filter(|(_, seconds)| seconds.abs() > MAX_CLOCK_SKEW_SECONDS)
         .map(|(name, seconds)| {
             let direction = if *seconds > 0 { "ahead of" } else { "behind" };
-            let message = format!("that of {name} is {} s {direction} this machine's", seconds.abs());
-            Finding::failed("clock", message, "timedatectl set-ntp true on both")
+            let message = format!("{name} is {}s {direction} this machine", seconds.abs());
+            Finding::failed("clock", message, "run `timedatectl set-ntp true` on both machines")
         })
         .collect();
     match (skews.is_empty(), findings.is_empty()) {
         (true, _) => Vec::new(),
-        (false, true) => vec![Finding::ok("clock", "agrees with those of the store's members")],
+        (false, true) => vec![Finding::ok("clock", "in sync with the store members")],
         (false, false) => findings,
     }
 }
@@ -187,7 +189,7 @@ fn check_versions(view: &ClusterView) -> Finding {
         false => Finding::failed(
             "version",
             format!("{own_version} here, {}", descriptions.join("; ")),
-            "upgrade those that are behind (muster help upgrade)",
+            "upgrade the machines with older versions (see `muster help upgrade`)",
         ),
     }
 }

@@ -33,30 +33,32 @@ pub(super) fn check_data_disk(context: &Context) -> Vec<Finding> {
     let free_bytes = match statvfs(&directory) {
         // This machine has no store node.
         Err(nix::Error::ENOENT) => return Vec::new(),
-        Err(error) => return vec![Finding::unknown(DISK, format!("{path}: {error} (only root may look)"))],
+        Err(error) => {
+            return vec![Finding::unknown(DISK, format!("cannot check {path}: {error} (run as root)"))];
+        }
         Ok(free_bytes) => free_bytes.blocks_available() * free_bytes.fragment_size(),
     };
     let free = match free_bytes {
         ..MIN_FREE_BYTES => Finding::failed(
             DISK,
             format!(
-                "{path} has room for {} MiB more, and the store's log and snapshots need 1024",
+                "{path} has {} MiB free, but the store's log and snapshots need 1024 MiB",
                 free_bytes >> 20
             ),
-            "make room, or enlarge the file system",
+            "free disk space, or enlarge the file system",
         ),
-        _ => Finding::ok(DISK, format!("{path} has room for {} GiB", free_bytes >> 30)),
+        _ => Finding::ok(DISK, format!("{path} has {} GiB free", free_bytes >> 30)),
     };
     let flush = match measure_flush(&directory) {
-        Err(error) => Finding::unknown(DISK, format!("cannot be measured in {path}: {error}")),
+        Err(error) => Finding::unknown(DISK, format!("cannot measure the flush latency in {path}: {error}")),
         Ok(latency) if latency > MAX_FLUSH_TIME => Finding::failed(
             DISK,
             format!(
-                "a flush in {path} takes {} ms, and so does every write: more than {} are slow",
+                "a flush in {path} takes {} ms (expected at most {} ms), which delays every write",
                 latency.as_millis(),
                 MAX_FLUSH_TIME.as_millis()
             ),
-            "move data_dir to a faster disk, or what else writes there away from it",
+            "move data_dir to a faster disk, or move other workloads off this disk",
         ),
         Ok(latency) => Finding::ok(DISK, format!("a flush takes {:.1} ms", latency.as_secs_f64() * 1000.0)),
     };

@@ -27,7 +27,7 @@ pub(super) fn check_certificates_and_keys(now: Timestamp) -> Vec<Finding> {
     {
         findings.push(Finding::ok(
             CERTIFICATES,
-            format!("good for {} days", (first - now.as_second()) / SECONDS_PER_DAY),
+            format!("valid for {} days", (first - now.as_second()) / SECONDS_PER_DAY),
         ));
     }
     findings.extend(check_key_permissions(&directory));
@@ -41,8 +41,9 @@ fn check_expiry(directory: &EnrollmentDir, installed: &LocalCertificate, now: i6
     let path = directory.path(installed.file).display().to_string();
     let (remaining, lifetime) = (certificate.not_after - now, certificate.not_after - certificate.not_before);
     if now < certificate.not_before {
-        let message =
-            format!("{path} is not valid yet: this machine's clock, or that of whoever signed it, is wrong");
+        let message = format!(
+            "{path} is not valid yet because the clock of this machine or of the issuing machine is wrong"
+        );
         return Some(Finding::failed(
             CERTIFICATES,
             message,
@@ -53,14 +54,15 @@ fn check_expiry(directory: &EnrollmentDir, installed: &LocalCertificate, now: i6
         ..=0 => Some(Finding::failed(
             CERTIFICATES,
             format!("{path} has expired"),
-            "muster cert recover on a member of the store, muster cert renew elsewhere",
+            "run `muster cert recover` on a store member, or `muster cert renew` on other machines",
         )),
         remaining if remaining < lifetime / 4 => {
-            let message = format!("{path} ends in {} days and was not renewed", remaining / SECONDS_PER_DAY);
+            let message =
+                format!("{path} expires in {} days and was not renewed", remaining / SECONDS_PER_DAY);
             Some(Finding::failed(
                 CERTIFICATES,
                 message,
-                "muster cert renew (journalctl -u muster-agent says why it did not happen)",
+                "muster cert renew (run `journalctl -u muster-agent` to see why automatic renewal failed)",
             ))
         }
         _ => None,
@@ -82,10 +84,10 @@ fn check_key_permissions(directory: &EnrollmentDir) -> Vec<Finding> {
         .collect();
     match (existing.is_empty(), exposed.is_empty()) {
         (true, _) => Vec::new(),
-        (false, true) => vec![Finding::ok(KEYS, "nobody else may read them")],
+        (false, true) => vec![Finding::ok(KEYS, "not world-readable")],
         (false, false) => {
             let files = exposed.join(" ");
-            vec![Finding::failed(KEYS, format!("everybody may read {files}"), format!("chmod o= {files}"))]
+            vec![Finding::failed(KEYS, format!("all users can access {files}"), format!("chmod o= {files}"))]
         }
     }
 }

@@ -22,8 +22,9 @@ use crate::config::{
 /// Check this machine and its cluster, and print each problem with its fix.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Run it as root: some files are nobody else's to read. It changes nothing but one small file beside the \
-    store's data, by which it measures the disk.\n\nExit status: 0 nothing is wrong, 1 something is."
+    after_help = "Run as root, because only root can read some of the files. The command changes nothing, except that it writes \
+     one small test file in the data directory to measure disk latency.\n\n\
+     Exit status: 0 no problems found, 1 problems found."
 )]
 pub struct Args {}
 
@@ -97,7 +98,7 @@ fn render_findings(findings: &[Finding], colours: ColourMode) -> String {
     let line = |finding: &Finding| {
         let (label, colour) = match finding.state {
             FindingStatus::Ok => ("ok", Colour::Green),
-            FindingStatus::Wrong => ("WRONG", Colour::Red),
+            FindingStatus::Wrong => ("FAIL", Colour::Red),
             FindingStatus::Unknown => ("?", Colour::Yellow),
         };
         let fix = finding.mend.as_ref().map(|fix| format!(": {}", strip_controls(fix))).unwrap_or_default();
@@ -110,9 +111,9 @@ fn render_findings(findings: &[Finding], colours: ColourMode) -> String {
     };
     let failures = findings.iter().filter(|finding| finding.state == FindingStatus::Wrong).count();
     let summary = match failures {
-        0 => "Nothing is wrong.\n".into(),
-        1 => "1 thing is wrong.\n".into(),
-        several => format!("{several} things are wrong.\n"),
+        0 => "No problems found.\n".into(),
+        1 => "1 problem found.\n".into(),
+        several => format!("{several} problems found.\n"),
     };
     findings.iter().map(line).collect::<String>() + &summary
 }
@@ -141,13 +142,13 @@ fn check_configuration(context: &Context) -> Vec<Finding> {
             Finding::failed(
                 "configuration",
                 context.with_source(fault),
-                "change that file, then restart what reads it (muster help settings)",
+                "fix the file, then restart the services that read it (see `muster help settings`)",
             )
         })
         .collect();
     match failures.is_empty() {
         true => {
-            vec![Finding::ok("configuration", format!("every key is understood{}", endpoints_note(context)))]
+            vec![Finding::ok("configuration", format!("all settings are valid{}", endpoints_note(context)))]
         }
         false => failures,
     }

@@ -35,15 +35,20 @@ pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
         }
     }
     if invalid.is_empty() {
-        return vec![Finding::ok(CHECK, "every one is understood")];
+        return vec![Finding::ok(CHECK, "all records are valid")];
     }
     let omitted = invalid.len().saturating_sub(MAX_REPORTED_KEYS);
     let findings = invalid.into_iter().take(MAX_REPORTED_KEYS).map(|(key, reason)| {
         // Removal is safe: a record that is needed gets written again.
         Finding::failed(CHECK, format!("{key} {reason}"), format!("as root: {}", removal_command(&key)))
     });
-    let rest = (omitted > 0)
-        .then(|| Finding::failed(CHECK, format!("{omitted} more like these"), "muster doctor, again"));
+    let rest = (omitted > 0).then(|| {
+        Finding::failed(
+            CHECK,
+            format!("{omitted} more invalid keys"),
+            "remove the keys above, then run `muster doctor` again",
+        )
+    });
     findings.chain(rest).collect()
 }
 
@@ -51,7 +56,9 @@ pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
 fn removal_command(key: &str) -> String {
     if strip_controls(key) != key {
         let directory = key.rsplit_once('/').map_or("", |(directory, _)| directory);
-        return format!("muster -o json kv ls {directory} shows its name, which has control characters");
+        return format!(
+            "run `muster -o json kv ls {directory}` to see the key's name, which has control characters"
+        );
     }
     let is_plain =
         key.chars().all(|character| character.is_ascii_alphanumeric() || "/-_.@:".contains(character));
@@ -62,7 +69,7 @@ fn removal_command(key: &str) -> String {
 /// Checks that `value` parses as the record type that belongs at `key`.
 fn validate_record(key: &str, value: &str) -> Result<(), String> {
     fn read<T: DeserializeOwned>(value: &str) -> Result<(), String> {
-        serde_json::from_str::<T>(value).map(drop).map_err(|error| format!("cannot be read: {error}"))
+        serde_json::from_str::<T>(value).map(drop).map_err(|error| format!("cannot be parsed: {error}"))
     }
     let is_under = |directory: &str| key.starts_with(directory);
     if is_under(UNITS) && parse_unit_key(key).is_some() {
@@ -76,7 +83,7 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
     } else if key == BALANCE_REQUEST || parse_lease_guard_key(key).is_some() {
         Ok(())
     } else {
-        Err("is no record of Muster's".into())
+        Err("is not a Muster record".into())
     }
 }
 

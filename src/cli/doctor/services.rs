@@ -42,20 +42,20 @@ pub(super) async fn check_services() -> Vec<Finding> {
         None if Path::new("/run/systemd/system").exists() => {
             return vec![Finding::failed(
                 "systemd",
-                "does not answer; the machine may be overloaded",
+                "does not respond; the machine may be overloaded",
                 "wait until systemctl status responds, then repeat the command that failed",
             )];
         }
         None => {
             return vec![Finding::failed(
                 "systemd",
-                "does not run this machine, and nothing starts units here",
-                "boot it with systemd",
+                "is not running, so units cannot start on this machine",
+                "boot the machine with systemd",
             )];
         }
         Some(number) if number < MIN_SYSTEMD_VERSION => findings.push(Finding::failed(
             "systemd",
-            format!("version {number}, and Muster needs {MIN_SYSTEMD_VERSION} or later"),
+            format!("version {number} is too old; Muster needs {MIN_SYSTEMD_VERSION} or later"),
             "upgrade the distribution",
         )),
         Some(number) => findings.push(Finding::ok("systemd", format!("version {number}"))),
@@ -71,7 +71,7 @@ pub(super) async fn check_services() -> Vec<Finding> {
                 }
                 check_unit(check, &unit_properties, text)
             }
-            None => vec![Finding::unknown(check, "systemd does not answer")],
+            None => vec![Finding::unknown(check, "systemd does not respond")],
         });
     }
     findings
@@ -111,15 +111,16 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
     let (is_enabled, active) = (property("UnitFileState").starts_with("enabled"), property("ActiveState"));
     match active {
         // `muster leave` can leave a unit disabled and failed.
-        "failed" if !is_enabled => return vec![Finding::ok(check, "is not meant to run here")],
+        "failed" if !is_enabled => return vec![Finding::ok(check, "not enabled on this machine")],
         "failed" if !property(REASON_PROPERTY).is_empty() => {
-            let fix =
-                format!("do what it says, then systemctl restart {check} (journalctl -u {check} says more)");
+            let fix = format!(
+                "fix the error, then run `systemctl restart {check}` (details: `journalctl -u {check}`)"
+            );
             findings.push(failed(&format!("has failed: {}", property(REASON_PROPERTY)), fix));
         }
         "failed" => findings.push(failed(
             &format!("has failed ({})", property("Result")),
-            format!("journalctl -u {check} says why, systemctl restart {check} tries again"),
+            format!("run `journalctl -u {check}` for the cause, then `systemctl restart {check}`"),
         )),
         // The service is in a restart loop.
         _ if is_starting(unit_properties)
@@ -127,41 +128,46 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
             && !property(REASON_PROPERTY).is_empty() =>
         {
             findings.push(failed(
-                &format!("does not come up: {}", property(REASON_PROPERTY)),
-                format!("do what it says (journalctl -u {check} says more)"),
+                &format!("fails to start: {}", property(REASON_PROPERTY)),
+                format!("fix the error (details: `journalctl -u {check}`)"),
             ));
         }
-        "inactive" if is_enabled => findings.push(failed("does not run", format!("systemctl start {check}"))),
+        "inactive" if is_enabled => {
+            findings.push(failed("is not running", format!("systemctl start {check}")))
+        }
         "active" if !is_enabled => {
-            findings
-                .push(failed("runs, and will not after the next boot", format!("systemctl enable {check}")));
+            findings.push(failed(
+                "is running but not enabled, so it will not start at boot",
+                format!("systemctl enable {check}"),
+            ));
         }
         _ => {}
     }
     if property("NeedDaemonReload") == "yes" {
-        findings.push(failed("has another file than systemd knows", "systemctl daemon-reload".into()));
+        findings.push(failed("unit file changed on disk", "systemctl daemon-reload".into()));
     }
     let file = property("FragmentPath");
     if file.starts_with("/etc/") || file.starts_with("/run/") {
-        findings.push(failed(&format!("is replaced by {file}"), format!("systemctl revert {check}")));
+        findings.push(failed(&format!("is overridden by {file}"), format!("systemctl revert {check}")));
     } else if std::fs::read_to_string(file).is_ok_and(|installed| installed != text) {
         findings.push(failed(
-            &format!("has another text than this version's, in {file}"),
-            "install the package of this version again, or run muster install".into(),
+            &format!("unit file {file} does not match this version of Muster"),
+            "reinstall this version's package, or run `muster install`".into(),
         ));
     }
     if runs_replaced_binary(property("MainPID")) {
         // Store nodes must restart one at a time.
         let fix = match check {
             "muster-store" => {
-                "muster member restart, or wait: muster-store-restart.service does that in its turn".into()
+                "run `muster member restart`, or wait for muster-store-restart.service, which restarts the members \
+                 one at a time".into()
             }
             _ => format!("systemctl restart {check}"),
         };
-        findings.push(failed("runs a program that was replaced since", fix));
+        findings.push(failed("is still running a binary that was replaced on disk", fix));
     }
     if findings.is_empty() {
-        let state = if active == "inactive" { "is not meant to run here" } else { active };
+        let state = if active == "inactive" { "not enabled on this machine" } else { active };
         let changed = match property("DropInPaths") {
             "" => String::new(),
             files => format!(", with {files}"),

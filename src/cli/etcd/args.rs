@@ -47,7 +47,7 @@ impl fmt::Display for FlagSource {
 pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartError> {
     if let Some(command @ ("gateway" | "grpc-proxy")) = arguments.first().map(String::as_str) {
         return Err(EtcdStartError::with_etcd_prefix(format!(
-            "there is no {command}: only the server is here"
+            "{command} is not supported: Muster provides only the server"
         )));
     }
     let mut settings: Vec<FlagSetting> = Vec::new();

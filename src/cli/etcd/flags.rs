@@ -64,11 +64,11 @@ const fn flag(
     EtcdFlag { name, kind, handling, help }
 }
 
-const V3_ONLY: &str = "it is about the v3 API, and only v2 is served";
-const NO_PROXY_MODE: &str = "there is no proxy mode: a read replica does its work, see muster store --join";
-const REMOVED_IN_2_0: &str = "etcd itself has not known it since 2.0";
+const V3_ONLY: &str = "it applies to the v3 API, and Muster serves only v2";
+const NO_PROXY_MODE: &str = "there is no proxy mode; use a read replica instead (see `muster store --join`)";
+const REMOVED_IN_2_0: &str = "etcd removed it in 2.0";
 const AUTOMATIC_RETENTION: &str =
-    "the store keeps one log and one snapshot, and removes what is old by itself";
+    "the store keeps one log and one snapshot, and removes old data automatically";
 
 /// Returns all flags, grouped under the headings of the help.
 pub(super) fn groups() -> impl Iterator<Item = (&'static str, &'static [EtcdFlag])> {
@@ -102,16 +102,21 @@ const GROUPS: &[(&str, &[EtcdFlag])] = &[
     ("Proxy", PROXIES),
     ("Experimental", EXPERIMENTAL),
     ("Unsafe", UNSAFE),
-    ("Of etcd 0.4 and before", ETCD_0_4),
+    ("etcd 0.4 and earlier", ETCD_0_4),
 ];
 
 const MEMBER: &[EtcdFlag] = &[
-    flag("data-dir", Text("${name}.etcd"), Sets(&["data_dir"]), "Where everything durable lies"),
-    flag("wal-dir", Text(""), Restricted(&[], "the log lies in the data folder"), "Log directory"),
+    flag("data-dir", Text("${name}.etcd"), Sets(&["data_dir"]), "Data directory"),
+    flag(
+        "wal-dir",
+        Text(""),
+        Restricted(&[], "the log is always stored in the data directory"),
+        "Log directory",
+    ),
     flag(
         "initial-election-tick-advance",
         Switch("true"),
-        Ignored("a node that starts waits for one election timeout at most"),
+        Ignored("a starting node waits at most one election timeout"),
         "Whether a starting node calls an election sooner",
     ),
     flag("max-snapshots", Number("5"), Ignored(AUTOMATIC_RETENTION), "Snapshots to keep"),
@@ -130,27 +135,28 @@ const MEMBER: &[EtcdFlag] = &[
     flag("max-concurrent-streams", Number("4294967295"), Ignored(V3_ONLY), "v3 streams of one client"),
     flag("grpc-keepalive-min-time", Text("5s"), Ignored(V3_ONLY), "Shortest time between v3 pings"),
     flag("grpc-keepalive-interval", Text("2h"), Ignored(V3_ONLY), "Time between v3 pings"),
-    flag("grpc-keepalive-timeout", Text("20s"), Ignored(V3_ONLY), "Patience with v3 pings"),
+    flag("grpc-keepalive-timeout", Text("20s"), Ignored(V3_ONLY), "Timeout of v3 pings"),
     flag(
         "socket-reuse-port",
         Switch("false"),
-        Restricted(&["false"], "a port is listened on once"),
-        "Share ports",
+        Restricted(&["false"], "listeners cannot share a port"),
+        "Set SO_REUSEPORT on listeners",
     ),
     flag(
         "socket-reuse-address",
         Switch("false"),
-        Ignored("it is always so"),
-        "Listen again right after an end",
+        Ignored("address reuse is always enabled"),
+        "Set SO_REUSEADDR on listeners",
     ),
     flag(
         "config-file",
         Text(""),
         Restricted(
             &[],
-            "etcd's YAML is not read: give flags or ETCD_ variables, or muster store with a TOML --config",
+            "Muster does not read etcd's YAML; use flags, ETCD_* variables, or `muster store --config` with a TOML \
+             file",
         ),
-        "A file with settings",
+        "Configuration file",
     ),
 ];
 
@@ -158,50 +164,50 @@ const CLUSTERING: &[EtcdFlag] = &[
     flag(
         "strict-reconfig-check",
         Switch("true"),
-        Ignored("changes of members that would lose the quorum are refused unless they are forced"),
-        "Refuse changes of members that would lose the quorum",
+        Ignored("membership changes that would lose quorum are always rejected unless forced"),
+        "Reject membership changes that would lose quorum",
     ),
     flag(
         "pre-vote",
         Switch("false"),
-        Ignored("there is always a round of it before an election"),
-        "Ask before an election",
+        Ignored("pre-vote is always enabled"),
+        "Run Raft's pre-vote phase before an election",
     ),
     flag("auto-compaction-retention", Text("0"), Ignored(V3_ONLY), "How much v3 history to keep"),
     flag(
         "auto-compaction-mode",
         Choice(&["periodic", "revision"], "periodic"),
         Ignored(V3_ONLY),
-        "How the above is counted",
+        "Interpretation of --auto-compaction-retention",
     ),
     flag(
         "enable-v2",
         Switch("true"),
-        Restricted(&["true"], "the v2 API is what is served"),
+        Restricted(&["true"], "the v2 API is always enabled"),
         "Serve the v2 API",
     ),
     flag(
         "v2-deprecation",
         Text("not-yet"),
-        Restricted(&["not-yet"], "the v2 API is what is served"),
-        "How far v2 is gone",
+        Restricted(&["not-yet"], "the v2 API is always enabled"),
+        "Deprecation stage of the v2 API",
     ),
 ];
 
 const SECURITY: &[EtcdFlag] = &[
-    flag("ca-file", Text(""), Sets(&["tls.trusted_ca_file"]), "Authority of clients' certificates"),
-    flag("peer-ca-file", Text(""), Sets(&["peer_tls.trusted_ca_file"]), "Authority of members' certificates"),
+    flag("ca-file", Text(""), Sets(&["tls.trusted_ca_file"]), "CA for verifying client certificates"),
+    flag("peer-ca-file", Text(""), Sets(&["peer_tls.trusted_ca_file"]), "CA for verifying peer certificates"),
     flag(
         "cors",
         Text("*"),
-        Restricted(&["*"], "pages of every origin may call"),
-        "Origins whose pages may call (cors)",
+        Restricted(&["*"], "all origins are always allowed"),
+        "Origins allowed to make cross-origin requests (cors)",
     ),
     flag(
         "host-whitelist",
         Text("*"),
-        Restricted(&["*"], "every Host header is taken"),
-        "Host headers that are taken",
+        Restricted(&["*"], "all Host headers are always accepted"),
+        "Accepted Host headers",
     ),
 ];
 
@@ -213,30 +219,40 @@ const AUTH: &[EtcdFlag] = &[
         "Kind of v3 token",
     ),
     flag("bcrypt-cost", Number("10"), Ignored(V3_ONLY), "Cost of hashing v3 passwords"),
-    flag("auth-token-ttl", Number("300"), Ignored(V3_ONLY), "Seconds that a v3 token is good for"),
+    flag("auth-token-ttl", Number("300"), Ignored(V3_ONLY), "Lifetime of a v3 token, in seconds"),
 ];
 
 const MONITORING: &[EtcdFlag] = &[
-    flag("enable-pprof", Switch("false"), Restricted(&["false"], "pprof is Go's"), "Serve profiles"),
-    flag("metrics", Text("basic"), Ignored("every figure is always there"), "How detailed metrics are"),
+    flag(
+        "enable-pprof",
+        Switch("false"),
+        Restricted(&["false"], "pprof is specific to Go"),
+        "Serve profiles",
+    ),
+    flag("metrics", Text("basic"), Ignored("all metrics are always exported"), "Level of detail of metrics"),
     flag(
         "listen-metrics-urls",
         Urls(""),
-        Restricted(&[], "/metrics and /health are served where clients are"),
-        "Where to listen for metrics alone",
+        Restricted(&[], "/metrics and /health are served on the client URLs"),
+        "Separate listen URLs for metrics",
     ),
 ];
 
 const LOGGING: &[EtcdFlag] = &[
-    flag("logger", Text("capnslog"), Ignored("there is one form of log lines"), "Form of log lines"),
-    flag("log-outputs", Text("default"), Logging, "'stderr' or 'stdout' keep the log out of the journal"),
-    flag("log-output", Text("default"), Logging, "The same"),
+    flag("logger", Text("capnslog"), Ignored("there is only one log format"), "Log format"),
+    flag(
+        "log-outputs",
+        Text("default"),
+        Logging,
+        "'stderr' or 'stdout' to log there instead of to the journal",
+    ),
+    flag("log-output", Text("default"), Logging, "Same as --log-outputs"),
     flag("log-level", Text("info"), Logging, "debug, info, warn, error, panic or fatal"),
     flag(
         "log-package-levels",
         Text(""),
-        Ignored("MUSTER_LOG sets levels of modules"),
-        "Levels of single packages",
+        Ignored("use MUSTER_LOG to set per-module levels"),
+        "Per-package log levels",
     ),
     flag("debug", Switch("false"), Logging, "Log at level debug"),
 ];
@@ -252,42 +268,37 @@ const PROXIES: &[EtcdFlag] = &[
         "proxy-failure-wait",
         Number("5000"),
         Ignored("there is no proxy mode"),
-        "Patience with a failed endpoint",
+        "Delay before retrying a failed endpoint",
     ),
     flag(
         "proxy-refresh-interval",
         Number("30000"),
         Ignored("there is no proxy mode"),
-        "Time between looks at the members",
+        "Interval between endpoint refreshes",
     ),
-    flag(
-        "proxy-dial-timeout",
-        Number("1000"),
-        Ignored("there is no proxy mode"),
-        "Patience with connections",
-    ),
-    flag("proxy-write-timeout", Number("5000"), Ignored("there is no proxy mode"), "Patience with writes"),
-    flag("proxy-read-timeout", Number("0"), Ignored("there is no proxy mode"), "Patience with reads"),
+    flag("proxy-dial-timeout", Number("1000"), Ignored("there is no proxy mode"), "Connect timeout"),
+    flag("proxy-write-timeout", Number("5000"), Ignored("there is no proxy mode"), "Write timeout"),
+    flag("proxy-read-timeout", Number("0"), Ignored("there is no proxy mode"), "Read timeout"),
 ];
 
 const EXPERIMENTAL: &[EtcdFlag] = &[
     flag(
         "experimental-initial-corrupt-check",
         Switch("false"),
-        Ignored("what is read from disk is always checked"),
-        "Check data at the start",
+        Ignored("data read from disk is always verified"),
+        "Check for data corruption at startup",
     ),
     flag(
         "experimental-corrupt-check-time",
         Text("0s"),
-        Ignored("each part has a checksum"),
-        "Time between checks of data",
+        Ignored("stored data is protected by checksums"),
+        "Interval between corruption checks",
     ),
     flag(
         "experimental-enable-v2v3",
         Text(""),
-        Restricted(&[], "there is no v3 store below the v2 API"),
-        "v2 over v3",
+        Restricted(&[], "Muster has no v3 store"),
+        "Emulate the v2 API on the v3 store",
     ),
     flag(
         "experimental-backend-bbolt-freelist-type",
@@ -295,7 +306,12 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
         Ignored(V3_ONLY),
         "Kind of free list in the v3 database",
     ),
-    flag("experimental-enable-lease-checkpoint", Switch("false"), Ignored(V3_ONLY), "Remember v3 leases"),
+    flag(
+        "experimental-enable-lease-checkpoint",
+        Switch("false"),
+        Ignored(V3_ONLY),
+        "Persist the remaining TTL of v3 leases",
+    ),
     flag(
         "experimental-compaction-batch-limit",
         Number("1000"),
@@ -306,7 +322,7 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
         "experimental-peer-skip-client-san-verification",
         Switch("false"),
         Sets(&["peer_tls.skip_client_san_verification"]),
-        "Take members' certificates from other addresses than those in them",
+        "Do not verify a peer's address against its certificate",
     ),
     flag(
         "experimental-watch-progress-notify-interval",
@@ -318,7 +334,7 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
         "experimental-warning-apply-duration",
         Text("100ms"),
         Ignored("slow applies are not logged"),
-        "What is slow",
+        "Apply duration above which a warning is logged",
     ),
 ];
 
@@ -326,8 +342,8 @@ const UNSAFE: &[EtcdFlag] = &[
     flag(
         "unsafe-no-fsync",
         Switch("false"),
-        Restricted(&["false"], "nothing is acknowledged before it is on disk"),
-        "No fsync",
+        Restricted(&["false"], "writes are always synced to disk before they are acknowledged"),
+        "Disable fsync",
     ),
     flag("version", Switch("false"), PrintsText, "Print the version"),
 ];
@@ -336,47 +352,47 @@ const ETCD_0_4: &[EtcdFlag] = &[
     flag(
         "peers",
         Text(""),
-        Restricted(&[], "join by the client URL of a member: muster store --join"),
+        Restricted(&[], "run `muster store --join` with a member's client URL instead"),
         "Members to join",
     ),
     flag(
         "peers-file",
         Text(""),
-        Restricted(&[], "join by the client URL of a member: muster store --join"),
-        "Members to join",
+        Restricted(&[], "run `muster store --join` with a member's client URL instead"),
+        "File that lists the members to join",
     ),
     flag(
         "config",
         Text(""),
-        Restricted(&[], "etcd 0.4's file is not read: give flags or variables"),
-        "A file with settings",
+        Restricted(&[], "Muster does not read etcd 0.4's configuration file; use flags or ETCD_* variables"),
+        "Configuration file",
     ),
-    flag("cluster-active-size", Number("9"), Ignored(REMOVED_IN_2_0), "Members that vote"),
+    flag("cluster-active-size", Number("9"), Ignored(REMOVED_IN_2_0), "Number of voting members"),
     flag(
         "cluster-remove-delay",
         Text("1800"),
         Ignored(REMOVED_IN_2_0),
-        "Patience with members that are gone",
+        "Delay before removing an unreachable member",
     ),
-    flag("cluster-sync-interval", Text("5"), Ignored(REMOVED_IN_2_0), "Time between looks at the cluster"),
-    flag("cpuprofile", Text(""), Ignored("profiles are not written"), "A file for a profile"),
-    flag("f", Switch("false"), Ignored("data is never removed by a flag"), "Throw away data"),
-    flag("force", Switch("false"), Ignored("data is never removed by a flag"), "Throw away data"),
-    flag("graphite-host", Text(""), Ignored("see /metrics"), "Where to send figures"),
-    flag("http-read-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "Patience with requests"),
-    flag("http-write-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "Patience with answers"),
+    flag("cluster-sync-interval", Text("5"), Ignored(REMOVED_IN_2_0), "Interval between membership syncs"),
+    flag("cpuprofile", Text(""), Ignored("profiles are not written"), "Output file for a CPU profile"),
+    flag("f", Switch("false"), Ignored("data is never removed by a flag"), "Discard existing data"),
+    flag("force", Switch("false"), Ignored("data is never removed by a flag"), "Discard existing data"),
+    flag("graphite-host", Text(""), Ignored("see /metrics"), "Graphite host to send metrics to"),
+    flag("http-read-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "HTTP read timeout"),
+    flag("http-write-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "HTTP write timeout"),
     flag("max-result-buffer", Number("1024"), Ignored(REMOVED_IN_2_0), "Results to keep"),
     flag(
         "max-retry-attempts",
         Number("3"),
-        Ignored("joining is tried again until it works"),
-        "How often to try to join",
+        Ignored("joining is retried until it succeeds"),
+        "Maximum number of join attempts",
     ),
     flag(
         "peer-election-timeout",
         Number("200"),
         Ignored("use --election-timeout"),
-        "Milliseconds until an election",
+        "Election timeout in milliseconds",
     ),
     flag(
         "peer-heartbeat-interval",
@@ -387,13 +403,13 @@ const ETCD_0_4: &[EtcdFlag] = &[
     flag(
         "retry-interval",
         Text("10"),
-        Ignored("joining is tried again until it works"),
-        "Time between tries to join",
+        Ignored("joining is retried until it succeeds"),
+        "Interval between join attempts",
     ),
-    flag("snapshot", Switch("true"), Ignored("there are always snapshots"), "Make snapshots"),
-    flag("v", Switch("false"), Ignored("use --log-level"), "Log more"),
-    flag("vv", Switch("false"), Ignored("use --log-level"), "Log still more"),
-    flag("vvv", Switch("false"), Ignored("use --log-level"), "Log everything"),
+    flag("snapshot", Switch("true"), Ignored("snapshots are always enabled"), "Enable snapshots"),
+    flag("v", Switch("false"), Ignored("use --log-level"), "Verbose logging"),
+    flag("vv", Switch("false"), Ignored("use --log-level"), "More verbose logging"),
+    flag("vvv", Switch("false"), Ignored("use --log-level"), "Most verbose logging"),
 ];
 
 #[cfg(test)]

@@ -18,8 +18,9 @@ Usage:
 
 pub(super) fn help_text() -> String {
     let mut out = format!(
-        "{USAGE}\nThis etcd is Muster's store, which speaks etcd's v2 API: the same as \"muster store\". Each flag can be\n\
-         given as ETCD_ and its name in capitals, too.\n"
+        "{USAGE}\n\
+         This command runs Muster's store (`muster store`), which serves etcd's v2 API. Each flag can also be\n\
+         set by an environment variable, such as ETCD_DATA_DIR for --data-dir.\n"
     );
     for (title, flags) in groups() {
         out += &format!("\n{title}:\n");
@@ -33,8 +34,8 @@ pub(super) fn help_text() -> String {
             };
             let remark = match flag.handling {
                 FlagHandling::Sets(_) | FlagHandling::Logging | FlagHandling::PrintsText => String::new(),
-                FlagHandling::Ignored(reason) => format!(" Of no consequence: {reason}."),
-                FlagHandling::Restricted(_, reason) => format!(" Cannot be had: {reason}."),
+                FlagHandling::Ignored(reason) => format!(" Ignored: {reason}."),
+                FlagHandling::Restricted(_, reason) => format!(" Not configurable: {reason}."),
             };
             out += &format!("  --{} '{default}'\n    {}.{remark}\n", flag.name, flag.help);
         }

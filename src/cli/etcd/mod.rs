@@ -115,9 +115,7 @@ impl EtcdStartOptions {
                     key: key.to_string(),
                     text: text.clone(),
                 })),
-                FlagHandling::Ignored(reason) => {
-                    warnings.push(format!("{source} is of no consequence here: {reason}"))
-                }
+                FlagHandling::Ignored(reason) => warnings.push(format!("{source} is ignored: {reason}")),
                 FlagHandling::Restricted(values, reason) => {
                     require_supported_value(values, flag, text, source, reason)?
                 }
@@ -154,7 +152,7 @@ fn require_supported_value(
         return Ok(());
     }
     let quoted_value = if flag.is_switch() { String::new() } else { format!(" \"{text}\"") };
-    Err(EtcdStartError::with_etcd_prefix(format!("{source}{quoted_value} cannot be had: {reason}")))
+    Err(EtcdStartError::with_etcd_prefix(format!("{source}{quoted_value} is not supported: {reason}")))
 }
 
 fn apply_log_flag(
@@ -171,8 +169,9 @@ fn apply_log_flag(
         ("log-level", "warn") => *level = LevelFilter::WARN,
         ("log-level", "error" | "panic" | "fatal") => *level = LevelFilter::ERROR,
         ("log-level", other) => {
-            let message =
-                format!("{source}: \"{other}\" is not one of debug, info, warn, error, panic, fatal");
+            let message = format!(
+                "{source}: invalid level \"{other}\": expected debug, info, warn, error, panic or fatal"
+            );
             return Err(EtcdStartError::with_etcd_prefix(message));
         }
         (_, "" | "default") => {}

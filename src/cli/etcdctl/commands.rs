@@ -49,10 +49,10 @@ pub(super) const GLOBAL: &[EtcdctlFlag] = &[
     flag(
         &["output", "o"],
         EtcdctlFlagType::Text,
-        "how answers are printed: simple, extended or json (default: simple)",
+        "output format: simple, extended or json (default: simple)",
     ),
     flag(&["discovery-srv", "D"], EtcdctlFlagType::Text, "domain whose SRV records name the endpoints"),
-    flag(&["insecure-discovery"], EtcdctlFlagType::Bool, "take endpoints without TLS from SRV records"),
+    flag(&["insecure-discovery"], EtcdctlFlagType::Bool, "accept endpoints without TLS from SRV records"),
     flag(&["peers", "C"], EtcdctlFlagType::Text, "old name of --endpoints"),
     flag(&["endpoint"], EtcdctlFlagType::Text, "old name of --endpoints"),
     flag(
@@ -60,20 +60,24 @@ pub(super) const GLOBAL: &[EtcdctlFlag] = &[
         EtcdctlFlagType::Text,
         "client URLs separated by commas (default: http://127.0.0.1:2379,http://127.0.0.1:4001)",
     ),
-    flag(&["cert-file"], EtcdctlFlagType::Text, "certificate that is shown (PEM)"),
-    flag(&["key-file"], EtcdctlFlagType::Text, "key of that certificate (PEM)"),
+    flag(&["cert-file"], EtcdctlFlagType::Text, "client certificate (PEM)"),
+    flag(&["key-file"], EtcdctlFlagType::Text, "private key of the client certificate (PEM)"),
     flag(
         &["ca-file"],
         EtcdctlFlagType::Text,
-        "authority of the servers' certificates (PEM; default: the system's)",
+        "CA certificate for verifying servers (PEM; default: the system's CAs)",
     ),
     flag(
         &["username", "u"],
         EtcdctlFlagType::Text,
-        "name[:password]; asks for the password when it is left out",
+        "name[:password]; prompts for the password if it is omitted",
     ),
-    flag(&["timeout"], EtcdctlFlagType::Time, "limit of one request to one endpoint (default: 2s)"),
-    flag(&["total-timeout"], EtcdctlFlagType::Time, "limit of the command, but for watches (default: 5s)"),
+    flag(&["timeout"], EtcdctlFlagType::Time, "timeout of one request to one endpoint (default: 2s)"),
+    flag(
+        &["total-timeout"],
+        EtcdctlFlagType::Time,
+        "timeout of the whole command, except watches (default: 5s)",
+    ),
 ];
 
 /// The help flag, accepted by every command.
@@ -84,23 +88,25 @@ pub(super) const VERSION: &[EtcdctlFlag] =
     &[flag(&["version", "v"], EtcdctlFlagType::Bool, "show the version")];
 
 const TTL: EtcdctlFlag =
-    flag(&["ttl"], EtcdctlFlagType::Int, "seconds until it expires; 0 for never (default: 0)");
-const SORT: EtcdctlFlag = flag(&["sort"], EtcdctlFlagType::Bool, "in the order of keys");
-const QUORUM: EtcdctlFlag =
-    flag(&["quorum", "q"], EtcdctlFlagType::Bool, "have a majority agree on the answer");
-const AFTER_INDEX: EtcdctlFlag =
-    flag(&["after-index"], EtcdctlFlagType::Int, "begin after this index; 0 for now (default: 0)");
-const ROLES: EtcdctlFlag = flag(&["roles"], EtcdctlFlagType::List, "a role; may be given several times");
+    flag(&["ttl"], EtcdctlFlagType::Int, "time to live in seconds; 0 never expires (default: 0)");
+const SORT: EtcdctlFlag = flag(&["sort"], EtcdctlFlagType::Bool, "sort by key");
+const QUORUM: EtcdctlFlag = flag(&["quorum", "q"], EtcdctlFlagType::Bool, "require a quorum read");
+const AFTER_INDEX: EtcdctlFlag = flag(
+    &["after-index"],
+    EtcdctlFlagType::Int,
+    "start after this index; 0 for the current index (default: 0)",
+);
+const ROLES: EtcdctlFlag = flag(&["roles"], EtcdctlFlagType::List, "role name; may be repeated");
 
 const PERMISSION_FLAGS: &[EtcdctlFlag] = &[
     flag(
         &["path"],
         EtcdctlFlagType::Text,
-        "key the right is about; with * at its end, all keys that begin so",
+        "key that the permission covers; a trailing * matches all keys with that prefix",
     ),
-    flag(&["read"], EtcdctlFlagType::Bool, "the right to read"),
-    flag(&["write"], EtcdctlFlagType::Bool, "the right to write"),
-    flag(&["readwrite", "rw"], EtcdctlFlagType::Bool, "both rights"),
+    flag(&["read"], EtcdctlFlagType::Bool, "read permission"),
+    flag(&["write"], EtcdctlFlagType::Bool, "write permission"),
+    flag(&["readwrite", "rw"], EtcdctlFlagType::Bool, "read and write permission"),
 ];
 
 /// All commands, in the order of the help page.
@@ -110,33 +116,33 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         "copy a stopped node's data for a new cluster",
         " ",
         &[
-            flag(&["data-dir"], EtcdctlFlagType::Text, "the node's data folder"),
-            flag(&["wal-dir"], EtcdctlFlagType::Text, "etcd's separate log folder (Muster has none)"),
-            flag(&["backup-dir"], EtcdctlFlagType::Text, "where the copy goes"),
-            flag(&["backup-wal-dir"], EtcdctlFlagType::Text, "where etcd's log goes (Muster has none)"),
-            flag(&["with-v3"], EtcdctlFlagType::Bool, "etcd's v3 data as well (Muster has none)"),
+            flag(&["data-dir"], EtcdctlFlagType::Text, "data directory to copy"),
+            flag(&["wal-dir"], EtcdctlFlagType::Text, "etcd's separate WAL directory (not supported)"),
+            flag(&["backup-dir"], EtcdctlFlagType::Text, "destination directory"),
+            flag(&["backup-wal-dir"], EtcdctlFlagType::Text, "destination of etcd's WAL (not supported)"),
+            flag(&["with-v3"], EtcdctlFlagType::Bool, "include etcd's v3 data (ignored: Muster has none)"),
         ],
     ),
     command(
         "cluster-health",
-        "ask every member for its health",
+        "check the health of every member",
         " ",
-        &[flag(&["forever", "f"], EtcdctlFlagType::Bool, "again every 10 seconds until interrupted")],
+        &[flag(&["forever", "f"], EtcdctlFlagType::Bool, "repeat every 10 seconds until interrupted")],
     ),
     command(
         "mk",
-        "create a key that must not exist",
+        "create a key; fail if it exists",
         "<key> <value>",
         &[flag(&["in-order"], EtcdctlFlagType::Bool, "create a numbered key below <key>"), TTL],
     ),
-    command("mkdir", "create a directory that must not exist", "<key>", &[TTL]),
+    command("mkdir", "create a directory; fail if it exists", "<key>", &[TTL]),
     command(
         "rm",
         "remove a key or a directory",
         "<key>",
         &[
-            flag(&["dir"], EtcdctlFlagType::Bool, "also an empty directory"),
-            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also a directory with everything in it"),
+            flag(&["dir"], EtcdctlFlagType::Bool, "allow removing an empty directory"),
+            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "remove a directory and its contents"),
             flag(&["with-value"], EtcdctlFlagType::Text, "only if the key has this value"),
             flag(
                 &["with-index"],
@@ -153,8 +159,8 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         "[key]",
         &[
             SORT,
-            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also what is in its directories"),
-            flag(&["p"], EtcdctlFlagType::Bool, "put a slash behind directories"),
+            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "list subdirectories recursively"),
+            flag(&["p"], EtcdctlFlagType::Bool, "append a slash to directories"),
             QUORUM,
         ],
     ),
@@ -162,8 +168,8 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         name: "set",
         help: "write a key, whether it exists or not",
         arguments: "<key> <value>",
-        description: "Without <value> it is read from standard input. A <value> that begins with - goes behind --:\n\n   \
-               set -- <key> <value>",
+        description: "If <value> is omitted, it is read from standard input. If it starts with -, use --:\n\n   set -- <key> \
+         <value>",
         flags: &[
             TTL,
             flag(&["swap-with-value"], EtcdctlFlagType::Text, "only if the key has this value"),
@@ -176,23 +182,26 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         commands: &[],
     },
     command("setdir", "create a directory or turn a key into one", "<key>", &[TTL]),
-    command("update", "change a key that must exist", "<key> <value>", &[TTL]),
-    command("updatedir", "change how long a directory is kept", "<key>", &[TTL]),
+    command("update", "update an existing key", "<key> <value>", &[TTL]),
+    command("updatedir", "update a directory's TTL", "<key>", &[TTL]),
     command(
         "watch",
         "wait for a change of a key and print it",
         "<key>",
         &[
-            flag(&["forever", "f"], EtcdctlFlagType::Bool, "go on until interrupted"),
+            flag(&["forever", "f"], EtcdctlFlagType::Bool, "keep watching until interrupted"),
             AFTER_INDEX,
-            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also everything below the key"),
+            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also watch everything below the key"),
         ],
     ),
     command(
         "exec-watch",
-        "run a program at every change of a key",
+        "run a program on every change of a key",
         "<key> -- <program> [args...]",
-        &[AFTER_INDEX, flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also everything below the key")],
+        &[
+            AFTER_INDEX,
+            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also watch everything below the key"),
+        ],
     ),
     group(
         "member",
@@ -212,43 +221,43 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
             command("get", "show a user's roles", "<user>", &[]),
             command("list", "list the users", "<user>", &[]),
             command("remove", "remove a user", "<user>", &[]),
-            command("grant", "give a user roles", "<user>", &[ROLES]),
-            command("revoke", "take roles from a user", "<user>", &[ROLES]),
+            command("grant", "grant roles to a user", "<user>", &[ROLES]),
+            command("revoke", "revoke roles from a user", "<user>", &[ROLES]),
             command("passwd", "change a user's password", "<user>", &[]),
         ],
     ),
     group(
         "role",
-        "manage roles and their rights",
+        "manage roles and their permissions",
         &[
             command("add", "create a role", "<role>", &[]),
-            command("get", "show a role's rights", "<role>", &[]),
+            command("get", "show a role's permissions", "<role>", &[]),
             command("list", "list the roles", " ", &[]),
             command("remove", "remove a role", "<role>", &[]),
-            command("grant", "give a role a right", "<role>", PERMISSION_FLAGS),
-            command("revoke", "take a right from a role", "<role>", PERMISSION_FLAGS),
+            command("grant", "grant a permission to a role", "<role>", PERMISSION_FLAGS),
+            command("revoke", "revoke a permission from a role", "<role>", PERMISSION_FLAGS),
         ],
     ),
     group(
         "auth",
-        "turn access control on and off",
+        "enable or disable access control",
         &[
-            command("enable", "demand what users' roles allow", " ", &[]),
-            command("disable", "let everybody do everything", " ", &[]),
+            command("enable", "enable access control", " ", &[]),
+            command("disable", "disable access control, giving all clients full access", " ", &[]),
         ],
     ),
     command(
         "import",
-        "write the keys of a snapshot of etcd 0.4",
+        "import the keys of an etcd 0.4 snapshot",
         " ",
         &[
             flag(&["snap"], EtcdctlFlagType::Text, "the snapshot file"),
             flag(
                 &["hidden"],
                 EtcdctlFlagType::List,
-                "a hidden key whose tree is wanted, too; may be given several times",
+                "also import this hidden key and everything below it; may be repeated",
             ),
-            flag(&["c"], EtcdctlFlagType::Int, "how many clients write at once (default: 10)"),
+            flag(&["c"], EtcdctlFlagType::Int, "number of concurrent writers (default: 10)"),
         ],
     ),
 ];

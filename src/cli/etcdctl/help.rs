@@ -14,7 +14,7 @@ pub(super) fn render_main_page() -> String {
          VERSION:\n   3.4.23\n\nCOMMANDS:\n",
     );
     let mut rows = command_rows(COMMANDS);
-    rows.push(("help, h".into(), "list the commands or show the help of one".into()));
+    rows.push(("help, h".into(), "list the commands or show help for one command".into()));
     text.push_str(&align_columns(&rows));
     text.push_str("\nGLOBAL OPTIONS:\n");
     text.push_str(&render_options(&[GLOBAL, HELP, VERSION]));

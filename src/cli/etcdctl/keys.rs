@@ -79,7 +79,7 @@ pub(super) async fn run_key_command(
             remove::remove(key, &options, client, output).await
         }
         "watch" => run_watch(key, args, context).await,
-        other => Err(Failure::new(format!("{other} is listed and does nothing"))),
+        other => Err(Failure::new(format!("command {other} is not implemented"))),
     }
 }
 
@@ -161,7 +161,7 @@ async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), 
 fn raise_sigterm() -> Failure {
     // `exec` returns only on failure.
     let error = std::process::Command::new("/bin/sh").args(["-c", "kill -TERM $$"]).exec();
-    errln!("cannot end by SIGTERM: {error}");
+    errln!("cannot terminate with SIGTERM: {error}");
     Failure::with_code(SIGTERM_STATUS, "")
 }
 

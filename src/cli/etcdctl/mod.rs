@@ -167,11 +167,11 @@ async fn run_backup(args: &EtcdctlArgs) -> Result<(), Failure> {
     };
     let (from, to) = (args.text("data-dir"), args.text("backup-dir"));
     if from.is_empty() || to.is_empty() {
-        return Err(usage_failure("--data-dir and --backup-dir are needed"));
+        return Err(usage_failure("--data-dir and --backup-dir are required"));
     }
     if !args.text("wal-dir").is_empty() || !args.text("backup-wal-dir").is_empty() {
         return Err(usage_failure(
-            "Muster's data has no folder for the log alone: leave --wal-dir and --backup-wal-dir out",
+            "Muster has no separate WAL directory: omit --wal-dir and --backup-wal-dir",
         ));
     }
     copy::copy(Path::new(from), Path::new(to)).await

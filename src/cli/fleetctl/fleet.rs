@@ -76,7 +76,7 @@ impl FleetClient {
     pub(super) fn open(args: &FleetctlArgs) -> Result<Self, Failure> {
         if let Some(host) = args.flag("tunnel") {
             return Err(Failure::new(format!(
-                "--tunnel is not there: run it on that machine: ssh {host} fleetctl …"
+                "--tunnel is not supported; run `ssh {host} fleetctl …` instead"
             )));
         }
         let endpoint = args.flag("endpoint");
@@ -187,7 +187,7 @@ impl FleetClient {
     pub(super) async fn put_unit(&self, name: &UnitName, body: &Value) -> Result<(), Failure> {
         match self.request(Method::PUT, &format!("units/{name}"), Some(body)).await? {
             Some(_) => Ok(()),
-            None => Err(Failure::new(format!("{name} has gone"))),
+            None => Err(Failure::new(format!("unit {name} no longer exists"))),
         }
     }
 

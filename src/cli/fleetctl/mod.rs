@@ -16,47 +16,29 @@ use fleet::FleetClient;
 
 const VERSION: &str = "fleetctl version 1.0.0";
 
-const HELP: &str = "\
-fleetctl is a command-line interface to fleet, the cluster-wide CoreOS init system.
-
-To get help on any specific command, run `fleetctl help COMMAND`.
-
-USAGE:
-  fleetctl [command]
-
-COMMANDS:
-  cat               Output the contents of a submitted unit
-  destroy           Destroy one or more units in the cluster
-  help              Show this
-  journal           Print the journal of a unit in the cluster to stdout
-  list-machines     Enumerate the current hosts in the cluster
-  list-unit-files   List the units that exist in the cluster.
-  list-units        List the current state of units in the cluster
-  load              Schedule one or more units in the cluster, first submitting them if necessary.
-  restart           Instruct systemd to rolling restart one or more units in the cluster.
-  ssh               Open interactive shell on a machine in the cluster
-  start             Instruct systemd to start one or more units in the cluster, first submitting and loading if necessary.
-  status            Output the status of one or more units in the cluster
-  stop              Instruct systemd to stop one or more units in the cluster.
-  submit            Upload one or more units to the cluster without starting them
-  unload            Unschedule one or more units in the cluster.
-  version           Print the version number of fleetctl
-
-FLAGS:
-  --driver=API                 by whom the cluster is asked: API, or etcd: the store at --endpoint
-  --endpoint=                  the server of fleet's API [default: this machine's configuration of Muster]
-  --ca-file= --cert-file= --key-file=   TLS towards the store
-  --full -l                    do not shorten ids and hashes
-  --no-legend                  do not print a header
-  --fields=                    columns, with commas between them
-  --no-block                   do not wait for the result
-  --block-attempts=0           how often two seconds are waited for it; 0: for ever
-  --replace                    put a changed file in the place of the stored one
-  --lines=10 --follow -f --output=short --sudo   of the journal
-  --ssh-username=core --ssh-port=22 --machine= --unit= --forward-agent -A   of ssh
-
-Each flag can be set by a variable as well: --some-flag by FLEETCTL_SOME_FLAG.
-";
+const HELP: &str = "fleetctl is a command-line interface to fleet, the cluster-wide CoreOS init system.\n\n\
+ To get help on any specific command, run `fleetctl help COMMAND`.\n\n\
+ USAGE:\n  fleetctl [command]\n\n\
+ COMMANDS:\n  cat               Output the contents of a submitted unit\n  destroy           Destroy one or more \
+ units in the cluster\n  help              Show this help\n  journal           Print the journal of a unit in the \
+ cluster to stdout\n  list-machines     Enumerate the current hosts in the cluster\n  list-unit-files   List the \
+ units that exist in the cluster.\n  list-units        List the current state of units in the cluster\n  \
+ load              Schedule one or more units in the cluster, first submitting them if necessary.\n  \
+ restart           Instruct systemd to rolling restart one or more units in the cluster.\n  ssh               Open \
+ interactive shell on a machine in the cluster\n  start             Instruct systemd to start one or more units in \
+ the cluster, first submitting and loading if necessary.\n  status            Output the status of one or more units \
+ in the cluster\n  stop              Instruct systemd to stop one or more units in the cluster.\n  submit            \
+ Upload one or more units to the cluster without starting them\n  unload            Unschedule one or more units in \
+ the cluster.\n  version           Print the version number of fleetctl\n\n\
+ FLAGS:\n  --driver=API                 how to reach the cluster: API, or etcd for the store at --endpoint\n  \
+ --endpoint=                  fleet API server [default: from this machine's Muster configuration]\n  --ca-file= \
+ --cert-file= --key-file=   TLS files for the connection\n  --full -l                    do not shorten ids and \
+ hashes\n  --no-legend                  do not print a header\n  --fields=                    comma-separated list of \
+ columns\n  --no-block                   do not wait for the result\n  --block-attempts=0           wait for at most \
+ this many 2-second attempts; 0 means no limit\n  --replace                    replace the stored unit file if the \
+ local one differs\n  --lines=10 --follow -f --output=short --sudo   options for journal\n  --ssh-username=core \
+ --ssh-port=22 --machine= --unit= --forward-agent -A   options for ssh\n\n\
+ Each flag can also be set in the environment: FLEETCTL_SOME_FLAG sets --some-flag.\n";
 
 /// Runs this process's command line; the exit status is fleetctl's.
 pub(super) fn main() -> ExitCode {

@@ -26,7 +26,7 @@ async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedM
     machines
         .into_iter()
         .find(|machine| machine.id == id)
-        .ok_or_else(|| Failure::new(format!("Unit {name} is on {id}, which is away")))
+        .ok_or_else(|| Failure::new(format!("Unit {name} is on machine {id}, which is absent")))
 }
 
 /// Sends a GET request to a machine's agent. Returns `None` if the agent has no address or the request fails.
@@ -43,7 +43,7 @@ async fn query_agent(
     match agents.get(&id, route, parameters).await {
         Ok(lines) => Some(lines),
         Err(reason) => {
-            errln!("{}'s agent: {reason}", machine.id);
+            errln!("cannot query the agent on {}: {reason}", machine.id);
             None
         }
     }

@@ -139,7 +139,7 @@ async fn set_desired_state(
     let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
         let Some(unit) = fleet.unit(name).await.map_err(with_unprocessed_units(units, index))? else {
-            return Err(Failure::new(format!("{name} has gone")));
+            return Err(Failure::new(format!("unit {name} no longer exists")));
         };
         // `load` must not stop a launched unit.
         if verb == "load" && unit.desired_state.as_deref() == Some("launched") {

@@ -77,7 +77,7 @@ impl<'a> StateWaiter<'a> {
                 && let Some(reason) = self.fleet.unplaced_reason(name).await
                 && last_reason.as_ref() != Some(&reason)
             {
-                errln!("Unit {name} waits: {reason}");
+                errln!("Unit {name} is pending: {reason}");
                 last_reason = Some(reason);
             }
             sleep(POLL_INTERVAL).await;

@@ -27,7 +27,7 @@ const FORWARDED_SIGNALS: [Signal; 6] =
 /// Returns the default heartbeat name: the program's file name.
 pub(super) fn default_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
     let file = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
-    file.parse().map_err(|e| Failure::usage(format!("{e}; give --name NAME")))
+    file.parse().map_err(|e| Failure::usage(format!("{e}; use --name NAME")))
 }
 
 /// Runs the command, sends heartbeats while it runs, and propagates its exit status.

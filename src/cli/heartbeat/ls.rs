@@ -13,7 +13,9 @@ use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 
 /// List current heartbeats.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "For other programs: -o env, hosts, haproxy or prometheus (file service discovery).")]
+#[command(
+    after_help = "Output formats for other programs: -o env, hosts, haproxy or prometheus (file-based service discovery)."
+)]
 pub(super) struct Args {
     /// Filter by heartbeat name (.service is optional), template name or service name
     name: Option<String>,
@@ -41,7 +43,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 pub(in crate::cli) const COLUMNS: [&str; 8] =
-    ["NAME", "MACHINE", "ADDRESS", "STATE", "LEFT", "FOR", "SOURCE", "PID"];
+    ["NAME", "MACHINE", "ADDRESS", "STATE", "TTL", "AGE", "SOURCE", "PID"];
 
 fn render_table(heartbeats: &[HeartbeatStatus], now: Timestamp) -> String {
     table::render(&COLUMNS, &heartbeats.iter().map(|heartbeat| table_row(heartbeat, now)).collect::<Vec<_>>())

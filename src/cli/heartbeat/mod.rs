@@ -31,9 +31,9 @@ use crate::systemd::{Bus, Systemd, systemd1};
 #[command(
     args_conflicts_with_subcommands = true,
     arg_required_else_help = false,
-    after_help = "The key is /muster/heartbeats/NAME/MACHINE. It expires when no beat came for its TTL (lost) and is \
-        deleted when the service ended on purpose (stopped): the unit became inactive, or the command succeeded or was \
-        told to end."
+    after_help = "The key is /muster/heartbeats/NAME/MACHINE. It expires if no heartbeat arrives within its TTL (lost). It is \
+     deleted after an intended stop (stopped): the unit became inactive, or the command succeeded or was asked to \
+     terminate."
 )]
 pub struct Args {
     /// Send heartbeats while this systemd unit is active; the .service suffix is optional
@@ -167,7 +167,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let outcome = sender.beat().await?;
                 if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
                     errln!(
-                        "muster: {name} beats, but nobody is told where it is, as no agent runs on its machine; give --address"
+                        "muster: heartbeat {name} has no address because no agent is running on its machine; use --address"
                     );
                 }
                 Ok(())
@@ -189,7 +189,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         (None, None) => {
             if args.command.is_empty() {
                 return Err(Failure::usage(
-                    "give --unit NAME, or -- COMMAND, or one of beat, ls, render, watch",
+                    "expected --unit NAME, -- COMMAND, or a subcommand: beat, ls, render, watch",
                 ));
             }
             let name = match args.name {
@@ -213,13 +213,13 @@ async fn supervise_unit(
     let systemd = systemd1::connect(Bus::system()).await?;
     let statuses = systemd.status(std::slice::from_ref(&unit)).await?;
     if statuses.iter().any(|status| status.load == "not-found") {
-        return Err(Failure::usage(format!("there is no unit {unit} on this machine")));
+        return Err(Failure::usage(format!("unit {unit} not found on this machine")));
     }
     let _endpoint_refresh = sender.spawn_endpoint_refresh();
     let health = check_args.spawn_monitor(Some((systemd.clone(), unit.clone())), sender.interval());
     let mut reporter = HeartbeatReporter::new(sender);
     let signal = tokio::select! {
-        () = supervise::supervise_unit(&mut reporter, &systemd, &unit, health) => unreachable!("it has no end of its own"),
+        () = supervise::supervise_unit(&mut reporter, &systemd, &unit, health) => unreachable!("supervise_unit never returns"),
         signal = shutdown.recv() => signal,
     };
     tracing::info!(%signal, "stopping the heartbeat sender");

@@ -28,9 +28,10 @@ const TEMPLATE_SUFFIXES: [&str; 4] = [".j2", ".tmpl", ".template", ".in"];
 /// Render a file from a template whenever service instances change
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "In the template services.web is the list of those that beat as web, and instances the list of all. Each has name, service, \
-        machine, id, address, port, tags and status:\n\n  backend web\n  {% for it in services.web if it.port %}\n    server {{ it.machine }} {{ it.address }}:{{ it.port }} check\n  {% endfor %}\n\n\
-        The language is Jinja's (https://docs.rs/minijinja/latest/minijinja/syntax/)."
+    after_help = "In the template, services.web lists the instances of the service web, and instances lists those of all services. \
+     Each instance has name, service, machine, id, address, port, tags and status:\n\n  backend web\n  {% for it in \
+     services.web if it.port %}\n    server {{ it.machine }} {{ it.address }}:{{ it.port }} check\n  {% endfor %}\n\n\
+     Templates use Jinja syntax (https://docs.rs/minijinja/latest/minijinja/syntax/)."
 )]
 pub(super) struct Args {
     /// Template file
@@ -74,9 +75,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             };
             tokio::select! {
                 loaded = timeout(STORE_TIMEOUT, loaded) => {
-                    loaded.map_err(|_| Failure::new("the store does not answer"))?;
+                    loaded.map_err(|_| Failure::new("timed out waiting for the store"))?;
                 }
-                name = shutdown.recv() => return Err(Failure::new(format!("ended by {name}"))),
+                name = shutdown.recv() => return Err(Failure::new(format!("interrupted by {name}"))),
             }
             return args.update_file(&mirror, &target, false).await.map(drop);
         }
@@ -161,7 +162,9 @@ impl Args {
         let status = Command::new("/bin/sh").args(["-c", command]).status().await;
         match status {
             Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(Failure::new(format!("{command}: {status}; the file is as it was"))),
+            Ok(status) => {
+                Err(Failure::new(format!("`{command}` failed ({status}); the output file is unchanged")))
+            }
             Err(error) => Err(Failure::new(format!("cannot run {command}: {error}"))),
         }
     }
@@ -174,7 +177,7 @@ fn default_output_path(template: &Path) -> Result<PathBuf, Failure> {
         .find_map(|suffix| text.strip_suffix(suffix))
         .filter(|stem| !stem.ends_with('/'));
     stem.map(Into::into)
-        .ok_or_else(|| Failure::usage("where is it to go? Give --to FILE, or - for standard output"))
+        .ok_or_else(|| Failure::usage("cannot derive the output file from the template's name; use --to FILE, or --to - for standard output"))
 }
 
 fn read_template(path: &Path) -> Result<String, Failure> {

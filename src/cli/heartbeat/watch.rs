@@ -12,7 +12,7 @@ use crate::model::RecordTime;
 
 /// Report when a heartbeat is lost, comes back or stops.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Runs until it is ended, and goes on over outages of the store.")]
+#[command(after_help = "Runs until interrupted, and resumes after store outages.")]
 pub(super) struct Args {
     /// Filter by heartbeat, template or service name
     name: Option<String>,
@@ -35,7 +35,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             Ok::<_, Failure>(())
         };
-        let trouble = |trouble| errln!("muster: {trouble}; watching on");
+        let trouble = |trouble| errln!("muster: {trouble}; still watching");
         match watch(&client, args.name.as_deref(), on_change, trouble).await? {}
     })
 }
@@ -64,7 +64,7 @@ async fn run_hook(command: &str, change: &HeartbeatChange) {
         .await;
     match status {
         Ok(status) if status.success() => {}
-        Ok(status) => errln!("muster: {command}: {status}"),
+        Ok(status) => errln!("muster: `{command}` failed ({status})"),
         Err(error) => errln!("muster: cannot run {command}: {error}"),
     }
 }

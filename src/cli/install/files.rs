@@ -58,7 +58,8 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
         let is_unlisted = manifest.insert(name.into());
         if existing.is_some() && is_unlisted && !is_identical {
             return Err(Failure::new(format!(
-                "{} exists and does not come from muster install: upgrade it the way it was installed, or remove it first",
+                "{} exists and was not installed by `muster install`: upgrade it the way it was installed, or remove \
+                 it first",
                 path.display()
             )));
         }

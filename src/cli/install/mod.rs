@@ -38,7 +38,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     }
     install()?;
     if !Path::new("/etc/muster/muster.toml").exists() {
-        errln!("Next: muster init on the first machine, muster join on the others");
+        errln!("Next: run `muster init` on the first machine, then `muster join` on the others");
     }
     Ok(())
 }
@@ -61,7 +61,7 @@ pub(super) fn offer_if_missing() -> Result<(), Failure> {
         }
     }
     Err(Failure::new(format!(
-        "Muster's services are not installed: run {}, then repeat this command",
+        "Muster's services are not installed: run `{}`, then repeat this command",
         install_command()
     )))
 }
@@ -99,7 +99,9 @@ fn uninstall() -> Result<(), Failure> {
     require_no_package()?;
     let root = Path::new("/");
     if files::read_manifest(root)?.is_empty() {
-        return Err(Failure::new("nothing to remove: muster install has installed no files on this machine"));
+        return Err(Failure::new(
+            "nothing to remove: `muster install` has installed no files on this machine",
+        ));
     }
     run_script(PRERM, &["remove"])?;
     files::remove(root)?;

@@ -73,7 +73,7 @@ impl JournalFollowers {
 
     /// Replaces the client used for future connections.
     pub fn set_agents(&self, agents: AgentClient) {
-        *self.shared.agents.lock().expect("nobody panics with it") = agents;
+        *self.shared.agents.lock().expect("mutex is not poisoned") = agents;
     }
 
     /// Follows `machines`. Previously followed machines are dropped after a grace period.
@@ -103,8 +103,8 @@ impl JournalFollowers {
         while let Ok(event) = self.receiver.try_recv() {
             rest.push(event);
         }
-        let agents = self.shared.agents.lock().expect("nobody panics with it").clone();
-        let position = self.shared.positions.lock().expect("nobody panics with it").remove(machine).flatten();
+        let agents = self.shared.agents.lock().expect("mutex is not poisoned").clone();
+        let position = self.shared.positions.lock().expect("mutex is not poisoned").remove(machine).flatten();
         let mut parameters = self.query.parameters();
         parameters.extend(position.map(|position| ("after", position)));
         let mut drain = async || -> Result<(), JournalReadError> {
@@ -175,8 +175,8 @@ async fn stream_entries(
     sender: &mpsc::Sender<FollowEvent>,
     has_entries: &mut bool,
 ) -> Result<(), JournalReadError> {
-    let agents = shared.agents.lock().expect("nobody panics with it").clone();
-    let known = shared.positions.lock().expect("nobody panics with it").get(machine).cloned();
+    let agents = shared.agents.lock().expect("mutex is not poisoned").clone();
+    let known = shared.positions.lock().expect("mutex is not poisoned").get(machine).cloned();
     let mut parameters = query.parameters();
     parameters.push(("follow", "true".into()));
     match known {
@@ -191,7 +191,7 @@ async fn stream_entries(
             break;
         }
         let position = response.position.clone();
-        shared.positions.lock().expect("nobody panics with it").insert(machine.clone(), position);
+        shared.positions.lock().expect("mutex is not poisoned").insert(machine.clone(), position);
     }
     Ok(())
 }

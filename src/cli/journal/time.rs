@@ -12,7 +12,8 @@ pub(in crate::cli) fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) ->
     let text = text.trim();
     let bad = || {
         format!(
-            "\"{text}\" is no moment: say how long ago, such as 2h, or when, such as today, 14:30 or '2026-12-24 18:00'"
+            "invalid time \"{text}\": expected a duration such as 2h, or a time such as today, 14:30 or '2026-12-24 \
+             18:00'"
         )
     };
     let ago = text.strip_suffix("ago").unwrap_or(text).trim_start_matches('-').trim();

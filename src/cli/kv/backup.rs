@@ -9,20 +9,17 @@ use crate::store;
 /// Copy a stopped node's data directory for a new cluster
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The copy has new ids and knows no members. Start the first node of the new cluster from it with \
-                  --force-new-cluster, once, and add the others then. See also: muster backup, which copies a whole \
-                  cluster while it runs.\n\
-                  \n\
-                  Example:\n  \
-                  muster kv backup --data-dir /var/lib/muster --backup-dir /srv/copy"
+    after_help = "The copy has new IDs and an empty member list. Start the new cluster's first node from it once with \
+     --force-new-cluster, then add the other members. To back up a running cluster, use `muster backup`.\n\n\
+     Example:\n  muster kv backup --data-dir /var/lib/muster --backup-dir /srv/copy"
 )]
 pub(super) struct Backup {
     /// Data directory to copy; no node may be using it
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
     /// Destination directory; must be new or empty
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     backup_dir: PathBuf,
 }
 

@@ -14,9 +14,9 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 /// Copy keys from another store with the etcd v2 API, such as etcd 2, or 3.4 with --enable-v2
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Directories, values and the rest of their time to live are copied; the other store is only read. Keys that are there already \
-                  are overwritten, and none is removed, so it can be run again before programs move over. A key whose name begins with _ is hidden, and copied \
-                  when it is named, such as /_coreos.com."
+    after_help = "Copies directories, values and remaining TTLs without modifying the source store. Existing keys are overwritten \
+     and none are removed, so you can repeat the copy before switching clients over. Hidden keys, whose names start \
+     with _, are copied only if you name them, such as /_coreos.com."
 )]
 pub(super) struct CopyKeys {
     /// Client URLs of the source store
@@ -74,10 +74,7 @@ impl CopyKeys {
         };
         let (keys, directories) =
             (count(keys.len(), "key", "keys"), count(directories.len(), "directory", "directories"));
-        outln!(
-            "copied {keys} and {directories}, as they were at index {} of the other store",
-            response.index
-        );
+        outln!("copied {keys} and {directories}, as of index {} of the source store", response.index);
         Ok(())
     }
 }
@@ -99,7 +96,7 @@ async fn write_node(client: &Client, node: &KeyNode) -> Result<(), Failure> {
         Ok(_) => Ok(()),
         // The directory already exists.
         Err(error) if node.dir && error.etcd_error().is_some_and(|api| api.code == NOT_A_FILE) => Ok(()),
-        Err(error) => Err(Failure::new(format!("{} cannot be written: {error}", node.key))),
+        Err(error) => Err(Failure::new(format!("cannot write {}: {error}", node.key))),
     }
 }
 

@@ -17,9 +17,9 @@ const CHECKSUM_DIGITS: usize = 8;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Etcd04SnapshotError {
-    #[error("its checksum does not match: the file is damaged")]
+    #[error("checksum mismatch: the file is corrupt")]
     ChecksumMismatch,
-    #[error("it is not a snapshot of etcd 0.4: {0}")]
+    #[error("not an etcd 0.4 snapshot: {0}")]
     NotASnapshot(String),
 }
 

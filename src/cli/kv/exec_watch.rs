@@ -16,14 +16,12 @@ use crate::client::{Client, KeyWatch, WatchEvent};
 /// Run a command on every change of a key
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The command finds the change in its environment: ETCD_WATCH_ACTION, ETCD_WATCH_KEY, \
-                        ETCD_WATCH_VALUE and ETCD_WATCH_MODIFIED_INDEX. One runs at a time; changes meanwhile wait for their \
-                        turn and none is lost. Its exit status does not matter, and its standard input is empty. An interrupt \
-                        or termination is handed on to the running command, and exec-watch ends with it.\n\
-                        \n\
-                        Examples:\n  \
-                        muster kv exec-watch /app/config -- systemctl reload app\n  \
-                        muster kv exec-watch --recursive /app -- sh -c 'echo \"$ETCD_WATCH_KEY changed\"'"
+    after_help = "The command receives the change in the environment variables ETCD_WATCH_ACTION, ETCD_WATCH_KEY, ETCD_WATCH_VALUE \
+     and ETCD_WATCH_MODIFIED_INDEX. Commands run one at a time; further changes are queued, not dropped. The \
+     command's exit status is ignored, and its standard input is empty. On SIGINT or SIGTERM, exec-watch forwards the \
+     signal to the running command and exits after it.\n\n\
+     Examples:\n  muster kv exec-watch /app/config -- systemctl reload app\n  muster kv exec-watch --recursive /app \
+     -- sh -c 'echo \"$ETCD_WATCH_KEY changed\"'"
 )]
 pub(super) struct ExecWatch {
     /// The key to watch; it need not exist

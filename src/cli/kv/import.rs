@@ -17,9 +17,9 @@ const MIN_TTL_SECONDS: i64 = 300;
 /// Import the keys of an etcd 0.4 snapshot
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The snapshot is a file of etcd's data folder (snapshot/TERM_INDEX.ss) or what a running etcd 0.4 gives at\n\
-                  /v2/migration/snapshot. Keys with less than 300 seconds to live get 300. Keys that are there already\n\
-                  are overwritten."
+    after_help = "The snapshot is a file from etcd's data directory (snapshot/TERM_INDEX.ss), or a download from \
+     /v2/migration/snapshot of a running etcd 0.4. TTLs below 300 seconds are raised to 300. Existing keys are \
+     overwritten."
 )]
 pub(super) struct Import {
     /// Snapshot file

@@ -12,9 +12,9 @@ pub(super) fn parse_ttl(text: &str) -> Result<u64, String> {
         return text.parse().map_err(|_| "too large".to_string());
     }
     let duration: Duration = humantime::parse_duration(text)
-        .map_err(|error| format!("expected seconds or a length of time such as 5s or 1m30s: {error}"))?;
+        .map_err(|error| format!("expected seconds or a duration such as 5s or 1m30s: {error}"))?;
     if duration.subsec_nanos() != 0 {
-        return Err("the store keeps whole seconds only".into());
+        return Err("a TTL must be in whole seconds".into());
     }
     Ok(duration.as_secs())
 }

@@ -13,7 +13,7 @@ use crate::client::{Client, MemberInfo};
 #[command(
     subcommand_required = true,
     arg_required_else_help = false,
-    after_help = "See also: muster member, which does more, and says more of what it refuses."
+    after_help = "See also `muster member`, which has more commands and more detailed error messages."
 )]
 pub(super) struct MemberCommand {
     #[command(subcommand)]

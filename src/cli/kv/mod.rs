@@ -33,14 +33,10 @@ use output::{KvOutput, KvOutputFormat};
 #[command(
     subcommand_required = true,
     arg_required_else_help = false,
-    after_help = "Exit status: 0 done; 1 bad arguments, and every failure of member, user, role and auth; 4 the store said no or \
-                  cannot be reached; 5 not all members are healthy; 64 wrong use.\n\
-                  \n\
-                  Examples:\n  \
-                  muster kv set /app/greeting 'hello world'\n  \
-                  muster kv get /app/greeting\n  \
-                  muster kv ls --recursive --sort /app\n  \
-                  muster kv watch --recursive --forever /app"
+    after_help = "Exit status: 0 success; 1 bad arguments, or any failure of member, user, role or auth; 4 the store rejected the \
+     request or is unreachable; 5 not all members are healthy; 64 usage error.\n\n\
+     Examples:\n  muster kv set /app/greeting 'hello world'\n  muster kv get /app/greeting\n  muster kv ls \
+     --recursive --sort /app\n  muster kv watch --recursive --forever /app"
 )]
 pub struct Args {
     #[command(subcommand)]

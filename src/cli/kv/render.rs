@@ -137,7 +137,7 @@ fn format_json(view: &KeyResponseView<'_>) -> String {
     };
     let mut text = Vec::new();
     let written = document.serialize(&mut Serializer::with_formatter(&mut text, GoEscapes));
-    assert!(written.is_ok(), "strings and numbers can always be written: {written:?}");
+    assert!(written.is_ok(), "serializing strings and numbers cannot fail: {written:?}");
     text.push(b'\n');
     String::from_utf8_lossy(&text).into_owned()
 }

@@ -128,7 +128,7 @@ pub(in crate::cli) fn canonical_path(path: &str) -> String {
 
 fn parse_canonical_path(path: &str) -> Result<String, String> {
     let normalized = canonical_path(path);
-    if normalized == path { Ok(normalized) } else { Err(format!("write it as {normalized}")) }
+    if normalized == path { Ok(normalized) } else { Err(format!("expected the canonical path {normalized}")) }
 }
 
 /// Creates a role. Fails if it exists.
@@ -198,7 +198,7 @@ async fn set_up_builtin_roles(
     }
     let mut text: String = changed.iter().map(|name| format!("Role {name} set up\n")).collect();
     if text.is_empty() {
-        text = "All roles are as they should be\n".into();
+        text = "All built-in roles are up to date\n".into();
     }
     output.print_text_or_json(&text, &changed)
 }

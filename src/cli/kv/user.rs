@@ -47,7 +47,7 @@ enum Command {
         #[arg(value_name = "USER")]
         name: String,
         /// Directory for NAME.crt and NAME.key
-        #[arg(long, value_name = "FOLDER", default_value = ".")]
+        #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
     },
     /// Remove a user
@@ -82,7 +82,9 @@ pub(super) fn parse_name(name: &str) -> Result<String, String> {
     if matches!(name, "" | "." | "..")
         || name.contains(|character: char| character == '/' || character.is_control())
     {
-        return Err("a name is not empty, . or .., and has no slashes and control characters".into());
+        return Err(
+            "a name must not be empty, \".\" or \"..\", or contain slashes or control characters".into()
+        );
     }
     Ok(name.into())
 }
@@ -102,8 +104,8 @@ fn parse_user(argument: &str) -> Result<String, String> {
 
 fn parse_name_without_colon(name: &str) -> Result<String, String> {
     if name.contains(':') {
-        return Err("a name with a colon is of no use with a password, because HTTP ends the name there: such a user comes \
-                    by a certificate"
+        return Err("a name with a colon cannot be used with a password, because HTTP basic authentication ends the name at the \
+         colon: use a certificate for this user"
             .into());
     }
     Ok(name.into())

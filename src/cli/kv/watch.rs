@@ -38,14 +38,11 @@ impl KeyWatchArgs {
 /// Wait for a change of a key and print it
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Changes of directories themselves are not printed. Ends with status 0 when interrupted. With --forever it \
-                        goes on over lost connections; when changes are lost because the store no longer remembers them, it \
-                        says so on standard error and goes on from there.\n\
-                        \n\
-                        Examples:\n  \
-                        muster kv watch /app/greeting\n  \
-                        muster kv watch --recursive --forever /app\n  \
-                        muster kv watch --after-index 1200 /app/greeting"
+    after_help = "Changes to directories themselves are not printed. Exits with status 0 when interrupted. With --forever, the \
+     watch reconnects after a lost connection. If missed changes are no longer in the store's history, it warns on \
+     standard error and continues from the current index.\n\n\
+     Examples:\n  muster kv watch /app/greeting\n  muster kv watch --recursive --forever /app\n  muster kv watch \
+     --after-index 1200 /app/greeting"
 )]
 pub(super) struct Watch {
     /// The key to watch; it need not exist

@@ -91,13 +91,15 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
     notify::ready();
     let outcome = match run_while_held(request, token, &mut session, &mut signals).await {
         Ok(None) => {
-            return Err(Failure::with_code(NOT_HELD_STATUS, "the lock was lost, and the command ended"));
+            return Err(Failure::with_code(NOT_HELD_STATUS, "the lock was lost; the command was terminated"));
         }
         Ok(Some(status)) => propagate_status(status),
         Err(failure) => Err(failure),
     };
     if timeout(RELEASE_TIMEOUT, session.release()).await.is_err() {
-        errln!("muster: the store does not answer: others get the lock when it has expired");
+        errln!(
+            "muster: cannot release the lock: no response from the store; it stays held until its TTL expires"
+        );
     }
     outcome
 }
@@ -177,7 +179,7 @@ async fn run_while_held(
     };
     // From here on, systemd's stop timeout applies.
     notify::stopping();
-    errln!("muster: the lock may be lost: ending the command");
+    errln!("muster: the lock may be lost; terminating the command");
     group.signal(Signal::SIGTERM);
     // Choose when to send SIGKILL: immediately if the lock is already lost, otherwise a third of the TTL before it can
     // expire.

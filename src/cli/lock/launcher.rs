@@ -20,7 +20,8 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Err(Failure::usage(
-            "systemd does not run here, and nothing else ends the command for certain when the lock is lost; --unguarded runs it all the same",
+            "systemd is not running, so the command is not guaranteed to stop if the lock is lost; use --unguarded to \
+             run it anyway",
         ));
     }
     let program = std::env::current_exe()?;

@@ -27,9 +27,9 @@ const MIN_TTL: Duration = Duration::from_secs(15);
 #[command(
     args_conflicts_with_subcommands = true,
     arg_required_else_help = false,
-    after_help = "The command finds MUSTER_LOCK and MUSTER_FENCING_TOKEN in its environment: a number that is greater for everyone who holds the \
-        lock later. The exit status is the command's; 75: the lock was not had in time, or was lost.\n\n\
-        The command runs as a systemd unit of its own, so that it ends even if whoever keeps the lock hangs."
+    after_help = "The command's environment contains MUSTER_LOCK and MUSTER_FENCING_TOKEN, a number that increases with each new \
+     holder. The exit status is the command's, or 75 if the lock was lost or not acquired in time.\n\n\
+     The command runs in its own systemd unit, so it is terminated even if the process that holds the lock hangs."
 )]
 pub struct Args {
     /// The lock's name
@@ -149,8 +149,8 @@ fn require_name_and_command(
 ) -> Result<String, Failure> {
     match name {
         Some(name) if !options.command.is_empty() => Ok(name),
-        Some(name) => Err(Failure::usage(format!("{name}: which command? Say {usage}"))),
-        None => Err(Failure::usage(format!("say {usage}"))),
+        Some(name) => Err(Failure::usage(format!("{name}: missing command; usage: {usage}"))),
+        None => Err(Failure::usage(format!("missing name; usage: {usage}"))),
     }
 }
 
@@ -169,7 +169,9 @@ fn validate_name(name: &str) -> Result<(), Failure> {
     if (1..=128).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with(['.', '_']) {
         return Ok(());
     }
-    Err(Failure::usage(format!("\"{name}\" is no name of a lock: letters, digits and -_.:@")))
+    Err(Failure::usage(format!(
+        "invalid lock name \"{name}\": expected 1 to 128 letters, digits or -_.:@, not starting with . or _"
+    )))
 }
 
 #[cfg(test)]

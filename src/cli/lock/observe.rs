@@ -34,7 +34,7 @@ pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), 
         let ticket = &entry.ticket;
         vec![
             name.to_string(),
-            if is_holder { "holds" } else { "waits" }.into(),
+            if is_holder { "holding" } else { "waiting" }.into(),
             ticket.hostname.clone(),
             ticket.pid.to_string(),
             table::format_duration(ticket.since.seconds_until(now)),
@@ -44,7 +44,7 @@ pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), 
     let rows = queues.iter().flat_map(|(name, queue)| queue.iter().map(|entry| row(name, queue, entry)));
     out!(
         "{}",
-        table::render(&["LOCK", "STATE", "MACHINE", "PID", "FOR", "VALUE"], &rows.collect::<Vec<_>>())
+        table::render(&["LOCK", "STATE", "MACHINE", "PID", "AGE", "VALUE"], &rows.collect::<Vec<_>>())
     );
     Ok(())
 }
@@ -67,7 +67,7 @@ pub(super) fn observe_leader(name: &str, once: bool, context: &Context) -> Resul
                 return if current_leader.is_some() {
                     Ok(())
                 } else {
-                    Err(Failure::new(format!("nobody leads {name}")))
+                    Err(Failure::new(format!("election {name} has no leader")))
                 };
             }
             last_printed = Some(current_leader);
@@ -86,7 +86,7 @@ fn print_leader(current_leader: Option<&LockQueueEntry>, output: Format) -> Resu
             Some(value) => say::data(&format!("{value}\n"))?,
             None => outln!("{}", entry.ticket.hostname),
         },
-        (None, _) => errln!("muster: nobody leads"),
+        (None, _) => errln!("muster: no leader"),
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::model::machine::{self, MachineInfo, MachineSettings, RefusedMachineRe
 
 /// Text in the NOTE column for an absent machine. [`needs_attention`] searches for this text and the next two.
 const ABSENT_NOTE: &str = "absent";
-const AGENT_STOPPED_NOTE: &str = "its agent is stopped";
+const AGENT_STOPPED_NOTE: &str = "agent stopped";
 const DUPLICATE_NOTE: &str = "has the same machine-id and was refused";
 
 /// Inspect machines and control which units run on them.
@@ -200,13 +200,13 @@ fn present_row(view: &ClusterView, id: &MachineId, info: &MachineInfo, extended:
     let metadata: Vec<String> = metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut notes: Vec<String> = settings_notes(&settings).map(Into::into).collect();
     if info.leaving {
-        notes.push("leaves the cluster".into());
+        notes.push("leaving the cluster".into());
     }
     if info.agent_stopped {
         notes.push(AGENT_STOPPED_NOTE.into());
     }
     if info.registering {
-        notes.push("its agent is starting".into());
+        notes.push("agent starting".into());
     }
     notes.extend(duplicates_of(view, id).iter().map(duplicate_note));
     let mut row = vec![

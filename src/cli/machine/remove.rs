@@ -26,7 +26,7 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     let id = machines.find(text)?;
     let name = machines.display_name(&id);
     if facts::machine_id().is_ok_and(|own| own == id) {
-        return Err(Failure::new(format!("{name} is this machine: muster leave takes it out")));
+        return Err(Failure::new(format!("{name} is this machine; run `muster leave` instead")));
     }
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
     // and a revoked member cannot vote.
@@ -39,22 +39,23 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     let mut removal_error = None;
     if let Some(member) = &member {
         match client.remove_member(&member.id, Some(false)).await {
-            Ok(()) => outln!("{name}: its node has left the store"),
+            Ok(()) => outln!("{name}: store member removed"),
             Err(error) if force => removal_error = Some(error),
             Err(error) => {
                 return Err(Failure::new(format!(
-                    "nothing was changed: its node cannot leave the store: {error} (--force bars its certificates all the same)"
+                    "nothing was changed: cannot remove the machine's store member: {error}; use --force to revoke \
+                     its certificates anyway"
                 )));
             }
         }
     }
     if cert::revoke_machine(client, &id).await? {
-        outln!("{name}: its certificates are barred");
+        outln!("{name}: certificates revoked");
     }
     if node_entry.is_some() {
         outln!(
-            "{name}: it was a member of the store, and has a copy of the authority's key. Run muster cert rotate-ca on a member \
-             of the store now: that makes it worthless"
+            "{name}: this former store member has a copy of the CA key; run `muster cert rotate-ca` on a store member \
+             now to replace the key"
         );
     }
     for user in [builtin_roles::machine_user_name(&id), builtin_roles::store_user_name(&id)] {
@@ -69,11 +70,12 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     delete_machine_keys(client, &id).await?;
     if let (Some(error), Some(member)) = (removal_error, member) {
         return Err(Failure::new(format!(
-            "{name} is locked out, and its node is still a member of the store ({error}): muster member remove {} once others run",
+            "{name} is locked out but is still a store member ({error}); run `muster member remove {}` once enough \
+             members are running",
             member.id
         )));
     }
-    outln!("{name} is removed");
+    outln!("{name}: removed");
     Ok(())
 }
 
@@ -142,7 +144,8 @@ async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> 
         guarded.iter().filter(|(_, bound)| bound.is_none()).map(|(unit, _)| unit.as_str()).collect();
     if !unbounded.is_empty() {
         errln!(
-            "muster: {} may go on there for ever: see to it that the machine is off, or it runs twice",
+            "muster: {} may keep running on the removed machine indefinitely; make sure that it is powered off, or \
+             two copies may run",
             unbounded.join(", ")
         );
     }
@@ -150,7 +153,7 @@ async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> 
     let stop_time = Duration::from_secs(*bound) + partition::STOP_GRACE_PERIOD;
     let units: Vec<&str> = guarded.keys().map(UnitName::as_str).collect();
     let max_seconds = (partition::LEASE_TTL + stop_time).as_secs();
-    errln!("{name}: waiting for the certain end of {} there, {max_seconds} s at most", units.join(", "));
+    errln!("{name}: waiting for the stop deadline of {} (at most {max_seconds}s)", units.join(", "));
     // Wait for the machine's lease key to expire; the revoked machine cannot refresh it. Stop after one lease TTL, in
     // case the key was written without a TTL.
     let deadline = Instant::now() + partition::LEASE_TTL;

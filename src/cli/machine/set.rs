@@ -17,9 +17,9 @@ pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: boo
         outln!(
             "{name}: {}",
             match (changed.await?, cordon) {
-                (true, true) => "cordoned: it takes no new units, and keeps those that it has",
-                (true, false) => "takes units again",
-                (false, true) => "is cordoned already",
+                (true, true) => "cordoned; no new units will be placed on it, existing units stay",
+                (true, false) => "uncordoned",
+                (false, true) => "already cordoned",
                 (false, false) => "was not cordoned",
             }
         );
@@ -51,7 +51,7 @@ pub(super) async fn drain_machine(
     };
     let Some(timeout) = timeout else {
         request_drain().await?;
-        outln!("{name}: is being drained");
+        outln!("{name}: draining");
         return Ok(());
     };
     let drained = drain(client, &id, timeout, request_drain).await?;
@@ -59,20 +59,21 @@ pub(super) async fn drain_machine(
     if drained.remaining.is_empty() && !drained.failed.is_empty() {
         let failed: Vec<&str> = drained.failed.iter().map(|(unit, _)| unit.as_str()).collect();
         return Err(Failure::new(format!(
-            "{name} is drained, {moved} units run elsewhere, and {} left it and do not run: {} (muster unit status says why)",
+            "{name} is drained: {moved} unit(s) moved, but {} failed to start elsewhere: {}; run `muster unit status` \
+             on them for details",
             failed.len(),
             failed.join(" ")
         )));
     }
     if drained.remaining.is_empty() {
-        outln!("{name}: drained, {moved} units run elsewhere; muster machine undrain lets them come again");
+        outln!("{name}: drained, {moved} unit(s) moved; run `muster machine undrain` to allow units again");
         return Ok(());
     }
     let remaining: Vec<String> =
         drained.remaining.iter().map(|(unit, reason)| format!("{unit} ({reason})")).collect();
     Err(Failure::new(format!(
-        "{name} still runs {}: {}. It takes no new units, and these go as soon as there is another place for them; \
-         muster machine undrain ends that",
+        "{name} still runs {}: {}. The drain continues: the machine accepts no new units, and the remaining ones move \
+         as soon as another machine is eligible; run `muster machine undrain` to cancel",
         if remaining.len() == 1 { "1 unit".into() } else { format!("{} units", remaining.len()) },
         remaining.join(", ")
     )))
@@ -82,7 +83,7 @@ pub(super) async fn undrain(client: &Client, machines: &[String]) -> Result<(), 
     for (id, name) in resolve_machines(client, machines).await? {
         let was_drained =
             update_machine_settings(client, &id, |settings| std::mem::take(&mut settings.drain)).await?;
-        outln!("{name}: {}", if was_drained { "takes units again" } else { "was not drained" });
+        outln!("{name}: {}", if was_drained { "no longer drained" } else { "was not drained" });
     }
     Ok(())
 }
@@ -105,7 +106,7 @@ pub(super) async fn update_labels(client: &Client, machine: &str, changes: &[Str
             Some(pair) => parsed.push(pair),
             None => {
                 return Err(Failure::usage(format!(
-                    "\"{text}\" is none of KEY=VALUE, KEY= (hides it) and KEY- (as configured)"
+                    "invalid label \"{text}\": expected KEY=VALUE, KEY= (hide the configured value) or KEY- (restore it)"
                 )));
             }
         }
@@ -122,7 +123,7 @@ pub(super) async fn update_labels(client: &Client, machine: &str, changes: &[Str
             before != settings.metadata
         })
         .await?;
-        outln!("{name}: set");
+        outln!("{name}: metadata updated");
     }
     Ok(())
 }

@@ -38,21 +38,21 @@ fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
     add_line("Machine-id:", format!(" {id}"));
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let accepts = match (settings.drain, settings.cordon) {
-        (true, _) => "no units, and gives away those that it has: muster machine undrain ends that",
-        (false, true) => "no new units: muster machine uncordon ends that",
-        (false, false) => "units",
+        (true, _) => "no units (drained, existing units move away); run `muster machine undrain` to undo",
+        (false, true) => "no new units (cordoned); run `muster machine uncordon` to undo",
+        (false, false) => "new units",
     };
     match view.machines.get(id) {
         None => add_line("State:", " absent".into()),
         Some(info) => {
             let state = match (info.leaving, info.agent_stopped, info.registering) {
-                (true, ..) => "leaves the cluster",
-                (_, true, _) => "present, its agent is stopped",
-                (.., true) => "present, its agent is starting",
+                (true, ..) => "leaving the cluster, present",
+                (_, true, _) => "agent stopped, present",
+                (.., true) => "agent starting, present",
                 _ => "present",
             };
             add_line("State:", format!(" {state} since {}", info.since));
-            add_line("Takes:", format!(" {accepts}"));
+            add_line("Accepts:", format!(" {accepts}"));
             add_line("Addresses:", format!(" {}", info.addresses.join(", ")));
             let metadata = machine::effective_metadata(info, &settings);
             let metadata: Vec<String> =
@@ -61,7 +61,7 @@ fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
                 add_line("Metadata:", format!(" {}", metadata.join(", ")));
             }
             let (cpus, memory) = (info.resources.cpus, info.resources.memory_bytes >> 20);
-            add_line("Resources:", format!(" {cpus} processors, {memory} MiB"));
+            add_line("Resources:", format!(" {cpus} CPUs, {memory} MiB"));
             add_line("Muster:", format!(" {}", info.version));
             add_line("Boot:", format!(" {}", info.boot_id));
         }

@@ -45,10 +45,10 @@ type DocSections = &'static [(&'static str, &'static [&'static str])];
 
 /// Pages in section 5: name, summary and content.
 const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
-    ("muster.toml", "settings of Muster", &[(SETTINGS, &[])]),
+    ("muster.toml", "Muster configuration file", &[(SETTINGS, &[])]),
     (
         "muster.unit",
-        "what unit files say to the cluster",
+        "cluster options in unit files",
         &[
             (UNITS, &["Unit files", "Replicas", "Units that fail", "Units that must not run twice"]),
             (HEARTBEATS, &["Who beats", "When it is lost"]),
@@ -58,10 +58,18 @@ const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
 
 /// Pages of the emulated programs: name, summary and content.
 const MULTICALL_PAGES: [(&str, &str, DocSections); 4] = [
-    ("etcd", "etcd's command line on Muster's store", &[(STORE, &["Settings", "Differences from etcd"])]),
-    ("etcdctl", "etcdctl's command line on Muster's client", &[(ETCDCTL, &[])]),
-    ("fleetctl", "fleetctl's command line on Muster's units", &[(FLEET, &[])]),
-    ("locksmithctl", "locksmithctl's command line on Muster's reboot lock", &[(REBOOTS, &["locksmithctl"])]),
+    (
+        "etcd",
+        "etcd-compatible command for running Muster's store",
+        &[(STORE, &["Settings", "Differences from etcd"])],
+    ),
+    ("etcdctl", "etcdctl-compatible client for Muster's store", &[(ETCDCTL, &[])]),
+    ("fleetctl", "fleetctl-compatible client for Muster's units", &[(FLEET, &[])]),
+    (
+        "locksmithctl",
+        "locksmithctl-compatible client for Muster's reboot lock",
+        &[(REBOOTS, &["locksmithctl"])],
+    ),
 ];
 
 /// Write the manual pages of all commands to a directory.
@@ -69,7 +77,7 @@ const MULTICALL_PAGES: [(&str, &str, DocSections); 4] = [
 #[command(hide = true)]
 pub struct Args {
     /// Output directory; created if missing
-    #[arg(value_name = "FOLDER")]
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
 }
 

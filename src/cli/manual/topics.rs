@@ -87,7 +87,9 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
     if topic == "topics" {
         let line = |(name, page): &(&str, &str)| format!("  {name:<14}{}\n", page_title(page));
         let lines: String = TOPICS.iter().map(line).collect();
-        out!("muster help TOPIC prints a page, muster help COMMAND the help of a command.\n\n{lines}");
+        out!(
+            "Run `muster help TOPIC` to read a topic, or `muster help COMMAND` for help on a command.\n\n{lines}"
+        );
         return Ok(());
     }
     let Some((_, page)) = TOPICS.iter().find(|(name, _)| *name == topic) else {
@@ -98,7 +100,7 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
             .chain(commands.get_subcommands().map(|command| command.get_name()));
         let hint = nearest(topic, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
         return Err(Failure::usage(format!(
-            "there is no command or topic \"{topic}\"{hint} (muster help topics lists them)"
+            "unknown command or topic \"{topic}\"{hint} (run `muster help topics` to list the topics)"
         )));
     };
     let text = plain::render_plain_text(
@@ -107,7 +109,7 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
         topic_of,
     );
     show_in_pager(&format!(
-        "{text}\nA word in [brackets] behind another is a page as well: muster help WORD.\n"
+        "{text}\nLinks to other topics appear as [TOPIC]: run `muster help TOPIC` to read one.\n"
     ))
 }
 

@@ -56,7 +56,7 @@ struct EtcdEnvironment {
 impl Add {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         if self.name.is_empty() || self.name.contains(['=', ',']) {
-            return Err(Failure::usage("the name must not be empty nor contain '=' or ','"));
+            return Err(Failure::usage("the name must not be empty or contain '=' or ','"));
         }
         if let Some(advice) = self.urls.iter().find_map(|url| crate::config::ipv6_syntax_hint(url)) {
             return Err(Failure::new(advice));
@@ -78,8 +78,11 @@ impl Add {
         match format {
             Format::Simple | Format::Extended => Ok(format!(
                 "Added member named {} with ID {} to cluster\n\n\
-                 ETCD_NAME=\"{}\"\nETCD_INITIAL_CLUSTER=\"{}\"\nETCD_INITIAL_CLUSTER_STATE=\"{}\"\n\n\
-                 Adapt the client URLs to where its clients are to reach it:\n\n{command}\n",
+                 ETCD_NAME=\"{}\"\n\
+                 ETCD_INITIAL_CLUSTER=\"{}\"\n\
+                 ETCD_INITIAL_CLUSTER_STATE=\"{}\"\n\n\
+                 Start the new member with this command, adjusting the client URLs if needed:\n\n\
+                 {command}\n",
                 self.name,
                 added.id,
                 environment.etcd_name,
@@ -106,7 +109,7 @@ impl Add {
             checks_left -= 1;
             if checks_left == 0 {
                 return Err(Failure::new(format!(
-                    "member {} is named {} already: give the new one another name, or remove that one first",
+                    "member {} is already named {}: choose another name, or remove that member first",
                     existing.id, existing.name
                 )));
             }

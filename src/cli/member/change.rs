@@ -80,7 +80,11 @@ impl Promote {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = find_member(client, &self.member).await?;
         client.promote_member(&member.id).await?;
-        render_result(format, &member, format!("Member {} votes as soon as it has caught up", member.id))
+        render_result(
+            format,
+            &member,
+            format!("Member {} becomes a voter as soon as it has caught up", member.id),
+        )
     }
 }
 
@@ -91,6 +95,6 @@ impl MoveLeader {
             None => None,
         };
         let leader = client.move_leader(target.as_deref()).await?;
-        render_result(format, &leader, format!("Member {} ({}) leads", leader.id, leader.name))
+        render_result(format, &leader, format!("Member {} ({}) is now the leader", leader.id, leader.name))
     }
 }

@@ -141,8 +141,8 @@ fn cluster_version_line(rows: &[MemberListRow<'_>]) -> String {
         .map(|row| if row.member.name.is_empty() { row.member.id } else { row.member.name })
         .collect();
     match names.as_slice() {
-        [] => format!("Cluster version: {cluster}, about to rise\n"),
-        names => format!("Cluster version: {cluster}, held by {}\n", names.join(", ")),
+        [] => format!("Cluster version: {cluster}, upgrade pending\n"),
+        names => format!("Cluster version: {cluster}, upgrade blocked by {}\n", names.join(", ")),
     }
 }
 

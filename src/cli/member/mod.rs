@@ -16,13 +16,9 @@ use crate::client::{Client, MemberInfo};
 #[command(
     subcommand_required = true,
     arg_required_else_help = false,
-    after_help = "A MEMBER is named by its ID or by its name.\n\
-                  \n\
-                  Examples:\n  \
-                  muster member ls\n  \
-                  muster member add n4 http://10.0.0.4:2380\n  \
-                  muster member remove n2\n  \
-                  muster member move-leader n3"
+    after_help = "MEMBER is a member's ID or name.\n\n\
+     Examples:\n  muster member ls\n  muster member add n4 http://10.0.0.4:2380\n  muster member remove n2\n  muster \
+     member move-leader n3"
 )]
 pub struct Args {
     #[command(subcommand)]
@@ -82,9 +78,11 @@ fn find_by_id_or_name(members: Vec<MemberInfo>, id_or_name: &str) -> Result<Memb
     match (found.pop(), found.len()) {
         (Some(member), 0) => Ok(member),
         (Some(_), _) => {
-            Err(format!("several members are named {id_or_name}: name it by its ID (muster member ls)"))
+            Err(format!("several members are named {id_or_name}: use an ID from `muster member ls`"))
         }
-        (None, _) => Err(format!("no member has the ID or name {id_or_name}: see muster member ls")),
+        (None, _) => {
+            Err(format!("member {id_or_name} not found: run `muster member ls` to list IDs and names"))
+        }
     }
 }
 

@@ -49,7 +49,7 @@ pub struct Restart {
 
 impl Restart {
     pub async fn run(self, client: Client) -> Result<String, Failure> {
-        let done = Ok("The node was restarted, and serves\n".to_string());
+        let done = Ok("The node was restarted and is serving requests\n".to_string());
         require_node().await?;
         if self.force {
             restart_node().await?;
@@ -59,12 +59,12 @@ impl Restart {
         let waiter = RestartWaiter { client, deadline: self.wait.map(|wait| Instant::now() + wait) };
         let mut session = tokio::select! {
             joined = waiter.join_lock_queue() => joined?,
-            _ = signals.recv() => return Err(temporary_failure("ended before the node was restarted")),
+            _ = signals.recv() => return Err(temporary_failure("interrupted; the node was not restarted")),
         };
         let outcome = tokio::select! {
             outcome = waiter.acquire_and_restart(&mut session) => outcome,
             // Catch signals in order to release the lock, which would otherwise block the other members.
-            _ = signals.recv() => Err(temporary_failure("ended before the node was restarted for certain")),
+            _ = signals.recv() => Err(temporary_failure("interrupted; the node may or may not have been restarted")),
         };
         let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
         outcome.and(done)
@@ -80,10 +80,10 @@ async fn require_node() -> Result<(), Failure> {
     let properties = systemctl::read_properties(UNIT, &["ActiveState"]).await;
     match properties.as_ref().and_then(|properties| properties.get("ActiveState")).map(String::as_str) {
         Some("active" | "activating" | "reloading") => Ok(()),
-        Some(state) => Err(Failure::new(format!(
-            "{UNIT} is {state}: this machine has no node of the store that could be restarted"
-        ))),
-        None => Err(Failure::new("systemd does not answer, which would restart the node")),
+        Some(state) => {
+            Err(Failure::new(format!("{UNIT} is {state}: this machine has no running store node to restart")))
+        }
+        None => Err(Failure::new("cannot restart the node: systemd is not responding")),
     }
 }
 
@@ -110,14 +110,12 @@ impl RestartWaiter {
         };
         let print_hint = async {
             sleep(UNAVAILABLE_HINT_DELAY).await;
-            errln!(
-                "muster: waiting for the store, which does not answer; --force restarts the node all the same"
-            );
+            errln!("muster: waiting for the store to respond; pass --force to restart the node anyway");
             std::future::pending::<Infallible>().await
         };
         tokio::select! {
             joined = &mut joining => joined.map_err(Failure::new),
-            () = timed_out => Err(temporary_failure("the store did not answer in time, and the node was not restarted")),
+            () = timed_out => Err(temporary_failure("timed out waiting for the store; the node was not restarted")),
             never = print_hint => match never {},
         }
     }
@@ -129,7 +127,7 @@ impl RestartWaiter {
             let names: Vec<&str> = holders.iter().map(|entry| entry.ticket.hostname.as_str()).collect();
             let names = names.join(", ");
             if names != last_reported {
-                errln!("muster: waiting for {names}, whose turn it is");
+                errln!("muster: waiting for {names} to release the restart lock");
                 last_reported = names;
             }
         };
@@ -137,21 +135,21 @@ impl RestartWaiter {
         tokio::select! {
             outcome = self.restart_when_others_are_healthy() => outcome,
             // The lock is lost, so another member may be restarting now.
-            _ = session.keep_alive(|| {}) => Err(temporary_failure("the lock was lost before the node was restarted for certain; run this again")),
+            _ = session.keep_alive(|| {}) => Err(temporary_failure("lost the restart lock before the restart was confirmed; run this command again")),
         }
     }
 
     /// Restarts the node once all other members are healthy, then waits until it is healthy too.
     async fn restart_when_others_are_healthy(&self) -> Result<(), Failure> {
-        self.wait_until("the others are well", |members| {
+        self.wait_until("the other members are healthy", |members| {
             if !members.iter().any(|member| member.is_local) {
-                return Err("this machine has no member of the store".into());
+                return Err("this machine is not a store member".into());
             }
             require_healthy(members.iter().filter(|member| !member.is_local))
         })
         .await?;
         restart_node().await?;
-        self.wait_until("the node is well", |members| {
+        self.wait_until("the node is healthy", |members| {
             require_healthy(members.iter().filter(|member| member.is_local))
         })
         .await
@@ -175,7 +173,7 @@ impl RestartWaiter {
             if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 return Err(Failure::with_code(
                     EX_TEMPFAIL,
-                    format!("waited in vain until {description}: {reason}"),
+                    format!("timed out waiting until {description}: {reason}"),
                 ));
             }
             if reason != last_reported {
@@ -190,7 +188,11 @@ impl RestartWaiter {
 fn require_healthy<'a>(members: impl Iterator<Item = &'a StoreMemberHealth>) -> Result<(), String> {
     let unhealthy: Vec<&str> =
         members.filter(|member| !member.healthy).map(|member| member.name.as_str()).collect();
-    if unhealthy.is_empty() { Ok(()) } else { Err(format!("{} does not answer", unhealthy.join(", "))) }
+    if unhealthy.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("health check failed for {}", unhealthy.join(", ")))
+    }
 }
 
 /// Restarts the node through systemd and waits until it serves. A leader transfers leadership as it stops.
@@ -202,10 +204,10 @@ async fn restart_node() -> Result<(), Failure> {
     match systemd.restart(&unit, &|| {}).await.map_err(to_failure)? {
         JobResult::Done if crate::cli::cluster::wait_until_store_serves().await => Ok(()),
         JobResult::Done => Err(Failure::new(format!(
-            "{UNIT} exited after its restart (journalctl -u muster-store says why)"
+            "{UNIT} exited after its restart (run `journalctl -u muster-store` for details)"
         ))),
         other => Err(Failure::new(format!(
-            "{UNIT} was not restarted: {} (journalctl -u muster-store says why)",
+            "cannot restart {UNIT}: {} (run `journalctl -u muster-store` for details)",
             other.as_str()
         ))),
     }

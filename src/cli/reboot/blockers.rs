@@ -43,7 +43,7 @@ impl GroupSnapshot<'_> {
         let slots = usize::try_from(self.overview.max).unwrap_or(1).saturating_sub(occupied.len());
         let group_blocker = match statuses.iter().find(|status| status.stuck) {
             Some(status) => {
-                Some(format!("the roll-out has stopped at {}: {}", status.machine, failure_reason(status)))
+                Some(format!("the rollout has stopped at {}: {}", status.machine, failure_reason(status)))
             }
             None => (slots == 0).then(|| format!("the lock is held by {}", occupied.join(", "))),
         };

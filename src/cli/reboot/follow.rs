@@ -178,6 +178,11 @@ impl RebootWatch {
                 if tracker.last_printed != state {
                     match self.output {
                         Format::Json => jsonln!(serde_json::json!({"machine": id, "state": state})),
+                        Format::Simple | Format::Extended
+                            if tracker.outcome == Some(RebootOutcome::Unknown) =>
+                        {
+                            outln!("{} no longer pending; outcome unknown", lookup.display_name(id))
+                        }
                         Format::Simple | Format::Extended => outln!("{} {state}", lookup.display_name(id)),
                     }
                     tracker.last_printed = state;
@@ -192,7 +197,7 @@ impl RebootWatch {
                     .map(|reason| lookup.with_host_names(reason))
                     .unwrap_or_default();
                 let reason =
-                    format!("the roll-out has stopped at {}: {reason}", lookup.display_name(&status.machine));
+                    format!("the rollout has stopped at {}: {reason}", lookup.display_name(&status.machine));
                 return Err(Failure::with_code(ROLLOUT_STOPPED_STATUS, reason));
             }
             if self.trackers.values().all(|tracker| tracker.outcome.is_some()) {
@@ -326,10 +331,10 @@ fn final_result(
         (names_with_outcome(RebootOutcome::Cancelled), names_with_outcome(RebootOutcome::Unknown));
     let mut errors = Vec::new();
     if !cancelled.is_empty() {
-        errors.push(format!("not rebooted, for the request was taken back: {cancelled}"));
+        errors.push(format!("not rebooted because the request was cancelled: {cancelled}"));
     }
     if !unknown.is_empty() {
-        errors.push(format!("the store does not remember whether it has rebooted: {unknown}"));
+        errors.push(format!("reboot outcome unknown because the store no longer has the events: {unknown}"));
     }
     if errors.is_empty() { Ok(()) } else { Err(Failure::new(errors.join("; "))) }
 }
@@ -338,7 +343,7 @@ async fn store_index(client: &Client) -> Result<u64, RebootError> {
     match client.get(REBOOT, &GetOptions::linearizable()).await {
         Ok(response) => Ok(response.index),
         Err(error) if error.is_not_found() => Ok(error.etcd_error().map_or(0, |api| api.index)),
-        Err(cause) => Err(RebootError::store("read the records of reboots")(cause)),
+        Err(cause) => Err(RebootError::store("read the reboot records")(cause)),
     }
 }
 

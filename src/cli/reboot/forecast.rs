@@ -160,8 +160,9 @@ async fn read_topology(
     candidates: &mut [RebootCandidate],
 ) -> Result<StoreTopology, RebootError> {
     let (mut store_members, mut absent) = (BTreeMap::new(), BTreeSet::new());
-    let members = client.members().await.map_err(RebootError::store("read who runs the store"))?;
-    let machines = client.read_tree(MACHINES).await.map_err(RebootError::store("read where machines are"))?;
+    let members = client.members().await.map_err(RebootError::store("list the store members"))?;
+    let machines =
+        client.read_tree(MACHINES).await.map_err(RebootError::store("read the machine addresses"))?;
     for candidate in candidates {
         let info = machines.files.get(&model::machine_info_key(&candidate.id));
         // In a cluster without agents no machine is ever present.

@@ -39,8 +39,8 @@ use crate::reboot::semaphore::{RebootSemaphore, SemaphoreChange};
 #[derive(clap::Args, Debug)]
 #[command(
     arg_required_else_help = false,
-    after_help = "A request is carried out by the machine's own coordinator, `muster rebootd`: once it holds the \
-        lock and the store can spare the machine."
+    after_help = "Each machine's reboot coordinator, `muster rebootd`, carries out its requests. It reboots the machine once it \
+     holds the lock and the store can keep its quorum without the machine."
 )]
 pub struct Args {
     /// Group of machines that share one lock [default: default]
@@ -150,7 +150,7 @@ impl SelectedMachines {
         if let Some((id, machine_group)) = machines.iter().find_map(|id| elsewhere.get_key_value(id)) {
             let name = lookup.display_name(id);
             return Err(Failure::new(format!(
-                "{name} is of the group {machine_group}, not {group}: say --group {machine_group}"
+                "{name} belongs to group {machine_group}, not {group}; use --group {machine_group}"
             )));
         }
         Ok(Self { lookup, machines })
@@ -170,7 +170,7 @@ impl SelectedMachines {
 
     /// Returns the id and display name of the single selected machine.
     fn single(&self) -> Result<(&MachineId, String), Failure> {
-        let id = self.machines.first().ok_or_else(|| Failure::new("no machine is named"))?;
+        let id = self.machines.first().ok_or_else(|| Failure::new("no machine specified"))?;
         Ok((id, self.lookup.display_name(id)))
     }
 }
@@ -200,15 +200,17 @@ fn check_local_machine(
 ) -> Result<MachineId, Failure> {
     if let Some(PresenceOwner::OtherBoot(other)) = owner {
         return Err(Failure::new(format!(
-            "this machine's id {id} is in use by {} (boot id {}), or that was this machine before it booted: name the \
-             machine that is meant",
+            "this machine's id {id} is in use by {} (boot id {}), which is another machine or a previous boot of this \
+             one; specify the machine explicitly",
             other.hostname, other.boot_id
         )));
     }
     if lookup.contains(&id) {
         Ok(id)
     } else {
-        Err(Failure::new(format!("this machine ({id}) is not known: does its agent run?")))
+        Err(Failure::new(format!(
+            "this machine ({id}) is not registered; check that muster-agent is running"
+        )))
     }
 }
 
@@ -248,13 +250,13 @@ async fn acquire_slot(
     let already = if changed.outcome == SemaphoreChange::Unchanged { " already" } else { "" };
     let record = records.read_reboot(id).await?.map(|(record, _)| record);
     if !already.is_empty() && record.is_some_and(|record| record.took_lock) {
-        let reason = "it holds it for its own reboot, and gives it back then; lock it again afterwards";
+        let reason = "the machine holds the lock for its own reboot and will release it afterwards; retry after the reboot";
         return Err(Failure::new(format!("cannot take the reboot lock for {name}: {reason}")));
     }
     print_lock_result(
         output,
         &changed.after,
-        &format!("{name} holds the lock{already}, {}", format_free_slots(&changed.after)),
+        &format!("{name}{already} holds the lock, {}", format_free_slots(&changed.after)),
     )
 }
 
@@ -266,21 +268,21 @@ async fn release_slot(
 ) -> Result<(), Failure> {
     let (id, name) = selected.single()?;
     let failed =
-        |reason: &dyn Display| Failure::new(format!("cannot give back the reboot lock of {name}: {reason}"));
+        |reason: &dyn Display| Failure::new(format!("cannot release the reboot lock of {name}: {reason}"));
     let changed = lock.release(id).await.map_err(|error| failed(&error))?;
     // Read after the release: a machine that enters `Leaving` later will notice that it lost the lock.
     let record = records.read_reboot(id).await?;
     // An absent machine cannot clean up its own reboot record.
     let is_absent = !selected.lookup.present_ids().any(|present| present == id);
     if changed.outcome == SemaphoreChange::Unchanged && (record.is_none() || !is_absent) {
-        return Err(failed(&"it does not hold it"));
+        return Err(failed(&"the machine does not hold the lock"));
     }
     let free = format_free_slots(&changed.after);
-    print_lock_result(output, &changed.after, &format!("{name} does not hold the lock any longer, {free}"))?;
+    print_lock_result(output, &changed.after, &format!("{name} no longer holds the lock, {free}"))?;
     let Some((record, index)) = record else { return Ok(()) };
     if is_absent && records.remove_reboot_at(id, index).await? {
         records.remove_request(id, None).await?;
-        errln!("muster: {name} is absent: its reboot is forgotten");
+        errln!("muster: {name} is absent; removed its pending reboot");
         if record.member.is_some() {
             errln!(
                 "muster: {name} is still a member of the store, so the quorum check may block other members' reboots; {}",
@@ -288,7 +290,9 @@ async fn release_slot(
             );
         }
     } else if record.phase == RebootPhase::Leaving {
-        errln!("muster: {name} is leaving: if logind has been asked already, it reboots without the lock");
+        errln!(
+            "muster: {name} is in the leaving phase; if its shutdown has already begun, it will reboot without the lock"
+        );
     }
     Ok(())
 }
@@ -301,7 +305,9 @@ async fn set_max(
 ) -> Result<(), Failure> {
     let before = lock.read().await?.semaphore.max();
     if matches!(max, MaxUnavailable::Count(0) | MaxUnavailable::Percent(0)) {
-        return Err(Failure::usage("the maximum must be at least 1: with less nobody could ever reboot"));
+        return Err(Failure::usage(
+            "the maximum must be at least 1; run `muster reboot pause` to block all reboots",
+        ));
     }
     // Create the group even if the maximum equals the default.
     lock.create().await?;

@@ -7,11 +7,11 @@ use crate::reboot::outdated;
 /// Lists processes that use replaced files. Exits with status 1, without an error message, if there are any.
 pub(super) fn run(output: Format) -> Result<(), Failure> {
     let processes = outdated::find()
-        .map_err(|error| Failure::with_code(2, format!("cannot look at the processes: {error}")))?;
+        .map_err(|error| Failure::with_code(2, format!("cannot inspect the running processes: {error}")))?;
     if output == Format::Json {
         jsonln!(serde_json::to_string(&processes)?);
     } else if processes.is_empty() {
-        outln!("no program uses files that were replaced");
+        outln!("no process uses replaced files");
     } else {
         let rows = processes
             .iter()

@@ -58,14 +58,17 @@ pub(super) async fn pause(args: Args, client: Client, group: RebootGroup) -> Res
     if args.whom.machines.is_empty() {
         RebootLock::new(client, &group).require_exists().await?;
         records.put_pause(None, &pause).await?;
-        outln!("nobody of group {group} reboots until {end}muster reboot resume: {}", pause.reason);
+        outln!("paused reboots of group {group} until {end}`muster reboot resume`: {}", pause.reason);
         return Ok(());
     }
     let selected = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
     for id in &selected.machines {
         records.put_pause(Some(id), &pause).await?;
         let name = selected.lookup.display_name(id);
-        outln!("{name} does not reboot until {end}muster reboot resume --machine {name}: {}", pause.reason);
+        outln!(
+            "paused reboots of {name} until {end}`muster reboot resume --machine {name}`: {}",
+            pause.reason
+        );
     }
     Ok(())
 }
@@ -80,17 +83,17 @@ pub(super) async fn resume(
         RebootLock::new(client, &group).require_exists().await?;
         if !records.remove_pause(None).await? {
             let paused = !records.machine_pauses().await?.is_empty();
-            let hint = if paused { ", but those of single machines are: --machine" } else { "" };
+            let hint = if paused { "; use --machine to resume the individually paused machines" } else { "" };
             return Err(Failure::new(format!("the reboots of group {group} are not paused{hint}")));
         }
-        outln!("group {group} reboots again when it is wanted");
+        outln!("resumed reboots of group {group}");
         return Ok(());
     }
     let selected = SelectedMachines::read(&client, &group, &targets.machines).await?;
     let mut not_paused = Vec::new();
     for id in &selected.machines {
         match records.remove_pause(Some(id)).await? {
-            true => outln!("{} reboots again when it is wanted", selected.lookup.display_name(id)),
+            true => outln!("resumed reboots of {}", selected.lookup.display_name(id)),
             false => not_paused.push(selected.lookup.display_name(id)),
         }
     }

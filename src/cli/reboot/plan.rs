@@ -29,8 +29,7 @@ pub(super) struct Args {
     all: bool,
 }
 
-const NO_REBOOTS_MESSAGE: &str =
-    "nobody wants a reboot: --all shows what would happen if every machine were asked";
+const NO_REBOOTS_MESSAGE: &str = "no reboots are pending; use --all to simulate a reboot of every machine";
 
 pub(super) async fn print_plan(
     args: Args,
@@ -64,14 +63,15 @@ pub(super) async fn print_plan(
         return Ok(());
     }
     if let Some(reason) = &overview.paused {
-        let assumption = if overview.paused_until.is_some() { "" } else { " If that ended now:" };
+        let assumption =
+            if overview.paused_until.is_some() { "" } else { " Forecast if reboots resumed now:" };
         outln!("Paused: {reason}{}.{assumption}", render::format_pause_end(overview.paused_until));
     }
     out!("{}", render::format_machine_pauses(&overview, &lookup));
     if reboots.is_empty() {
         match args.all {
             _ if !overview.pauses.is_empty() => {}
-            true => outln!("no machine of group {group} has a coordinator that could reboot it"),
+            true => outln!("no machine of group {group} has a reboot coordinator (muster-rebootd)"),
             false => outln!("{NO_REBOOTS_MESSAGE}"),
         }
         return Ok(());
@@ -79,22 +79,22 @@ pub(super) async fn print_plan(
     let rows = reboots.iter().zip(&moves).map(|(reboot, moves)| {
         let moves: Vec<String> = moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
         let downtime = reboot.downtime.map(|(from, to)| [format_local_time(from), format_local_time(to)]);
-        let no_time = if blocked.contains_key(&reboot.id) { "blocked" } else { "not before the end" };
+        let no_time = if blocked.contains_key(&reboot.id) { "blocked" } else { "beyond --until" };
         let [from, to] = downtime.unwrap_or([no_time.into(), String::new()]);
         vec![name(&reboot.id), from, to, moves.join(", ")]
     });
     out!(
         "{}",
-        table::render(&["MACHINE", "GOES", "BACK ABOUT", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
+        table::render(&["MACHINE", "START", "EXPECTED END", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
     );
     for (id, reason) in &blocked {
         outln!("{} is blocked: {}", name(id), lookup.with_host_names(reason));
     }
     for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
         if rebootd_infos.get(id).is_some_and(|(info, _)| !info.has_agent) {
-            outln!("{} reports no agent; these times hold only if the machine is up", name(id));
+            outln!("{} has no agent; the forecast assumes that the machine is up", name(id));
         } else {
-            outln!("{} is absent; these times hold only if it returns from its reboot", name(id));
+            outln!("{} is absent; the forecast assumes that it returns from its reboot", name(id));
         }
     }
     Ok(())

@@ -115,7 +115,8 @@ fn print_summary(
         );
     } else {
         outln!(
-            "{remaining} of {total} to go, with no end in sight: `muster reboot plan` shows who may not go"
+            "{remaining} of {total} to go, end time unknown; run `muster reboot plan` to see which machines cannot \
+             reboot"
         );
     }
     Ok(())

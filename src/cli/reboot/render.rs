@@ -23,7 +23,9 @@ pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &Machine
     text.push_str(&format_machine_pauses(overview, lookup));
     for (id, other_managers) in &overview.rivals {
         let (name, other_managers) = (lookup.display_name(id), other_managers.join(", "));
-        text.push_str(&format!("\n{name} is rebooted by {other_managers} as well: disable one of the two\n"));
+        text.push_str(&format!(
+            "\n{name} is also rebooted by {other_managers}; keep only one reboot manager enabled\n"
+        ));
     }
     text
 }
@@ -70,7 +72,7 @@ pub(super) fn format_machine_pauses(overview: &RebootGroupStatus, lookup: &Machi
     let line = |(id, reason): (&MachineId, &String)| {
         let name = lookup.display_name(id);
         let end = format_pause_end(overview.pauses_until.get(id).copied());
-        format!("{name} does not reboot: {reason}{end} (muster reboot resume --machine {name})\n")
+        format!("Reboots of {name} are paused: {reason}{end} (muster reboot resume --machine {name})\n")
     };
     overview.pauses.iter().map(line).collect()
 }
@@ -96,15 +98,15 @@ pub(in crate::cli) fn format_machine_table(
             ]
         })
         .collect();
-    table::render(&["MACHINE", "LOCK", "PHASE", "FOR", "REASON", "WAITS BECAUSE", "NOTE"], &rows)
+    table::render(&["MACHINE", "LOCK", "PHASE", "AGE", "REASON", "BLOCKED BY", "NOTE"], &rows)
 }
 
 /// Returns the text of the NOTE column.
 fn note_cell(status: &MachineRebootStatus, is_external: bool) -> &'static str {
     match (status.stuck, status.holds && !status.present) {
-        (true, _) => "nobody else goes",
+        (true, _) => "blocks the rollout",
         (false, true) if is_external => "FleetLock or locksmith client; releases its slot after its reboot",
-        (false, true) => "absent; muster reboot unlock frees its slot if it will not come back",
+        (false, true) => "absent; if it will not return, run `muster reboot unlock` to free its slot",
         (false, false) => "",
     }
 }

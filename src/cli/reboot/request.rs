@@ -75,7 +75,7 @@ pub(super) async fn request(
         match output {
             Format::Json => jsonln!(serde_json::json!({"machine": id, "requested": request})),
             Format::Simple | Format::Extended => {
-                outln!("{} was asked to reboot: {}", selected.lookup.display_name(id), request.reason);
+                outln!("requested a reboot of {}: {}", selected.lookup.display_name(id), request.reason);
             }
         }
     }
@@ -93,7 +93,7 @@ pub(super) async fn watch(client: Client, group: RebootGroup, output: Format) ->
     loop {
         let overview = with_retries(async || RebootGroupStatus::read(&client, &group).await).await?;
         if !overview.machines.iter().any(MachineRebootStatus::is_pending) {
-            errln!("muster: no machine of group {group} is on its way");
+            errln!("muster: no reboots are pending in group {group}");
             return Ok(());
         }
         match super::load_lookup(&client, &overview).await {
@@ -121,20 +121,22 @@ pub(super) async fn cancel(args: CancelArgs, client: Client, group: RebootGroup)
         // set.
         let phase =
             record.filter(|it| it.phase != RebootPhase::Releasing || it.left.is_some()).map(|it| it.phase);
-        outln!("{name} is not asked to reboot any longer{}", cancel_warning(phase));
+        outln!("cancelled the reboot request for {name}{}", cancel_warning(phase));
     }
     if not_requested.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(format!("not asked to reboot: {}", not_requested.join(", "))))
+    Err(Failure::new(format!("no reboot request found for {}", not_requested.join(", "))))
 }
 
 /// Returns a warning suffix if it may be too late to cancel in this phase.
 fn cancel_warning(phase: Option<RebootPhase>) -> &'static str {
     match phase {
-        Some(RebootPhase::Leaving) => ", but it is leaving: if logind has been asked already, it reboots",
+        Some(RebootPhase::Leaving) => {
+            ", but the machine is in the leaving phase and will still reboot if its shutdown has begun"
+        }
         Some(RebootPhase::Back | RebootPhase::Checking | RebootPhase::Releasing) => {
-            ", but it has rebooted already"
+            ", but the machine has already rebooted"
         }
         _ => "",
     }

@@ -48,17 +48,15 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
 /// Prompts for confirmation. Fails if standard input is not a terminal.
 fn confirm_restore(path: &Path, summary: &BackupSummary, client: &Client) -> Result<(), Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(
-            "this replaces all keys of the cluster: say --yes if that is what you want",
-        ));
+        return Err(Failure::usage("a restore replaces all keys of the cluster: pass --yes to confirm"));
     }
     let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
     err!("{}", render_summary(path, summary, Format::Extended)?);
-    err!("Replace ALL keys of the cluster at {} by these? Type yes: ", endpoints.join(","));
-    let to_failure = |e: std::io::Error| Failure::new(format!("cannot ask: {e}"));
+    err!("Replace ALL keys of the cluster at {} with this backup? Type yes: ", endpoints.join(","));
+    let to_failure = |e: std::io::Error| Failure::new(format!("cannot read the confirmation: {e}"));
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(to_failure)?;
-    if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("nothing was changed")) }
+    if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("restore cancelled; nothing was changed")) }
 }
 
 async fn upload_and_commit(path: &Path, summary: &BackupSummary, client: &Client) -> Result<u64, Failure> {
@@ -71,7 +69,7 @@ async fn upload_and_commit(path: &Path, summary: &BackupSummary, client: &Client
     // Commit with the checksum from the verification pass, so that a file changed since then is rejected.
     upload.commit(&summary.chunks_checksum).await.map_err(|error| match &error {
         BackupTransferError::Client(_) => Failure::new(format!(
-            "it is not known whether the keys were replaced: {error}; look at them, or restore again"
+            "the keys may or may not have been replaced: {error}; check the keys, or repeat the restore"
         )),
         BackupTransferError::Refused(_)
         | BackupTransferError::Unsupported(_)

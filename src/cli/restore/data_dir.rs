@@ -43,7 +43,7 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
             jsonln!(serde_json::to_string(&document)?);
         }
         Format::Simple | Format::Extended => {
-            outln!("Data folder: {}\nMember: {member}\nCluster: {cluster}", data_dir.display());
+            outln!("Data directory: {}\nMember: {member}\nCluster: {cluster}", data_dir.display());
             outln!("Restored: {keys} keys\nIndex: {index}\nSHA-256: {sha256}");
         }
     }
@@ -66,7 +66,9 @@ fn build_store_settings(args: NewMemberArgs, base: StoreFragment) -> Result<Stor
 fn require_empty_dir(directory: &PathBuf) -> Result<(), Failure> {
     match std::fs::read_dir(directory).map(Iterator::count) {
         Ok(0) => Ok(()),
-        Ok(_) => Err(Failure::usage(format!("{} is not empty: name another folder", directory.display()))),
+        Ok(_) => {
+            Err(Failure::usage(format!("{} is not empty: choose another directory", directory.display())))
+        }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(Failure::new(format!("cannot use {}: {error}", directory.display()))),
     }

@@ -31,7 +31,7 @@ pub struct Args {
 
 /// The member whose data directory is created.
 #[derive(clap::Args, Debug)]
-#[command(next_help_heading = "Options of a new cluster")]
+#[command(next_help_heading = "New cluster options")]
 struct NewMemberArgs {
     /// Restore into this new or empty data directory instead of a running cluster
     #[arg(long, value_name = "DIR")]
@@ -56,7 +56,9 @@ struct NewMemberArgs {
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.file.as_os_str() == "-" {
-        return Err(Failure::usage("a backup is read twice: save it to a file first"));
+        return Err(Failure::usage(
+            "cannot restore from standard input, because the backup is read twice: save it to a file first",
+        ));
     }
     if args.new.data_dir.is_some() {
         data_dir::run(&args.file, args.new, context)

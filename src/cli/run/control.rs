@@ -25,10 +25,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Writes a new run's record, which starts the run.
 pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<RunId, Failure> {
     if args.max_away == Some(MaxUnavailable::Count(0)) {
-        return Err(Failure::usage("--max-away 0: nobody could ever begin"));
+        return Err(Failure::usage(
+            "invalid --max-away 0: expected at least 1, or the command could never start",
+        ));
     }
     if args.limit.is_some_and(|limit| limit < Duration::from_secs(1)) {
-        return Err(Failure::usage("--limit: at least 1s"));
+        return Err(Failure::usage("invalid --limit: expected at least 1s"));
     }
     let view = ClusterView::load(client).await?;
     let machines = select_machines(&view, args)?;
@@ -39,7 +41,8 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
         require_relevant_budget(client, name, &machines).await?;
     }
     let id = RunId::new(
-        crate::random::u32().map_err(|error| Failure::new(format!("no random numbers: {error}")))?,
+        crate::random::u32()
+            .map_err(|error| Failure::new(format!("cannot generate a random run ID: {error}")))?,
     );
     let run = RunRecord {
         command: args.command.clone(),
@@ -86,7 +89,8 @@ fn select_machines(view: &ClusterView, args: &NewRunArgs) -> Result<BTreeSet<Mac
     };
     for text in &args.on {
         let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
-        let (key, value) = pair.ok_or_else(|| Failure::usage(format!("\"{text}\" is no KEY=VALUE")))?;
+        let (key, value) =
+            pair.ok_or_else(|| Failure::usage(format!("invalid metadata \"{text}\": expected KEY=VALUE")))?;
         let has = |id: &MachineId| {
             let settings = view.settings.get(id).cloned().unwrap_or_default();
             view.machines.get(id).is_some_and(|info| {
@@ -97,7 +101,7 @@ fn select_machines(view: &ClusterView, args: &NewRunArgs) -> Result<BTreeSet<Mac
     }
     if chosen.is_empty() {
         return Err(Failure::new(
-            "there is no such machine: muster machine ls lists all, with their metadata",
+            "no machine matches; run `muster machine ls` to list machines and their metadata",
         ));
     }
     Ok(chosen)
@@ -109,8 +113,7 @@ async fn require_relevant_budget(
     name: &str,
     machines: &BTreeSet<MachineId>,
 ) -> Result<(), Failure> {
-    let unknown =
-        || Failure::new(format!("there is no budget called \"{name}\": muster budget ls lists all"));
+    let unknown = || Failure::new(format!("budget \"{name}\" not found; run `muster budget ls`"));
     if !budget::is_name(name) {
         return Err(unknown());
     }
@@ -130,7 +133,7 @@ async fn require_relevant_budget(
     if counted.iter().any(|member| machines.iter().any(|id| id.as_str() == member) || runs_there(member)) {
         return Ok(());
     }
-    Err(Failure::new(format!("budget {name} counts none of these machines, and nothing that runs there")))
+    Err(Failure::new(format!("budget {name} covers neither the selected machines nor their units")))
 }
 
 /// Returns `user@host` of the caller.
@@ -149,7 +152,7 @@ fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failu
     let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
     RunProgress::parse_all(files)
         .remove(id)
-        .ok_or_else(|| Failure::new(format!("there is no run {id}: muster run ls lists all")))
+        .ok_or_else(|| Failure::new(format!("run {id} not found; list runs with `muster run ls`")))
 }
 
 /// Retries the run on machines where it failed or has an unknown result, and starts it on machines that are no longer
@@ -173,9 +176,9 @@ pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<()
         let hint = if progress.abandoned_but_running.is_empty() {
             ""
         } else {
-            " now: who was lost in the middle has to be back first"
+            " yet; machines that were lost during the run must come back first"
         };
-        return Err(Failure::new(format!("{id}: there is nobody who would begin anew{hint}")));
+        return Err(Failure::new(format!("{id}: nothing to retry{hint}")));
     }
     update_run(client, id, |run| {
         run.stopped = false;
@@ -224,7 +227,9 @@ async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, D
             return Ok((progress, tree));
         }
         if Instant::now() > deadline {
-            return Err(Failure::new(format!("{id}: it runs still on a machine that was lost for a while")));
+            return Err(Failure::new(format!(
+                "{id}: cannot retry yet: the command is still running on a machine that was temporarily lost"
+            )));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -234,7 +239,7 @@ async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, D
 pub(super) async fn stop_run(client: &Client, id: &RunId) -> Result<(), Failure> {
     let progress = read_progress(client, id).await?;
     if progress.is_finished() && progress.abandoned_but_running.is_empty() {
-        return Err(Failure::new(format!("{id} is over already")));
+        return Err(Failure::new(format!("run {id} has already finished")));
     }
     update_run(client, id, |run| run.stopped = true).await
 }
@@ -244,7 +249,7 @@ async fn update_run(client: &Client, id: &RunId, update: impl Fn(&mut RunRecord)
         let found = client.get(&id.key(), &GetOptions::linearizable()).await?.node;
         let text = found.value.unwrap_or_default();
         let mut run: RunRecord = serde_json::from_str(&text)
-            .map_err(|error| Failure::new(format!("{} cannot be read: {error}", id.key())))?;
+            .map_err(|error| Failure::new(format!("cannot parse {}: {error}", id.key())))?;
         update(&mut run);
         let value = Some(serde_json::to_string(&run)?);
         let put = PutOptions { value, prev_index: Some(found.modified_index), ..Default::default() };

@@ -30,7 +30,7 @@ pub(super) async fn follow_run(
 ) -> Result<(), Failure> {
     // Handle signals on a separate thread, because this one can block on stdout.
     signals::exit_on_signal(format!(
-        "muster: it goes on: muster run attach {id} shows the rest, muster run stop {id} ends it"
+        "muster: the run continues; follow it with `muster run attach {id}` or stop it with `muster run stop {id}`"
     ))?;
     let first = control::read_progress(client, id).await?;
     let view = ClusterView::load(client).await?;
@@ -64,7 +64,7 @@ pub(super) async fn follow_run(
                     };
                     match mirror.read(read) {
                         Some((_, Some(progress))) => break progress,
-                        Some((false, None)) => return Err(Failure::new(format!("{id} was removed"))),
+                        Some((false, None)) => return Err(Failure::new(format!("run {id} was removed"))),
                         _ => {}
                     }
                 }
@@ -121,7 +121,7 @@ impl RunPrinter {
             FollowEvent::Entry(entry) => self.print_entry(&entry, progress),
             FollowEvent::Disconnected(machine, reason) => {
                 self.lines.clear();
-                errln!("muster: what {} says cannot be read: {reason}", self.view.machine_name(&machine));
+                errln!("muster: cannot read the output from {}: {reason}", self.view.machine_name(&machine));
                 Ok(())
             }
             FollowEvent::Refused(reason) => Err(Failure::new(reason)),
@@ -162,7 +162,7 @@ impl RunPrinter {
             self.lines.clear();
             let name = self.view.machine_name(machine);
             errln!(
-                "muster: these are the last lines of {name}, whose agent does not answer over the network"
+                "muster: showing only the last lines from {name}: its agent is unreachable over the network"
             );
         }
         Ok(())
@@ -180,7 +180,7 @@ impl RunPrinter {
         let waits = progress.blocked_reason.as_ref().map(|reason| {
             let names = self.names.iter();
             let named = names.fold(reason.clone(), |text, (id, name)| text.replace(id.as_str(), name));
-            format!("the next waits: {named}")
+            format!("next machine is blocked: {named}")
         });
         self.lines.show([text].into_iter().chain(waits));
     }
@@ -198,7 +198,7 @@ impl RunPrinter {
             let row = |machine: &MachineId| {
                 let execution = progress.executions.get(machine);
                 let outcome = execution.and_then(|execution| execution.outcome.as_ref());
-                let result = outcome.map_or_else(|| "did not begin".into(), ToString::to_string);
+                let result = outcome.map_or_else(|| "not started".into(), ToString::to_string);
                 let took = execution
                     .and_then(|execution| execution.took)
                     .map(|took| format!("{}.{} s", took / 1000, took % 1000 / 100));
@@ -207,14 +207,14 @@ impl RunPrinter {
             let absent = |machine: &MachineId| {
                 vec![
                     self.view.machine_name(machine),
-                    "did not begin: the machine was absent".into(),
+                    "not started: the machine was absent".into(),
                     String::new(),
                 ]
             };
             let mut rows: Vec<_> = progress.run.machines.iter().map(row).collect();
             rows.extend(progress.run.absent.iter().map(absent));
             rows.sort();
-            out!("\n{}", table::render(&["MACHINE", "RESULT", "TOOK"], &rows));
+            out!("\n{}", table::render(&["MACHINE", "RESULT", "DURATION"], &rows));
         }
         let codes = progress.run.machines.iter().map(|machine| {
             let outcome = progress.executions.get(machine).and_then(|execution| execution.outcome.as_ref());

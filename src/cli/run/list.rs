@@ -20,16 +20,16 @@ pub(super) async fn find_run(client: &Client, prefix: Option<&str>) -> Result<Ru
     let all = read_runs(client).await?;
     let Some(text) = prefix else {
         let last = all.into_iter().max_by_key(|(id, progress)| (progress.run.since, id.clone()));
-        return last.map(|(id, _)| id).ok_or_else(|| Failure::new("nothing was run in the last week"));
+        return last.map(|(id, _)| id).ok_or_else(|| Failure::new("no runs in the last week"));
     };
     let matching: Vec<&RunId> =
         all.keys().filter(|id| !text.is_empty() && id.as_str().starts_with(text)).collect();
     match matching.as_slice() {
         [one] => Ok((*one).clone()),
-        [] => Err(Failure::new(format!("there is no run \"{text}\": muster run ls lists all"))),
+        [] => Err(Failure::new(format!("run \"{text}\" not found; list runs with `muster run ls`"))),
         several => {
             let names: Vec<&str> = several.iter().map(|id| id.as_str()).collect();
-            Err(Failure::new(format!("\"{text}\" may be any of {}", names.join(", "))))
+            Err(Failure::new(format!("run ID \"{text}\" is ambiguous: it matches {}", names.join(", "))))
         }
     }
 }
@@ -51,8 +51,8 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
         let done = count(|execution| execution.outcome.as_ref().is_some_and(|outcome| outcome.is_success()));
         let state = match (progress.is_finished(), run.stopped) {
             (_, true) => "stopped",
-            (true, _) => "over",
-            (false, _) => "runs",
+            (true, _) => "finished",
+            (false, _) => "running",
         };
         let failed =
             count(|execution| execution.outcome.as_ref().is_some_and(|outcome| !outcome.is_success()));
@@ -67,7 +67,7 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
         ]
     };
     let rows: Vec<_> = newest.into_iter().map(row).collect();
-    out!("{}", table::render(&["RUN", "SINCE", "STATE", "DONE", "FAILED", "BY", "COMMAND"], &rows));
+    out!("{}", table::render(&["RUN", "STARTED", "STATE", "DONE", "FAILED", "BY", "COMMAND"], &rows));
     Ok(())
 }
 

@@ -28,9 +28,10 @@ use crate::model::budget::MaxUnavailable;
 #[command(
     args_conflicts_with_subcommands = true,
     arg_required_else_help = false,
-    after_help = "The exit status is that of the worst machine: 124 if it took too long there, 125 if it was not started or nobody knows what came of \
-        it, 128 and the signal's number if one has ended it.\n\n\
-        The command finds MUSTER_RUN and MUSTER_MACHINE in its environment. No shell looks at it: muster run -- sh -c 'a | b' has one."
+    after_help = "The exit status is the highest among the machines: the command's own status, 124 if it timed out, 125 if it was \
+     not started or its result is unknown, or 128 plus the signal number if it was killed.\n\n\
+     The command's environment contains MUSTER_RUN and MUSTER_MACHINE. The command is not run through a shell; for \
+     shell syntax, use muster run -- sh -c 'a | b'."
 )]
 pub struct Args {
     #[command(flatten)]
@@ -105,9 +106,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&settings)?;
     block_on(async {
         match args.action {
-            None if args.new.command.is_empty() => {
-                Err(Failure::usage("say muster run [OPTIONS] -- COMMAND, or muster run attach, ls or stop"))
-            }
+            None if args.new.command.is_empty() => Err(Failure::usage(
+                "missing command; usage: muster run [OPTIONS] -- COMMAND, or muster run attach, ls or stop",
+            )),
             None => {
                 let run = control::create_run(&client, &args.new).await?;
                 if args.new.detach {
@@ -130,7 +131,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             Some(Command::Stop { run }) => {
                 let run = list::find_run(&client, Some(&run)).await?;
                 control::stop_run(&client, &run).await?;
-                outln!("{run}: is stopped");
+                outln!("{run}: stopped");
                 Ok(())
             }
         }

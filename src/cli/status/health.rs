@@ -10,7 +10,8 @@ use crate::cli::machine;
 /// Maximum number of names listed in one message. Further names are only counted.
 const MAX_LISTED_NAMES: usize = 3;
 
-const NO_QUORUM_MESSAGE: &str = "the store answers, but no key can be read: too few of its members run or reach each other (muster member ls shows which)";
+const NO_QUORUM_MESSAGE: &str = "the store responds but cannot serve reads: too few members are running or can reach each other; run `muster member \
+ ls` for details";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -41,7 +42,8 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
         return match report.denied {
             _ if report.removed => (OverallHealth::Refused, vec![REMOVED_MESSAGE.into()]),
             true => {
-                let reason = "the store answers, but refuses to have its keys read: wrong user or password, or no right to /muster (root has a certificate for it on members of the store alone)";
+                let reason = "cannot read keys from the store: wrong user or password, or no permission for /muster (root has a \
+                 certificate with this permission only on store members)";
                 (OverallHealth::Refused, vec![reason.into()])
             }
             false => (
@@ -62,8 +64,8 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
             unavailable.collect(),
             rows.len(),
             "machine",
-            "is away or has no agent",
-            "are away or have no agent",
+            "is unavailable or has no agent",
+            "are unavailable or have no agent",
         ));
         let not_running = cluster
             .units
@@ -74,13 +76,13 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
             not_running.collect(),
             cluster.units.len(),
             "unit",
-            "does not run",
-            "do not run",
+            "is not running",
+            "are not running",
         ));
         if cluster.view.units.is_empty() && !cluster.view.states.is_empty() {
             problems.push(format!(
-                "machines have {} units of which the cluster has no record, as after the restore of an older backup: they \
-                 run on, and stop when the first unit is submitted",
+                "machines report {} units that are not in the store, possibly because an older backup was restored; \
+                 these units keep running until any unit is submitted, and then stop",
                 cluster.view.states.len()
             ));
         }
@@ -89,7 +91,7 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
         let stuck = reboot.machines.iter().filter(|line| line.stuck);
         let stuck = stuck.map(|line| line.hostname.clone().unwrap_or_else(|| line.machine.short().into()));
         problems
-            .extend(stuck.map(|name| format!("{name} is not well after its reboot, so nobody else reboots")));
+            .extend(stuck.map(|name| format!("{name} is unhealthy after its reboot and blocks the rollout")));
     }
     let missing =
         [report.cluster.error(), report.reboot.error(), report.heartbeats.error(), report.members.error()];
@@ -109,8 +111,8 @@ fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
         unhealthy.collect(),
         members.len(),
         "member",
-        "does not answer",
-        "do not answer",
+        "is unhealthy",
+        "are unhealthy",
     ));
     let is_expired = |expiry: i64| expiry <= now.as_second();
     let expired = members.iter().filter(|member| member.certificate_ends.is_some_and(is_expired));
@@ -118,7 +120,7 @@ fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
     problems
 }
 
-/// Formats a sentence such as `2 of 300 machines are away: m7, m9`. Returns `None` if `affected` is empty.
+/// Formats a sentence such as `2 of 300 machines are unavailable: m7, m9`. Returns `None` if `affected` is empty.
 fn count_sentence(
     affected: Vec<String>,
     total: usize,

@@ -22,11 +22,11 @@ use report::StatusReport;
 /// Show the whole cluster's status on one screen.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Shows the store's members, the machines, the units with the reason of each that does not run, the \
-        reboot lock and the heartbeats. Of a long list only what is not well is shown. What cannot be read is named, the \
-        rest is shown.\n\n\
-        Exit status: 0 all is well, 1 something is not, 2 the store has no quorum or does not answer, 3 it refuses who \
-        asks, or the certificates for that cannot be read."
+    after_help = "Shows the store members, machines, units, reboot lock and heartbeats. Units that are not running are shown with \
+     the reason. Long lists show only the entries that need attention. If a section cannot be read, the error appears \
+     in its place.\n\n\
+     Exit status: 0 healthy, 1 degraded, 2 the store is unreachable or has no quorum, 3 access is denied or the \
+     client certificates cannot be read."
 )]
 pub struct Args {
     /// Group whose reboot lock is shown [default: default]

@@ -59,7 +59,7 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
         }),
         render_section("Units", &report.cluster, options, |cluster| {
             let line = |row: &unit::UnitRow| {
-                let state = row.state.as_ref().map_or("waiting", |state| &state.active);
+                let state = row.state.as_ref().map_or("pending", |state| &state.active);
                 let severity = row_severity(row.needs_attention(&cluster.view), !row.note.is_empty());
                 (unit::row_cells(&cluster.view, row), severity, state.to_string())
             };
@@ -85,7 +85,7 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
     ];
     let mut text = format!("{}\n{}", render_headline(report, now, options), paragraphs.join("\n"));
     if !report.authority.is_empty() {
-        let title = options.colours.paint("Authority\n", Colour::Bold);
+        let title = options.colours.paint("CA\n", Colour::Bold);
         text.push_str(&format!("\n{title}{}", indent_lines(&report.authority.join("\n"))));
     }
     text
@@ -103,13 +103,13 @@ fn row_severity(has_problem: bool, has_note: bool) -> RowSeverity {
 fn render_headline(report: &StatusReport, now: Timestamp, options: RenderOptions) -> String {
     let (health, problems) = assess_health(report, now);
     let (word, colour) = match health {
-        OverallHealth::Well => ("Well", Colour::Green),
+        OverallHealth::Well => ("Healthy", Colour::Green),
         OverallHealth::Degraded => ("Degraded", Colour::Yellow),
         OverallHealth::NoQuorum => ("No quorum", Colour::Red),
-        OverallHealth::Refused => ("Refused", Colour::Red),
+        OverallHealth::Refused => ("Access denied", Colour::Red),
     };
     match problems.as_slice() {
-        [] => options.colours.paint("Well\n", colour),
+        [] => options.colours.paint("Healthy\n", colour),
         [only] => options.colours.paint(&format!("{word}: {only}\n"), colour),
         several => options.colours.paint(&format!("{word}\n"), colour) + &indent_lines(&several.join("\n")),
     }
@@ -124,7 +124,7 @@ fn render_section<T>(
     match part {
         ReportPart::Read(value) => show(value).unwrap_or_else(|| format!("{title}: none\n")),
         ReportPart::Missing { error } => {
-            options.colours.paint(&format!("{title}: not known: {error}\n"), Colour::Red)
+            options.colours.paint(&format!("{title}: unknown: {error}\n"), Colour::Red)
         }
     }
 }
@@ -161,7 +161,7 @@ impl StatusTable<'_> {
         }
         if notable.len() > MAX_PROBLEM_ROWS {
             text.push_str(&format!(
-                "  … and {} more: {} lists them all\n",
+                "  … and {} more; run `{}` to list all\n",
                 notable.len() - MAX_PROBLEM_ROWS,
                 self.command
             ));
@@ -186,7 +186,7 @@ impl StatusTable<'_> {
 fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptions) -> Option<String> {
     let has_tls = reports.iter().any(|member| member.certificate_ends.is_some());
     let row = |member: &MemberReport| {
-        let health = if member.healthy { "healthy" } else { "not healthy" };
+        let health = if member.healthy { "healthy" } else { "unhealthy" };
         let mut row = vec![
             member.name.clone(),
             member.id.clone(),
@@ -212,7 +212,9 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
     let mut text =
         StatusTable { title: "Members", columns, rows, command: "muster member ls" }.render(options)?;
     if reports.len() == 2 {
-        text.push_str("  With two members the store may stop when one is away: a third one changes that\n");
+        text.push_str(
+            "  A store with two members may lose its quorum if one is unavailable; add a third member\n",
+        );
     }
     let urls = reports.iter().flat_map(|member| member.client_urls.iter().chain(&member.peer_urls));
     let plaintext_urls: Vec<&str> = urls
@@ -221,7 +223,7 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
         .collect();
     if !plaintext_urls.is_empty() {
         text.push_str(&format!(
-            "  Without TLS, readable by whoever is on the network: {}\n",
+            "  Without TLS, so traffic can be read on the network: {}\n",
             plaintext_urls.join(" ")
         ));
     }

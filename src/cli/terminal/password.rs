@@ -41,7 +41,7 @@ fn read_password_line() -> io::Result<String> {
     if line.contains(&CTRL_C) {
         return Err(ErrorKind::Interrupted.into());
     }
-    let line = String::from_utf8(line).map_err(|_| io::Error::other("it is not UTF-8"))?;
+    let line = String::from_utf8(line).map_err(|_| io::Error::other("invalid UTF-8"))?;
     let line = line.strip_suffix('\n').unwrap_or(&line);
     Ok(line.strip_suffix('\r').unwrap_or(line).to_string())
 }

@@ -65,7 +65,7 @@ pub(in crate::cli) fn exit_on_signal(words: String) -> Result<(), Failure> {
     let (ready, is_ready) = std::sync::mpsc::channel();
     let wait = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.expect("a thread of its own may have a runtime");
+        let runtime = runtime.expect("cannot create the signal thread's runtime");
         runtime.block_on(async {
             let mut ending = match ShutdownSignals::listen() {
                 Ok(ending) => ending,

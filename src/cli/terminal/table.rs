@@ -90,7 +90,7 @@ pub fn wrap_text(text: &str, width: usize) -> Vec<String> {
     }
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
-        let line = lines.last_mut().expect("there is always one");
+        let line = lines.last_mut().expect("lines is never empty");
         let (length, more) = (line.chars().count(), word.chars().count());
         if length > 0 && length + 1 + more > width {
             lines.push(word.into());

@@ -8,7 +8,8 @@ use crate::ids::MachineId;
 pub(in crate::cli) fn or_local_id(given: Option<MachineId>) -> Result<MachineId, Failure> {
     match given {
         Some(id) => Ok(id),
-        None => facts::machine_id()
-            .map_err(|error| Failure::new(format!("this machine's id: {error}; give the id of a machine"))),
+        None => facts::machine_id().map_err(|error| {
+            Failure::new(format!("cannot determine this machine's ID: {error}; specify a machine ID"))
+        }),
     }
 }

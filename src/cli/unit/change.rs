@@ -38,9 +38,11 @@ pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool)
                 "submitted"
             }
             Some(stored) => match changed_text(client, argument, &unit, &stored, replace).await? {
-                None => "known already",
+                None => "already submitted",
                 Some(_) if !replace => {
-                    return Err(Failure::new(format!("{unit} is stored with another text; see --replace")));
+                    return Err(Failure::new(format!(
+                        "{unit} already exists with a different unit file; use --replace to overwrite it"
+                    )));
                 }
                 Some(text) => {
                     replace_text(client, &unit, &text, |_| {}).await?;
@@ -91,8 +93,8 @@ pub(super) async fn start(
                 }
                 Some(_) => {
                     errln!(
-                        "muster: {unit} is stored with another text than the file's: the stored one is started; \
-                         --replace takes the file's"
+                        "muster: {unit}: the local unit file differs from the stored one; starting the stored one \
+                         (use --replace to overwrite it)"
                     );
                 }
                 None => {}
@@ -133,7 +135,8 @@ fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &Parse
     if !outdated.is_empty() {
         let names = outdated.join(" ");
         errln!(
-            "muster: instances keep their text; to start them with this one: muster unit start --replace {names}"
+            "muster: existing instances keep the old unit file; run `muster unit start --replace {names}` to update \
+             them"
         );
     }
 }
@@ -142,8 +145,9 @@ fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &Parse
 /// machine. Returns the cluster view that was loaded for this check.
 async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<ClusterView, Failure> {
     units.iter().try_for_each(require_visible_name)?;
-    let reserved_error =
-        |unit: &UnitName| Some(Failure::new(format!("{unit} is refused: {}", reserved_reason(unit)?)));
+    let reserved_error = |unit: &UnitName| {
+        Some(Failure::new(format!("unit name {unit} is reserved: {}", reserved_reason(unit)?)))
+    };
     combine_failures(units.iter().filter_map(reserved_error).collect())?;
     let view = ClusterView::load_units(client).await?;
     combine_failures(units.iter().filter_map(|unit| view.name_conflict(unit)).map(Failure::new).collect())?;
@@ -212,7 +216,7 @@ pub(super) async fn destroy(
     let deleted = delete_all(client, &units, &records).await;
     let (goals, mut failures) = split_results(deleted, |text| {
         texts.extend(text);
-        UnitGoal::Removed("gone")
+        UnitGoal::Removed("destroyed")
     });
     failures.extend(delete_unused_texts(client, texts).await.err().map(Failure::from));
     wait_and_report(client, goals, failures, wait_args).await
@@ -311,7 +315,7 @@ async fn ensure_template(
     let template_path = std::path::Path::new(argument).with_file_name(template.as_str());
     let found = source::read_local_unit(&template_path.to_string_lossy(), template)?.ok_or_else(|| {
         Failure::new(format!(
-            "{socket} has Accept=yes, which needs {template}: it is neither in the store nor a file here"
+            "{socket} has Accept=yes and needs {template}, which was not found in the store or next to the socket file"
         ))
     })?;
     verify_unit_texts(&[(template.clone(), found.text.clone())]).await?;
@@ -340,8 +344,8 @@ pub(super) async fn replace_text(
     require_known_machine(client, unit, &text.record.options).await?;
     let before = names::expand_replicas(client, std::slice::from_ref(unit)).await?;
     if before.first().is_some_and(|first| first != unit) && text.record.options.replicas.is_none() {
-        budget::reserve_slots(client, &before, "its template has no replicas any more", false).await?;
-        errln!("muster: {unit} has no Replicas= any more: its {} instances end", before.len());
+        budget::reserve_slots(client, &before, "Replicas= was removed from its template", false).await?;
+        errln!("muster: {unit} no longer has Replicas=; removing its {} replica(s)", before.len());
     }
     Ok(registry::replace_text(client, unit, text, update_record).await?)
 }

@@ -58,7 +58,7 @@ pub(in crate::cli) async fn drain(
             if first {
                 if !open.is_empty() {
                     let names: Vec<&str> = open.keys().map(UnitName::as_str).collect();
-                    errln!("waiting until what runs here runs elsewhere: {}", names.join(", "));
+                    errln!("waiting for units to move to other machines: {}", names.join(", "));
                 }
                 ask().await?;
             }
@@ -73,12 +73,12 @@ pub(in crate::cli) async fn drain(
                     false
                 }
                 DrainState::Failed(why) => {
-                    errln!("{unit}: has left, and does not run: {why}");
+                    errln!("{unit}: failed to start elsewhere: {why}");
                     drained.failed.push((unit.clone(), why));
                     false
                 }
                 DrainState::Unplaceable(why) => {
-                    errln!("{unit}: runs nowhere else: {why}");
+                    errln!("{unit}: cannot be moved: {why}");
                     drained.remaining.push((unit.clone(), why));
                     false
                 }
@@ -97,9 +97,9 @@ pub(in crate::cli) async fn drain(
             () = sleep_until(until) => break,
         }
     }
-    let Some(open) = open else { return Err(Failure::new("the store does not answer")) };
+    let Some(open) = open else { return Err(Failure::new("timed out waiting for the store")) };
     for (unit, at) in open {
-        errln!("{unit}: {at}, and time is up");
+        errln!("{unit}: timed out: {at}");
         drained.remaining.push((unit, at));
     }
     Ok(drained)
@@ -159,7 +159,7 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
         GoalProgress::Reached(_)
             if view.states.get(unit).is_some_and(|states| states.contains_key(machine)) =>
         {
-            DrainState::Pending("being stopped here".into())
+            DrainState::Pending("stopping on the drained machine".into())
         }
         GoalProgress::Reached(message) => DrainState::Moved(message),
         GoalProgress::Failed(reason) if is_refused && is_up_on(view, unit, machine) => {
@@ -199,7 +199,7 @@ pub(in crate::cli) async fn set_leaving(
             other => return other.map(drop).map_err(Failure::new),
         }
     }
-    Err(Failure::new("this machine's description changes all the time"))
+    Err(Failure::new("cannot update this machine's record: too many concurrent changes; try again"))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub(super) async fn list_drift(client: &Client, filter: &UnitFilter, format: For
     if format == Format::Json {
         jsonln!(serde_json::to_string_pretty(&rows)?);
     } else if rows.is_empty() {
-        outln!("all units are as the cluster has given them");
+        outln!("no drift: no unit is modified locally");
     } else {
         out!("{}", table::render(&["UNIT", "MACHINE", "DRIFT"], &drift_rows(&view, &rows)));
     }

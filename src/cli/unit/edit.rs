@@ -72,11 +72,11 @@ fn run_editor(path: &std::path::Path) -> Result<(), Failure> {
         match Command::new(program).args(words).arg(path).status() {
             Ok(status) if status.success() => return Ok(()),
             Ok(status) => {
-                return Err(Failure::new(format!("{program} ended with {status}: nothing was changed")));
+                return Err(Failure::new(format!("{program} failed ({status}); nothing was changed")));
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(Failure::new(format!("{program}: {error}"))),
         }
     }
-    Err(Failure::new(format!("there is no {}: set EDITOR", choices.join(", "))))
+    Err(Failure::new(format!("no editor found (tried {}); set EDITOR", choices.join(", "))))
 }

@@ -51,7 +51,7 @@ pub(super) async fn reload(
     let request = async |unit: &UnitName| {
         let stored = registry::read_record(client, unit).await?;
         if stored.is_some_and(|stored| stored.record.desired != DesiredUnitState::Launched) {
-            return Err(Failure::new(format!("{unit} is not started, so it cannot reload anything")));
+            return Err(Failure::new(format!("cannot reload {unit}: it is not started")));
         }
         let reload = |record: &mut UnitRecord| record.verb = UnitJobType::Reload;
         Ok((unit.clone(), UnitGoal::Started(change(client, unit, reload).await?)))

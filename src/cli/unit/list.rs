@@ -81,7 +81,7 @@ impl UnitFilter {
         let is_empty = |pattern: &UnitPatterns| !rows.iter().any(|row| pattern.matches(&row.unit));
         let unmatched = self.patterns.iter().filter(|(_, pattern)| is_empty(pattern));
         combine_failures(
-            unmatched.map(|(name, _)| Failure::new(format!("no unit is called \"{name}\""))).collect(),
+            unmatched.map(|(name, _)| Failure::new(format!("no unit matches \"{name}\""))).collect(),
         )
     }
 }
@@ -247,20 +247,20 @@ fn state_note(
     let Some(record) = record else {
         let is_lost = unit.template().is_some_and(|template| view.unreadable.contains_key(&template));
         return if is_lost {
-            "left as it is: its template cannot be read"
+            "left unchanged: its template cannot be read"
         } else {
-            "destroyed, on its way out"
+            "destroyed, being removed"
         }
         .into();
     };
     if unit.is_template() {
-        return "for a socket's connections".into();
+        return "template for socket connections".into();
     }
     if !record.options.global && view.placed_on(unit) != Some(id) {
         return match view.placed_on(unit) {
             Some(other) => format!("placed on {} now", view.machine_name(other)),
             None if view.running_on(unit) == Some(id) && view.schedule.contains_key(unit) => {
-                format!("goes on here, and has no other place: {}", pending_reason(view, unit))
+                format!("still running here, cannot be moved: {}", pending_reason(view, unit))
             }
             None => pending_reason(view, unit),
         };
@@ -270,10 +270,10 @@ fn state_note(
         "failed" => format!("result: {}", state.result),
         "inactive" if state.finished || view.is_finished(unit) => "finished".into(),
         "inactive" if record.desired == DesiredUnitState::Launched && is_up_to_date => {
-            "ended or stopped by hand".into()
+            "exited or stopped by hand".into()
         }
         "active" if record.desired == DesiredUnitState::Loaded && is_up_to_date => "started by hand".into(),
-        _ if !state.hash.is_empty() && state.hash != record.hash => "an older text".into(),
+        _ if !state.hash.is_empty() && state.hash != record.hash => "outdated unit file".into(),
         _ => String::new(),
     }
 }
@@ -290,8 +290,10 @@ fn unreported_row(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> U
         _ if view.is_finished(unit) => "finished".into(),
         Some(id) if !view.machines.contains_key(id) => "its machine is absent".into(),
         Some(id) => match view.blocked_by(unit, id) {
-            Some(other) => format!("waits until {} has stopped it for certain", view.machine_name(other)),
-            None => "the machine has not answered yet".into(),
+            Some(other) => {
+                format!("pending until it is known to have stopped on {}", view.machine_name(other))
+            }
+            None => "not reported by the machine yet".into(),
         },
         None => pending_reason(view, unit),
     };

@@ -120,9 +120,9 @@ pub(super) async fn print_logs(
             let more = if view.absent.len() > absent.len() { " and others" } else { "" };
             let absent = match absent.as_slice() {
                 [] => String::new(),
-                names => format!("; absent, and not asked: {}{more}", names.join(", ")),
+                names => format!("; absent machines were not queried: {}{more}", names.join(", ")),
             };
-            errln!("muster: nothing is found{absent}");
+            errln!("muster: no log entries found{absent}");
         }
         return complete;
     }
@@ -172,7 +172,7 @@ async fn follow_logs(
             tokio::select! {
                 event = followers.next() => match event {
                     FollowEvent::Entry(entry) => printer.print(&entry)?,
-                    FollowEvent::Disconnected(machine, reason) => errln!("muster: {}: {reason}; it is called again", view.machine_name(&machine)),
+                    FollowEvent::Disconnected(machine, reason) => errln!("muster: {}: {reason}; reconnecting", view.machine_name(&machine)),
                     FollowEvent::Refused(reason) => return Err(Failure::new(reason)),
                 },
                 () = live.changed() => if let Some(view) = live.view() { break view },
@@ -263,7 +263,7 @@ fn report_missing_journals(
     let absent: BTreeSet<&MachineId> =
         units.iter().filter_map(|unit| view.absent_machine_with(unit)).collect();
     for machine in absent {
-        errln!("muster: {} is absent, and what the unit wrote there is missing", view.machine_name(machine));
+        errln!("muster: {} is absent; its log entries are missing", view.machine_name(machine));
         missing = Some(());
     }
     for (machine, reason) in errors {
@@ -279,14 +279,17 @@ fn report_missing_journals(
             String::new()
         };
         errln!(
-            "muster: not asked, because their agents do not answer over the network ([agent] listen in muster-agent(8)): {}{more}",
+            "muster: skipped machines whose agents do not listen on the network (see [agent] listen in \
+             muster-agent(8)): {}{more}",
             names.join(", ")
         );
         missing = missing.or(without_api.iter().any(|machine| hosts.contains(machine)).then_some(()));
     }
     match missing {
         None => Ok(()),
-        Some(()) => Err(Failure::new("lines are missing of a machine that has the unit")),
+        Some(()) => {
+            Err(Failure::new("logs are incomplete: cannot read the journal of a machine that hosts the unit"))
+        }
     }
 }
 

@@ -295,7 +295,7 @@ pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
         && let Some(meant) = nearest(suffix, UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]))
     {
         return Err(Failure::usage(format!(
-            "\"{name}\" is no kind of unit: did you mean {stem}.{meant}, or {name}.service?"
+            "unknown unit type in \"{name}\": did you mean {stem}.{meant} or {name}.service?"
         )));
     }
     let service = || format!("{name}.service").parse();

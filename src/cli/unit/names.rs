@@ -32,7 +32,7 @@ fn expand_braces(text: &str, output: &mut Vec<String>) -> Result<(), Failure> {
         return Ok(());
     };
     if output.len() + choices.len() > MAX_EXPANDED_NAMES {
-        return Err(Failure::usage(format!("\"{text}\" stands for more than {MAX_EXPANDED_NAMES} names")));
+        return Err(Failure::usage(format!("\"{text}\" expands to more than {MAX_EXPANDED_NAMES} names")));
     }
     let (before, after) = (&text[..open], &text[close + 1..]);
     choices.iter().try_for_each(|choice| expand_braces(&format!("{before}{choice}{after}"), output))
@@ -152,7 +152,7 @@ pub(super) fn parse_pattern(text: &str) -> Result<UnitPatterns, Failure> {
     };
     let pattern = UnitPatterns::new(&texts);
     if pattern.is_empty() {
-        return Err(Failure::usage(format!("\"{text}\" is no pattern")));
+        return Err(Failure::usage(format!("invalid unit pattern \"{text}\"")));
     }
     Ok(pattern)
 }

@@ -161,7 +161,8 @@ impl DryRunArgs {
             return match *expected == plan_id {
                 true => Ok(true),
                 false => Err(Failure::new(format!(
-                    "nothing was done: plan {expected} is out of date, and would be {plan_id} now; look at it with --dry-run"
+                    "nothing was changed: plan {expected} is out of date (the current plan is {plan_id}); review it \
+                     with --dry-run"
                 ))),
             };
         }
@@ -172,7 +173,7 @@ impl DryRunArgs {
         for line in &preview.lines {
             outln!("{line}");
         }
-        outln!("plan {plan_id}: --if-plan {plan_id} does this and nothing else");
+        outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
         Err(Failure::with_code(if preview.is_impossible { 1 } else { CHANGES_STATUS }, ""))
     }
 }

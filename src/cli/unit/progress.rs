@@ -41,7 +41,7 @@ pub(super) fn goal_progress(view: &ClusterView, unit: &UnitName, goal: UnitGoal)
     let is_replica =
         unit.template().is_some() && view.units.contains_key(unit) && !view.indices.contains_key(unit);
     match goal {
-        UnitGoal::Removed(_) if is_replica => Reached("one of its template's replicas now".into()),
+        UnitGoal::Removed(_) if is_replica => Reached("now managed as a replica of its template".into()),
         UnitGoal::Started(generation) => start_progress(view, unit, generation),
         UnitGoal::Loaded(generation) => load_progress(view, unit, generation),
         UnitGoal::Stopped(generation) => stop_progress(view, unit, generation),
@@ -97,11 +97,11 @@ fn replica_progress(view: &ClusterView, template: &UnitName, goal: UnitGoal) -> 
 fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
     let is_reload = match view.units.get(unit) {
         Some(record) if record.desired != DesiredUnitState::Launched => {
-            return Failed(format!("somebody wants it {} now", record.desired));
+            return Failed(format!("another client changed the desired state to {}", record.desired));
         }
         Some(record) if record.options.global => return global_start_progress(view, unit, generation),
         Some(record) => record.verb == UnitJobType::Reload,
-        None => return Failed("somebody destroyed it".into()),
+        None => return Failed("destroyed by another client".into()),
     };
     let (name, state) = match state_after_request(view, unit, generation) {
         Ok(reported) => reported,
@@ -113,7 +113,7 @@ fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalP
     let (active, sub) = (&state.active, &state.sub);
     match active.as_str() {
         "active" | "reloading" if is_reload && !state.problem.is_empty() => {
-            Failed(format!("{active} ({sub}) on {name}, and not reloaded: {}", state.problem))
+            Failed(format!("{active} ({sub}) on {name}, but the reload failed: {}", state.problem))
         }
         "active" | "reloading" => Reached(format!("active ({sub}) on {name}")),
         "activating" | "deactivating" => Pending(format!("{active} ({sub}) on {name}")),
@@ -122,9 +122,9 @@ fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalP
         "inactive" if state.result != "success" && !state.result.is_empty() => {
             Failed(format!("inactive on {name}: {}", state.result))
         }
-        "inactive" => Reached(format!("started and ended on {name}")),
+        "inactive" => Reached(format!("started and exited on {name}")),
         _ if will_retry(view, unit) => {
-            Retrying(format!("{active} on {name}, to be started again: {}", failure_text(state)))
+            Retrying(format!("{active} on {name}, will be retried: {}", failure_text(state)))
         }
         _ => Failed(format!("{active} on {name}: {}", failure_text(state))),
     }
@@ -170,11 +170,11 @@ fn failure_text(state: &UnitState) -> String {
 fn load_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
     match view.units.get(unit) {
         Some(record) if record.desired == DesiredUnitState::Inactive => {
-            return Failed("somebody wants it inactive now".into());
+            return Failed("another client changed the desired state to inactive".into());
         }
-        Some(record) if record.options.global => return Reached("loaded wherever it may run".into()),
+        Some(record) if record.options.global => return Reached("loaded on every eligible machine".into()),
         Some(_) => {}
-        None => return Failed("somebody destroyed it".into()),
+        None => return Failed("destroyed by another client".into()),
     }
     match state_after_request(view, unit, generation) {
         Ok((name, state)) if !state.problem.is_empty() => Failed(format!("on {name}: {}", state.problem)),
@@ -209,7 +209,7 @@ fn state_after_request<'a>(
         if let Some(other) = view.blocked_by(unit, id) {
             let other = view.machine_name(other);
             return Err(Pending(format!(
-                "placed on {name}, and waits until {other} has stopped it for certain"
+                "placed on {name}, pending until it is known to have stopped on {other}"
             )));
         }
         return Err(Pending(format!("placed on {name}")));
@@ -225,7 +225,7 @@ fn state_after_request<'a>(
         return Err(if is_final {
             Failed(message)
         } else {
-            Pending(format!("{message}; another machine is looked for"))
+            Pending(format!("{message}; looking for another machine"))
         });
     }
     Ok((name, state))
@@ -239,7 +239,9 @@ fn error_suffix(state: &UnitState) -> String {
 /// Describes a pending removal from a machine that reports no state for the unit.
 fn removal_status(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
     match view.absent_machine_with(unit) {
-        Some(absent) => format!("{} is absent, and stops it when it is back", view.machine_name(absent)),
+        Some(absent) => {
+            format!("{} is absent and will stop the unit when it returns", view.machine_name(absent))
+        }
         None => format!("being removed from {}", view.machine_name(id)),
     }
 }
@@ -263,10 +265,10 @@ fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -
         Some(names.collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
     };
     if let Some(on) = on(|state| state.active == "active") {
-        return Reached(format!("active on {on} and wherever else it may run"));
+        return Reached(format!("active on {on} (global unit: runs on every eligible machine)"));
     }
     if let Some(on) = on(|state| state.finished) {
-        return Reached(format!("finished on {on} and wherever else it may run"));
+        return Reached(format!("finished on {on} (global unit: runs on every eligible machine)"));
     }
     let error_text = |id: &MachineId, state: &UnitState| match state.active.as_str() {
         _ if state.refused => Some(view.rejection_text(id, state)),

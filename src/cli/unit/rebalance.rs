@@ -43,13 +43,13 @@ pub(super) async fn rebalance(
         if let Some(view) = live.view() {
             for (unit, id) in placements(&view) {
                 if reported.insert(unit.clone(), id.clone()).is_some_and(|from| from != id) {
-                    outln!("{unit}: to {}", view.machine_name(&id));
+                    outln!("{unit}: moving to {}", view.machine_name(&id));
                 }
             }
             if is_done == Some(true) {
                 let moved =
                     reported.iter().filter(|(unit, id)| before.get(*unit).is_some_and(|from| from != *id));
-                outln!("{} units were moved", moved.count());
+                outln!("{} unit(s) moved", moved.count());
                 return Ok(());
             }
         }
@@ -59,9 +59,9 @@ pub(super) async fn rebalance(
             () = sleep_until(deadline) => {
                 let pending = units_in_transition(&load_cluster(client).await?);
                 let pending: Vec<&str> = pending.iter().map(UnitName::as_str).collect();
-                let pending = if pending.is_empty() { "its next move".into() } else { pending.join(", ") };
+                let pending = if pending.is_empty() { "the next move".into() } else { pending.join(", ") };
                 return Err(Failure::new(format!(
-                    "time is up, and the cluster goes on moving units: it waits for {pending} (muster unit ls)"
+                    "timed out waiting for {pending}; rebalancing continues; run `muster unit ls` to check it"
                 )));
             }
         }

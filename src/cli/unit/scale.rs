@@ -25,15 +25,13 @@ pub(super) async fn scale(
     let template = unit_name(argument)?;
     if !template.is_template() {
         let name = format!("{}@.{}", template.prefix(), template.suffix());
-        return Err(Failure::usage(format!(
-            "{template} is no template: only those have replicas, such as {name}"
-        )));
+        return Err(Failure::usage(format!("cannot scale {template}: expected a template, such as {name}")));
     }
     let stored = registry::read_record(client, &template)
         .await?
         .ok_or_else(|| source::unknown_unit_error(&template))?;
     let Some(before) = replicas::count(&template, &stored.record) else {
-        let reason = "its text has no Replicas= below [X-Muster]: muster unit edit puts it in";
+        let reason = "the unit file has no Replicas= in [X-Muster]; run `muster unit edit` to add it";
         return Err(Failure::new(format!("{template}: {reason}")));
     };
     // Scaling down keeps instances that were started explicitly, because they have their own records.
@@ -59,12 +57,12 @@ pub(super) async fn scale(
         budget::reserve_slots(client, &surplus, "scaled by hand", wait_args.force).await?;
     }
     let generation = registry::scale(client, &template, count).await?;
-    outln!("{template}: {count} replicas, {before} before");
+    outln!("{template}: scaled from {before} to {count} replica(s)");
     if !is_started || wait_args.no_block {
         return Ok(());
     }
     let mut goals: BTreeMap<UnitName, UnitGoal> =
-        surplus.into_iter().map(|unit| (unit, UnitGoal::Removed("gone"))).collect();
+        surplus.into_iter().map(|unit| (unit, UnitGoal::Removed("removed"))).collect();
     goals.insert(template, UnitGoal::Started(generation));
     wait::wait_for_goals(client, goals, wait_args).await
 }

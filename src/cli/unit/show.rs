@@ -107,7 +107,10 @@ async fn fetch_systemd_status(
             Ok(status) => status.text.lines().map(|line| strip_controls(line) + "\n").collect(),
             // Not fatal: the state from the store is still printed.
             Err(reason) => {
-                strip_controls(&format!("{} does not say more: {reason}", view.machine_name(&machine))) + "\n"
+                strip_controls(&format!(
+                    "cannot get the systemd status from {}: {reason}",
+                    view.machine_name(&machine)
+                )) + "\n"
             }
         };
         ((unit, machine), text)
@@ -156,7 +159,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     match view.units.get(unit) {
         Some(record) => {
             add_line("Desired:", format!("{} (request {})", record.desired, record.generation));
-            add_line("Text:", record.hash.chars().take(7).collect());
+            add_line("Hash:", record.hash.chars().take(7).collect());
             let partition =
                 (record.partition == PartitionPolicy::Stop).then(|| "OnPartition=stop".to_string());
             for (line, option) in record.options.to_unit_file_lines().into_iter().chain(partition).enumerate()
@@ -164,7 +167,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
                 add_line(if line == 0 { "Options:" } else { "" }, option);
             }
             match view.schedule.get(unit) {
-                _ if record.options.global => add_line("Placed:", "on every machine that may run it".into()),
+                _ if record.options.global => add_line("Placed:", "on every eligible machine".into()),
                 Some(placement) => {
                     let location =
                         placement.machine.as_ref().map_or("nowhere".into(), |id| view.machine_name(id));
@@ -185,7 +188,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
                 None => {}
             }
         }
-        None => add_line("Desired:", "nothing: it was destroyed".into()),
+        None => add_line("Desired:", "none (destroyed)".into()),
     }
     let mut status_texts = Vec::new();
     for (id, state) in view.states.get(unit).into_iter().flatten() {

@@ -34,9 +34,9 @@ pub(super) async fn find_unit_text(
     if let Some(found) = from_template(client, argument, unit).await? {
         return Ok(found);
     }
-    let template = unit.template().map(|template| format!(", and nor is its template {template}"));
+    let template = unit.template().map(|template| format!(", nor was its template {template}"));
     let template = template.unwrap_or_default();
-    Err(Failure::new(format!("{unit} is neither in the store nor a file here{template}")))
+    Err(Failure::new(format!("unit {unit} was not found in the store or as a local file{template}")))
 }
 
 /// Returns an instance's text from its template: the stored one, or else a file in the directory of `argument`.
@@ -86,7 +86,7 @@ pub(super) fn parse_runnable(argument: &str, view: &ClusterView) -> Result<UnitN
     if unit.is_template() && !stored_has_replicas() && !file_has_replicas() {
         let example = unit.as_str().replace('@', "@1");
         return Err(Failure::usage(format!(
-            "{unit} is a template: name an instance, such as {example}, or give it Replicas="
+            "{unit} is a template: specify an instance, such as {example}, or add Replicas= to the unit file"
         )));
     }
     Ok(unit)

@@ -14,7 +14,7 @@ impl PrivateTempDir {
         let template = env::temp_dir().join("muster-XXXXXX");
         nix::unistd::mkdtemp(&template)
             .map(Self)
-            .map_err(|error| Failure::new(format!("cannot make {}: {error}", template.display())))
+            .map_err(|error| Failure::new(format!("cannot create {}: {error}", template.display())))
     }
 
     pub fn path(&self) -> &Path {

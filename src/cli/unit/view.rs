@@ -181,7 +181,7 @@ impl ClusterView {
         if !state.is_name_refused() {
             return format!("refused by {}: {}", self.machine_name(id), state.problem);
         }
-        format!("{} says that {}", self.machine_name(id), state.problem)
+        format!("unit name refused by {}: {}", self.machine_name(id), state.problem)
     }
 
     /// Returns an absent machine that may still run the unit.
@@ -227,7 +227,7 @@ fn parse_records<T: DeserializeOwned>(
                 records.insert(unit, record);
             }
             Err(error) => {
-                unreadable.insert(unit, format!("{key} cannot be read: {error}"));
+                unreadable.insert(unit, format!("cannot parse {key}: {error}"));
             }
         }
     }

@@ -32,7 +32,7 @@ pub(super) async fn wait_for_goals(
     let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
     let mut pending: BTreeMap<UnitName, (UnitGoal, String)> = goals
         .into_iter()
-        .map(|(unit, goal)| (unit, (goal, "the store does not answer".to_string())))
+        .map(|(unit, goal)| (unit, (goal, "no response from the store".to_string())))
         .collect();
     let mut failures = Vec::new();
     let mut lines = StatusLines::new();
@@ -43,13 +43,13 @@ pub(super) async fn wait_for_goals(
                 lines.clear();
                 let units: Vec<&str> = pending.keys().map(UnitName::as_str).collect();
                 let units = units.join(" ");
-                let reason = format!("interrupted; the cluster goes on with it: muster unit status {units}");
+                let reason = format!("interrupted; the operation continues in the cluster; run `muster unit status {units}` to check it");
                 return Err(Failure::with_code(INTERRUPTED_STATUS, reason));
             }
             () = sleep_until(deadline) => {
                 lines.clear();
                 let hint = no_engine_hint(client).await;
-                let timed_out = pending.iter().map(|(unit, (_, status))| Failure::new(format!("{unit}: {status}, and time is up{hint}")));
+                let timed_out = pending.iter().map(|(unit, (_, status))| Failure::new(format!("{unit}: timed out: {status}{hint}")));
                 failures.extend(timed_out);
                 break;
             }
@@ -94,7 +94,7 @@ pub(super) async fn wait_for_goals(
 
 fn unplaceable_error(view: &ClusterView, unit: &UnitName, reason: &str) -> Failure {
     let running_note =
-        view.running_on(unit).map(|id| format!("; it goes on as it was on {}", view.machine_name(id)));
+        view.running_on(unit).map(|id| format!("; it keeps running unchanged on {}", view.machine_name(id)));
     Failure::new(format!("{unit} cannot be placed: {reason}{}", running_note.unwrap_or_default()))
 }
 
@@ -111,7 +111,9 @@ fn new_failure_text(unit: &UnitName, previous: &str, reason: &str) -> Option<Str
 /// Returns a hint to append to a timeout message if no agent holds the scheduler's lease, and otherwise an empty string.
 async fn no_engine_hint(client: &Client) -> String {
     match client.get(ENGINE_LEASE, &GetOptions::linearizable()).await {
-        Err(error) if error.is_not_found() => "; no agent decides where units run: is any running?".into(),
+        Err(error) if error.is_not_found() => {
+            "; no scheduler is active: check that muster-agent is running".into()
+        }
         _ => String::new(),
     }
 }

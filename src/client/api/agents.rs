@@ -128,8 +128,7 @@ impl AgentClient {
             (_, Some(url)) => (&self.http, url.clone()),
             (_, None) => {
                 return Err(
-                    "its agent does not answer over the network: see [agent] listen in muster-agent(8)"
-                        .into(),
+                    "its agent does not listen on the network; see [agent] listen in muster-agent(8)".into(),
                 );
             }
         };
@@ -137,7 +136,8 @@ impl AgentClient {
         url.query_pairs_mut().extend_pairs(parameters);
         let describe_error = |error: reqwest::Error| {
             let is_certificate_rejected = trust::is_client_certificate_rejected(&error);
-            let advice = ": machines are told no password, and muster user cert makes a certificate";
+            let advice =
+                "; passwords are never sent to agents, so create a certificate with `muster user cert`";
             RequestFailure::from_http(error).text + if is_certificate_rejected { advice } else { "" }
         };
         let response = http.get(url).send().await.map_err(describe_error)?;
@@ -164,7 +164,7 @@ impl ResponseLines {
             }
             scanned = self.buffer.len();
             if scanned > MAX_LINE_BYTES {
-                return Err(format!("it sends a line of more than {MAX_LINE_BYTES} bytes"));
+                return Err(format!("the agent sent a line longer than {MAX_LINE_BYTES} bytes"));
             }
             match self.response.chunk().await.map_err(|error| RequestFailure::from_http(error).text)? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),

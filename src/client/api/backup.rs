@@ -28,9 +28,9 @@ pub enum BackupTransferError {
     #[error("{0}")]
     Refused(String),
     /// The server has no backup API.
-    #[error("{0} can neither hand out nor take a backup: it is not Muster, or an older one")]
+    #[error("{0} does not support backup and restore: the server is not Muster, or is too old")]
     Unsupported(Url),
-    #[error("the backup broke off: {0}")]
+    #[error("the backup was interrupted: {0}")]
     Interrupted(FailedAttempt),
 }
 

@@ -149,7 +149,7 @@ impl Client {
                         .collect(),
                 )
             }
-            Ok(_) => Some(fail_all(reply.malformed_error(&endpoint, "not an answer for each write"))),
+            Ok(_) => Some(fail_all(reply.malformed_error(&endpoint, "expected one result per write"))),
             Err(error) => Some(fail_all(error)),
         }
     }

@@ -170,7 +170,10 @@ impl Client {
 fn explain_unsupported_route(error: ClientError) -> ClientError {
     match error {
         ClientError::Malformed { attempt } => {
-            let message = format!("the server at {} cannot do that: it is not Muster", attempt.endpoint);
+            let message = format!(
+                "the server at {} is not Muster and does not support this operation",
+                attempt.endpoint
+            );
             ClientError::Http { status: 404, message }
         }
         error => error,

@@ -61,7 +61,7 @@ impl Endpoints {
     }
 
     fn state(&self, position: usize) -> &EndpointState {
-        self.slots[position % self.len()].get().expect("those that are known come first")
+        self.slots[position % self.len()].get().expect("endpoint slots below the count are filled")
     }
 
     pub fn len(&self) -> usize {

@@ -39,7 +39,7 @@ pub enum SrvError {
     #[error("no SRV records for {name}: {problem}")]
     Lookup { name: String, problem: String },
     /// A record's target is not a valid host name.
-    #[error("the SRV records of {name} name \"{host}\", which is no host")]
+    #[error("invalid host name \"{host}\" in the SRV records of {name}")]
     Host { name: String, host: String },
     /// Both the lookup for TLS endpoints and the one for plaintext endpoints failed.
     #[error("{secure}; {plain}")]
@@ -62,7 +62,7 @@ pub async fn lookup(
     let answer =
         self::build_resolver(resolver)?.srv_lookup(name.as_str()).await.map_err(|e| lookup_error(&e))?;
     let found = parse_targets(&name, answer.answers())?;
-    if found.is_empty() { Err(lookup_error(&"the answer holds none")) } else { Ok(found) }
+    if found.is_empty() { Err(lookup_error(&"the DNS response contains none")) } else { Ok(found) }
 }
 
 /// Extracts and sorts the SRV targets. Hosts are validated because DNS names may contain bytes that URLs may not.

@@ -296,7 +296,7 @@ impl WatchSpec {
             && known_id != id
         {
             return Err(history_cleared_error(
-                format!("cluster {id} answers instead of {known_id}"),
+                format!("the cluster ID changed from {known_id} to {id}"),
                 accepted_at,
             ));
         }

@@ -59,7 +59,7 @@ pub(super) fn parse_method(f: &StoreFragment) -> Result<BootstrapMethod, ConfigE
     if let [first, second, ..] = given[..] {
         return Err(setting_error(
             first,
-            format!("store.{second} is set as well: only one of them can name the members"),
+            format!("cannot be combined with store.{second}; set only one of them"),
         ));
     }
     let existing = f.initial_cluster_state.as_deref() == Some("existing");
@@ -68,7 +68,8 @@ pub(super) fn parse_method(f: &StoreFragment) -> Result<BootstrapMethod, ConfigE
     {
         return Err(setting_error(
             key,
-            "store.initial_cluster_state is \"existing\": only a new cluster is discovered",
+            "cannot be combined with store.initial_cluster_state = \"existing\": discovery only bootstraps new \
+             clusters",
         ));
     }
     for (key, set, needs) in [
@@ -80,7 +81,7 @@ pub(super) fn parse_method(f: &StoreFragment) -> Result<BootstrapMethod, ConfigE
         // `proxy` is etcd's default, so it is accepted even without a discovery URL.
         let harmless = key == "discovery_fallback" && f.discovery_fallback.as_deref() == Some("proxy");
         if set && !harmless && !given.contains(&needs) {
-            return Err(setting_error(key, format!("store.{needs} is not set, to which it belongs")));
+            return Err(setting_error(key, format!("requires store.{needs}")));
         }
     }
     let registry = f.discovery.as_ref().map(|url| parse_url_discovery(f, url)).transpose()?;
@@ -101,7 +102,10 @@ fn parse_url_discovery(f: &StoreFragment, text: &str) -> Result<UrlDiscovery, Co
     let mut url = parse_http_url("discovery", text, "http://host:2379/v2/keys/_etcd/registry/TOKEN")?;
     let path = url.path().trim_end_matches('/').to_string();
     if path.is_empty() {
-        return Err(setting_error("discovery", format!("\"{text}\" names no directory behind the host")));
+        return Err(setting_error(
+            "discovery",
+            format!("invalid URL \"{text}\": expected a directory path after the host"),
+        ));
     }
     url.set_path(&path);
     url.set_query(None);
@@ -122,10 +126,10 @@ fn parse_url_discovery(f: &StoreFragment, text: &str) -> Result<UrlDiscovery, Co
 
 fn parse_http_url(key: &str, text: &str, example: &str) -> Result<Url, ConfigError> {
     let url = super::urls::parse_url(text)
-        .map_err(|e| setting_error(key, format!("\"{text}\" is not a URL such as {example}: {e}")))?;
+        .map_err(|e| setting_error(key, format!("invalid URL \"{text}\": {e} (example: {example})")))?;
     match url.scheme() {
         "http" | "https" if url.host().is_some() => Ok(url),
-        "http" | "https" => Err(setting_error(key, format!("\"{text}\" names no host"))),
+        "http" | "https" => Err(setting_error(key, format!("invalid URL \"{text}\": missing host"))),
         _ => Err(setting_error(key, format!("\"{text}\" must start with http:// or https://"))),
     }
 }
@@ -135,7 +139,7 @@ fn parse_srv_discovery(f: &StoreFragment, domain: &str) -> Result<SrvDiscovery, 
     if is_invalid {
         return Err(setting_error(
             "discovery_srv",
-            format!("\"{domain}\" is not a domain such as example.org"),
+            format!("invalid domain \"{domain}\": expected a name such as example.org"),
         ));
     }
     let resolver = f.discovery_srv_resolver.as_deref().map(|text| {
@@ -143,7 +147,7 @@ fn parse_srv_discovery(f: &StoreFragment, domain: &str) -> Result<SrvDiscovery, 
         address.map_err(|_| {
             setting_error(
                 "discovery_srv_resolver",
-                format!("\"{text}\" is not an address and port such as 10.0.0.1:53"),
+                format!("invalid address \"{text}\": expected ADDRESS:PORT, such as 10.0.0.1:53"),
             )
         })
     });

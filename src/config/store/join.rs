@@ -12,12 +12,15 @@ pub(super) fn parse(given: Vec<String>) -> Result<(Vec<Url>, Option<Credentials>
     for url in &mut urls {
         let Some(current) = parse_credentials(url)? else { continue };
         if found.as_ref().is_some_and(|earlier| *earlier != current) {
-            return Err(setting_error("join", "the URLs hold different users or passwords: one user joins"));
+            return Err(setting_error(
+                "join",
+                "the URLs contain different users or passwords; use the same credentials in each",
+            ));
         }
         found = Some(current);
         // Strip the credentials because URLs are displayed. This cannot fail for a URL with a host.
         let removed = url.set_username("").and_then(|()| url.set_password(None));
-        removed.map_err(|()| setting_error("join", "a user can only stand in front of a host"))?;
+        removed.map_err(|()| setting_error("join", "a URL with credentials must have a host"))?;
     }
     Ok((urls, found))
 }
@@ -28,7 +31,7 @@ fn parse_credentials(url: &Url) -> Result<Option<Credentials>, ConfigError> {
     }
     let username = percent_decode(url.username());
     if username.is_empty() || username.contains(':') {
-        return Err(setting_error("join", "the user in front of the host must be a name without a colon"));
+        return Err(setting_error("join", "the user name in the URL must not be empty or contain a colon"));
     }
     Ok(Some(Credentials { username, password: percent_decode(url.password().unwrap_or_default()) }))
 }

@@ -91,7 +91,7 @@ fn set_translated_url(
             let (existing, url) = (existing.join(","), url.join(","));
             Err(setting_error(
                 legacy_key,
-                format!("means {url}, but store.{key} is {existing}: give one of them"),
+                format!("implies {url}, but store.{key} is {existing}; set only one of them"),
             ))
         }
         current => {
@@ -106,7 +106,10 @@ fn parse_host_and_port(key: &str, text: &str) -> Result<(String, u16), ConfigErr
         return Err(setting_error(key, advice));
     }
     let syntax_error = || {
-        setting_error(key, format!("\"{text}\" is not an address and port such as 10.0.0.1:{CLIENT_PORT}"))
+        setting_error(
+            key,
+            format!("invalid address \"{text}\": expected HOST:PORT, such as 10.0.0.1:{CLIENT_PORT}"),
+        )
     };
     let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
     let bare = bare.trim_end_matches('/');
@@ -130,10 +133,7 @@ fn parse_bind_address(
         Err(_) => text.to_string(),
     };
     let Some(port) = port else {
-        return Err(setting_error(
-            key,
-            format!("\"{text}\" has no port, and store.{addr_key}, which would have one, is not set"),
-        ));
+        return Err(setting_error(key, format!("\"{text}\" has no port; add one, or set store.{addr_key}")));
     };
     Ok((host, port))
 }

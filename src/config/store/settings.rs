@@ -73,7 +73,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let bootstrap = bootstrap::parse_method(&f)?;
         let name = f.name.unwrap_or_else(|| default_of("name"));
         if name.is_empty() || name.contains(['=', ',']) {
-            return Err(setting_error("name", "must not be empty nor contain '=' or ','"));
+            return Err(setting_error("name", "must not be empty or contain '=' or ','"));
         }
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
         let urls =
@@ -120,7 +120,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             history_bytes: nonzero_or_default("history_bytes", f.history_bytes)?,
             max_connections: nonzero_or_default("max_connections", f.max_connections)?
                 .try_into()
-                .map_err(|_| setting_error("max_connections", "is more than this machine can count"))?,
+                .map_err(|_| setting_error("max_connections", "is too large for this platform"))?,
             max_watchers: nonzero_or_default("max_watchers", f.max_watchers)?,
             join,
             join_credentials: credentials.flatten(),

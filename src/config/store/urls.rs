@@ -16,7 +16,7 @@ pub(super) fn parse_urls(key: &str, given: Vec<String>) -> Result<Vec<Url>, Conf
     let parse = |text: &String| {
         let redacted = redact_userinfo(text);
         let url = parse_url(text).map_err(|e| {
-            setting_error(key, format!("\"{redacted}\" is not a URL such as http://10.0.0.1:2379: {e}"))
+            setting_error(key, format!("invalid URL \"{redacted}\": {e} (example: http://10.0.0.1:2379)"))
         })?;
         if !matches!(url.scheme(), "http" | "https") {
             return Err(setting_error(key, format!("\"{redacted}\" must start with http:// or https://")));

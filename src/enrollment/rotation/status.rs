@@ -159,9 +159,9 @@ impl RotationProgress {
     /// Returns a human-readable description of the stage.
     pub fn title(&self) -> &'static str {
         match self.stage {
-            RotationStage::Trust => "step 1 of 3: all machines come to trust the new authority",
-            RotationStage::Renew => "step 2 of 3: everybody gets certificates from the new authority",
-            RotationStage::Forget => "step 3 of 3: the old authority is forgotten, and its key destroyed",
+            RotationStage::Trust => "step 1 of 3: distributing the new CA to all machines",
+            RotationStage::Renew => "step 2 of 3: issuing certificates from the new CA",
+            RotationStage::Forget => "step 3 of 3: removing the old CA and destroying its key",
         }
     }
 }
@@ -170,14 +170,14 @@ impl fmt::Display for RotationProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} of {}", self.title(), self.total - self.pending.len(), self.total)?;
         let name = |holder: &CertificateHolder| match (&holder.machine, holder.is_present) {
-            (Some(_), false) => format!("{} (away)", holder.display_name),
+            (Some(_), false) => format!("{} (unavailable)", holder.display_name),
             _ => holder.display_name.clone(),
         };
         let mut names: Vec<String> = self.pending.iter().take(MAX_LISTED_HOLDERS).map(name).collect();
         if self.pending.len() > MAX_LISTED_HOLDERS {
             names.push(format!("{} more", self.pending.len() - MAX_LISTED_HOLDERS));
         }
-        if names.is_empty() { Ok(()) } else { write!(f, "; missing: {}", names.join(", ")) }
+        if names.is_empty() { Ok(()) } else { write!(f, "; waiting for {}", names.join(", ")) }
     }
 }
 

@@ -100,7 +100,7 @@ impl ZoneMirror {
         loop {
             mirror.changed().await;
             if let Some(zone) = mirror.read(Zone::new) {
-                *self.zone.write().expect("nobody panics with it") = Some(Arc::new(zone));
+                *self.zone.write().expect("zone lock poisoned") = Some(Arc::new(zone));
             }
             tokio::time::sleep(CHANGE_BATCH_DELAY).await;
         }
@@ -113,7 +113,7 @@ impl ZoneMirror {
             // An API error also proves that the store is reachable.
             let outage = response.err().filter(|error| error.etcd_error().is_none());
             if outage.is_none() {
-                *self.last_contact.lock().expect("nobody panics with it") = Some(Instant::now());
+                *self.last_contact.lock().expect("last contact lock poisoned") = Some(Instant::now());
             }
             match &outage {
                 Some(error) if was_reachable => {
@@ -129,8 +129,8 @@ impl ZoneMirror {
 
     /// Returns the zone, unless the store has been unreachable for longer than `max_staleness`.
     fn current_zone(&self, max_staleness: Duration) -> Option<Arc<Zone>> {
-        let last_contact = *self.last_contact.lock().expect("nobody panics with it");
-        let zone = self.zone.read().expect("nobody panics with it").clone();
+        let last_contact = *self.last_contact.lock().expect("last contact lock poisoned");
+        let zone = self.zone.read().expect("zone lock poisoned").clone();
         zone.filter(|_| {
             last_contact
                 .is_some_and(|last_contact| last_contact.elapsed() <= max_staleness + STORE_PROBE_INTERVAL)

@@ -14,9 +14,9 @@ pub enum AuthError {
     NoUserToRemove { name: Blob },
     #[error("user {name} needs a password")]
     EmptyPassword { name: String },
-    #[error("nothing of the user would change")]
+    #[error("the update does not change the user")]
     UserUnchanged,
-    #[error("user {user} has role {role} already")]
+    #[error("user {user} already has role {role}")]
     RoleGranted { user: String, role: String },
     #[error("user {user} does not have role {role}")]
     RoleNotGranted { user: String, role: String },
@@ -31,19 +31,19 @@ pub enum AuthError {
     NoRoleToRemove { name: Blob },
     #[error("role root cannot be changed")]
     RootRole,
-    #[error("the role may read {pattern} already")]
+    #[error("the role already has read permission on {pattern}")]
     ReadGranted { pattern: String },
-    #[error("the role may write {pattern} already")]
+    #[error("the role already has write permission on {pattern}")]
     WriteGranted { pattern: String },
-    #[error("nothing of the role would change")]
+    #[error("the update does not change the role")]
     RoleUnchanged,
-    #[error("users and roles take more than {} MiB", super::MAX_AUTH_BYTES >> 20)]
+    #[error("users and roles exceed the size limit of {} MiB", super::MAX_AUTH_BYTES >> 20)]
     TooLarge,
     /// Auth cannot be enabled without a root user, which is needed to disable it again.
-    #[error("there is no user root")]
+    #[error("user root does not exist")]
     NoRootUser,
-    #[error("auth is enabled already")]
+    #[error("auth is already enabled")]
     AlreadyEnabled,
-    #[error("auth is disabled already")]
+    #[error("auth is already disabled")]
     AlreadyDisabled,
 }

@@ -56,7 +56,7 @@ impl BackupValidator {
     pub fn require_spare_indexes(&self) -> Result<(), InvalidRecordError> {
         match self.index() {
             Some(index) if index >= RESTORED_INDEX_LIMIT => {
-                Err(InvalidRecordError("its index leaves none for what comes next"))
+                Err(InvalidRecordError("the store index is too large to allow further writes"))
             }
             _ => Ok(()),
         }
@@ -72,8 +72,8 @@ impl BackupValidator {
                 self.head = Some((*index, now.clock));
                 Ok(())
             }
-            (KeyspaceRecord::Head { .. }, Some(_)) => Err(InvalidRecordError("it has two heads")),
-            (_, None) => Err(InvalidRecordError("it does not begin with its head")),
+            (KeyspaceRecord::Head { .. }, Some(_)) => Err(InvalidRecordError("duplicate header record")),
+            (_, None) => Err(InvalidRecordError("the first record is not the header")),
             (KeyspaceRecord::Node(node), Some((index, _))) => self.accept_node(node, index),
             (KeyspaceRecord::Auth(_), Some(_)) if !self.has_auth => {
                 self.has_auth = true;
@@ -89,7 +89,7 @@ impl BackupValidator {
                 | KeyspaceRecord::Roster(_)
                 | KeyspaceRecord::Version(_),
                 Some(_),
-            ) => Err(InvalidRecordError("it holds what no backup has")),
+            ) => Err(InvalidRecordError("unexpected record type")),
         }
     }
 
@@ -99,14 +99,14 @@ impl BackupValidator {
             return Err(InvalidRecordError("its keys are not in order"));
         }
         if node.created > node.modified || node.modified > index {
-            return Err(InvalidRecordError("a key is newer than the whole"));
+            return Err(InvalidRecordError("a key's index is out of range"));
         }
         while self.ancestors.last().is_some_and(|dir| !key.is_below(dir.as_bytes())) {
             self.ancestors.pop();
         }
         let parent = key.ancestors().last().unwrap_or_default();
         if self.ancestors.last().map_or(&[][..], Key::as_bytes) != parent {
-            return Err(InvalidRecordError("a key lies in no directory"));
+            return Err(InvalidRecordError("a key has no parent directory"));
         }
         match node.kind {
             NodeKind::File(_) => self.counts.keys += 1,
@@ -115,7 +115,7 @@ impl BackupValidator {
                 self.ancestors.push(key.clone());
             }
             NodeKind::GoneFile | NodeKind::GoneDir => {
-                return Err(InvalidRecordError("it holds a removed key"));
+                return Err(InvalidRecordError("it contains a deleted key"));
             }
         }
         self.counts.expiring += u64::from(node.deadline.is_some());

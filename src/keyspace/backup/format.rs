@@ -64,12 +64,12 @@ pub struct BackupSummary {
 /// Reason why a backup cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    #[error("it is not a backup of Muster")]
+    #[error("it is not a Muster backup")]
     NotABackup,
     /// An incompatible version wrote the backup.
     #[error(transparent)]
     OtherVersion(FileFormatError),
-    #[error("it is cut off after {bytes} bytes: copy it again, or use another backup")]
+    #[error("it is truncated after {bytes} bytes: copy it again, or use another backup")]
     Truncated { bytes: u64 },
     #[error("it is damaged ({what}): copy it again, or use another backup")]
     Damaged { what: String },
@@ -112,9 +112,9 @@ pub fn for_each_record<E: From<BackupError>>(
     let mut rest = chunk;
     while !rest.is_empty() {
         let unreadable = |reason: &dyn std::fmt::Display| {
-            BackupError::corruption_error(format!("a record cannot be read: {reason}"))
+            BackupError::corruption_error(format!("cannot decode a record: {reason}"))
         };
-        let (record, after) = record::split(rest).ok_or_else(|| unreadable(&"it is cut off"))?;
+        let (record, after) = record::split(rest).ok_or_else(|| unreadable(&"it is truncated"))?;
         visit(format::decode(record).map_err(|error| unreadable(&error))?)?;
         rest = after;
     }
@@ -253,7 +253,9 @@ impl BackupReader {
                     self.verify_trailer()?;
                 }
                 BackupSection::End if self.buffer.is_empty() => return Ok(None),
-                BackupSection::End => return Err(BackupError::corruption_error("something follows its end")),
+                BackupSection::End => {
+                    return Err(BackupError::corruption_error("unexpected data after the end"));
+                }
             }
         }
     }
@@ -267,7 +269,7 @@ impl BackupReader {
         let (Some(info), Some(required_version), Some(index)) =
             (self.info, self.required_version, self.validator.index())
         else {
-            return Err(BackupError::corruption_error("it holds nothing"));
+            return Err(BackupError::corruption_error("it contains no records"));
         };
         let Self { validator, bytes, sha256, chunks, chunks_checksum, .. } = self;
         Ok(BackupSummary {
@@ -333,7 +335,7 @@ impl BackupReader {
         let count = self.consume(8).get_u64_le();
         let sum: Digest = self.hash.clone().finalize().into();
         if *self.consume(32) != sum || count != self.records {
-            return Err(BackupError::corruption_error("the checksum of the whole does not match"));
+            return Err(BackupError::corruption_error("the overall checksum does not match"));
         }
         self.sha256 = self.hash.clone().finalize().into();
         self.next_section = BackupSection::End;

@@ -82,8 +82,10 @@ impl Keyspace {
             touched: 0,
         });
         fill(&mut |chunk| for_each_record(chunk, |record| staging.add_record(record)))?;
-        let backup_clock =
-            staging.validator.clock().ok_or(BackupError::Damaged { what: "it holds nothing".into() })?;
+        let backup_clock = staging
+            .validator
+            .clock()
+            .ok_or(BackupError::Damaged { what: "it contains no records".into() })?;
         let mut keyspace = Self::new(history);
         keyspace.replace_contents(*staging.keyspace);
         keyspace.now.clock = backup_clock;
@@ -166,9 +168,9 @@ impl Keyspace {
         let Some(backup_clock) = staging.validator.clock().filter(|_| is_complete) else {
             self.deferred_drops.staged(Some(staging));
             return Err(damaged(if is_complete {
-                "it holds nothing"
+                "it contains no records"
             } else {
-                "the checksum of the whole does not match"
+                "the overall checksum does not match"
             }));
         };
         self.preserve_access_state(&mut staging.keyspace, backup_clock);

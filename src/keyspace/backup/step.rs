@@ -54,16 +54,18 @@ impl RestoreStep {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// No restore with this id is staged: it timed out, or another restore started.
-    #[error("the restore was given up because it rested too long or another one was begun: start it again")]
+    #[error(
+        "the restore was aborted because it was idle too long or another restore started; start it again"
+    )]
     Abandoned,
-    #[error("chunk {expected} of the backup must come next")]
+    #[error("backup chunk out of order: expected chunk {expected}")]
     OutOfOrder { expected: u64 },
     /// The records are invalid or do not match the checksum. The staged restore is dropped.
-    #[error("the backup did not arrive as it was sent: {what}")]
+    #[error("the uploaded backup is damaged: {what}")]
     Damaged { what: String },
     /// Not all members can read the backup.
     #[error(
-        "the backup needs version {needed} of the cluster, which is at {cluster}: upgrade all members first"
+        "the backup needs cluster version {needed}, but the cluster is at {cluster}: upgrade all members first"
     )]
     ClusterVersionTooLow { needed: Version, cluster: Version },
     /// The backup would need too much memory. The staged restore is dropped.

@@ -39,22 +39,22 @@ pub enum MemberError {
     IdExists,
     #[error("another member has one of these peer URLs")]
     UrlExists,
-    #[error("the peer URLs of all members take more than {} MiB", MAX_PEER_URLS_BYTES >> 20)]
+    #[error("the peer URLs of all members exceed the size limit of {} MiB", MAX_PEER_URLS_BYTES >> 20)]
     TooLarge,
-    #[error("there is no such member")]
+    #[error("member not found")]
     NoSuchMember,
     /// The member was removed; ids are never used again.
-    #[error("the member was removed for good")]
+    #[error("the member was permanently removed")]
     Removed,
-    #[error("the member is a voter already")]
+    #[error("the member is already a voter")]
     AlreadyVoter,
-    #[error("it is the last member that votes")]
+    #[error("the member is the last voter")]
     LastVoter,
     /// The member list no longer has the version that the caller expected.
-    #[error("the members have changed meanwhile")]
+    #[error("the member list was changed concurrently")]
     ListChanged,
     /// The member is bound to a different data directory.
-    #[error("the member has run before with another data folder")]
+    #[error("the member has run before with a different data directory")]
     OtherDataDir,
 }
 
@@ -105,7 +105,7 @@ impl MemberList {
     /// Fills an empty list with the initial members. Also used for data written before the keyspace stored a member
     /// list.
     pub(in crate::keyspace) fn seed(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
-        assert!(self.members.is_empty(), "only an empty roster is seeded");
+        assert!(self.members.is_empty(), "the member list must be empty before seeding");
         let seat = |(id, peer_urls)| (id, MemberEntry::unstarted(peer_urls, false));
         self.members = members.into_iter().map(seat).collect();
         self.version += 1;

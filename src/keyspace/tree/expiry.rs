@@ -13,7 +13,7 @@ impl Deadlines {
     pub fn insert(&mut self, node: &TreeNode) {
         if let Some(deadline) = &node.deadline {
             let is_new = self.0.insert((deadline.clock, node.key.clone()));
-            debug_assert!(is_new, "the deadline of {node:?} was noted already");
+            debug_assert!(is_new, "the deadline of {node:?} is already indexed");
         }
     }
 
@@ -21,7 +21,7 @@ impl Deadlines {
     pub fn remove(&mut self, node: &TreeNode) {
         if let Some(deadline) = &node.deadline {
             let was_there = self.0.remove(&(deadline.clock, node.key.clone()));
-            debug_assert!(was_there, "the deadline of {node:?} was not noted");
+            debug_assert!(was_there, "the deadline of {node:?} is not indexed");
         }
     }
 

@@ -33,7 +33,7 @@ impl Key {
 
     /// The child of this key named `name`, which must be a single component.
     pub fn child(&self, name: &str) -> Self {
-        debug_assert!(!name.is_empty() && !name.contains('/'), "{name:?} is no component");
+        debug_assert!(!name.is_empty() && !name.contains('/'), "{name:?} is not a single key component");
         Self([&*self.0, b"/", name.as_bytes()].concat().into())
     }
 
@@ -108,7 +108,7 @@ impl<'de> Deserialize<'de> for Key {
         let bytes = crate::keyspace::tree::Blob::deserialize(deserializer)?;
         Key::parse(&bytes)
             .filter(|key| key.as_bytes() == &*bytes)
-            .ok_or_else(|| serde::de::Error::custom("not a key"))
+            .ok_or_else(|| serde::de::Error::custom("invalid key"))
     }
 }
 

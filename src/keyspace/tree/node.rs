@@ -85,7 +85,7 @@ impl TreeNode {
 
     /// Returns the form in which this node appears in the event that removes it at `index`: without value or TTL.
     pub fn tombstone(&self, index: u64) -> Self {
-        debug_assert!(index > self.modified, "{self:?} was to go at index {index}");
+        debug_assert!(index > self.modified, "{self:?} cannot be removed at stale index {index}");
         let kind = if self.is_dir() { NodeKind::GoneDir } else { NodeKind::GoneFile };
         Self { key: self.key.clone(), kind, created: self.created, modified: index, deadline: None }
     }

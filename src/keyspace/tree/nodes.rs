@@ -37,7 +37,7 @@ impl TreeSize {
     fn subtract(&mut self, node: &TreeNode) {
         debug_assert!(
             self.bytes >= node_bytes(node),
-            "{} bytes are left of a tree that held {node:?}",
+            "tree size of {} bytes is less than the size of {node:?}",
             self.bytes
         );
         self.directories -= usize::from(node.is_dir());
@@ -149,7 +149,7 @@ impl KeyTree {
                 }
                 Some(_) => {}
                 None => {
-                    let missing = Key::parse(ancestor).expect("what lies above a key is a key");
+                    let missing = Key::parse(ancestor).expect("an ancestor of a valid key is valid");
                     return Err(KeyError::NotFound { missing });
                 }
             }

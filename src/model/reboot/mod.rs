@@ -20,7 +20,7 @@ use crate::ids::MachineId;
 pub struct RebootGroup(Box<str>);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a group name: 1 to {MAX_GROUP_NAME_BYTES} bytes, not \".\" or \"..\"")]
+#[error("invalid group name \"{0}\": expected 1 to {MAX_GROUP_NAME_BYTES} bytes, other than \".\" or \"..\"")]
 pub struct ParseRebootGroupError(String);
 
 const MAX_GROUP_NAME_BYTES: usize = 128;
@@ -395,7 +395,7 @@ fn query_escaped(text: &str) -> String {
             other => escaped.push_str(&format!("%{other:02X}")),
         }
     }
-    debug_assert!(!escaped.contains('/'), "{escaped} is no single component of a key");
+    debug_assert!(!escaped.contains('/'), "{escaped} is not a single key component");
     escaped
 }
 

@@ -129,7 +129,7 @@ fn log_change(
             "round trip exceeds the election timeout; raise store.election_timeout to twice the round trip"
         ),
         (_, LinkState::Distant) => {
-            tracing::info!(member, name, round_trip_ms, "member is distant or busy; Raft timeouts adapt");
+            tracing::info!(member, name, round_trip_ms, "member has high latency; adapting Raft timeouts");
         }
         (Some(LinkState::Refused | LinkState::Silent), LinkState::Near) => {
             tracing::info!(member, name, "member is reachable")

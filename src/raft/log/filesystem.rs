@@ -116,8 +116,9 @@ impl Filesystem for OsFilesystem {
         let path = self.path(directory);
         let name = |entry: io::Result<std::fs::DirEntry>| {
             let name = entry?.file_name();
-            let not_utf8 =
-                |name: std::ffi::OsString| io::Error::other(format!("{} is no text", name.display()));
+            let not_utf8 = |name: std::ffi::OsString| {
+                io::Error::other(format!("file name {} is not valid UTF-8", name.display()))
+            };
             name.into_string().map_err(not_utf8)
         };
         let entries = std::fs::read_dir(&path).map_err(|e| with_path(&path, &e))?;

@@ -229,7 +229,7 @@ impl LogStore {
     ) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
         work(&self.0.wal, Box::new(move |result| drop(sender.send(result))))?;
-        receiver.await.map_err(|_| io::Error::other("the log's disk thread has ended"))?
+        receiver.await.map_err(|_| io::Error::other("the log flush thread has exited"))?
     }
 
     /// Returns the entries in `from..until`, up to about `limit` bytes but at least one. Returns none if entry `from` is
@@ -307,7 +307,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn write_blocking(work: impl FnOnce(DurableCallback) -> io::Result<()>) -> io::Result<()> {
     let (sender, receiver) = std::sync::mpsc::channel();
     work(Box::new(move |result| drop(sender.send(result))))?;
-    receiver.recv().map_err(|_| io::Error::other("the log's disk thread has ended"))?
+    receiver.recv().map_err(|_| io::Error::other("the log flush thread has exited"))?
 }
 
 fn damaged_log_error(data_dir: &Path, message: &str) -> io::Error {

@@ -36,7 +36,7 @@ impl Watermark {
         let add_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         let exists = fs.exists(FILE_NAME)?;
         if !new && !exists {
-            let reason = "damaged: it is missing, but the log is there";
+            let reason = "damaged: the file is missing, but the log exists";
             return Err(add_path(io::Error::new(io::ErrorKind::NotFound, reason)));
         }
         let file = if exists { fs.open(FILE_NAME)? } else { fs.create(FILE_NAME)? };
@@ -55,9 +55,10 @@ impl Watermark {
                 let version = file.read_exact_at(&mut first, 0).ok().and_then(|()| slot_format(&first));
                 let reason = match version.filter(|version| *version != FORMAT_VERSION) {
                     Some(version) => format!(
-                        "another version wrote it: its form is {version}, and this one reads form {FORMAT_VERSION}"
+                        "it was written by another version of Muster in format {version}; this version reads only \
+                         format {FORMAT_VERSION}"
                     ),
-                    None => "damaged: no place has its checksum".into(),
+                    None => "damaged: neither slot has a valid checksum".into(),
                 };
                 return Err(add_path(io::Error::new(io::ErrorKind::InvalidData, reason)));
             }

@@ -73,21 +73,23 @@ pub struct BootstrapConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum RaftBootstrapError {
     #[error(
-        "member {0:x} has run before with another data folder, and what it had is not here: a member that forgot what \
-         it promised could lose writes of others. Remove it (muster member remove {0:x}) and add it anew (muster member \
-         add, or --join), or give its data back"
+        "member {0:x} has run before with a different data directory; starting it without that data could lose \
+         acknowledged writes. Put the original data directory back, or remove the member (muster member remove {0:x}) \
+         and add it again (muster member add, or --join)"
     )]
     DataDirLost(u64),
-    #[error("member {0:x} was removed from its cluster for good")]
+    #[error("member {0:x} was permanently removed from its cluster")]
     Removed(u64),
     #[error(
-        "the cluster does not know member {0:x}: start this node with --join, which adds it if nobody has yet (muster \
-         member add)"
+        "the cluster does not know member {0:x}: start this node with --join, which adds it unless `muster member \
+         add` already has"
     )]
     Unknown(u64),
     #[error("{0}")]
     VersionTooOld(String),
-    #[error("the data is a copy that belongs to no cluster: start it once with --force-new-cluster")]
+    #[error(
+        "the data directory is a copy without cluster membership: start the node once with --force-new-cluster"
+    )]
     NoMembers,
     #[error("{0}")]
     Disk(#[from] io::Error),
@@ -363,13 +365,13 @@ impl BootstrapDriver {
                         }));
                     }
                     // Not fatal: the node may have been re-added under a new id, which the next probe reveals.
-                    Ok(PeerResponse::NotEntered(DataDirStatus::Removed)) => "it was removed".into(),
+                    Ok(PeerResponse::NotEntered(DataDirStatus::Removed)) => "this member was removed".into(),
                     Ok(PeerResponse::NotEntered(status)) => return Err(refusal_error(status, member)),
                     Err(PeerQueryError::VersionTooOld(reason)) => {
                         return Err(RaftBootstrapError::VersionTooOld(reason));
                     }
                     Ok(PeerResponse::Failed(reason)) => reason,
-                    Ok(other) => format!("unexpected answer {other:?}"),
+                    Ok(other) => format!("unexpected response {other:?}"),
                     Err(error) => error.to_string(),
                 };
             self.log_throttled(format!("waiting for the cluster to accept this member: {failure}"));
@@ -388,7 +390,7 @@ impl BootstrapDriver {
         };
         let describe = |id: &u64| {
             let detail = match probes.get(id) {
-                Some(PeerProbe::TimedOut) => " accepts connections, but does not answer".into(),
+                Some(PeerProbe::TimedOut) => " accepts connections but does not respond".into(),
                 Some(PeerProbe::OtherCluster { cluster, .. }) => {
                     format!(" has a different initial member list, or belongs to cluster {cluster:x}")
                 }

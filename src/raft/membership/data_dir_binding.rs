@@ -60,7 +60,7 @@ impl RaftNode {
         ticket: BatchId,
     ) -> PeerResponse {
         if !self.is_bootstrapped() {
-            return PeerResponse::Failed("the member that was asked has not caught up".into());
+            return PeerResponse::Failed("the contacted member has not caught up".into());
         }
         let deadline = Instant::now() + BINDING_TIMEOUT;
         let command = Command::Introduce { id: member, folder, run };
@@ -84,7 +84,9 @@ impl RaftNode {
                 folders: roster.data_dir_ids(),
             }),
             // An abandoned attempt used up this batch id. The joining node gets a new one when it restarts.
-            DataDirStatus::Unintroduced => PeerResponse::Failed("the introduction did not come about".into()),
+            DataDirStatus::Unintroduced => {
+                PeerResponse::Failed("the data directory was not registered".into())
+            }
             known => PeerResponse::NotEntered(known),
         }
     }

@@ -103,23 +103,27 @@ impl RaftNode {
         heirs.remove(&progress.leader);
         if let Some(to) = to {
             if !progress.voters().contains(&to) {
-                return PeerResponse::Moved(Err(format!("member {to:x} does not vote, so it cannot lead")));
+                return PeerResponse::Moved(Err(format!(
+                    "member {to:x} cannot become leader: it is not a voter"
+                )));
             }
             heirs.retain(|id| *id == to);
             if heirs.is_empty() {
-                return PeerResponse::Moved(Err(format!("member {to:x} does not answer, so it cannot lead")));
+                return PeerResponse::Moved(Err(format!(
+                    "member {to:x} cannot become leader: it is unreachable"
+                )));
             }
         }
         if heirs.is_empty() {
-            return PeerResponse::Moved(Err("there is no other voter that answers".into()));
+            return PeerResponse::Moved(Err("no other voter is reachable".into()));
         }
         let moved = self.hand_over_to(&heirs, LEADER_TRANSFER_TIMEOUT).await;
         PeerResponse::Moved(match (self.leader().filter(|_| moved), to) {
             (Some(leader), Some(to)) if leader != to => {
-                Err(format!("member {to:x} did not take over, and member {leader:x} leads now"))
+                Err(format!("member {to:x} did not take over; member {leader:x} became leader instead"))
             }
             (Some(leader), _) => Ok(leader),
-            (None, _) => Err("nobody took over in time".into()),
+            (None, _) => Err("timed out waiting for a new leader".into()),
         })
     }
 

@@ -17,7 +17,7 @@ pub enum PeerQueryError {
     #[error("{0}")]
     Unreachable(String),
     /// The peer accepted the connection but did not respond.
-    #[error("{0} takes connections, but does not answer")]
+    #[error("{0} accepts connections but does not respond")]
     TimedOut(String),
     #[error("{0}")]
     VersionTooOld(String),
@@ -50,7 +50,7 @@ async fn query_with_timeout(
     request: &PeerRequest,
     timeout: Duration,
 ) -> Result<PeerResponse, PeerQueryError> {
-    let mut last_error = PeerQueryError::Unreachable("it has no address".into());
+    let mut last_error = PeerQueryError::Unreachable("the member has no address".into());
     let versions = ClusterVersion::unknown();
     for address in peer_urls.iter().filter_map(|url| PeerAddress::from_url(url)) {
         let to_error = |error: io::Error| PeerQueryError::Unreachable(format!("{address}: {error}"));
@@ -61,7 +61,7 @@ async fn query_with_timeout(
                 continue;
             }
             Err(_) => {
-                last_error = PeerQueryError::Unreachable(format!("{address}: no connection in time"));
+                last_error = PeerQueryError::Unreachable(format!("{address}: connection timed out"));
                 continue;
             }
         };
@@ -111,6 +111,6 @@ pub async fn fetch_cluster_info(
         Ok(PeerResponse::Introduced(info)) => Ok(info),
         Err(PeerQueryError::VersionTooOld(reason)) => Err(io::Error::new(io::ErrorKind::Unsupported, reason)),
         Err(last_error) => Err(io::Error::other(last_error)),
-        Ok(other) => Err(io::Error::other(format!("unexpected answer {other:?}"))),
+        Ok(other) => Err(io::Error::other(format!("unexpected response {other:?}"))),
     }
 }

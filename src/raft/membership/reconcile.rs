@@ -125,7 +125,7 @@ async fn apply_change(node: &RaftNode, step: MembershipChange) -> Result<(), Str
                 replica.keyspace.member_list().members().keys().copied().collect()
             };
             let transferred = node.hand_over_to(&staying, CHANGE_TIMEOUT).await;
-            return if transferred { Ok(()) } else { Err("no other member took over".into()) };
+            return if transferred { Ok(()) } else { Err("leadership transfer failed".into()) };
         }
         MembershipChange::Settle => ChangeMembers::AddVoterIds(Default::default()),
         MembershipChange::Learn(id, peer) => ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])),

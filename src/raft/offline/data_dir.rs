@@ -55,7 +55,7 @@ pub fn create_data_dir(
 /// The directory has no node data, is in use or is unreadable.
 pub fn read_keyspace(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSnapshot)> {
     if !data_dir.join("log").try_exists()? {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "it holds no data of a node"));
+        return Err(io::Error::new(io::ErrorKind::NotFound, "it contains no store data"));
     }
     // This call writes nothing: it creates the `version` file only in a directory without a log.
     data_version::open(data_dir)?;

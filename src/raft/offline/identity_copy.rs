@@ -31,8 +31,12 @@ pub fn lock_and_read(database: &Path) -> io::Result<(File, MemberIdentity)> {
         tracing::debug!(%error, "cannot read the identity through /dev/shm; trying TMPDIR");
         read_copy(database, &std::env::temp_dir())
     });
-    let missing =
-        || io::Error::new(io::ErrorKind::NotFound, "no identity: it is damaged, or the node never started");
+    let missing = || {
+        io::Error::new(
+            io::ErrorKind::NotFound,
+            "member identity not found: the database is damaged, or the node never started",
+        )
+    };
     Ok((lock, identity.and_then(|identity| identity.ok_or_else(missing)).map_err(with_path)?))
 }
 

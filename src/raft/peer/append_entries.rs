@@ -47,7 +47,7 @@ pub async fn handle(
         guard
     };
     let Ok(guard) = tokio::time::timeout(LOG_SPACE_TIMEOUT, guard).await else {
-        return PeerResponse::Failed("its log has no room until a snapshot is finished".into());
+        return PeerResponse::Failed("the member's log is full until a snapshot completes".into());
     };
     let term = entries.vote.leader_id.term;
     let mut answer = pin!(node.raft().append_entries(entries));

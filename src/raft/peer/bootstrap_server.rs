@@ -50,19 +50,19 @@ impl BootstrapServer {
     }
 
     pub fn set_state(&self, state: BootstrapState) {
-        *self.state.lock().expect("the lobby's lock poisoned") = state;
+        *self.state.lock().expect("bootstrap state lock poisoned") = state;
     }
 
     /// Returns the running members of this cluster that recently connected. Each is mapped to the member id that it
     /// tried to reach.
     pub fn callers(&self) -> BTreeMap<u64, u64> {
-        let mut callers = self.recent_callers.lock().expect("the lobby's lock poisoned");
+        let mut callers = self.recent_callers.lock().expect("recent callers lock poisoned");
         callers.retain(|_, (_, at)| at.elapsed() < CALLER_TTL);
         callers.iter().map(|(caller, (target_id, _))| (*caller, *target_id)).collect()
     }
 
     fn record_caller(&self, caller: u64, target_id: u64) {
-        let mut callers = self.recent_callers.lock().expect("the lobby's lock poisoned");
+        let mut callers = self.recent_callers.lock().expect("recent callers lock poisoned");
         if callers.len() < MAX_CALLERS || callers.contains_key(&caller) {
             callers.insert(caller, (target_id, Instant::now()));
         }
@@ -146,7 +146,7 @@ impl BootstrapServer {
             let (number, request) = wire::decode::<PeerRequest>(frame?)?;
             let answer = match request {
                 Ok(PeerRequest::Inquire { .. }) => {
-                    let state = self.state.lock().expect("the lobby's lock poisoned").clone();
+                    let state = self.state.lock().expect("bootstrap state lock poisoned").clone();
                     PeerResponse::Word { cluster: self.identity.cluster, word: state }
                 }
                 Ok(_) => PeerResponse::Dismissed(self.not_joined_rejection()),

@@ -126,7 +126,7 @@ impl PeerChannel {
     pub async fn get_or_connect(&self) -> io::Result<PeerConnection> {
         if self.has_lost_entries() {
             let message = format!(
-                "member {:x} is not spoken to: {}",
+                "refusing to connect to member {:x}: {}",
                 self.0.connector.hello.to,
                 RejectionReason::LostEntries
             );
@@ -177,7 +177,7 @@ impl PeerChannel {
         let work = async { self.get_or_connect().await?.send(request)?.1.await };
         match tokio::time::timeout(timeout, work).await {
             Ok(result) => result,
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")),
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response")),
         }
     }
 }
@@ -206,7 +206,10 @@ impl PeerConnector {
     async fn connect(&self, address: PeerAddress) -> io::Result<PeerConnection> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_and_handshake(&address));
         let connected = connecting.await.unwrap_or_else(|_| {
-            Err(io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {CONNECT_TIMEOUT:?}")))
+            Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("connection timed out after {CONNECT_TIMEOUT:?}"),
+            ))
         });
         connected.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
     }
@@ -245,7 +248,7 @@ pub fn peer_rejection(error: &io::Error) -> Option<PeerRejection> {
 fn record_rejection(registry: Option<&Arc<PeerRegistry>>, rejection: PeerRejection) -> io::Error {
     match (registry, rejection.refusal) {
         (Some(registry), refusal @ RejectionReason::OtherMember(_)) => {
-            registry.log_rejection(rejection.by, refusal, "a different member answers at a peer's URL");
+            registry.log_rejection(rejection.by, refusal, "a different member responds at a peer's URL");
         }
         (Some(registry), _) => registry.record_rejection(rejection),
         (None, _) => {}
@@ -303,8 +306,10 @@ impl PeerConnection {
         sink.send(wire::encode(0, &hello.with_cluster_version(versions), MIN_VERSION)?).await?;
         let hello_response =
             source.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))?;
-        let unreadable =
-            |error| HandshakeError { why: format!("its answer cannot be read: {error}"), needed: None };
+        let unreadable = |error| HandshakeError {
+            why: format!("cannot decode the handshake response: {error}"),
+            needed: None,
+        };
         let hello_response = wire::decode::<HelloResponse>(hello_response)?.1.map_err(unreadable)?;
         let identity = match &hello_response {
             HelloResponse::Agreed { card: identity, .. } => identity.clone(),
@@ -328,7 +333,7 @@ impl PeerConnection {
             while let Some(Ok(frame)) = source.next().await {
                 let Ok((number, response)) = wire::decode::<PeerResponse>(frame) else { break };
                 let response = response.unwrap_or_else(|error| {
-                    PeerResponse::Failed(format!("the answer cannot be read: {error}"))
+                    PeerResponse::Failed(format!("cannot decode the response: {error}"))
                 });
                 let waiter =
                     task_pending.lock().expect("open requests lock poisoned").requests.remove(&number);
@@ -392,7 +397,9 @@ impl PeerConnection {
                 // The next request opens a new connection.
                 pending.closed = true;
                 pending.requests.clear();
-                return Err(io::Error::other(format!("{MAX_UNANSWERED_REQUESTS} requests have no reply")));
+                return Err(io::Error::other(format!(
+                    "connection closed after {MAX_UNANSWERED_REQUESTS} requests without a response"
+                )));
             }
             pending.next += 1;
             let number = pending.next;
@@ -423,7 +430,7 @@ impl PeerConnection {
                 never = connection.probe_for_loss(number), if connection.0.registry.is_some() => match never {},
             };
             let answer =
-                answer.map_err(|_| io::Error::new(io::ErrorKind::ConnectionReset, "the connection broke"))?;
+                answer.map_err(|_| io::Error::new(io::ErrorKind::ConnectionReset, "connection lost"))?;
             check_rejection(connection.0.registry.as_ref(), answer)
         };
         Ok((length, answer))

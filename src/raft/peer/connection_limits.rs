@@ -22,13 +22,13 @@ const MAX_MEMBER_CONNECTIONS: usize = 192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum PeerLimitError {
-    #[error("{MAX_ANONYMOUS_PER_ADDRESS} connections from its address have not said who they are")]
+    #[error("reached the limit of {MAX_ANONYMOUS_PER_ADDRESS} anonymous connections per address")]
     Address,
-    #[error("{MAX_ANONYMOUS_CONNECTIONS} connections have not said who they are")]
+    #[error("reached the limit of {MAX_ANONYMOUS_CONNECTIONS} anonymous connections")]
     Unknown,
-    #[error("the member has {MAX_CONNECTIONS_PER_MEMBER} connections already")]
+    #[error("reached the limit of {MAX_CONNECTIONS_PER_MEMBER} connections per member")]
     Member,
-    #[error("there are {MAX_MEMBER_CONNECTIONS} connections of members already")]
+    #[error("reached the limit of {MAX_MEMBER_CONNECTIONS} member connections")]
     All,
 }
 
@@ -66,7 +66,7 @@ enum PermitOwner {
 impl PeerConnections {
     /// Acquires a permit for a new, still anonymous connection. On error, close the connection.
     pub fn acquire(&self, from: IpAddr) -> Result<PeerPermit, PeerLimitError> {
-        let mut counts = self.counts.lock().expect("peer callers lock poisoned");
+        let mut counts = self.counts.lock().expect("peer connection counts lock poisoned");
         if counts.anonymous.values().sum::<usize>() >= MAX_ANONYMOUS_CONNECTIONS {
             return Err(PeerLimitError::Unknown);
         }
@@ -86,7 +86,7 @@ impl PeerConnections {
 impl PeerPermit {
     /// Moves the permit from the anonymous quota to that of `member`. On error, close the connection.
     pub fn assign_to_member(&mut self, member: u64) -> Result<(), PeerLimitError> {
-        let mut counts = self.counts.lock().expect("peer callers lock poisoned");
+        let mut counts = self.counts.lock().expect("peer connection counts lock poisoned");
         if counts.members.values().sum::<usize>() >= MAX_MEMBER_CONNECTIONS {
             return Err(PeerLimitError::All);
         }

@@ -77,7 +77,7 @@ impl Dialer {
         let tls = match &self.0 {
             _ if !address.uses_tls => return Ok(MaybeTlsStream::Plain(stream)),
             Some(tls) => tls,
-            None => return Err(io::Error::other("nothing is known of certificates")),
+            None => return Err(io::Error::other("the peer URL uses https, but peer TLS is not configured")),
         };
         let secured = tls.connect(stream, &address.host).await;
         secured.map_err(|error| {

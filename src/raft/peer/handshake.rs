@@ -30,13 +30,11 @@ pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
                 if *number < PROTOCOL_VERSION { "an earlier version" } else { "a later version" };
             let (number, own_version) = (char::from(*number), char::from(PROTOCOL_VERSION));
             format!(
-                "a member of {relative_age} calls: its protocol is {number}, and this one's is {own_version}"
+                "the peer runs {relative_age} with protocol {number}, but this node uses protocol {own_version}"
             )
         }
-        _ if preface[0] == TLS_HANDSHAKE_RECORD => {
-            "whoever calls speaks TLS, and this port speaks none".into()
-        }
-        _ => "whoever calls is no member".into(),
+        _ if preface[0] == TLS_HANDSHAKE_RECORD => "the peer uses TLS, but this port does not".into(),
+        _ => "the client does not use Muster's peer protocol".into(),
     };
     Err(io::Error::new(io::ErrorKind::InvalidData, message))
 }
@@ -124,22 +122,23 @@ pub fn negotiate_version(hello: &Hello, versions: &ClusterVersion) -> Result<Ver
     if hello.highest < cluster_version {
         let peer_version = hello.highest;
         let reason = format_args!(
-            "the cluster is at version {cluster_version}, and this member does up to {peer_version}: it needs Muster {cluster_version} or later"
+            "the cluster is at version {cluster_version}, but the connecting member supports only up to \
+             {peer_version}: it needs Muster {cluster_version} or later"
         );
         return refused(reason, Some(cluster_version));
     }
     if hello.reached > own_version {
         versions.record_required(hello.reached);
         return refused(
-            format_args!("the member that was called only does versions up to {own_version}"),
+            format_args!("the contacted member supports only versions up to {own_version}"),
             None,
         );
     }
     let version = hello.highest.min(own_version);
     if version < hello.lowest.max(MIN_VERSION) {
         let reason = format_args!(
-            "there is no version that both speak: this member does {} to {}, the other {MIN_VERSION} to {own_version}; upgrade one \
-             version at a time",
+            "no common version: the connecting member supports {} to {}, the contacted member {MIN_VERSION} to \
+             {own_version}; upgrade one version at a time",
             hello.lowest, hello.highest
         );
         return refused(reason, None);
@@ -160,8 +159,7 @@ pub fn check_response(
             if version < versions.current() || version > max_supported_version() =>
         {
             let cluster_version = versions.current();
-            let reason =
-                format!("that member speaks version {version}, and the cluster is at {cluster_version}");
+            let reason = format!("the peer chose version {version}, but the cluster is at {cluster_version}");
             Err(HandshakeError { why: reason, needed: None })
         }
         HelloResponse::Agreed { version, .. } => Ok(version),

@@ -31,25 +31,25 @@ pub enum RejectionReason {
     #[error("it belongs to another cluster")]
     OtherCluster,
     /// The address belongs to a different member. Holds the expected member id.
-    #[error("member {0:x} is looked for there, and another one answers")]
+    #[error("expected member {0:x} at the peer URL, but a different member responded")]
     OtherMember(u64),
     /// The two members come from separate bootstraps of the cluster. Holds the id of the rejecting member's bootstrap.
-    #[error("it belongs to another founding of the cluster, {0:x}")]
+    #[error("it belongs to a different bootstrap of the cluster (expected {0:x})")]
     OtherFounding(u64),
     /// The cluster has registered a different data directory for this member.
-    #[error("its data folder is another than the one that it was introduced with")]
+    #[error("its data directory is not the one registered with the cluster")]
     OtherFolder,
     /// The member runs from an outdated copy of its data directory. Holds the epoch of a start that peers have seen but
     /// the copy has no record of.
-    #[error("its data folder is an older copy: it has forgotten its run {0:x}")]
+    #[error("its data directory is an older copy, with no record of a later start (epoch {0:x})")]
     OlderCopy(u64),
-    #[error("it has lost entries of the log that it had acknowledged: its data folder is older than that")]
+    #[error("it has lost acknowledged log entries, so its data directory is stale")]
     LostEntries,
     /// The responding node has not joined Raft yet.
-    #[error("its data folder is empty, and it has not been introduced yet")]
+    #[error("its data directory is empty, and it has not joined the cluster yet")]
     Blank,
     /// The member was excluded by `--force-new-cluster`.
-    #[error("the cluster was forced to go on without it")]
+    #[error("it was excluded from the cluster by --force-new-cluster")]
     LeftBehind,
     /// Another node runs at the member's address with the same data directory id.
     #[error("another node with the same data runs at the address of this member")]
@@ -57,7 +57,7 @@ pub enum RejectionReason {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("member {by:x} has nothing to do with this one: {refusal}")]
+#[error("member {by:x} rejected this member: {refusal}")]
 #[serde(remote = "Self")]
 pub struct PeerRejection {
     pub refusal: RejectionReason,

@@ -353,7 +353,7 @@ impl PeerClient {
         if self.peers.0.announced_purge.clone().wait_for(|kept| *kept > index).await.is_err() {
             std::future::pending::<()>().await;
         }
-        io::Error::other("it is so far behind that it needs a snapshot")
+        io::Error::other("the member is too far behind and needs a snapshot")
     }
 
     /// Sends the snapshot whose last entry is `index`, and keeps the later log entries from being purged.
@@ -368,7 +368,7 @@ impl PeerClient {
         let sending = self.peers.0.state.snapshot_dir().begin_transfer(&file.0);
         let hold = self.peers.purge_holds().begin_transfer(self.target, index);
         let reply = tokio::select! {
-            () = sending.wait_until_cancelled() => return Err(io::Error::other("its disk needs the room of the snapshot")),
+            () = sending.wait_until_cancelled() => return Err(io::Error::other("snapshot transfer cancelled to free disk space on the leader")),
             sent = send_snapshot(&connection, self.target, vote, &file.0) => sent?,
         };
         hold.mark_installed(Instant::now());

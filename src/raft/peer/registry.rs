@@ -229,7 +229,7 @@ async fn save_start_epoch(
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("the peer port's gate lock poisoned")
+    mutex.lock().expect("peer registry lock poisoned")
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum lifetime of a connection that has not identified as a member.
 pub(super) const ANONYMOUS_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-const REVOKED_MESSAGE: &str = "its certificate is barred";
+const REVOKED_MESSAGE: &str = "its certificate is revoked";
 
 type PeerFrameReader = FramedRead<ReadHalf, LengthDelimitedCodec>;
 type PeerFrameWriter = FramedWrite<WriteHalf, LengthDelimitedCodec>;
@@ -133,7 +133,7 @@ async fn handle_connection(
             Ok(())
         }
         () = node.revocations().wait_until_ca_removed(certificate.as_deref()) => {
-            log_refusal(&node, address, None, &"the authority of its certificate was replaced");
+            log_refusal(&node, address, None, &"the CA that signed its certificate was replaced");
             Ok(())
         }
         ended = handshake_and_serve(&node, stream, address, &mut permit) => ended,
@@ -343,7 +343,8 @@ fn refusal_response(node: &RaftNode, hello: &Hello, request: &PeerRequest) -> Op
             request,
             PeerRequest::Introduce { .. } | PeerRequest::Inquire { .. } | PeerRequest::Enter { .. }
         );
-        return (!allowed).then(|| PeerResponse::Failed("introduce yourself first".into()));
+        return (!allowed)
+            .then(|| PeerResponse::Failed("this request is not allowed on an anonymous connection".into()));
     }
     let member = hello.card.member;
     if node.is_fully_removed(member) {
@@ -389,7 +390,7 @@ async fn handle_request(node: &RaftNode, order: &AppendOrder, request: PeerReque
         PeerRequest::Progress => node.progress_response(),
         PeerRequest::MoveLeader { to } => node.transfer_leadership(to).await,
         PeerRequest::Chunk { .. } | PeerRequest::Install { .. } => {
-            failed(&"snapshots have a connection of their own")
+            failed(&"snapshots require a separate connection")
         }
     }
 }

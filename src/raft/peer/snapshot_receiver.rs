@@ -34,7 +34,7 @@ impl IncomingTransfers {
     fn begin(&self, member: u64, path: &Path) -> io::Result<PartialSnapshot> {
         let mut open = self.0.lock().expect("transfers lock poisoned");
         if !open.members.contains_key(&member) && open.members.len() >= MAX_TRANSFERS {
-            return Err(io::Error::other("other members send snapshots already"));
+            return Err(io::Error::other("too many concurrent snapshot transfers"));
         }
         open.started_count += 1;
         let number = open.started_count;
@@ -145,10 +145,10 @@ impl SnapshotReceiver {
         let current = self.current.as_mut().filter(|current| current.id == id);
         let current = current.ok_or_else(|| io::Error::other("unknown transfer"))?;
         if !self.transfers.is_open(self.member, current.part.number) {
-            return Err(io::Error::other("the member has begun another transfer"));
+            return Err(io::Error::other("the sender started a newer snapshot transfer"));
         }
         if offset != current.length {
-            return Err(io::Error::other("a piece of the snapshot is missing"));
+            return Err(io::Error::other("a snapshot chunk is missing"));
         }
         if current.length + data.len() as u64 > MAX_SNAPSHOT_BYTES {
             return Err(io::Error::other("the snapshot is too large"));
@@ -172,7 +172,7 @@ impl SnapshotReceiver {
         }
         file.sync_all().await?;
         if !self.transfers.complete(self.member, part.number) {
-            return Err(io::Error::other("the member has begun another transfer"));
+            return Err(io::Error::other("the sender started a newer snapshot transfer"));
         }
         Ok(part)
     }

@@ -202,10 +202,10 @@ pub fn unexpected_response(response: PeerResponse) -> io::Error {
     match response {
         PeerResponse::Failed(reason) => io::Error::other(reason),
         PeerResponse::Unknown { kind, version } => {
-            let reason = format!("unknown request (kind {kind}), that member speaks version {version}");
+            let reason = format!("unknown request (kind {kind}): the peer runs version {version}");
             io::Error::new(io::ErrorKind::Unsupported, reason)
         }
-        other => io::Error::new(io::ErrorKind::InvalidData, format!("unexpected answer {other:?}")),
+        other => io::Error::new(io::ErrorKind::InvalidData, format!("unexpected response {other:?}")),
     }
 }
 
@@ -215,7 +215,7 @@ pub fn decode_error_response(error: &DecodeError) -> PeerResponse {
             PeerResponse::Unknown { kind: *kind, version: max_supported_version() }
         }
         DecodeError::UnknownFields { .. } | DecodeError::Malformed(_) => PeerResponse::Failed(format!(
-            "the request cannot be read by a member of version {}: {error}",
+            "a member at version {} cannot decode the request: {error}",
             max_supported_version()
         )),
     }

@@ -24,7 +24,7 @@ pub async fn run_on_thread<T: Send + 'static>(
         let _ = sender.send(work());
     };
     std::thread::Builder::new().name(name.into()).spawn(thread)?;
-    receiver.await.map_err(|_| io::Error::other(format!("the thread {name} has failed")))?
+    receiver.await.map_err(|_| io::Error::other(format!("thread {name} panicked")))?
 }
 
 /// Sets the calling thread's nice value, from 0 to 19.
@@ -80,7 +80,7 @@ pub fn run_at_low_priority(
     let result = std::thread::scope(|scope| {
         let thread =
             std::thread::Builder::new().name("gently".into()).spawn_scoped(scope, low_priority_work)?;
-        thread.join().unwrap_or_else(|_| Err(io::Error::other("long work has failed")))
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("the low-priority worker thread panicked")))
     });
     let mut has_more = result?;
     while has_more {

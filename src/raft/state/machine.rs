@@ -336,7 +336,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let _guard = self.0.panic_signal.guard("the application of entries");
+        let _guard = self.0.panic_signal.guard("the state machine");
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let log_id = entry.log_id;
@@ -369,7 +369,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, _: &SnapshotMeta, received: SnapshotFile) -> io::Result<()> {
-        let _guard = self.0.panic_signal.guard("the installation of a snapshot");
+        let _guard = self.0.panic_signal.guard("snapshot installation");
         let (snapshot_dir, history) = (self.0.snapshot_dir.clone(), self.0.history);
         let work = move || {
             let (meta, keyspace) = snapshot::load(&received.0, history)?;

@@ -130,7 +130,7 @@ pub fn verify_checksums(path: &Path) -> io::Result<SnapshotHeader> {
 fn with_path(path: &Path, error: io::Error) -> io::Error {
     let file = path.display();
     let text = match error.kind() {
-        io::ErrorKind::UnexpectedEof => format!("snapshot {file}: damaged: it ends too soon"),
+        io::ErrorKind::UnexpectedEof => format!("snapshot {file}: damaged: it is truncated"),
         _ => format!("snapshot {file}: {error}"),
     };
     io::Error::new(error.kind(), text)
@@ -156,13 +156,13 @@ pub(super) fn read_all(
     loop {
         let bytes = next_frame(input)?;
         if bytes.is_empty() {
-            validator.index().ok_or_else(|| corruption_error("it holds nothing"))?;
+            validator.index().ok_or_else(|| corruption_error("it contains no header record"))?;
             return Ok((header, keyspace));
         }
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
             let (record, after) =
-                record::split(rest).ok_or_else(|| corruption_error("a record is cut off"))?;
+                record::split(rest).ok_or_else(|| corruption_error("a record is truncated"))?;
             let record = format::decode(record).map_err(corruption_error)?;
             // Validate these records as for a backup, since the snapshot may come from a peer.
             if matches!(

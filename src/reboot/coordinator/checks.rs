@@ -46,11 +46,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             Some(opens) if opens == now => Ok(()),
             Some(opens) => {
                 let delay = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
-                Err((format!("{blackout}the window for reboots opens at {opens:.0}"), delay))
+                Err((format!("{blackout}the reboot window opens at {opens:.0}"), delay))
             }
-            None => {
-                Err((format!("{blackout}no window for reboots will open any more"), DEFAULT_RECHECK_DELAY))
-            }
+            None => Err((format!("{blackout}no upcoming reboot window"), DEFAULT_RECHECK_DELAY)),
         }
     }
 
@@ -61,7 +59,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             match prometheus::count_series(server, query).await {
                 Ok(0) => {}
                 Ok(count) => return Err(format!("{query} returns {count} series")),
-                Err(error) => return Err(format!("{server} cannot be asked: {error}")),
+                Err(error) => return Err(format!("cannot query {server}: {error}")),
             }
         }
         match &self.settings.block_command {
@@ -106,16 +104,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns a message if a `muster run` command on this machine blocks the reboot. Only runs that use a budget or
     /// `--max-away` do.
     pub(super) async fn blocking_run(&self) -> Result<Option<String>, RebootError> {
-        let store_error = RebootError::store("look for commands that run here");
+        let store_error = RebootError::store("list this machine's run assignments");
         let assignments = self.client.read_tree(&assignments_dir(&self.id)).await.map_err(store_error)?;
         for (_, run) in assignments.files.keys().filter_map(|key| parse_run_assignment_key(key)) {
             let found = match self.client.get(&run.key(), &GetOptions::linearizable()).await {
                 Err(error) if error.is_not_found() => continue,
-                found => found.map_err(RebootError::store("read what runs here"))?,
+                found => found.map_err(RebootError::store("read the run record"))?,
             };
             let record = found.node.value.and_then(|text| serde_json::from_str::<RunRecord>(&text).ok());
             if record.is_some_and(|record| record.careful) {
-                return Ok(Some(format!("a command runs here: muster run attach {run}")));
+                return Ok(Some(format!(
+                    "a run is in progress on this machine; see `muster run attach {run}`"
+                )));
             }
         }
         Ok(None)
@@ -184,7 +184,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         match self.host.run(purpose, argv, environment).await {
             Ok(TransientOutcome::Exited(0)) => Ok(()),
             Ok(outcome) => Err(format!("{command} {outcome}")),
-            Err(error) => Err(format!("{command} cannot be run: {error}")),
+            Err(error) => Err(format!("cannot run {command}: {error}")),
         }
     }
 }
@@ -204,7 +204,7 @@ pub(super) async fn rollout_blocker(
     let semaphore = lock.read().await?.semaphore;
     stuck.retain(|id, (record, _)| !record.took_lock || semaphore.is_held_by(id));
     Ok(stuck.first_key_value().map(|(id, (record, _))| {
-        let reason = record.waits_for.as_deref().unwrap_or("it is not well");
-        format!("the roll-out has stopped at {id}: {reason}")
+        let reason = record.waits_for.as_deref().unwrap_or("the machine is unhealthy");
+        format!("the rollout has stopped at {id}: {reason}")
     }))
 }

@@ -101,7 +101,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 tracing::warn!(units = %names, timeout = ?patience, "drain timed out; these units stop with the machine");
                 return Ok(None);
             }
-            self.set_waiting(reboot, &format!("until these run elsewhere: {names}")).await?;
+            self.set_waiting(reboot, &format!("waiting for units to move: {names}")).await?;
             if last_check.elapsed() >= self.settings.check_interval {
                 last_check = Instant::now();
                 if let Some(event) = self.abort_event(reboot, false).await? {
@@ -136,7 +136,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns the started units still assigned to this machine.
     pub(super) async fn remaining_units(&self) -> Result<Vec<String>, RebootError> {
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
-        let assignments = assignments.map_err(RebootError::store("read what this machine has to do"))?;
+        let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
         let remaining = assignments.files.iter().filter_map(|(key, file)| {
             let (_, unit) = model::parse_assignment_key(key)?;
             // A unit with an unreadable record may be running, so it needs a budget slot.
@@ -149,7 +149,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns the local units that have yet to move. The engine evicts them when it sees the reboot record.
     async fn units_being_moved(&self) -> Result<BTreeSet<UnitName>, RebootError> {
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
-        let assignments = assignments.map_err(RebootError::store("read what this machine has to do"))?;
+        let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
         let mut remaining = BTreeSet::new();
         for (key, file) in &assignments.files {
             let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
@@ -168,7 +168,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let found = self.client.get(&model::placement_key(unit), &GetOptions::linearizable()).await;
         let found = match found {
             Err(error) if error.is_not_found() => return Ok(false),
-            found => found.map_err(RebootError::store("read where a unit runs"))?,
+            found => found.map_err(RebootError::store("read the unit's placement"))?,
         };
         let placement: Option<ScheduleRecord> =
             found.node.value.and_then(|text| serde_json::from_str(&text).ok());
@@ -188,7 +188,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let users = users.into_iter().collect::<Vec<_>>().join(", ");
             if !std::mem::replace(&mut warned, true) {
                 let text = format!(
-                    "This machine reboots in {} at the latest, or when nobody is logged in: {}",
+                    "This machine will reboot in {}, or sooner if all users log out: {}",
                     humantime::format_duration(timeout),
                     reboot.record.reason
                 );
@@ -197,7 +197,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     tracing::warn!(%error, "cannot warn logged-in users of the reboot");
                 }
             }
-            self.set_waiting(reboot, &format!("until these have logged out, or time is up: {users}")).await?;
+            self.set_waiting(reboot, &format!("waiting up to users_wait for users to log out: {users}"))
+                .await?;
             if let Some(event) = self.abort_event(reboot, false).await? {
                 return Ok(Some(event));
             }

@@ -29,7 +29,7 @@ const MACHINE_CACHE_TTL: Duration = Duration::from_secs(2);
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const FLEETLOCK_REASON: &str = "asked for through FleetLock";
+const FLEETLOCK_REASON: &str = "requested through FleetLock";
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct MachineCache {
@@ -97,7 +97,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // Refuse before acquiring. Otherwise the error path below would release a slot that the machine's own rebootd
         // holds.
         if let Some(record) = self.record_in_any_group(&id).await.map_err(FleetLockError::server_error)? {
-            return Err(FleetLockError::locked(format!("its own coordinator is at it: {}", record.reason)));
+            return Err(FleetLockError::locked(format!(
+                "the machine's rebootd already has a reboot in progress: {}",
+                record.reason
+            )));
         }
         if let Err(refusal) = self.acquire_for_client(caller, &lock, &id).await {
             // Release the slot, even one from an earlier request. A refused client does not reboot, so it would never
@@ -138,7 +141,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     async fn record_in_any_group(&self, id: &MachineId) -> Result<Option<RebootRecord>, RebootError> {
         let all =
-            self.client.read_tree(REBOOT).await.map_err(RebootError::store("list the records of reboots"))?;
+            self.client.read_tree(REBOOT).await.map_err(RebootError::store("list the reboot records"))?;
         let entry = all.files.iter().find(|(key, _)| parse_reboot_record_key(key).as_ref() == Some(id));
         Ok(entry.and_then(|(_, file)| serde_json::from_str(&file.value).ok()))
     }
@@ -169,9 +172,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         match records.read_reboot(&id).await.map_err(FleetLockError::server_error)? {
             // The machine's coordinator is rebooting with the client's slot and will not release it. The client must
             // retry after that reboot.
-            Some((record, _)) if !record.took_lock => {
-                Err(FleetLockError::locked(format!("its own coordinator is at it: {}", record.reason)))
-            }
+            Some((record, _)) if !record.took_lock => Err(FleetLockError::locked(format!(
+                "the machine's rebootd already has a reboot in progress: {}",
+                record.reason
+            ))),
             Some(_) => Ok(()),
             None => lock.release(&id).await.map(drop).map_err(FleetLockError::server_error),
         }
@@ -194,7 +198,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(FleetLockError::server_error("this machine's coordinator does not give the lock back"))
+        Err(FleetLockError::server_error("timed out waiting for this machine's rebootd to release the lock"))
     }
 
     /// Returns the Prometheus metrics, or `None` if they are disabled.
@@ -216,7 +220,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         let mut cache = MachineCache::default();
         cache.add(&self.id);
-        let store_error = RebootError::store("read which machines there are");
+        let store_error = RebootError::store("list the machines");
         let (machines, reboots) =
             tokio::try_join!(self.client.read_tree(MACHINES), self.client.read_tree(REBOOT))
                 .map_err(store_error)?;
@@ -272,7 +276,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         match request {
             Some((request, _)) if !request.fleetlock => {
                 return Err(FleetLockError::locked(format!(
-                    "this machine reboots by itself: {}",
+                    "this machine already has a reboot request: {}",
                     request.reason
                 )));
             }
@@ -303,7 +307,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let (request, _) =
                 self.records.read_request(&self.id).await.map_err(FleetLockError::server_error)?;
             let Some((_, index)) = request.filter(|(request, _)| request.fleetlock) else {
-                return Err(FleetLockError::locked("it was taken back, or this machine reboots by itself"));
+                return Err(FleetLockError::locked(
+                    "the FleetLock request was cancelled or replaced by another reboot request",
+                ));
             };
             let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
             let reason = match record.map(|(record, _)| record) {
@@ -324,7 +330,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Some(record) if record.phase == RebootPhase::Draining => None,
                 Some(record) => record.waits_for,
                 None => (started_at.elapsed() >= COORDINATOR_TIMEOUT)
-                    .then(|| "its coordinator does not take it up".into()),
+                    .then(|| "timed out waiting for this machine's rebootd to pick up the request".into()),
             };
             if let Some(reason) = reason {
                 return Err(FleetLockError::locked(reason));

@@ -16,7 +16,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// `Unfinished` if a reboot in another group is too far along to move.
     pub(super) async fn leave_other_groups(&self) -> Result<(), RebootError> {
         let all = self.client.read_tree(REBOOT).await;
-        let all = all.map_err(RebootError::store("list the records of reboots"))?;
+        let all = all.map_err(RebootError::store("list the reboot records"))?;
         let others = all.files.iter().filter_map(|(key, file)| {
             let group = group_of(key).filter(|group| group != self.records.group())?;
             Some((key, file, group))
@@ -53,7 +53,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             tracing::info!(%group, "removing this machine from its former reboot group");
             match self.client.delete(key, &DeleteOptions::default()).await {
                 Err(error) if !error.is_not_found() => {
-                    return Err(RebootError::store("leave another group")(error));
+                    return Err(RebootError::store("leave the previous reboot group")(error));
                 }
                 _ => {}
             }

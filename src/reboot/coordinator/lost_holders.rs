@@ -77,7 +77,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         match self.client.get(key, &GetOptions::linearizable()).await {
             Ok(_) => Ok(true),
             Err(error) if error.is_not_found() => Ok(false),
-            Err(cause) => Err(RebootError::store("look for a machine that holds the lock")(cause)),
+            Err(cause) => Err(RebootError::store("check whether a lock holder is present")(cause)),
         }
     }
 }

@@ -177,7 +177,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                         self.reset_absences().await;
                     }
                     tracing::warn!(%error, delay = ?retry_delay, "reboot coordinator step failed; retrying");
-                    notify::status(&format!("trying again in {retry_delay:?}: {error}"));
+                    notify::status(&format!("retrying in {retry_delay:?}: {error}"));
                     tokio::time::sleep(retry_delay).await;
                     retry_delay = (2 * retry_delay).min(MAX_RETRY_DELAY);
                 }
@@ -189,7 +189,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn verify_id_claim(&self) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         let found = claim::find_presence(&self.client, &self.id, &boot_id, false).await;
-        let found = found.map_err(RebootError::store("read whose this machine's id is"))?;
+        let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
         if found.is_some_and(|found| matches!(found.owner, PresenceOwner::OtherBoot(_))) {
             claim::resolve_ownership(&self.client, &self.id, &boot_id, false).await?;
         }
@@ -235,7 +235,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         boot_id: &str,
     ) -> Result<Option<ActiveReboot>, RebootError> {
         let Some(active) = reboot else {
-            notify::status("no reboot is wanted");
+            notify::status("no reboot is pending");
             return Ok(Some(self.wait_for_request(boot_id).await?));
         };
         notify::status(&format!("{}: {}", active.record.phase, active.record.reason));
@@ -312,7 +312,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.publish_info(None).await
             };
             if let Err(error) = refresh.await {
-                tracing::warn!(%error, "cannot update the member record; reboot status may be stale");
+                tracing::warn!(%error, "cannot update this machine's rebootd record; reboot status may be stale");
                 tokio::time::sleep(MAX_RETRY_DELAY).await;
             }
         }
@@ -363,7 +363,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if is_reported && !reboot.needs_write {
             return Ok(());
         }
-        tracing::info!(phase = %reboot.record.phase, "reboot: {} waits: {waits_for}", reboot.record.phase);
+        tracing::info!(phase = %reboot.record.phase, reason = %waits_for, "reboot is waiting");
         notify::status(&format!("{}: {waits_for}", reboot.record.phase));
         reboot.record.waits_for = Some(waits_for.to_string());
         reboot.record.ready = ready;
@@ -381,7 +381,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Probes the store's members from this machine.
     async fn probe_members(&self) -> Result<Vec<super::health::StoreMemberHealth>, RebootError> {
         let addresses = self.host.addresses()?;
-        probe_members(&self.client, &addresses).await.map_err(RebootError::store("ask the store's members"))
+        probe_members(&self.client, &addresses).await.map_err(RebootError::store("probe the store members"))
     }
 
     /// Waits for a watch event or error. The caller must reread the key.

@@ -48,7 +48,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                         return Ok(RebootEvent::Healthy);
                     }
                     let remaining = self.settings.settle - healthy_for;
-                    self.set_waiting(reboot, "it is well, and has to be for a while yet").await?;
+                    self.set_waiting(reboot, "healthy; waiting for the settle period to end").await?;
                     tokio::time::sleep(remaining.min(self.settings.check_interval)).await;
                 }
                 Some(HealthProblem { reason, is_permanent }) => {
@@ -81,7 +81,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(argv) = &self.settings.notify_command
             && let Err(failure) = self.run_configured_command("notify", argv, why).await
         {
-            tracing::error!(error = %failure, "notify_command failed; the stopped roll-out was not reported");
+            tracing::error!(error = %failure, "notify_command failed; the stopped rollout was not reported");
         }
         Ok(())
     }
@@ -118,9 +118,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn describe_unstarted_unit(&self) -> Result<Option<String>, RebootError> {
         let store_error = RebootError::store;
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
-        let assignments = assignments.map_err(store_error("read what this machine has to do"))?;
+        let assignments = assignments.map_err(store_error("read this machine's assignments"))?;
         let unit_states = self.client.read_tree(&model::unit_states_dir(&self.id)).await;
-        let unit_states = unit_states.map_err(store_error("read how this machine's units are"))?;
+        let unit_states = unit_states.map_err(store_error("read this machine's unit states"))?;
         for (key, file) in &assignments.files {
             let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
@@ -134,8 +134,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Some(state) if state.refused => {}
                 // The system state check covers failed units, which may have failed before the reboot too.
                 Some(state) if state.finished || matches!(state.active.as_str(), "active" | "failed") => {}
-                Some(state) => return Ok(Some(format!("{unit} is {} yet", state.active))),
-                None => return Ok(Some(format!("{unit} is yet to start"))),
+                Some(state) => return Ok(Some(format!("{unit} is still {}", state.active))),
+                None => return Ok(Some(format!("{unit} has not started yet"))),
             }
         }
         Ok(None)

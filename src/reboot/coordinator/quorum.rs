@@ -52,7 +52,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<BTreeSet<String>, RebootError> {
         let records = self.client.read_tree(REBOOT).await;
-        let records = records.map_err(RebootError::store("list the records of reboots"))?;
+        let records = records.map_err(RebootError::store("list the reboot records"))?;
         let mut rebooting: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
         // Machines without a recorded store member. Their members are found by address.
         let mut member_unknown = BTreeSet::new();
@@ -99,7 +99,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let addresses: BTreeSet<IpAddr> =
             infos.flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok()).collect();
         let members: Vec<MemberInfo> =
-            self.client.members().await.map_err(RebootError::store("ask for the members"))?;
+            self.client.members().await.map_err(RebootError::store("list the store members"))?;
         Ok(members_at(&members, &addresses).await)
     }
 }

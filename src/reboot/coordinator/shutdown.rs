@@ -63,7 +63,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 continue;
             }
             if reboot.record.fleetlock {
-                self.set_ready_waiting(reboot, "for the program that asked through FleetLock to reboot it")
+                self.set_ready_waiting(reboot, "waiting for the FleetLock client to reboot the machine")
                     .await?;
                 continue;
             }
@@ -86,8 +86,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
             reboot.is_shutdown_requested = true;
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
-            self.set_waiting(reboot, &format!("the machine was to go down {minutes} min ago and still runs"))
-                .await?;
+            self.set_waiting(
+                reboot,
+                &format!("shutdown was requested {minutes} min ago, but the machine is still running"),
+            )
+            .await?;
         }
     }
 

@@ -130,7 +130,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         };
         Some(RebootTrigger {
             fingerprint,
-            name: format!("it is time by the schedule ({})", schedule.calendar),
+            name: format!("scheduled reboot ({})", schedule.calendar),
             scope: RebootScope::All,
         })
     }
@@ -139,8 +139,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn command_trigger(&self) -> Option<RebootTrigger> {
         let (argv, status, interval) = self.settings.trigger.as_ref()?;
         let is_triggered = self.cached_exit_status("trigger", argv, *interval).await == Some(*status);
-        let name = format!("{} says so", argv.join(" "));
-        let fingerprint = TriggerFingerprint { content: unitfile::hash(&name), modified: 0 };
+        // Stored fingerprints hash this text, so it must not change.
+        let name = format!("triggered by {}", argv.join(" "));
+        let hashed_text = format!("{} says so", argv.join(" "));
+        let fingerprint = TriggerFingerprint { content: unitfile::hash(&hashed_text), modified: 0 };
         is_triggered.then_some(RebootTrigger { fingerprint, name, scope: RebootScope::All })
     }
 
@@ -182,14 +184,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     TriggerDecision::Reboot => return Ok(()),
                     TriggerDecision::AlreadyHandled => {
                         format!(
-                            "{name}, and did before the reboot for it: take the cause away, or ask by hand"
+                            "{name}; ignored because the last reboot did not clear this trigger: clear it, or run \
+                             `muster reboot request`"
                         )
                     }
                     TriggerDecision::TooSoon(_) => {
-                        format!("{name}, less than an hour after a reboot for such")
+                        format!(
+                            "{name}; postponed because the last automatic reboot was less than an hour ago"
+                        )
                     }
                     TriggerDecision::DailyLimit => {
-                        format!("{name}, and there were enough reboots for such today")
+                        format!("{name}; postponed because the daily limit of automatic reboots is reached")
                     }
                 };
                 ignore_reason.get_or_insert(why);

@@ -142,7 +142,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let ahead = queue::machines_ahead(&reboots, &self.id, reboot.record.since, free, free_for);
             if !ahead.is_empty() && !snapshot.semaphore.is_held_by(&self.id) {
                 let names = ahead.iter().map(|id| id.as_str()).collect::<Vec<_>>().join(", ");
-                self.set_ready_waiting(reboot, &format!("these have waited for longer: {names}")).await?;
+                self.set_ready_waiting(reboot, &format!("queued behind {names}")).await?;
                 tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
                 continue;
             }
@@ -201,7 +201,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             Err(error) => return Ok(Err((error.to_string(), retry_delay))),
         };
         if health::is_transitional(&state) {
-            return Ok(Err((format!("systemd says {state}"), retry_delay)));
+            return Ok(Err((format!("the system state is {state}"), retry_delay)));
         }
         if let Some(inhibitor) = self.describe_inhibitors().await? {
             return Ok(Err((inhibitor, retry_delay)));

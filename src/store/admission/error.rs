@@ -13,15 +13,16 @@ use crate::trust::authority::AuthorityError;
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionError {
     #[error(
-        "no such token is known here: it has ended, or is another cluster's; make another one on a machine that has joined \
-         (muster token create)"
+        "unknown token: it has expired or belongs to another cluster; run `muster token create` on a cluster machine \
+         to get a new one"
     )]
     UnknownToken,
     #[error(transparent)]
     TokenUnusable(#[from] TokenRejection),
     /// The clocks differ too much for certificate validity periods to work.
     #[error(
-        "it is {theirs} by the clock of this machine and {ours} by the cluster's: set it (timedatectl set-ntp true)"
+        "clock skew is too large: this machine's time is {theirs}, the cluster's is {ours}; run `timedatectl set-ntp \
+         true`"
     )]
     ClockSkew {
         /// Time on the joining machine.
@@ -30,8 +31,8 @@ pub enum AdmissionError {
         ours: RecordTime,
     },
     #[error(
-        "machine {id} is here already and alive: {hostname}. Two machines must not have one id; if this one was copied from \
-         that one: rm /etc/machine-id && systemd-machine-id-setup, reboot, and join again"
+        "machine ID {id} is already in use by running machine {hostname}. If this machine is a clone of it, run `rm \
+         /etc/machine-id && systemd-machine-id-setup`, reboot, and join again"
     )]
     MachineIdInUse {
         id: MachineId,
@@ -40,8 +41,8 @@ pub enum AdmissionError {
     },
     /// A machine with the same id already runs a store node.
     #[error(
-        "a machine with the id {id} is a member of the store already, and was let in before with other keys. If that is this one, set up \
-         anew: take the old one out on another machine (muster machine remove {id}), and join again"
+        "machine ID {id} belongs to a store member that joined with different keys. If this machine was reinstalled, \
+         run `muster machine remove {id}` on another machine, then join again"
     )]
     StoreNodeExists { id: MachineId },
     /// The machine was removed.
@@ -50,26 +51,25 @@ pub enum AdmissionError {
     )]
     Revoked,
     /// The client's certificate has expired and can only be used to request its renewal.
-    #[error("the certificate that was shown has expired: renew it first (muster cert renew)")]
+    #[error("the client certificate has expired; run `muster cert renew` first")]
     CertificateExpired,
     /// The certificate's user was deleted.
-    #[error("there is no user {name} any more")]
+    #[error("user {name} no longer exists")]
     NoUser {
         /// Common name of the certificate.
         name: String,
     },
-    #[error(
-        "the certificate that was shown was not signed by the cluster's own authority: who signed it renews it"
-    )]
+    #[error("the client certificate was not signed by the cluster CA; renew it with the CA that issued it")]
     ForeignCa,
     /// The certificate has a valid CA signature, but the cluster has no record of issuing it or has since replaced it.
     #[error(
-        "the certificate that was shown was not given by this cluster, or was replaced: it is another's copy, or was made with a copy of the \
-         authority's key. If this machine has no other: muster leave --force, and muster join with a new token"
+        "the client certificate was not issued by this cluster, or was replaced: it may be a copy, or signed with a \
+         copy of the CA key. If this machine has no other certificate, run `muster leave --force`, then `muster join` \
+         with a new token"
     )]
     NotIssuedHere,
     /// This node cannot read the CA certificate or key.
-    #[error("this node of the store signs no certificates: {} cannot be read ({cause})", path.display())]
+    #[error("this store node cannot sign certificates: cannot read {}: {cause}", path.display())]
     NoAuthority {
         path: PathBuf,
         #[source]
@@ -81,13 +81,13 @@ pub enum AdmissionError {
     /// The CA failed to sign.
     #[error("{0}")]
     Authority(#[source] AuthorityError),
-    #[error("the record {key} cannot be read: {cause}")]
+    #[error("cannot parse record {key}: {cause}")]
     Record { key: String, cause: serde_json::Error },
     /// Every compare-and-swap attempt lost to a concurrent write.
-    #[error("too many machines join at once: try again")]
+    #[error("too many machines are joining at once; try again")]
     Contended,
     /// Generating or hashing the password of the machine's user failed.
-    #[error("the machine's user cannot be made: {0}")]
+    #[error("cannot create the machine's user: {0}")]
     User(String),
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -146,5 +146,5 @@ fn encode_record(value: &impl Serialize) -> Vec<u8> {
 
 /// Parses a record key. Cannot fail, because these keys consist of constants, hashes and ids.
 fn parse_record_key(key: &str) -> Key {
-    Key::parse(key.as_bytes()).expect("a key of the model is a key")
+    Key::parse(key.as_bytes()).expect("record keys are valid")
 }

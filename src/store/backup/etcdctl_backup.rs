@@ -7,7 +7,7 @@ use crate::raft;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CopyDataDirError {
-    #[error("{0} holds data of etcd: copy it with etcd's own etcdctl")]
+    #[error("{0} contains etcd data: copy it with etcd's own etcdctl")]
     Etcd(PathBuf),
     /// An I/O error occurred, or a running node uses the directory.
     #[error("cannot copy {from}: {cause}")]

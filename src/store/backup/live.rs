@@ -49,7 +49,7 @@ pub struct BackupStream {
 type BackupChunk = (Bytes, bool);
 
 #[derive(Debug, thiserror::Error)]
-#[error("the backup was given up before its end")]
+#[error("the backup was aborted")]
 pub struct BackupAborted;
 
 impl BackupStream {
@@ -66,9 +66,9 @@ impl BackupStream {
 
 #[derive(Debug, thiserror::Error)]
 enum BackupAbortReason {
-    #[error("its reader has gone")]
+    #[error("the client disconnected")]
     Disconnected,
-    #[error("its reader takes less than {} KiB/s", MIN_BYTES_PER_SECOND >> 10)]
+    #[error("the client reads slower than {} KiB/s", MIN_BYTES_PER_SECOND >> 10)]
     Slow,
     #[error(transparent)]
     Failed(#[from] BackupError),
@@ -83,7 +83,9 @@ impl Drop for LiveBackup {
 
 #[derive(Debug, thiserror::Error)]
 pub enum LiveBackupError {
-    #[error("{MAX_CONCURRENT_BACKUPS} backups are being taken from this node already: ask another, or wait")]
+    #[error(
+        "{MAX_CONCURRENT_BACKUPS} backups are already running on this node; use another node or retry later"
+    )]
     Busy,
     #[error(transparent)]
     Store(#[from] StoreError),

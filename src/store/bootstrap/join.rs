@@ -21,13 +21,13 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum JoinError {
     #[error(
         "no member of the cluster has the peer URL {mine}: add this node first (muster member add, or etcdctl member \
-         add), start it with --join, or found a new cluster with --initial-cluster-state new"
+         add), start it with --join, or bootstrap a new cluster with --initial-cluster-state new"
     )]
     NotAMember {
         /// This node's peer URLs.
         mine: String,
     },
-    #[error("no member of the cluster answers at {asked}: {problem}")]
+    #[error("no cluster member is reachable at {asked}: {problem}")]
     NoResponse {
         /// The peer URLs that were tried.
         asked: String,
@@ -36,13 +36,13 @@ pub enum JoinError {
     },
     /// Auth is enabled, and this node may not add members.
     #[error(
-        "the cluster does not take this node: {0}. Give --join the name and password of a user who may change members, \
-         in the URL or as MUSTER_USERNAME and MUSTER_PASSWORD, or add this node first (muster member add)"
+        "cannot join the cluster: {0}. Pass the credentials of a user with permission to change members, in the \
+         --join URL or as MUSTER_USERNAME and MUSTER_PASSWORD, or add this node first (muster member add)"
     )]
     Denied(String),
-    #[error("this Muster is too old for the cluster: {0}")]
+    #[error("this Muster version is too old for the cluster: {0}")]
     TooOld(String),
-    #[error("the cluster does not take this node: {0}")]
+    #[error("cannot join the cluster: {0}")]
     Refused(String),
 }
 
@@ -168,7 +168,7 @@ async fn try_ensure_member(
     let own_urls = &settings.advertise_peer;
     let Some(member_statuses) = client.member_statuses().await? else {
         // Stop before adding the node, because etcd would count it towards its quorum.
-        let message = "what answers there is not Muster".into();
+        let message = "the server at the --join URL is not Muster".into();
         return Err(ClientError::Http { status: 404, message });
     };
     let members = member_statuses.members.into_iter().map(|status| status.member);

@@ -21,11 +21,11 @@ pub enum OfflineBackupError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     /// Reading the backup file failed.
-    #[error("it cannot be read: {0}")]
+    #[error("cannot read the backup: {0}")]
     Read(io::Error),
-    #[error("cannot read the data folder {folder}: {cause}")]
+    #[error("cannot read the data directory {folder}: {cause}")]
     ReadDataDir { folder: PathBuf, cause: io::Error },
-    #[error("cannot make the data folder {folder}: {cause}")]
+    #[error("cannot create the data directory {folder}: {cause}")]
     CreateDataDir { folder: PathBuf, cause: io::Error },
 }
 
@@ -107,7 +107,7 @@ pub fn restore_data_dir(
         summary.required_version,
         |add_chunk| {
             let read = read_backup(input, |chunk| add_chunk(chunk).map_err(OfflineBackupError::from))?;
-            let changed = || BackupError::Damaged { what: "it changed while it was read".into() };
+            let changed = || BackupError::Damaged { what: "the file changed while being read".into() };
             (read == *summary).then_some(()).ok_or_else(|| changed().into())
         },
     )?;

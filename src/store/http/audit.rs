@@ -12,7 +12,7 @@ use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
 use crate::store::{ProposalResult, Store, StoreError};
 
 /// Error for a human user whose change cannot be audited.
-const QUEUE_FULL_MESSAGE: &str = "the log takes no line of who changes what: nothing was changed";
+const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
 
 /// Audit entry of a request in progress. It is logged on drop, so cancelled requests are logged too.
 pub struct PendingAuditEntry<'a> {

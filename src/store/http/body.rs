@@ -88,8 +88,8 @@ impl BodyError {
     pub fn status(&self) -> (StatusCode, Option<&'static str>) {
         match self {
             Self::TooLarge | Self::Truncated => (StatusCode::BAD_REQUEST, None),
-            Self::TimedOut => (StatusCode::REQUEST_TIMEOUT, Some("the body of the request took too long")),
-            Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, Some("too many large requests are under way")),
+            Self::TimedOut => (StatusCode::REQUEST_TIMEOUT, Some("timed out reading the request body")),
+            Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, Some("too many large requests are in progress")),
         }
     }
 }
@@ -278,14 +278,14 @@ impl StallTimer {
 
 #[derive(Debug, thiserror::Error)]
 pub enum BodyStreamError<E> {
-    #[error("the body of a request broke off")]
+    #[error("the request body is truncated")]
     Truncated(#[source] E),
-    #[error("the body of a request did not come")]
+    #[error("the request body stalled")]
     TimedOut(#[source] BodyTimeout),
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the body of a request took too long")]
+#[error("timed out reading the request body")]
 pub struct BodyTimeout;
 
 /// Whether any error in the source chain is a [`BodyTimeout`].
@@ -379,7 +379,7 @@ impl SharedBody {
     /// Drains the body after the handler has run, and adds `Connection: close` if that fails.
     pub async fn drain(self, headers: &HeaderMap, response: &mut Response) {
         let (begun, ended) = {
-            let state = self.0.lock().expect("lent body lock poisoned");
+            let state = self.0.lock().expect("request body lock poisoned");
             (state.begun, state.ended)
         };
         let mut rest = pin!(data_stream(self));
@@ -396,7 +396,7 @@ impl Body for SharedBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let mut state = self.0.lock().expect("lent body lock poisoned");
+        let mut state = self.0.lock().expect("request body lock poisoned");
         if state.ended {
             return Poll::Ready(None);
         }

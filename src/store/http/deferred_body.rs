@@ -23,6 +23,6 @@ impl DeferredBodySlot {
     }
 
     pub fn take(self) -> Option<DeferredBody> {
-        self.0.lock().expect("handed over work lock poisoned").take()
+        self.0.lock().expect("deferred body lock poisoned").take()
     }
 }

@@ -75,11 +75,14 @@ pub struct HttpMetrics {
 
 impl HttpMetrics {
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
-        let opts = Opts::new("muster_http_requests_total", "Requests answered; watches when accepted.");
+        let opts = Opts::new(
+            "muster_http_requests_total",
+            "HTTP requests served. Watches are counted when accepted.",
+        );
         let requests = register_metric(r, IntCounterVec::new(opts, &["route", "method", "status"])?)?;
         let opts = duration_options(
             "muster_http_request_duration_seconds",
-            "From the head of a request until its answer was ready; not for watches.",
+            "Time from receiving the request headers until the response is ready, excluding watches.",
             14,
         )?;
         let durations = register_metric(r, HistogramVec::new(opts, &["route"])?)?;
@@ -90,19 +93,19 @@ impl HttpMetrics {
             refused: new_counter(
                 r,
                 "muster_http_connections_refused_total",
-                "Connections refused because there were too many.",
+                "Connections refused at the connection limit.",
             )?,
             handshakes_failed: new_counter(
                 r,
                 "muster_tls_handshakes_failed_total",
-                "Connections refused at their handshake, or because one end spoke TLS and the other did not.",
+                "Failed TLS handshakes, including connections on which only one side used TLS.",
             )?,
             certificate_seconds: register_metric(
                 r,
                 IntGaugeVec::new(
                     Opts::new(
                         "muster_tls_certificate_seconds_left",
-                        "Seconds for which the certificate is good that this node shows.",
+                        "Seconds until the listener's certificate expires.",
                     ),
                     &["listener"],
                 )?,
@@ -110,17 +113,17 @@ impl HttpMetrics {
             head_timeouts: new_counter(
                 r,
                 "muster_http_head_timeouts_total",
-                "Connections closed because the head of a request took too long.",
+                "Connections closed because reading the request headers timed out.",
             )?,
             slow_readers: new_counter(
                 r,
                 "muster_http_slow_readers_total",
-                "Connections closed because the reader of a large answer was too slow.",
+                "Connections closed because the client read a large response too slowly.",
             )?,
             busy: new_counter(
                 r,
                 "muster_http_busy_total",
-                "Requests refused because too many large ones were under way.",
+                "Requests refused because too many large requests were in progress.",
             )?,
         })
     }

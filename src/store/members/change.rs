@@ -128,13 +128,13 @@ impl Store {
             return Ok(None);
         }
         if alive.is_empty() {
-            let reason = "no member would be left that votes and runs: start or promote another one first";
+            let reason = "no running voter would remain: start or promote another member first";
             return Err(StoreError::FailedPrecondition(reason.into()));
         }
         let (alive, all, needed) = (alive.len(), voters.len(), voters.len() / 2 + 1);
         let reason = format!(
-            "without member {id:x} only {alive} of {all} voters would be running, and {needed} are needed: start or \
-             remove those that do not run first, or use --force"
+            "without member {id:x} only {alive} of {all} voters would be running, but a quorum needs {needed}: start \
+             or remove the unreachable voters first, or use --force"
         );
         Ok(Some(reason))
     }

@@ -78,13 +78,13 @@ impl StoreMetrics {
         let reads = register_outcome_counters(
             r,
             "etcd_debugging_store_reads",
-            "Reads of keys from this node, by kind.",
-            "reads of keys",
+            "Key reads served by this node, by action.",
+            "key reads",
         )?;
         let writes = register_outcome_counters(
             r,
             "etcd_debugging_store_writes",
-            "Writes applied by this node, by kind.",
+            "Writes applied by this node, by action.",
             "writes",
         )?;
         let for_action = |pair: &[IntCounterVec; 2], kind: &str| OutcomeCounters {
@@ -101,36 +101,32 @@ impl StoreMetrics {
             proposals_pending: new_gauge(
                 r,
                 "etcd_server_proposals_pending",
-                "Writes that wait for their result.",
+                "Writes waiting for their result.",
             )?,
             proposals_failed: new_counter(
                 r,
                 "etcd_server_proposals_failed_total",
-                "Writes that got no result in time.",
+                "Writes that timed out without a result.",
             )?,
             reads_failed: new_counter(
                 r,
                 "etcd_server_read_indexes_failed_total",
-                "Linearizable reads that were not possible in time.",
+                "Linearizable reads that timed out.",
             )?,
             gets: for_action(&reads, "get"),
             recursive_gets: for_action(&reads, "getRecursive"),
-            expires: new_counter(r, "etcd_debugging_store_expires_total", "Keys that ran out.")?,
+            expires: new_counter(r, "etcd_debugging_store_expires_total", "Number of expired keys.")?,
             watch_requests: new_counter(r, "etcd_debugging_store_watch_requests_total", "Watch requests.")?,
             watches_refused: new_counter(
                 r,
                 "muster_watch_refused_total",
-                "Watches not accepted because there were too many.",
+                "Watches refused at the max_watchers limit.",
             )?,
-            events_sent: new_counter(
-                r,
-                "muster_watch_events_total",
-                "Times that a watcher was told of an event live.",
-            )?,
+            events_sent: new_counter(r, "muster_watch_events_total", "Events delivered live to watchers.")?,
             fanout_overflows: new_counter(
                 r,
                 "muster_watch_skipped_total",
-                "Times that too much waited to be told: watchers went on from the history.",
+                "Overflows of the watch event queue, after which watchers resume from the history.",
             )?,
             watches_stalled: closed_watches.with_label_values(&["stalled"]),
             watches_cleared: closed_watches.with_label_values(&["cleared"]),
@@ -174,7 +170,7 @@ fn register_outcome_counters(
     let failed = register_counter_vec(
         registry,
         &format!("{name}_failed_total"),
-        &format!("Refused {operation}, by kind."),
+        &format!("Failed {operation}, by action."),
         "action",
     )?;
     Ok([succeeded, failed])

@@ -38,39 +38,73 @@ pub struct StoreGauges {
 impl StoreGauges {
     /// Registers the store's gauges and the process metrics.
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
-        let info = IntGaugeVec::new(Opts::new("muster_build_info", "1, with the version."), &["version"])?;
+        let info = IntGaugeVec::new(
+            Opts::new("muster_build_info", "Always 1, labelled with the Muster version."),
+            &["version"],
+        )?;
         register_metric(r, info)?.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
-        let matched = Opts::new("muster_raft_matched_index", "On the leader: how far a member's log agrees.");
+        let matched = Opts::new(
+            "muster_raft_matched_index",
+            "Highest log index replicated to each member. Reported only by the leader.",
+        );
         Ok(Self {
             process: ProcessMetrics::new(r)?,
             has_leader: new_gauge(r, "etcd_server_has_leader", "1 if a leader is known.")?,
-            is_leader: new_gauge(r, "etcd_server_is_leader", "1 if this member leads.")?,
-            is_learner: new_gauge(r, "etcd_server_is_learner", "1 if this member has no vote.")?,
+            is_leader: new_gauge(r, "etcd_server_is_leader", "1 if this member is the leader.")?,
+            is_learner: new_gauge(r, "etcd_server_is_learner", "1 if this member is a learner.")?,
             committed: new_gauge(
                 r,
                 "etcd_server_proposals_committed_total",
-                "The last index known committed.",
+                "Highest Raft log index known to be committed.",
             )?,
             applied: new_gauge(r, "etcd_server_proposals_applied_total", "The last index applied.")?,
-            term: new_gauge(r, "muster_raft_term", "Raft's term.")?,
+            term: new_gauge(r, "muster_raft_term", "Current Raft term.")?,
             last_log: new_gauge(r, "muster_raft_last_log_index", "The last index of the log.")?,
             snapshot: new_gauge(r, "muster_raft_snapshot_index", "The last index in the newest snapshot.")?,
             matched: register_metric(r, IntGaugeVec::new(matched, &["To"])?)?,
             log_size: new_gauge(r, "muster_disk_log_size_bytes", "Bytes of the log on disk.")?,
             snapshot_size: new_gauge(r, "muster_disk_snapshot_size_bytes", "Bytes of the newest snapshot.")?,
-            watchers: new_gauge(r, "etcd_debugging_store_watchers", "Watches that wait on this node.")?,
-            history_events: new_gauge(r, "muster_history_events", "Changes that are remembered.")?,
-            history_bytes: new_gauge(r, "muster_history_bytes", "Bytes that they take, about.")?,
-            history_oldest: new_gauge(r, "muster_history_oldest_index", "The oldest index to watch from.")?,
-            files: new_gauge(r, "muster_keyspace_files", "Files.")?,
-            directories: new_gauge(r, "muster_keyspace_directories", "Directories without the root.")?,
-            keys_with_ttl: new_gauge(r, "muster_keyspace_ttl_keys", "Files and directories with a TTL.")?,
+            watchers: new_gauge(r, "etcd_debugging_store_watchers", "Active watches on this node.")?,
+            history_events: new_gauge(r, "muster_history_events", "Number of events in the watch history.")?,
+            history_bytes: new_gauge(
+                r,
+                "muster_history_bytes",
+                "Approximate size of the watch history in bytes.",
+            )?,
+            history_oldest: new_gauge(
+                r,
+                "muster_history_oldest_index",
+                "Oldest index from which a watch can start.",
+            )?,
+            files: new_gauge(r, "muster_keyspace_files", "Number of keys, excluding directories.")?,
+            directories: new_gauge(
+                r,
+                "muster_keyspace_directories",
+                "Number of directories, excluding the root.",
+            )?,
+            keys_with_ttl: new_gauge(
+                r,
+                "muster_keyspace_ttl_keys",
+                "Number of keys and directories with a TTL.",
+            )?,
             bytes: new_gauge(r, "muster_keyspace_bytes", "Bytes of all keys and values.")?,
             index: new_gauge(r, "muster_keyspace_index", "The store's index.")?,
             connections: new_gauge(r, "muster_http_connections", "Client connections.")?,
-            connections_limit: new_gauge(r, "muster_http_connections_limit", "How many there may be.")?,
-            large_bodies: new_gauge(r, "muster_http_large_bodies_bytes", "Room that large requests take.")?,
-            large_responses: new_gauge(r, "muster_http_large_answers", "Large answers that are being sent.")?,
+            connections_limit: new_gauge(
+                r,
+                "muster_http_connections_limit",
+                "Maximum number of client connections.",
+            )?,
+            large_bodies: new_gauge(
+                r,
+                "muster_http_large_bodies_bytes",
+                "Memory reserved for large request bodies, in bytes.",
+            )?,
+            large_responses: new_gauge(
+                r,
+                "muster_http_large_answers",
+                "Large responses currently being sent.",
+            )?,
         })
     }
 

@@ -42,15 +42,14 @@ impl ProcessMetrics {
     /// Updates the metrics from `/proc`.
     pub fn update(&self) -> io::Result<()> {
         let stat = fs::read_to_string("/proc/self/stat")?;
-        let stat =
-            ProcStat::parse(&stat).ok_or_else(|| io::Error::other("/proc/self/stat cannot be read"))?;
+        let stat = ProcStat::parse(&stat).ok_or_else(|| io::Error::other("cannot parse /proc/self/stat"))?;
         let tick = sysconf_value(SysconfVar::CLK_TCK)?;
         let page = sysconf_value(SysconfVar::PAGE_SIZE)?;
-        #[expect(clippy::cast_precision_loss, reason = "a processor's time in ticks is far from 2^52")]
+        #[expect(clippy::cast_precision_loss, reason = "CPU time in ticks stays far below 2^52")]
         let seconds = stat.ticks as f64 / tick as f64;
         {
             // Lock, so that concurrent scrapes do not both add the same CPU time.
-            let cpu = self.cpu.lock().expect("adding to a counter does not panic");
+            let cpu = self.cpu.lock().expect("CPU counter lock poisoned");
             cpu.inc_by((seconds - cpu.get()).max(0.0));
         }
         let (max_files, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
@@ -100,12 +99,12 @@ impl ProcStat {
 /// Parses the boot time, in seconds since 1970, from the contents of `/proc/stat`.
 fn boot_time(stat: &str) -> io::Result<u64> {
     let time = stat.lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
-    time.ok_or_else(|| io::Error::other("/proc/stat does not say when the machine was booted"))
+    time.ok_or_else(|| io::Error::other("boot time not found in /proc/stat"))
 }
 
 fn sysconf_value(variable: SysconfVar) -> io::Result<u64> {
     let value = sysconf(variable)?.and_then(|value| u64::try_from(value).ok()).filter(|value| *value > 0);
-    value.ok_or_else(|| io::Error::other(format!("the system does not say its {variable:?}")))
+    value.ok_or_else(|| io::Error::other(format!("sysconf returned no value for {variable:?}")))
 }
 
 #[cfg(test)]

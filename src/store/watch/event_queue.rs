@@ -66,7 +66,7 @@ struct EventQueueState {
 
 impl EventQueue {
     fn state(&self) -> MutexGuard<'_, EventQueueState> {
-        self.0.lock().expect("mailbox lock poisoned")
+        self.0.lock().expect("event queue lock poisoned")
     }
 
     /// Queues an event, and ends the queue if it is the `is_last`. On overflow, ends the queue with `ContinueFromHistory`

@@ -78,7 +78,7 @@ impl FanoutState {
     /// Queues a batch, or records a gap if the queue is full.
     fn add(&mut self, batch: EventBatch, batch_bytes: u64) {
         // Stop the node, or watchers would silently keep stale data.
-        assert!(!self.failed, "the thread that tells watchers has panicked");
+        assert!(!self.failed, "the watch fan-out thread panicked");
         if let Some(FanoutItem::Gap { replaced }) = self.items.back_mut() {
             *replaced |= batch.replaced_after.is_some();
         } else if self.bytes > 0 && self.bytes + batch_bytes > MAX_QUEUED_BYTES {

@@ -374,7 +374,7 @@ impl WatcherHub {
             };
             let is_last = subscription.mode == WatchMode::One;
             let (_, is_open) = subscription.queue.push(&queued, is_last);
-            assert_ne!(is_open, is_last, "a mailbox took less than a pass may put into it");
+            assert_ne!(is_open, is_last, "the event queue must hold one pass over the history");
             subscription.next = event.index + 1;
             if is_last {
                 subscription.stage = SubscriptionStage::Done;

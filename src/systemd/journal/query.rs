@@ -51,7 +51,7 @@ pub enum JournalReadMode {
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// journalctl cannot be started or its output cannot be read.
-    #[error("journalctl cannot be run: {0}")]
+    #[error("cannot run journalctl: {0}")]
     Run(#[from] io::Error),
     /// journalctl rejected the query, such as an invalid pattern. Holds its stderr.
     #[error("{0}")]

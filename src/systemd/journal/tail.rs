@@ -61,7 +61,7 @@ async fn read_tail(such: &[&str]) -> Vec<String> {
     match tokio::time::timeout(JOURNALCTL_TIMEOUT, read).await {
         Ok(Ok(output)) => sanitize_lines(&String::from_utf8_lossy(&output.stdout)),
         Ok(Err(error)) => {
-            tracing::debug!(?such, %error, "cannot read a unit's last journal lines");
+            tracing::debug!(filter = ?such, %error, "cannot read a unit's last journal lines");
             Vec::new()
         }
         Err(_) => Vec::new(),

@@ -35,7 +35,7 @@ pub(super) struct JournalWaker {
 pub(super) fn prepare_follow(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
     static BELL: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
     let directory = Path::new(FOLLOW_DIR);
-    let mut shared = BELL.lock().expect("nobody panics with it");
+    let mut shared = BELL.lock().expect("journal waker lock poisoned");
     link_journals(directory, machine_id)?;
     if let Some(waker) = shared.upgrade() {
         return Ok((directory, waker));

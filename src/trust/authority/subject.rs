@@ -51,10 +51,10 @@ impl CertificateSubject {
     pub fn user(name: &str) -> Result<Self, AuthorityError> {
         let invalid = |reason| Err(AuthorityError::Name { name: name.into(), why: reason });
         if name.is_empty() || name.len() > MAX_COMMON_NAME_BYTES {
-            return invalid("it must have 1 to 64 bytes");
+            return invalid("it must be 1 to 64 bytes long");
         }
         if name == "root" {
-            return invalid("it stands for the command lines of root on members of the store");
+            return invalid("it is reserved for commands that root runs on store members");
         }
         if matches!(name, "." | "..")
             || name.chars().any(|c| c.is_control() || c.is_whitespace() || ":/".contains(c))
@@ -73,7 +73,7 @@ impl CertificateSubject {
         addresses: Vec<IpAddr>,
     ) -> Result<Self, AuthorityError> {
         let machine = |id: &str| {
-            let reason = "a machine's id has 32 hexadecimal digits (/etc/machine-id)";
+            let reason = "expected a machine ID of 32 hexadecimal digits (/etc/machine-id)";
             id.parse().map_err(|_| AuthorityError::Name { name: name.into(), why: reason })
         };
         match name.split_once(':') {
@@ -94,7 +94,7 @@ impl CertificateSubject {
             }
             Err(AuthorityError::Name {
                 name,
-                why: "a machine's id has 32 hexadecimal digits (/etc/machine-id)",
+                why: "expected a machine ID of 32 hexadecimal digits (/etc/machine-id)",
             })
         };
         match self {

@@ -47,9 +47,11 @@ fn error_text(error: &rustls::Error) -> String {
     match error {
         rustls::Error::AlertReceived(alert) => alert_text(*alert).into(),
         rustls::Error::InvalidCertificate(error) => certificate_error_text(error),
-        rustls::Error::NoCertificatesPresented => "no certificate was shown, and one is needed here".into(),
+        rustls::Error::NoCertificatesPresented => {
+            "a certificate is required, but the peer presented none".into()
+        }
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "the other end does not speak TLS".into()
+            "the peer does not use TLS".into()
         }
         rustls::Error::PeerIncompatible(reason) => {
             format!("no version or cipher suite in common ({reason:?})")
@@ -60,50 +62,48 @@ fn error_text(error: &rustls::Error) -> String {
 
 fn alert_text(alert: AlertDescription) -> &'static str {
     match alert {
-        AlertDescription::CertificateRequired => "the other end asks for a certificate, and none was shown",
+        AlertDescription::CertificateRequired => {
+            "the peer requires a client certificate, but none was presented"
+        }
         AlertDescription::CertificateExpired => {
-            "the other end says that the certificate shown to it is not valid now"
+            "the peer rejected our certificate as expired or not yet valid"
         }
-        AlertDescription::CertificateRevoked => {
-            "the other end says that the certificate shown to it was revoked"
-        }
-        AlertDescription::UnknownCA => {
-            "the other end does not trust the authority of the certificate shown to it"
-        }
-        AlertDescription::AccessDenied => "the other end does not let in who has this certificate",
+        AlertDescription::CertificateRevoked => "the peer rejected our certificate as revoked",
+        AlertDescription::UnknownCA => "the peer does not trust the CA that signed our certificate",
+        AlertDescription::AccessDenied => "the peer does not allow access with our certificate",
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
-        | AlertDescription::CertificateUnknown => "the other end does not take the certificate shown to it",
+        | AlertDescription::CertificateUnknown => "the peer rejected our certificate",
         AlertDescription::HandshakeFailure => {
-            "the other end refuses: no cipher suite in common, or it asks for a certificate"
+            "the peer refused the TLS handshake: no cipher suite in common, or a client certificate is required"
         }
-        AlertDescription::ProtocolVersion => "the other end speaks no version of TLS that is spoken here",
-        AlertDescription::InternalError => "the other end has failed inside",
-        _ => "the other end has broken off the handshake",
+        AlertDescription::ProtocolVersion => "no TLS version in common with the peer",
+        AlertDescription::InternalError => "the peer reported an internal TLS error",
+        _ => "the peer aborted the TLS handshake",
     }
 }
 
 fn certificate_error_text(error: &CertificateError) -> String {
     let reason = match error {
-        CertificateError::UnknownIssuer => "is not of an authority that is trusted here",
+        CertificateError::UnknownIssuer => "is not signed by a trusted CA",
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "is not valid yet: compare the clocks"
+            "is not valid yet; check the clocks of both machines"
         }
         CertificateError::Revoked => "was revoked",
         CertificateError::UnknownRevocationStatus => {
-            "is of an authority that no revocation list here answers for"
+            "has an unknown revocation status: no revocation list covers its CA"
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             "is for another host"
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "is not for this purpose (extended key usage)"
+            "is not valid for this purpose (extended key usage)"
         }
-        CertificateError::ApplicationVerificationFailure => "has a name that is not let in here",
-        error => return format!("the certificate of the other end cannot be taken: {error}"),
+        CertificateError::ApplicationVerificationFailure => "has a name that is not allowed",
+        error => return format!("the peer's certificate is invalid: {error}"),
     };
-    format!("the certificate of the other end {reason}")
+    format!("the peer's certificate {reason}")
 }
 
 #[cfg(test)]

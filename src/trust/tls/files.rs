@@ -36,7 +36,7 @@ impl FileStamps {
 fn read_limited(path: &Path) -> Result<Vec<u8>, TrustError> {
     let length = fs::metadata(path).map_err(TrustError::read_error(path))?.len();
     if length > MAX_FILE_BYTES {
-        return Err(TrustError::invalid_file(path, format!("has more than {} MiB", MAX_FILE_BYTES >> 20)));
+        return Err(TrustError::invalid_file(path, format!("is larger than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     fs::read(path).map_err(TrustError::read_error(path))
 }
@@ -46,9 +46,11 @@ pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tr
     let text = read_limited(path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match all {
-        Ok(all) if all.is_empty() => Err(TrustError::invalid_file(path, "holds no certificate (PEM)")),
+        Ok(all) if all.is_empty() => Err(TrustError::invalid_file(path, "contains no PEM certificate")),
         Ok(all) => Ok(all),
-        Err(error) => Err(TrustError::invalid_file(path, format!("holds no certificate (PEM): {error}"))),
+        Err(error) => {
+            Err(TrustError::invalid_file(path, format!("contains no valid PEM certificate: {error}")))
+        }
     }
 }
 
@@ -75,11 +77,14 @@ pub fn load_key_pair(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustErr
     if !has_key {
         return Err(missing_key_error(&files.key));
     }
-    Err(TrustError::invalid_file(&files.key, format!("is not the key of {}", files.cert.display())))
+    Err(TrustError::invalid_file(
+        &files.key,
+        format!("does not match the certificate {}", files.cert.display()),
+    ))
 }
 
 fn missing_key_error(path: &Path) -> TrustError {
-    TrustError::invalid_file(path, "holds no key (PEM, not encrypted)")
+    TrustError::invalid_file(path, "contains no unencrypted PEM private key")
 }
 
 /// Loads CRLs in the formats that etcd accepts: PEM, or a single list in DER. Fails if there is none.
@@ -89,7 +94,7 @@ pub fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static
     match lists {
         Ok(lists) if !lists.is_empty() => Ok(lists),
         _ if bytes.first() == Some(&0x30) => Ok(vec![bytes.into()]),
-        _ => Err(TrustError::invalid_file(path, "holds no revocation list (PEM or DER)")),
+        _ => Err(TrustError::invalid_file(path, "contains no revocation list (PEM or DER)")),
     }
 }
 
@@ -114,14 +119,15 @@ pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustEr
         roots.add_parsable_certificates(found.certs);
         if roots.is_empty() {
             let reason = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
-            let message =
-                format!("this system trusts no authority{reason}: install ca-certificates, or name one");
+            let message = format!(
+                "no system CA certificates found{reason}: install ca-certificates, or specify a CA file"
+            );
             return Err(TrustError::Setup(message));
         }
         return Ok(TrustedRoots { roots: Arc::new(roots), certificates: Vec::new(), earliest_expiry: None });
     };
     let unusable = |error: &dyn std::fmt::Display| {
-        TrustError::invalid_file(path, format!("holds a certificate that cannot be used: {error}"))
+        TrustError::invalid_file(path, format!("contains an unusable certificate: {error}"))
     };
     let (mut certificates, mut earliest_expiry) = (Vec::new(), None::<i64>);
     for certificate in load_certificates(path)? {
@@ -135,7 +141,7 @@ pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustEr
         certificates.push(certificate);
     }
     if certificates.is_empty() {
-        return Err(TrustError::invalid_file(path, "holds only authorities that have expired"));
+        return Err(TrustError::invalid_file(path, "contains only expired CA certificates"));
     }
     Ok(TrustedRoots { roots: Arc::new(roots), certificates, earliest_expiry })
 }

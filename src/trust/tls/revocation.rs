@@ -31,7 +31,7 @@ impl RevocationLists {
         let mut all = BTreeMap::<_, BTreeSet<_>>::new();
         for der in lists {
             let (_, list) = CertificateRevocationList::from_der(der)
-                .map_err(|error| format!("holds a bad revocation list: {error}"))?;
+                .map_err(|error| format!("contains an invalid revocation list: {error}"))?;
             let issuer = list.issuer().as_raw();
             let parsed = authorities.iter().filter_map(|der| X509Certificate::from_der(der).ok());
             let issuer_cas: Vec<_> =
@@ -39,7 +39,7 @@ impl RevocationLists {
             if !issuer_cas.is_empty()
                 && !issuer_cas.iter().any(|c| list.verify_signature(c.public_key()).is_ok())
             {
-                return Err(format!("holds a revocation list that is not signed by {}", list.issuer()));
+                return Err(format!("contains a revocation list that is not signed by {}", list.issuer()));
             }
             let revoked = list.iter_revoked_certificates().map(|revoked| revoked.raw_serial().to_vec());
             all.entry(issuer.to_vec()).or_default().extend(revoked);

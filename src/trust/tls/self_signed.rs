@@ -34,7 +34,7 @@ pub fn load_or_generate(directory: &Path, hosts: &[String], years: u32) -> Resul
         write_file(&pair.key, &key)?;
         write_file(&pair.cert, &cert)
     };
-    write().map_err(TrustError::read_error(directory))?;
+    write().map_err(|cause| TrustError::WriteSelfSigned { directory: directory.to_path_buf(), cause })?;
     Ok(pair)
 }
 

@@ -124,9 +124,9 @@ impl TlsServer {
     /// The handshake fails or times out, or too many handshakes are running. See [`super::describe_tls_error`].
     pub async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<MaybeTlsStream> {
         let Some(handshake) = self.0.handshakes.try_acquire(from) else {
-            return Err(io::Error::other("too many handshakes are under way"));
+            return Err(io::Error::other("too many TLS handshakes are in progress"));
         };
-        let timeout_error = || io::Error::new(io::ErrorKind::TimedOut, "the handshake took too long");
+        let timeout_error = || io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out");
         let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, from)).await;
         drop(handshake);
         match result.map_err(|_| timeout_error())? {
@@ -176,16 +176,14 @@ impl TlsServer {
         let refused = |reason: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         let grace = i64::try_from(tls.renewal_grace.as_secs()).unwrap_or(i64::MAX);
         if certificate.is_expired(clock::wall_time().as_second().saturating_sub(grace)) {
-            return refused("the certificate of the other end has expired");
+            return refused("the peer's certificate has expired");
         }
         if self.0.listener == ListenerKind::Peers && !tls.skip_address_check {
             let certificate = certificate.clone();
             let matched =
                 tokio::task::spawn_blocking(move || origin::matches_address(&certificate, from)).await;
             if !matched.unwrap_or_default() {
-                return refused(
-                    "the certificate of the other end is for other addresses than the one it comes from",
-                );
+                return refused("the peer's certificate does not match its source address");
             }
         }
         Ok(())
@@ -258,7 +256,7 @@ fn load_server_config(
     };
     let (material, errors) = TlsMaterial::read(paths, now, previous)?;
     let identity = material.identity.clone();
-    let identity = identity.ok_or_else(|| TrustError::Setup("there is no certificate to show".into()))?;
+    let identity = identity.ok_or_else(|| TrustError::Setup("no server certificate is configured".into()))?;
     let leaf = identity.cert.first().map(|leaf| Certificate::from_der(leaf)).transpose()?;
     let lifetime = leaf.map_or(ValidityPeriod { not_before: now, not_after: now }, |leaf| ValidityPeriod {
         not_before: leaf.not_before,

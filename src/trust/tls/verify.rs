@@ -44,7 +44,7 @@ pub fn server_verifier(
     material: &TlsMaterial,
 ) -> Result<ServerVerifier, TrustError> {
     let name = |name: &String| {
-        let unusable = |_| TrustError::Setup(format!("server_name \"{name}\" is no host name"));
+        let unusable = |_| TrustError::Setup(format!("invalid server_name \"{name}\": expected a host name"));
         ServerName::try_from(name.clone()).map_err(unusable)
     };
     let name = tls.server_name.as_ref().map(name).transpose()?;

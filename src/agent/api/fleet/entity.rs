@@ -106,10 +106,10 @@ pub fn format_options(options: &[UnitOption]) -> Result<String, String> {
     for UnitOption { name, section, value } in options {
         let is_plain = |text: &str| !text.is_empty() && !text.contains(char::is_control);
         if !is_plain(section) || section.contains(']') {
-            return Err(format!("\"{}\" is no name of a section", section.escape_debug()));
+            return Err(format!("invalid section name \"{}\"", section.escape_debug()));
         }
         if !is_plain(name) || name.contains('=') || name.starts_with(['[', '#', ';']) {
-            return Err(format!("\"{}\" is no name of an option", name.escape_debug()));
+            return Err(format!("invalid option name \"{}\"", name.escape_debug()));
         }
         let mut lines = value.split('\n');
         let last = lines.next_back().unwrap_or_default();
@@ -118,7 +118,10 @@ pub fn format_options(options: &[UnitOption]) -> Result<String, String> {
         let is_hidden = value.split('\n').skip(1).any(is_comment)
             || value.contains(|c: char| c.is_control() && !"\n\t".contains(c));
         if is_broken || is_hidden {
-            return Err(format!("{name}= has a value that breaks off or goes on in a line of its own"));
+            return Err(format!(
+                "invalid value of {name}=: it has a control character, an unescaped line break, a comment line or a \
+             trailing backslash"
+            ));
         }
         let index = *section_indexes.entry(section).or_insert_with(|| {
             sections.push((section, String::new()));

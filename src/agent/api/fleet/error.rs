@@ -40,7 +40,8 @@ impl AgentApiError {
 impl From<ClientError> for AgentApiError {
     fn from(error: ClientError) -> Self {
         if error.is_denied() {
-            let advice = "send a name and a password, or let [client] name those of somebody who may";
+            let advice =
+                "send a user name and password, or set the credentials of an authorized user in [client]";
             return Self::new(StatusCode::FORBIDDEN, format!("{error}: {advice}"));
         }
         tracing::warn!(%error, "store request failed; the agent API responds with 503");

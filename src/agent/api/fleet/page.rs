@@ -121,14 +121,14 @@ impl ListCache {
     }
 
     fn find(&self, list_id: u64) -> Option<Arc<SortedItems>> {
-        let cached = self.lists.lock().expect("nobody panics with it");
+        let cached = self.lists.lock().expect("list cache lock poisoned");
         let found =
             cached.iter().find(|cached| cached.list_id == list_id && cached.since.elapsed() < LIST_TTL)?;
         Some(found.list.clone())
     }
 
     fn insert(&self, list_id: u64, list: Arc<SortedItems>) {
-        let mut cached = self.lists.lock().expect("nobody panics with it");
+        let mut cached = self.lists.lock().expect("list cache lock poisoned");
         cached.retain(|cached| cached.since.elapsed() < LIST_TTL);
         if cached.iter().any(|cached| cached.list_id == list_id) {
             return;
@@ -144,7 +144,8 @@ impl ListCache {
 }
 
 fn random_list_id() -> Result<u64, AgentApiError> {
-    crate::random::u64().map_err(|error| AgentApiError::internal(format!("no chance is to be had: {error}")))
+    crate::random::u64()
+        .map_err(|error| AgentApiError::internal(format!("cannot generate a random page token: {error}")))
 }
 
 #[cfg(test)]

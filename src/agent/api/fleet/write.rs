@@ -76,7 +76,9 @@ pub async fn put_unit(
     }
     let unit = parse_unit_name(name)?;
     if unit.as_str().starts_with('_') {
-        return Err(AgentApiError::bad_request("a unit whose name begins with _ would be in no list"));
+        return Err(AgentApiError::bad_request(
+            "unit name cannot start with \"_\": the store hides such keys from listings",
+        ));
     }
     if let Some(reason) = reserved_reason(&unit) {
         return Err(AgentApiError::bad_request(format!("{unit} is refused: {reason}")));
@@ -107,7 +109,7 @@ pub async fn put_unit(
             text.record.desired = desired.unwrap_or(DesiredUnitState::Inactive);
             match registry::create_unit(client, &unit, text).await? {
                 Some(_) => Ok(StatusCode::CREATED),
-                None => Err(conflict_error("somebody else has just made that unit")),
+                None => Err(conflict_error("unit was created concurrently by another client")),
             }
         }
         (Some(stored), text) => update_unit(client, &unit, &stored, text, desired).await,
@@ -196,7 +198,7 @@ async fn reserve_budget_slots(
     let slots: Vec<BudgetSlot> = units.iter().map(slot).collect();
     budget::reserve_slots(client, &slots).await.map_err(|error| match error {
         BudgetError::Exhausted { .. } => conflict_error(format!(
-            "nothing was done: {error}; muster unit stop --force does it all the same"
+            "nothing was changed: {error}; run `muster unit stop --force` to override the budget"
         )),
         BudgetError::Store(error) => error.into(),
         error => AgentApiError::internal(error.to_string()),

@@ -156,7 +156,7 @@ fn read_entry(files: &SegmentFiles, index: u64, location: EntryLocation) -> io::
     let header = record::parse_intact(&bytes, number).filter(|header| header.index == index);
     if header.is_none() {
         let name = segment::file_name(location.segment);
-        let message = format!("entry {index} in {name} at byte {} cannot be read any more", location.offset);
+        let message = format!("entry {index} in {name} at byte {} is damaged", location.offset);
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     bytes.drain(..record::HEADER_BYTES);
@@ -248,7 +248,9 @@ impl Wal {
         for (index, bytes) in entries {
             if index != pending.state.log.next_entry() {
                 let expected = pending.state.log.next_entry();
-                return Err(io::Error::other(format!("entry {index} is appended where {expected} is next")));
+                return Err(io::Error::other(format!(
+                    "cannot append entry {index}: expected entry {expected}"
+                )));
             }
             pending.add_entry(index, &bytes);
             next = index + 1;
@@ -367,7 +369,7 @@ impl Wal {
 }
 
 fn thread_ended_error() -> io::Error {
-    io::Error::other("the log's disk thread has ended")
+    io::Error::other("the log flush thread has exited")
 }
 
 /// Records being assembled for the flush thread. Holds the log's lock so that jobs are queued in order.

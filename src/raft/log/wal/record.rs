@@ -204,7 +204,7 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
             .is_some_and(|header| header.number > number && header.durable >= number)
     };
     if later().any(proves_durable) {
-        return SegmentTail::Damaged("a later record proves that it was durable");
+        return SegmentTail::Damaged("unreadable, although a later record shows that it was flushed");
     }
     let tail = {
         let mut tail = Vec::new();
@@ -213,7 +213,7 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
     };
     let extent = match RecordHeader::parse(rest) {
         Some(header) if header.number != number => {
-            return SegmentTail::Damaged("another record than the next one stands here");
+            return SegmentTail::Damaged("unexpected sequence number");
         }
         Some(header) => Some(header.record_bytes()).filter(|span| *span <= rest.len()),
         None => later().find(|at| rest[*at..].starts_with(&tail)).map(|at| at + TRAILER_BYTES),
@@ -222,7 +222,7 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
         Some(extent)
             if rest[extent - TRAILER_BYTES..extent] == tail && !has_empty_sector(&rest[..extent], at) =>
         {
-            SegmentTail::Damaged("it was written whole and its checksum is wrong")
+            SegmentTail::Damaged("it was fully written, but its checksum is wrong")
         }
         Some(_) | None => SegmentTail::Torn,
     }

@@ -89,12 +89,12 @@ pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &
     let (last, flushed, file) = (log.next_record - 1, watermark.last_flushed(), watermark.path().display());
     corruption_error(
         &newest,
-        format!("it ends with record {last}, but {file} says that record {flushed} was flushed"),
+        format!("it ends with record {last}, but {file} shows that record {flushed} was flushed"),
     )
 }
 
 pub fn missing_log_error(fs: &dyn Filesystem) -> io::Error {
-    corruption_error(&fs.path(LOG_DIR), "all of it is missing, though this member has run")
+    corruption_error(&fs.path(LOG_DIR), "all segments are missing, although this member has run before")
 }
 
 #[derive(Debug, Default)]
@@ -115,7 +115,7 @@ pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
         } else if let Some(number) = file.strip_suffix(".log").and_then(|stem| stem.parse().ok()) {
             listing.segments.push(number);
         } else {
-            return Err(corruption_error(&fs.path(&name), "it is no segment"));
+            return Err(corruption_error(&fs.path(&name), "the file is not a log segment"));
         }
     }
     listing.segments.sort_unstable();
@@ -235,7 +235,10 @@ impl RecoveredLog {
         match self.segments.back() {
             Some(before) if was_durable => {
                 let before = path.with_file_name(base_name(before.number));
-                Err(corruption_error(&before, format!("it has lost its end from byte {} on", self.end.0)))
+                Err(corruption_error(
+                    &before,
+                    format!("flushed records are missing, starting at byte {}", self.end.0),
+                ))
             }
             _ => Ok(()),
         }
@@ -274,17 +277,17 @@ impl RecoveredLog {
     ) -> io::Result<()> {
         let index = located.header.index;
         if index >= INDEX_LIMIT {
-            return Err(corruption_error(path, format!("a record is about entry {index}, which no log has")));
+            return Err(corruption_error(path, format!("entry index {index} is out of range")));
         }
         let payload = record::payload(bytes, located);
         match located.header.kind {
             RecordKind::SegmentStart if index != self.next_entry() => {
                 let message =
-                    format!("it goes on with entry {index}, but entry {} is next", self.next_entry());
+                    format!("the segment starts at entry {index}, expected entry {}", self.next_entry());
                 return Err(corruption_error(path, message));
             }
             RecordKind::Entry if index != self.next_entry() => {
-                let message = format!("entry {index} stands where entry {} is next", self.next_entry());
+                let message = format!("found entry {index}, expected entry {}", self.next_entry());
                 return Err(corruption_error(path, message));
             }
             RecordKind::Entry => {
@@ -300,8 +303,8 @@ impl RecoveredLog {
             }
             RecordKind::Vote => self.vote = Some(payload.to_vec()),
             RecordKind::SegmentStart => {
-                let (purged, vote) =
-                    decode_segment_start(payload).ok_or_else(|| corruption_error(path, "its beginning"))?;
+                let (purged, vote) = decode_segment_start(payload)
+                    .ok_or_else(|| corruption_error(path, "cannot decode the segment header"))?;
                 self.purged = purged.or(self.purged.take());
                 self.vote = vote.or(self.vote.take());
             }
@@ -337,8 +340,8 @@ fn parse_segment_header(path: &Path, bytes: &[u8]) -> io::Result<SegmentHeader> 
         .and_then(|number| record::parse_intact(bytes, number))
         .filter(|head| head.kind == RecordKind::SegmentStart);
     let head = head.filter(|head| head.number < INDEX_LIMIT);
-    let Some(head) = head else { return Err(corruption_error(path, "its beginning cannot be read")) };
-    let short = || corruption_error(path, "its beginning is too short");
+    let Some(head) = head else { return Err(corruption_error(path, "invalid segment header")) };
+    let short = || corruption_error(path, "the segment header is truncated");
     let (version, rest) = bytes[record::HEADER_BYTES..].split_first_chunk().ok_or_else(short)?;
     check_format(u16::from_le_bytes(*version)).map_err(|error| {
         io::Error::new(io::ErrorKind::InvalidData, format!("log {}: {error}", path.display()))

@@ -201,7 +201,7 @@ pub fn open(fs: &dyn Filesystem, number: u64, files: &SegmentFiles) -> io::Resul
 pub fn get_file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> {
     let files = files.lock().expect("open segments lock poisoned");
     let not_found =
-        || io::Error::new(io::ErrorKind::NotFound, format!("{} of the log is gone", file_name(number)));
+        || io::Error::new(io::ErrorKind::NotFound, format!("log segment {} was deleted", file_name(number)));
     files.get(&number).cloned().ok_or_else(not_found)
 }
 

@@ -21,8 +21,8 @@ pub type InitialCluster = BTreeMap<String, Vec<String>>;
 pub enum DiscoveryError {
     /// The registry has no cluster size, or the URL is wrong.
     #[error(
-        "discovery: {registry} is not prepared: {refusal}; take a URL that GET /new?size=3 of a store gives, or put \
-         the number of members into {registry}/_config/size"
+        "discovery: {registry} is not initialized: {refusal}; get a discovery URL from a store with GET /new?size=3, \
+         or set {registry}/_config/size to the number of members"
     )]
     NotPrepared {
         /// The discovery URL.
@@ -31,7 +31,7 @@ pub enum DiscoveryError {
     },
     /// The cluster size is not a positive number.
     #[error(
-        "discovery: size key is bad: {registry}/_config/size holds \"{value}\", which is no number of members"
+        "discovery: size key is bad: {registry}/_config/size is \"{value}\", expected a positive number of members"
     )]
     InvalidSize {
         /// The discovery URL.
@@ -40,7 +40,7 @@ pub enum DiscoveryError {
     },
     /// All initial members have registered, and this node is not one of them.
     #[error(
-        "discovery: cluster is full: {registry} has its {size} members; take a new URL for a new cluster"
+        "discovery: cluster is full: {registry} already has {size} members; use a new discovery URL for a new cluster"
     )]
     Full {
         /// The discovery URL.
@@ -49,8 +49,7 @@ pub enum DiscoveryError {
     },
     /// The cluster is full, and its members published no client URLs to join through.
     #[error(
-        "discovery: cluster is full, and {registry} does not say where its members serve clients; join one of them \
-         with --join"
+        "discovery: cluster is full, and {registry} lists no client URLs; pass a member's client URL to --join"
     )]
     NoClientUrls {
         /// The discovery URL.
@@ -58,9 +57,10 @@ pub enum DiscoveryError {
     },
     /// A member with this node's peer URLs has registered before.
     #[error(
-        "discovery: found duplicate id: member {id} has previously registered at {registry}, and its data is not in \
-         this data folder: a member that forgot what it promised could lose writes of others. Give the data back, or \
-         remove the member (muster member remove {id}) and start this node with --join, or take a new discovery URL"
+        "discovery: found duplicate id: member {id} has previously registered at {registry}, but its data is not in \
+         this data directory; starting without it could lose acknowledged writes. Put the original data directory \
+         back, or remove the member (muster member remove {id}) and start this node with --join, or use a new \
+         discovery URL"
     )]
     DuplicateId {
         /// The discovery URL.
@@ -69,7 +69,7 @@ pub enum DiscoveryError {
         id: String,
     },
     #[error(
-        "discovery: found duplicate name: two members at {registry} are called \"{name}\"; give each its own"
+        "discovery: found duplicate name: two members at {registry} are named \"{name}\"; give each a unique name"
     )]
     DuplicateName {
         /// The discovery URL.
@@ -77,7 +77,7 @@ pub enum DiscoveryError {
         name: String,
     },
     /// A registered value is not `name=http://host:port`.
-    #[error("discovery: invalid URL: {key} at {registry} holds \"{value}\", not name=http://host:port")]
+    #[error("discovery: invalid URL: {key} at {registry} is \"{value}\", expected name=http://host:port")]
     InvalidUrl {
         /// The discovery URL.
         registry: String,
@@ -92,8 +92,8 @@ pub enum DiscoveryError {
     Srv(#[from] SrvError),
     /// No SRV record points to this node.
     #[error(
-        "discovery: none of the SRV records of {domain} ({found}) means this node, whose \
-         initial_advertise_peer_urls are {own}"
+        "discovery: none of the SRV records of {domain} ({found}) matches this node's initial_advertise_peer_urls \
+         ({own})"
     )]
     NotAmongRecords {
         domain: String,

@@ -214,7 +214,7 @@ impl DiscoveryRegistration {
     async fn publish_client_urls(&self, client_urls: &[String]) {
         let key = format!("{CLIENT_URLS_DIR}/{}", self.my_key());
         if let Err(error) = self.registry.set(&key, &client_urls.join(",")).await {
-            tracing::warn!(%error, "cannot publish client URLs for discovery; surplus nodes cannot join here");
+            tracing::warn!(%error, "cannot publish client URLs for discovery; extra nodes cannot join through this node");
         }
     }
 

@@ -27,7 +27,7 @@ pub async fn serve_metrics(store: &Arc<Store>) -> Response {
         }
         Err(error) => {
             tracing::warn!(error, "cannot collect the store's metrics");
-            text_error(StatusCode::INTERNAL_SERVER_ERROR, "the figures could not be gathered, see the log\n")
+            text_error(StatusCode::INTERNAL_SERVER_ERROR, "cannot collect metrics; see the store's log\n")
         }
     }
 }

@@ -60,7 +60,7 @@ async fn serve_ca_key(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionR
     if !name.starts_with(STORE_USER_PREFIX) {
         return Err(Box::new(message_response(
             StatusCode::FORBIDDEN,
-            b"only nodes of the store are given this key",
+            b"only store nodes may read the CA key",
         )));
     }
     let key = api.store.authority_keys().await.map_err(error_response)?;
@@ -70,8 +70,8 @@ async fn serve_ca_key(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionR
 
 async fn handle_join(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> AdmissionResult {
     if !head.origin.is_private() {
-        let detail = b"a token must not pass a network in the clear, as it has now: revoke it (muster token revoke), and join \
-                      at an address with https";
+        let detail = b"the join token was sent over the network unencrypted; revoke it (muster token revoke) and join through an \
+         https address";
         return Err(Box::new(message_response(StatusCode::FORBIDDEN, detail)));
     }
     let request = read_json_body(body).await?;
@@ -106,7 +106,7 @@ async fn handle_leave(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionR
 }
 
 fn client_certificate(head: RequestHead<'_>) -> Result<&Certificate, Box<Response>> {
-    let detail = b"this needs a certificate of the cluster's own authority";
+    let detail = b"this request requires a client certificate signed by the cluster CA";
     head.origin
         .certificate
         .as_deref()
@@ -118,13 +118,12 @@ async fn read_json_body<T: DeserializeOwned>(body: impl BodyStream) -> Result<T,
         let (status, detail) = body_error.status();
         Box::new(message_response(
             status,
-            detail.unwrap_or("the request is too large or broke off").as_bytes(),
+            detail.unwrap_or("the request is too large or truncated").as_bytes(),
         ))
     })?;
     // Omit the parser's message, which may quote a secret.
     let bad_request = |error: serde_json::Error| {
-        let detail =
-            format!("the request cannot be read at line {}, column {}", error.line(), error.column());
+        let detail = format!("invalid request body at line {}, column {}", error.line(), error.column());
         Box::new(message_response(StatusCode::BAD_REQUEST, detail.as_bytes()))
     };
     serde_json::from_slice(&bytes).map_err(bad_request)

@@ -72,14 +72,13 @@ fn parse_begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestore
     let id = parse_restore_id(id)?;
     match *method {
         Method::POST => {
-            let form =
-                RequestForm::parse(None, query).map_err(|_| bad_request("the query cannot be read"))?;
+            let form = RequestForm::parse(None, query).map_err(|_| bad_request("invalid query string"))?;
             let version = form
                 .get(FormField::VERSION)
                 .map(|text| std::str::from_utf8(text).ok().and_then(Version::parse));
             let version = version
                 .unwrap_or(Some(MIN_VERSION))
-                .ok_or_else(|| bad_request("version must be like 0.1"))?;
+                .ok_or_else(|| bad_request("invalid version: expected a value such as 0.1"))?;
             Ok(RestoreStep::Begin { id, version })
         }
         Method::DELETE => Ok(RestoreStep::Abort { id }),
@@ -95,14 +94,14 @@ async fn read_chunk_step(
     headers: &HeaderMap,
     body: impl BodyStream,
 ) -> ParsedRestoreStep {
-    let (id, number) = (parse_restore_id(id)?, parse_decimal(Some(number), "the number of the chunk")?);
+    let (id, number) = (parse_restore_id(id)?, parse_decimal(Some(number), "the chunk number")?);
     if *method != Method::PUT {
         return Err(Box::new(method_not_allowed("PUT")));
     }
     let read = body::read_limited(body, MAX_FRAME_BYTES, headers, api.store.limits()).await;
     let records = read.map_err(|error| {
         let (status, detail) = error.status();
-        Box::new(error_response(status, &detail.unwrap_or("the chunk is too large or broke off")))
+        Box::new(error_response(status, &detail.unwrap_or("the chunk is too large or truncated")))
     })?;
     let records = records.bytes.into();
     Ok(RestoreStep::Chunk { id, number, records })
@@ -113,7 +112,7 @@ fn parse_commit_step(method: &Method, id: &str, query: &str) -> ParsedRestoreSte
     if *method != Method::POST {
         return Err(Box::new(method_not_allowed("POST")));
     }
-    let form = RequestForm::parse(None, query).map_err(|_| bad_request("the query cannot be read"))?;
+    let form = RequestForm::parse(None, query).map_err(|_| bad_request("invalid query string"))?;
     let field = |field| form.get(field).and_then(|value| std::str::from_utf8(value).ok());
     let chunks = parse_decimal(field(FormField::CHUNKS), "chunks")?;
     let chain = field(FormField::CHAIN).and_then(parse_digest);
@@ -151,7 +150,7 @@ fn store_error_response(error: &StoreError) -> Response {
 /// Parses a 64-bit id in hexadecimal.
 fn parse_restore_id(text: &str) -> Result<u64, Box<Response>> {
     u64::from_str_radix(text, 16)
-        .map_err(|_| bad_request("a restore is named by up to 16 hexadecimal digits"))
+        .map_err(|_| bad_request("invalid restore ID: expected up to 16 hexadecimal digits"))
 }
 
 fn parse_decimal(text: Option<&str>, field_name: &str) -> Result<u64, Box<Response>> {

@@ -48,7 +48,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, stream: impl Bo
             let (status, detail) = body_error.status();
             return message_response(
                 status,
-                detail.unwrap_or("the request is too large or broke off").as_bytes(),
+                detail.unwrap_or("the request is too large or truncated").as_bytes(),
             );
         }
     };

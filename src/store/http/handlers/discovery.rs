@@ -38,10 +38,10 @@ pub async fn new_registry(api: &HandlerContext, head: RequestHead<'_>) -> Respon
     };
     let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok()).filter(|host| !host.is_empty())
     else {
-        return bad_request("the request has no Host header, so the registry's URL is not known\n".into());
+        return bad_request("cannot build the discovery URL: the request has no Host header\n".into());
     };
     let Some(token) = random_token() else {
-        let text = Bytes::from_static(b"this machine has no random numbers at hand\n");
+        let text = Bytes::from_static(b"cannot generate a random discovery token\n");
         return with_content_type(StatusCode::INTERNAL_SERVER_ERROR, TEXT_CONTENT_TYPE, text);
     };
     let key = format!("{REGISTRY_DIR}/{token}/_config/size");
@@ -52,7 +52,7 @@ pub async fn new_registry(api: &HandlerContext, head: RequestHead<'_>) -> Respon
     if response.status() != StatusCode::CREATED {
         return response;
     }
-    tracing::info!(token, size, "prepared a registry for discovery");
+    tracing::info!(token, size, "discovery registry created");
     let scheme = if origin.uses_tls { "https" } else { "http" };
     let url = format!("{scheme}://{host}/v2/keys{REGISTRY_DIR}/{token}");
     with_content_type(StatusCode::OK, TEXT_CONTENT_TYPE, url.into())

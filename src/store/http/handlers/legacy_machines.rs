@@ -34,7 +34,7 @@ pub async fn handle(
         return Err(KeysApiError::new(107, key.as_bytes()));
     }
     if params.wait && params.quorum != Some(true) {
-        let cause = "the members are no keys that could be watched: read them again, or ask for /v2/members";
+        let cause = "the member list cannot be watched; poll this key or /v2/members";
         return Err(KeysApiError::new(209, cause));
     }
     let consistency =
@@ -75,7 +75,7 @@ fn render_machines(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyErro
             None => (relative_path, false),
         };
         let full = [DIRECTORY, b"/", name].concat();
-        let missing = || Key::parse(&full).expect("a part of a key is a key");
+        let missing = || Key::parse(&full).expect("a prefix of a valid key is valid");
         let Some((name, value)) = machines.iter().find(|(known, _)| known.as_bytes() == name) else {
             return Err(KeyError::NotFound { missing: missing() });
         };

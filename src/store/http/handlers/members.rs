@@ -294,12 +294,13 @@ fn request_error(error: StoreError, id: &str) -> MemberRequestError {
         MemberError::UrlExists => (StatusCode::CONFLICT, "membership: peerURL exists".into()),
         MemberError::TooLarge => {
             let max_mib = MAX_PEER_URLS_BYTES >> 20;
-            let detail = format!("membership: the peer URLs of all members take more than {max_mib} MiB");
+            let detail =
+                format!("membership: the peer URLs of all members exceed the size limit of {max_mib} MiB");
             (StatusCode::BAD_REQUEST, detail)
         }
         MemberError::NoSuchMember => (StatusCode::NOT_FOUND, format!("No such member: {id}")),
         MemberError::Removed => (StatusCode::GONE, format!("Member permanently removed: {id}")),
-        MemberError::AlreadyVoter => (StatusCode::CONFLICT, format!("Member {id} is no read replica")),
+        MemberError::AlreadyVoter => (StatusCode::CONFLICT, format!("Member {id} is not a read replica")),
         // etcd has no equivalent of these errors.
         MemberError::LastVoter | MemberError::ListChanged | MemberError::OtherDataDir => {
             return server_error();

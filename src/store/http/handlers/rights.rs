@@ -31,7 +31,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     let (Some(user), Some(name)) = (user, name) else {
         return message_response(
             StatusCode::BAD_REQUEST,
-            b"name a user and a unit: ?user=ann&unit=web.service",
+            b"expected user and unit parameters, as in ?user=ann&unit=web.service",
         );
     };
     let key = unit_record_key(&name);

@@ -197,12 +197,12 @@ async fn run_hyper(
         }
         if head.poll(progress.has_partial_head(), HEAD_TIMEOUT, cx).is_ready() {
             router.store().metrics().http.head_timeouts.inc();
-            tracing::debug!("closing a client connection: request head timed out");
+            tracing::debug!("closing a client connection: request headers timed out");
             return Poll::Ready(Some(Ok(())));
         }
         if deferred.poll(progress.has_deferred(), DEFERRED_BODY_TIMEOUT, cx).is_ready() {
             router.store().metrics().http.slow_readers.inc();
-            tracing::debug!("closing a client connection: response head not read in time");
+            tracing::debug!("closing a client connection: response headers not read in time");
             return Poll::Ready(Some(Ok(())));
         }
         Poll::Pending

@@ -59,13 +59,13 @@ pub async fn open(
             report_failed_handshake(
                 store,
                 peer,
-                "it speaks no TLS, and this port speaks nothing else".into(),
+                "the client does not use TLS, but this port requires it".into(),
             );
             trust::send_and_close(stream, refusals::TLS_REQUIRED).await;
             None
         }
         (true, None) => {
-            report_failed_handshake(store, peer, "it speaks TLS, and this port speaks none".into());
+            report_failed_handshake(store, peer, "the client uses TLS, but this port does not".into());
             trust::send_and_close(stream, refusals::TLS_NOT_ENABLED).await;
             None
         }

@@ -13,5 +13,8 @@ pub const TLS_NOT_ENABLED: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent a TLS handshake to an HTTP server: use http:// instead of https://.\n";
 
 pub const CERTIFICATE_REVOKED: &[u8] =
-    b"HTTP/1.1 403 Forbidden\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n\
-{\"message\":\"this certificate is barred: it was revoked, or its machine was removed from the cluster or has left it\"}";
+    b"HTTP/1.1 403 Forbidden\r\n\
+     Content-Type: application/json\r\n\
+     Connection: close\r\n\r\n\
+     {\"message\":\"this certificate is revoked, either explicitly or because its machine left or was removed from \
+     the cluster\"}";

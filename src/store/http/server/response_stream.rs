@@ -180,9 +180,9 @@ fn log_abort(failure: &SendBodyError, peer: SocketAddr, response: &LargeResponse
             return;
         }
         SendBodyError::ReaderTooSlow => {
-            format!("its reader takes less than {} KiB/s", MIN_BYTES_PER_SECOND >> 10)
+            format!("the client reads slower than {} KiB/s", MIN_BYTES_PER_SECOND >> 10)
         }
-        SendBodyError::RetainsTooMuch => "too much was overwritten since it began".into(),
+        SendBodyError::RetainsTooMuch => "the response keeps too much overwritten data in memory".into(),
     };
     store.metrics().http.slow_readers.inc();
     let key = format!("/{}", String::from_utf8_lossy(response.key().as_bytes()).trim_start_matches('/'));

@@ -78,11 +78,11 @@ impl ExchangeState {
 
     /// Whether a deferred body is waiting to be sent.
     pub fn has_deferred(&self) -> bool {
-        self.deferred.lock().expect("handed over work lock poisoned").is_some()
+        self.deferred.lock().expect("deferred response lock poisoned").is_some()
     }
 
     pub fn take_deferred(&self) -> Option<DeferredResponse> {
-        self.deferred.lock().expect("handed over work lock poisoned").take()
+        self.deferred.lock().expect("deferred response lock poisoned").take()
     }
 
     /// Returns the body length of the last request, if one was parsed since the previous call.
@@ -97,7 +97,7 @@ impl ExchangeState {
     }
 
     fn defer(&self, response: DeferredResponse) {
-        *self.deferred.lock().expect("handed over work lock poisoned") = Some(response);
+        *self.deferred.lock().expect("deferred response lock poisoned") = Some(response);
     }
 }
 

@@ -197,11 +197,11 @@ async fn read_ahead(stream: &mut MaybeTlsStream, pipelined: &mut Vec<u8>) -> boo
 
 fn log_history_cleared(store: &Store, peer: SocketAddr, subscription: &Subscription) {
     let why = match subscription.skipped_by_snapshot() {
-        true => "this node was away, and what happened meanwhile is forgotten",
-        false => "its reader is so slow that what it has not heard is forgotten",
+        true => "this node fell behind and caught up from a snapshot",
+        false => "the client reads too slowly",
     };
     store.metrics().watches_cleared.inc();
-    tracing::warn!(%peer, key = %watched_key(subscription), why, "watch closed: its events have left the history");
+    tracing::warn!(%peer, key = %watched_key(subscription), why, "watch closed: its events are no longer in the history");
 }
 
 fn handle_write_error(
@@ -216,7 +216,7 @@ fn handle_write_error(
         return;
     }
     store.metrics().watches_stalled.inc();
-    tracing::warn!(%peer, key = %watched_key(subscription), why = "its reader takes no bytes", "watch closed: client stalled");
+    tracing::warn!(%peer, key = %watched_key(subscription), why = "the client stopped reading", "watch closed: client stalled");
     // Reset the connection to free the kernel's send buffer.
     if let Err(error) = stream.socket().set_zero_linger() {
         tracing::debug!(%peer, %error, "cannot reset the connection of a stalled watch");

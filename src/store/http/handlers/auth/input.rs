@@ -45,7 +45,7 @@ struct KvPermissions(Permissions);
 
 pub fn body_error_response(error: &BodyError) -> Response {
     let (status, detail) = error.status();
-    let detail = detail.unwrap_or("Request body broken off or longer than 10485760 bytes");
+    let detail = detail.unwrap_or("Request body truncated or longer than 10485760 bytes");
     message_response(status, detail.as_bytes())
 }
 
