@@ -55,7 +55,7 @@ fn a_cluster_started_with_etcds_flags_says_published_and_serves() {
         node.wait_until_said("ready to serve client requests");
         node.wait_until_answers(&url(ports[i]), "/health");
         let said = node.said();
-        assert!(said.contains("--logger is of no consequence"), "{said}");
+        assert!(said.contains("--logger is ignored"), "{said}");
         assert!(!said.contains('\u{1b}'), "no colours in a file: {said}");
         assert!(folder.path().join(format!("m{i}.etcd")).is_dir());
     }
@@ -208,6 +208,6 @@ fn the_data_of_a_real_etcd_is_left_alone() {
         .args(["--listen-peer-urls", &url(ports[1]), "--initial-advertise-peer-urls", &url(ports[1])]);
     let output = command.output().expect("it can be run");
     let said = text(&output.stderr);
-    assert!(output.status.code() == Some(1) && said.contains("data of an etcd"), "{said}");
+    assert!(output.status.code() == Some(1) && said.contains("contains etcd data"), "{said}");
     assert!(!folder.path().join("default.etcd/log").exists());
 }

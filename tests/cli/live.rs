@@ -136,7 +136,7 @@ fn the_demo_shows_a_whole_cluster_and_leaves_nothing() {
     };
     let (status, screen, said) = run(&[]);
     assert_eq!(status, Some(0), "{screen}{}", String::from_utf8_lossy(&said));
-    for part in ["Well\n", "leader", "m3", "web@4.service", "database.service", "alive"] {
+    for part in ["Healthy\n", "leader", "m3", "web@4.service", "database.service", "alive"] {
         assert!(screen.contains(part), "{part}: {screen}");
     }
     let (status, endpoints, _) = run(&["--", "sh", "-c", "echo $MUSTER_ENDPOINTS; exit 7"]);

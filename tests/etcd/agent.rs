@@ -132,7 +132,7 @@ fn a_second_machine_with_the_same_id_touches_nothing_and_is_named_to_those_who_l
             let ended = tokio::time::timeout(LIMIT, task).await.expect("an end").expect("no panic");
             let error = ended.expect_err("a refusal");
             assert!(matches!(error, AgentError::Duplicate(_)), "{error:?}");
-            assert!(error.to_string().contains("in use by the living machine twin"), "{error}");
+            assert!(error.to_string().contains("in use by the running machine twin"), "{error}");
             assert_eq!(two.systemd.calls(), Vec::<String>::new());
             let note = format!("/muster/refused/twin/another-{round}");
             assert_eq!(read::<RefusedMachineRecord>(&client, &note).await.expect("a note").hostname, "twin");
@@ -232,10 +232,10 @@ fn a_unit_whose_name_the_host_has_or_needs_is_refused_with_a_reason_and_the_host
         for (unit, why) in [
             (
                 "host.service",
-                "this machine has loaded a unit of that name (/usr/lib/systemd/system/host.service)",
+                "a local unit with the same name is loaded (/usr/lib/systemd/system/host.service)",
             ),
             // Whoever writes keys by hand is told by the machine.
-            ("dbus.service", "every machine needs its own"),
+            ("dbus.service", "the name is reserved for an essential system unit"),
         ] {
             launch(&client, unit, PLAIN).await;
             until("the refusal", async || {
@@ -265,7 +265,7 @@ fn files_that_systemd_does_not_read_are_a_failure_of_their_units_and_read_before
         want(&client, "a.service", SHY, DesiredUnitState::Launched, 2).await;
         until("the failure", async || {
             state(&client, "m1", "a.service").await.is_some_and(|state| {
-                state.problem.contains("did not read its files") && state.problem.contains("no space in /run")
+                state.problem.contains("daemon-reload failed") && state.problem.contains("no space in /run")
             })
         })
         .await;
@@ -304,7 +304,8 @@ fn a_name_is_looked_at_again_when_systemd_reads_its_files() {
         until("the refusal", async || {
             let refused = state(&client, "m1", "web.service").await;
             refused.is_some_and(|s| {
-                s.refused && s.problem.contains(&format!("this machine has {}", file.display()))
+                s.refused
+                    && s.problem.contains(&format!("it conflicts with the local file {}", file.display()))
             })
         })
         .await;
@@ -372,7 +373,7 @@ fn a_unit_that_systemd_does_not_find_before_it_reads_its_files_starts_when_it_ha
         launch(&client, "a.service", PLAIN).await;
         until("the failure", async || {
             let state = state(&client, "m1", "a.service").await;
-            state.is_some_and(|s| s.problem.contains("did not read its files: ") && s.request == 0)
+            state.is_some_and(|s| s.problem.contains("daemon-reload failed: ") && s.request == 0)
         })
         .await;
         machine.systemd.refuse_reload(None);

@@ -101,7 +101,7 @@ async fn a_person_who_asks_as_well_gets_one_reboot_and_the_lock_is_free_afterwar
     story.until("waiting", does_not_get_on).await;
     let refusal =
         server(&story, settings()).grant_reboot(&caller("m1")).await.expect_err("it reboots by itself");
-    assert!(refusal.value.contains("reboots by itself"), "{refusal:?}");
+    assert!(refusal.value.contains("already has a reboot request"), "{refusal:?}");
     story.machine.says("running");
     story.until_done(3).await;
 }
@@ -148,7 +148,7 @@ async fn what_holds_reboots_back_holds_back_those_of_others_too() {
     let machine = story.machine.clone();
     machine.statuses.lock().expect("the statuses").insert("block", 3);
     for name in ["m1", "m2"] {
-        assert_refused(&story, server.grant_reboot(&caller(name)).await, "/bin/look ended with status 3")
+        assert_refused(&story, server.grant_reboot(&caller(name)).await, "/bin/look exited with status 3")
             .await;
     }
     machine.statuses.lock().expect("the statuses").clear();
@@ -214,7 +214,7 @@ async fn who_asks_hears_what_fails_while_the_machine_is_drained() {
     let settings = RebootdSettings { hooks: hooks.path().into(), ..settings() };
     story.live(settings.clone());
     let server = server(&story, settings);
-    assert_refused(&story, server.grant_reboot(&caller("m1")).await, "10-no ended with status 1").await;
+    assert_refused(&story, server.grant_reboot(&caller("m1")).await, "10-no exited with status 1").await;
 }
 
 #[tokio::test]

@@ -125,7 +125,7 @@ fn a_dead_endpoint_in_the_list_does_not_matter_and_only_dead_ones_end_with_statu
         let (status, complaint) = fails(&etcd, &[&["--endpoints", "127.0.0.1:1"], &verb[..]].concat());
         assert_eq!(status, 4);
         assert!(
-            complaint.starts_with("Error:  no endpoint of the store answers: http://127.0.0.1:1"),
+            complaint.starts_with("Error:  no store endpoint is available: http://127.0.0.1:1"),
             "{complaint}"
         );
     }

@@ -107,7 +107,7 @@ async fn a_machine_that_is_not_well_keeps_the_lock_and_says_why() {
     assert_eq!(stuck.machines[0].phase, "checking");
     assert_eq!(
         stuck.machines[0].waits_for.as_deref(),
-        Some("systemd says degraded, before the reboot it said running")
+        Some("the system state is degraded, but was running before the reboot")
     );
     story.machine.says("running");
     let free = story.until("free", |overview| overview.machines.is_empty()).await;
@@ -257,7 +257,10 @@ async fn a_request_that_is_taken_back_while_others_hold_the_lock_leaves_nothing(
     story.live(settings());
     story.ask().await;
     let waiting = story.until("waiting", does_not_get_on).await;
-    assert_eq!(waiting.machines[1].waits_for.as_deref(), Some("the lock is taken: 1 of at most 1, by other"));
+    assert_eq!(
+        waiting.machines[1].waits_for.as_deref(),
+        Some("the lock is taken: 1 of 1 slots held by other")
+    );
     let request = RebootGroup::default().request_key(&story.machine.id);
     story.client.delete(&request, &DeleteOptions::default()).await.expect("the request");
     let left = story.until("withdrawn", |overview| overview.machines.len() == 1).await;
@@ -320,7 +323,7 @@ async fn a_machine_that_cannot_go_down_as_it_is_set_waits_without_the_lock_and_s
     let Some(mut story) = Story::begin() else { return };
     story.live(RebootdSettings { method: Some(RebootMethod::SoftReboot), ..settings() });
     story.ask().await;
-    until_it_waits_for(&story, "this machine's systemd knows no soft-reboots").await;
+    until_it_waits_for(&story, "this machine's systemd does not support soft-reboot").await;
     assert_eq!(story.machine.boots(), 1);
 }
 
@@ -338,7 +341,7 @@ async fn a_machine_that_has_yet_to_hear_that_its_unit_has_another_place_does_not
     story.ask().await;
     let waits = |overview: &RebootGroupStatus| {
         let line = overview.machines.first();
-        line.and_then(|line| line.waits_for.as_deref()) == Some("until these run elsewhere: web.service")
+        line.and_then(|line| line.waits_for.as_deref()) == Some("waiting for units to move: web.service")
     };
     story.until("waiting for its unit", waits).await;
     // Who asks while it is about to go gets no second reboot.
@@ -458,8 +461,8 @@ fn is_not_obeyed(overview: &RebootGroupStatus, why: &str) -> bool {
     line.and_then(|line| line.waits_for.as_deref()).is_some_and(|says| says.contains(why))
 }
 
-const STAYS: &str = "req exists (please), and did before the reboot for it";
-const EARLY: &str = "less than an hour after";
+const STAYS: &str = "req exists (please); ignored because the last reboot did not clear this trigger";
+const EARLY: &str = "less than an hour ago";
 
 fn sign() -> TriggerFingerprint {
     TriggerFingerprint { content: "x".into(), modified: 1 }
@@ -646,7 +649,7 @@ async fn peoples_commands_hold_a_machine_back_before_and_after() {
         ..settings()
     });
     story.ask().await;
-    let seen = until_it_says(&story, "checking", "/bin/is-well ended with status 3").await;
+    let seen = until_it_says(&story, "checking", "/bin/is-well exited with status 3").await;
     assert_eq!((seen.available, story.machine.boots()), (0, 2));
     story.until("stuck", |overview| overview.machines[0].stuck).await;
     story.machine.statuses.lock().expect("the statuses").clear();
@@ -673,11 +676,11 @@ async fn nobody_else_goes_while_a_machine_has_not_become_well() {
     story.records().put_reboot(&id("sick"), &sick).await.expect("a record");
     story.live(settings());
     story.ask().await;
-    until_it_says(&story, "waiting-for-lock", "the roll-out has stopped at sick: it is sick").await;
+    until_it_says(&story, "waiting-for-lock", "the rollout has stopped at sick: it is sick").await;
     assert_eq!(story.machine.boots(), 1);
     // It never comes back: one command ends all that it had begun.
     let (code, said) = on_the_command_line(&story, &["unlock", "sick"]);
-    assert!(code == Some(0) && said.contains("is absent: its reboot is forgotten"), "{said}");
+    assert!(code == Some(0) && said.contains("is absent; removed its pending reboot"), "{said}");
     story.until_done(2).await;
 }
 
@@ -787,13 +790,13 @@ async fn what_is_no_budgets_name_or_pattern_is_refused() {
     };
     for name in ["../../precious", "../../../precious", "", ".", "a/b"] {
         let (code, said) = budget(&["rm", name]);
-        assert!(code == Some(1) && said.contains(&format!("no budget called \"{name}\"")), "{said}");
+        assert!(code == Some(1) && said.contains(&format!("budget \"{name}\" not found")), "{said}");
         let (code, said) = budget(&["set", name, "--units", "db@*", "--max-unavailable", "1"]);
-        assert!(code == Some(64) && said.contains("is no name of a budget"), "{said}");
+        assert!(code == Some(64) && said.contains("invalid budget name"), "{said}");
     }
     for units in ["", "a/b", "db@["] {
         let (code, said) = budget(&["set", "db", "--units", units, "--max-unavailable", "1"]);
-        assert!(code == Some(64) && said.contains("is no pattern"), "{said}");
+        assert!(code == Some(64) && said.contains("invalid unit pattern"), "{said}");
     }
     story.client.get("/precious", &GetOptions::linearizable()).await.expect("it is there");
     // A machine that is away is not forgotten when the budget is set anew.
@@ -802,7 +805,7 @@ async fn what_is_no_budgets_name_or_pattern_is_refused() {
     story.client.put("/muster/budgets/machines", &known).await.expect("a budget");
     for words in [&["--machines", "role=db"][..], &[]] {
         let (code, said) = budget(&[&["set", "machines", "--max-unavailable", "1"], words].concat());
-        assert_eq!((code, said.as_str()), (Some(0), "machines: at most 1 of 2 may be away\n"));
+        assert_eq!((code, said.as_str()), (Some(0), "machines: at most 1 of 2 may be unavailable\n"));
     }
     let (code, said) = budget(&["set", "db", "--units", "db@{1..2}", "--max-unavailable", "1"]);
     assert_eq!(code, Some(0), "{said}");
@@ -827,10 +830,13 @@ async fn who_waits_for_a_reboot_is_told_whether_there_was_one() {
     let waiting = by_hand("first");
     let asked = story.until("asked", is_asked("first")).await;
     let why = asked.machines[0].waits_for.as_deref().unwrap_or_default();
-    assert!(why.contains("its rebootd has not taken it up"), "{why}");
+    assert!(why.contains("rebootd has not picked up the request"), "{why}");
     story.records().remove_request(&story.machine.id, None).await.expect("the request");
     let (code, said) = waiting.await.expect("an end");
-    assert!(code == Some(1) && said.contains("m1 cancelled\n") && said.contains("taken back: m1"), "{said}");
+    assert!(
+        code == Some(1) && said.contains("m1 cancelled\n") && said.contains("request was cancelled: m1"),
+        "{said}"
+    );
 
     story.ask().await;
     let waiting = by_hand("second");
@@ -849,7 +855,11 @@ async fn a_machine_that_loses_the_lock_too_late_is_told_of() {
         story.lock().acquire(&story.machine.id).await.expect("a free lock");
         story.records().put_reboot(&story.machine.id, &on_its_way(phase)).await.expect("a record");
         let (code, said) = on_the_command_line(&story, &["unlock", "m1"]);
-        assert_eq!((code, said.contains("it reboots without the lock")), (Some(0), late), "{phase}: {said}");
+        assert_eq!(
+            (code, said.contains("it will reboot without the lock")),
+            (Some(0), late),
+            "{phase}: {said}"
+        );
     }
 }
 
@@ -858,9 +868,10 @@ async fn a_group_or_a_machine_that_there_is_not_is_an_error_before_anything_is_d
     let Some(story) = Story::begin() else { return };
     announce(&story.client, "m1", 60).await;
     let (code, said) = on_the_command_line(&story, &["request", "--all", "--group", "typo"]);
-    assert!(code == Some(1) && said.contains("there is no group \"typo\""), "{said}");
+    assert!(code == Some(1) && said.contains("reboot group \"typo\" does not exist"), "{said}");
     let this = std::fs::read_to_string("/etc/machine-id").expect("a machine-id");
-    let unknown = format!("this machine ({}) is not known: does its agent run?", this.trim());
+    let unknown =
+        format!("this machine ({}) is not registered; check that muster-agent is running", this.trim());
     for verb in ["request", "lock", "unlock", "cancel"] {
         let (code, said) = on_the_command_line(&story, &[verb]);
         assert!(code == Some(1) && said.contains(&unknown), "{verb}: {said}");
@@ -880,18 +891,18 @@ async fn a_group_or_a_machine_that_there_is_not_is_an_error_before_anything_is_d
     // A holder that has gone is known by its slot.
     story.lock().acquire(&id(this.trim())).await.expect("a free lock");
     let (code, said) = on_the_command_line(&story, &["unlock"]);
-    assert!(code == Some(0) && said.contains("does not hold the lock any longer, 1 of 1 free"), "{said}");
+    assert!(code == Some(0) && said.contains("no longer holds the lock, 1 of 1 free"), "{said}");
     let (code, said) = on_the_command_line(&story, &["request", "--all", "--reason", "kernel"]);
-    assert_eq!((code, said.as_str()), (Some(0), "first/m1 was asked to reboot: kernel\n"));
+    assert_eq!((code, said.as_str()), (Some(0), "requested a reboot of first/m1: kernel\n"));
     let (code, said) = on_the_command_line(&story, &["cancel", "--machine", "first"]);
-    assert_eq!((code, said.as_str()), (Some(0), "first/m1 is not asked to reboot any longer\n"));
+    assert_eq!((code, said.as_str()), (Some(0), "cancelled the reboot request for first/m1\n"));
 
     // A machine of another group would never hear of it.
     let member = PutOptions { value: Some("{}".into()), ..PutOptions::default() };
     story.client.put("/muster/reboot/blue/members/m1", &member).await.expect("a member");
     for words in [&["request", "--machine", "m1"][..], &["pause", "--reason", "x", "--machine", "m1"]] {
         let (code, said) = on_the_command_line(&story, words);
-        assert!(code == Some(1) && said.contains("is of the group blue, not default"), "{said}");
+        assert!(code == Some(1) && said.contains("belongs to group blue, not default"), "{said}");
     }
     let (code, said) = on_the_command_line(&story, &["request", "--all"]);
     assert!(code == Some(1) && said.contains("no machine of group default is present"), "{said}");
@@ -941,7 +952,7 @@ async fn a_machine_that_rewrites_its_record_during_a_slow_shutdown_keeps_its_pla
         overview
             .machines
             .iter()
-            .any(|line| line.waits_for.as_ref().is_some_and(|why| why.contains("(n1 away)")))
+            .any(|line| line.waits_for.as_ref().is_some_and(|why| why.contains("(n1 unavailable)")))
     })
     .await;
 
@@ -1028,7 +1039,7 @@ async fn a_failed_pre_hook_is_undone_and_a_failed_undo_stops_the_rollout() {
     story.machine.statuses.lock().expect("the statuses").insert("hook", 1);
     story.live(RebootdSettings { hooks: hooks.path().into(), ..settings() });
     story.ask().await;
-    until_it_says(&story, "waiting-for-lock", "post-reboot.d/hook ended with status 1").await;
+    until_it_says(&story, "waiting-for-lock", "post-reboot.d/hook exited with status 1").await;
     story.until("stopped", |seen| seen.machines[0].stuck && seen.available == 0).await;
     story.tasks.shutdown().await;
     story.machine.statuses.lock().expect("the statuses").clear();
@@ -1087,7 +1098,7 @@ async fn a_timed_pause_expires_and_a_blackout_date_yields_only_to_now() {
     story.ask().await;
     until_it_says(&story, "waiting-for-window", "today is a blackout date").await;
     let (_, plan) = on_the_command_line(&story, &["plan"]);
-    assert!(plan.contains("not before the end"), "{plan}");
+    assert!(plan.contains("beyond --until"), "{plan}");
     assert_eq!(on_the_command_line(&story, &["request", "--machine", "m1", "--now"]).0, Some(0));
     story.until_done(2).await;
 }

@@ -130,14 +130,14 @@ fn whoever_is_not_let_in_is_told_why_and_what_to_do() {
     refused(&machine.asks(&JoinSecret::generate().expect("a secret"), |_| {}), 403, "muster token create");
     assert!(began.elapsed() >= Duration::from_secs(1), "guessing must be slow");
     let ended = make_token(&url, None, TOKEN_RETENTION_SECONDS - 1, |_| {});
-    refused(&machine.asks(&ended, |_| {}), 403, "has expired");
+    refused(&machine.asks(&ended, |_| {}), 403, "this token has expired");
     let revoked = make_token(&url, None, HOUR + TOKEN_RETENTION_SECONDS, |token| token.revoked = true);
     refused(&machine.asks(&revoked, |_| {}), 403, "was revoked");
 
     let late = RecordTime::new(wall_time() + Duration::from_secs(HOUR));
     refused(&machine.asks(&good, |request| request.time = late), 400, "timedatectl");
     refused(&machine.asks(&good, |request| request.requests.machine.clear()), 400, "signing request");
-    refused("{}", 400, "cannot be read");
+    refused("{}", 400, "invalid request body");
     refused(&"x".repeat(100_000), 400, "too large");
 
     // A copy of a disk: the same id, another boot.

@@ -217,7 +217,7 @@ async fn whoever_had_a_key_while_the_authority_changed_is_named() {
             let refused =
                 renew(&thief, &held, &urls, "thief", &[], wall_time()).await.expect_err("it is forged");
             assert!(
-                format_error_chain(&refused).contains("not given by this cluster"),
+                format_error_chain(&refused).contains("not issued by this cluster"),
                 "{}",
                 format_error_chain(&refused)
             );
@@ -225,7 +225,7 @@ async fn whoever_had_a_key_while_the_authority_changed_is_named() {
         let asked =
             Client::new(&thief.client_settings(urls.clone(), Some(EnrollmentFile::Store))).expect("a client");
         let refused = asked.authority_key().await.expect_err("it is forged");
-        assert!(refused.to_string().contains("not given by this cluster"), "{refused}");
+        assert!(refused.to_string().contains("not issued by this cluster"), "{refused}");
         thief.remove(EnrollmentFile::Root).expect("it is there");
         thief.remove(EnrollmentFile::Store).expect("it is there");
     }
@@ -289,7 +289,7 @@ async fn the_old_key_is_worth_nothing(cluster: &Enrolled) {
     let good = folder.read(EnrollmentFile::Root).expect("a file").expect("a file");
     folder.write(EnrollmentFile::Root, &forged).expect("a file");
     let refused = cluster.client(0).get("/numbers", &GetOptions::default()).await.expect_err("it is refused");
-    assert!(refused.to_string().contains("does not trust the authority"), "{refused}");
+    assert!(refused.to_string().contains("does not trust the CA"), "{refused}");
     folder.write(EnrollmentFile::Root, &good).expect("a file");
     cluster.client(0).get("/numbers", &GetOptions::default()).await.expect("the good one is taken");
 }
@@ -322,14 +322,14 @@ async fn who_is_away_or_a_person_is_waited_for_unless_they_are_left_out() {
     rotation.begin(&[], wall_time()).await.expect("a beginning");
     cluster.follow(0).await.expect("the agent follows");
     let change = rotation.step(wall_time()).await.expect("a step").expect("a change");
-    assert!(change.to_string().ends_with("1 of 2; missing: m9/ffffffff (away)"), "{change}");
+    assert!(change.to_string().ends_with("1 of 2; waiting for m9/ffffffff (unavailable)"), "{change}");
 
     let gone = builtin_roles::machine_user_name(&gone.parse().expect("an id"));
     rotation.begin(std::slice::from_ref(&gone), wall_time()).await.expect("it goes on");
     finish_stage(&cluster, &rotation, RotationStage::Trust).await;
     cluster.follow(0).await.expect("the agent follows");
     let change = rotation.step(wall_time()).await.expect("a step").expect("a change");
-    assert!(change.to_string().ends_with("1 of 2; missing: ann"), "{change}");
+    assert!(change.to_string().ends_with("1 of 2; waiting for ann"), "{change}");
     rotation.begin(&["ann".into()], wall_time()).await.expect("it goes on");
     finish_stage(&cluster, &rotation, RotationStage::Renew).await;
     finish_stage(&cluster, &rotation, RotationStage::Forget).await;
@@ -344,7 +344,7 @@ async fn a_cluster_whose_certificates_have_all_ended_is_brought_back_from_its_me
     cluster.sign_all(40);
     cluster.launch(None);
     for machine in &mut cluster.machines {
-        machine.node.as_mut().expect("it runs").wait_until_said("not valid now");
+        machine.node.as_mut().expect("it runs").wait_until_said("expired or not yet valid");
     }
     let refused = cluster.client(0).get("/", &GetOptions::default()).await.expect_err("it is refused");
     assert!(refused.to_string().contains("has expired"), "{refused}");
@@ -390,8 +390,8 @@ async fn when_the_clock_has_passed_the_end_of_a_certificate_both_sides_say_so_an
     set_clock(&mut late, "+31d");
     let said = late.output().expect("muster runs");
     let said = String::from_utf8_lossy(&said.stderr).into_owned();
-    assert!(said.contains("the certificate of the other end has expired"), "{said}");
-    cluster.machines[0].node.as_mut().expect("it runs").wait_until_said("not valid now");
+    assert!(said.contains("the peer's certificate has expired"), "{said}");
+    cluster.machines[0].node.as_mut().expect("it runs").wait_until_said("expired or not yet valid");
 
     // For a node whose clock is ahead that of the caller has: it is good for its renewal, and for nothing else.
     cluster.stop();
@@ -425,10 +425,15 @@ async fn when_the_clock_has_passed_the_end_of_a_certificate_both_sides_say_so_an
     let refused = loop {
         let refused =
             renew(&folder, machine, &urls, "", &[], later).await.expect_err("it has ended for good");
-        if refused.to_string().contains("not valid now") || began.elapsed() > Duration::from_secs(30) {
+        if refused.to_string().contains("expired or not yet valid")
+            || began.elapsed() > Duration::from_secs(30)
+        {
             break refused.to_string();
         }
     };
-    assert!(refused.contains("not valid now") && refused.contains("muster leave --force"), "{refused}");
+    assert!(
+        refused.contains("expired or not yet valid") && refused.contains("muster leave --force"),
+        "{refused}"
+    );
     cluster.machines[0].node.as_mut().expect("it runs").wait_until_said("has expired");
 }

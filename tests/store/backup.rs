@@ -444,14 +444,14 @@ fn whatever_is_no_whole_backup_is_refused_and_changes_nothing() {
     let fresh = cluster.folder().join("fresh").display().to_string();
     for (bytes, why) in [
         (&flipped[..], "damaged"),
-        (&whole[..whole.len() - 1], "cut off"),
-        (&whole[..20], "cut off"),
-        (b"", "cut off"),
+        (&whole[..whole.len() - 1], "truncated"),
+        (&whole[..20], "truncated"),
+        (b"", "truncated"),
         (&newer, "a later version of Muster"),
         (&older, "an earlier version"),
         (&ahead, "needs Muster 9.9 or later"),
         (&longer, "damaged"),
-        (b"{\"action\":\"get\"}", "not a backup"),
+        (b"{\"action\":\"get\"}", "not a Muster backup"),
     ] {
         std::fs::write(&bad, bytes).expect("a bad backup");
         for arguments in [
@@ -495,7 +495,7 @@ fn a_backup_comes_from_any_node_that_answers() {
     assert!(text(&output.stderr).contains("Keys: 1"), "{}", text(&output.stderr));
     cluster.nodes[1].kill();
     let (status, said) = run_badly(&cluster.nodes, &["--timeout", "3s", "backup", "-"]);
-    assert!(status == 1 && said.contains("no endpoint"), "{status}: {said}");
+    assert!(status == 1 && said.contains("no store endpoint"), "{status}: {said}");
 }
 
 #[test]

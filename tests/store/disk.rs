@@ -106,7 +106,7 @@ fn a_full_disk_stops_the_node_with_a_clear_message_and_costs_nothing_acknowledge
         cluster.nodes[0].launch();
         assert_eq!(wait_for_end(&mut cluster.nodes[0]).code(), Some(1));
         let words = last_words(&cluster);
-        assert!(words.contains("No space left on device") && words.contains("make room"), "{words}");
+        assert!(words.contains("No space left on device") && words.contains("free up disk space"), "{words}");
     }
     assert_eq!(ready(&cluster), before, "it said that it serves, on a full disk");
     disk.remount("size=160m");

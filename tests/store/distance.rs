@@ -40,7 +40,7 @@ fn a_distant_member_joins_a_single_node_and_both_serve() {
     wait_until_listed(&cluster.nodes[0], "voter ");
     write_and_read(&cluster.nodes[0], &cluster.nodes[1], "one");
     write_and_read(&cluster.nodes[1], &cluster.nodes[0], "two");
-    assert!(cluster.nodes[0].log().contains("member is distant"), "{}", cluster.nodes[0].log());
+    assert!(cluster.nodes[0].log().contains("member has high latency"), "{}", cluster.nodes[0].log());
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn who_is_revoked_is_refused_on_every_port() {
         assert!(text(&output.stderr).contains("revoked"), "port {port}: {output:?}");
     }
     wait_for("the reason in the log", LIMIT, || {
-        guarded.node.said().contains("the certificate of the other end was revoked")
+        guarded.node.said().contains("the peer's certificate was revoked")
     });
 }
 

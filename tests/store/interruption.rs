@@ -105,7 +105,7 @@ fn a_panic_in_a_task_of_the_store_ends_the_node_and_names_the_task() {
         node.start();
         std::fs::write(&request, task).unwrap();
         assert_eq!(node.wait_for_end(TIMEOUT).code(), Some(1));
-        assert!(node.log().contains(&format!("a panic ended {task}")), "{}", node.log());
+        assert!(node.log().contains(&format!("{task} panicked")), "{}", node.log());
         std::fs::remove_file(&request).unwrap();
     }
 }

@@ -245,7 +245,7 @@ fn a_node_that_may_open_too_few_files_does_not_start() {
         } else {
             let ended = command.output().expect("it can be run");
             let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-            let words = format!("this process may have {files} files open, and a node needs at least 576");
+            let words = format!("the open file limit is {files}, but a node needs at least 576");
             assert!(ended.status.code() == Some(1) && said.contains(&words), "{:?}: {said}", ended.status);
             assert!(!folder.path().join("data").exists(), "nothing was made");
         }

@@ -315,7 +315,7 @@ fn that_there_is_no_room_for_a_body_is_not_told_as_the_clients_fault() {
             pages.map(|(method, target, kind)| (target, scope.spawn(move || ask(method, target, kind))));
         for (target, answer) in answers {
             let answer = answer.join().expect("an answer");
-            let told = answer.contains(" 503 ") && answer.contains("too many large requests are under way");
+            let told = answer.contains(" 503 ") && answer.contains("too many large requests are in progress");
             assert!(told, "{target}: {answer}");
         }
     });
@@ -444,7 +444,7 @@ fn a_listing_that_keeps_too_much_in_memory_is_given_up_and_a_newer_one_is_not() 
     });
     assert_eq!(metric(node, "muster_http_slow_readers_total"), 1);
     let log = node.log();
-    assert!(log.contains("too much was overwritten since it began"), "{log}");
+    assert!(log.contains("the response keeps too much overwritten data in memory"), "{log}");
 }
 
 #[test]

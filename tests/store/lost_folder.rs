@@ -103,7 +103,7 @@ fn a_voter_that_lost_its_folder_is_not_taken_back_and_acknowledged_writes_stay()
     assert_ne!(cluster.nodes[c].request("GET", "/v2/keys/five/0", None).status, 404);
     cluster.nodes[b].launch();
     wait_for("b to have asked", LIMIT, || {
-        cluster.nodes[b].log().matches("has run before with another data folder").count() > 1
+        cluster.nodes[b].log().matches("has run before with a different data directory").count() > 1
     });
     assert_eq!(cluster.nodes[b].wait_for_end(LIMIT).code(), DISMISSED);
     assert_ne!(cluster.nodes[c].request("GET", "/v2/keys/five/0", None).status, 404);
@@ -143,7 +143,7 @@ fn two_followers_that_lost_their_folders_are_both_refused_and_one_that_gets_it_b
     cluster.nodes[leader].wait_until_healthy();
     assert_five(&cluster.nodes[b]);
     let (url, name) = (cluster.nodes[leader].url(), cluster.nodes[c].name().to_string());
-    assert_refused(&mut cluster.nodes[c], "has run before with another data folder");
+    assert_refused(&mut cluster.nodes[c], "has run before with a different data directory");
     muster(&url, &["member", "remove", &name]);
     let list = cluster.nodes[c].initial_cluster();
     cluster.nodes[c].take_arguments(&["--initial-cluster", &list]);
@@ -167,7 +167,7 @@ fn the_one_that_knows_may_answer_later_than_the_others() {
     // Both have found each other by then: what they wait for is the third.
     wait_for("the others to wait", LIMIT, || {
         let log = cluster.nodes[(knows + 1) % 3].log();
-        log.contains("waiting for initial members") && log.contains("does not answer")
+        log.contains("waiting for initial members") && log.contains("does not respond")
     });
     cluster.nodes[knows].signal(Signal::SIGCONT);
     for place in [(knows + 1) % 3, (knows + 2) % 3] {
@@ -190,8 +190,8 @@ fn two_that_come_back_empty_while_the_third_is_away_found_anew_and_the_third_kee
         cluster.nodes[place].wait_until_healthy();
     }
     put(&cluster.nodes[others[0]], "new");
-    assert_refused(&mut cluster.nodes[away], "another one was founded without it");
-    assert_refused(&mut cluster.nodes[away], "another one was founded without it");
+    assert_refused(&mut cluster.nodes[away], "a new cluster was bootstrapped without this member");
+    assert_refused(&mut cluster.nodes[away], "a new cluster was bootstrapped without this member");
     assert_eq!(cluster.nodes[others[1]].request("GET", "/v2/keys/five/0", None).status, 404);
     // What it had is still there, and with an empty folder it is taken.
     let saved = cluster.folder().join("saved");
@@ -223,7 +223,7 @@ fn a_majority_founds_and_the_one_that_comes_later_is_introduced_once() {
     cluster.nodes[0].start();
     cluster.nodes[2].kill();
     cluster.nodes[2].wipe();
-    assert_refused(&mut cluster.nodes[2], "has run before with another data folder");
+    assert_refused(&mut cluster.nodes[2], "has run before with a different data directory");
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn a_member_that_joined_is_refused_without_its_folder_until_it_is_removed_and_ad
     wait_for_voter(&url, "n2");
     cluster.nodes[joined].kill();
     cluster.nodes[joined].wipe();
-    assert_refused(&mut cluster.nodes[joined], "has run before with another data folder");
+    assert_refused(&mut cluster.nodes[joined], "has run before with a different data directory");
     muster(&url, &["member", "remove", "n1"]);
     cluster.nodes[joined].start();
     wait_for_voter(&url, "n1");
@@ -283,7 +283,7 @@ fn one_that_founded_alone_is_refused_without_its_folder_once_others_have_joined(
     cluster.nodes[0].kill();
     cluster.nodes[0].wipe();
     assert_refused(&mut cluster.nodes[0], &format!("muster member remove {old}"));
-    assert_refused(&mut cluster.nodes[0], "has run before with another data folder");
+    assert_refused(&mut cluster.nodes[0], "has run before with a different data directory");
     let url = cluster.nodes[others[0]].url();
     muster(&url, &["member", "remove", "n0"]);
     muster(&url, &["member", "add", "n0", &cluster.nodes[0].peer_url()]);
@@ -311,10 +311,10 @@ fn one_that_founds_anew_alone_while_nobody_is_there_does_not_end_the_others() {
     cluster.nodes[others[0]].wait_until_healthy();
     // One of them alone hears of nobody but the other founding's leader.
     cluster.nodes[others[1]].kill();
-    let before = cluster.nodes[others[0]].log().matches("another founding").count();
+    let before = cluster.nodes[others[0]].log().matches("a different bootstrap").count();
     wait_for("it to hear of the other founding", LIMIT, || {
         let log = cluster.nodes[others[0]].log();
-        log.matches("another founding").count() > before
+        log.matches("a different bootstrap").count() > before
             || before > 0 && !cluster.nodes[others[0]].is_healthy()
     });
     cluster.nodes[others[1]].start();
@@ -332,7 +332,9 @@ fn one_that_is_forced_to_go_on_alone_does_not_end_a_majority_that_runs() {
     cluster.nodes[forced].add_arguments(&["--force-new-cluster"]);
     cluster.nodes[forced].start();
     wait_for("whoever leads to hear of it", LIMIT, || {
-        others.iter().any(|place| cluster.nodes[*place].log().contains("forced to go on without it"))
+        others.iter().any(|place| {
+            cluster.nodes[*place].log().contains("excluded from the cluster by --force-new-cluster")
+        })
     });
     for place in others {
         cluster.nodes[place].wait_until_healthy();
@@ -399,7 +401,7 @@ fn folders_from_a_backup_are_known_like_any_others() {
         assert_eq!(cluster.nodes[place].wait_for_end(LIMIT).code(), DISMISSED);
     }
     let log = cluster.nodes[others[0]].log();
-    assert!(log.contains("has run before with another data folder"), "{log}");
+    assert!(log.contains("has run before with a different data directory"), "{log}");
 }
 
 #[test]
@@ -441,7 +443,7 @@ fn a_member_of_an_earlier_founding_ends_even_if_another_was_replaced_before() {
     for place in [a, b] {
         cluster.nodes[place].wait_until_healthy();
     }
-    assert_refused(&mut cluster.nodes[c], "another one was founded without it");
+    assert_refused(&mut cluster.nodes[c], "a new cluster was bootstrapped without this member");
 }
 
 /// A cluster in which the node beside the leader has an older copy of its folder, made by `make` in between.
@@ -467,7 +469,7 @@ fn an_older_copy_of_its_own_folder_is_found_out_by_the_run_that_it_forgot() {
         copy(node.data(), &aside(node));
         node.start();
     });
-    assert_refused(&mut cluster.nodes[place], "its data folder is an older copy");
+    assert_refused(&mut cluster.nodes[place], "its data directory is an older copy");
     let other = (place + 1) % 3;
     wait_for("the others to say it", LIMIT, || {
         cluster
@@ -476,7 +478,7 @@ fn an_older_copy_of_its_own_folder_is_found_out_by_the_run_that_it_forgot() {
             .any(|node| node.log().contains("older copy") && node.name() != format!("n{place}"))
     });
     assert_five(&cluster.nodes[other]);
-    assert_refused(&mut cluster.nodes[place], "its data folder is an older copy");
+    assert_refused(&mut cluster.nodes[place], "its data directory is an older copy");
 }
 
 #[test]
@@ -486,7 +488,7 @@ fn a_copy_from_the_same_run_is_found_out_by_what_the_leader_remembers() {
         copy(node.data(), &aside(node));
         node.signal(Signal::SIGCONT);
     });
-    assert_refused(&mut cluster.nodes[place], "has lost entries of the log that it had acknowledged");
+    assert_refused(&mut cluster.nodes[place], "has lost acknowledged log entries");
     let said = |node: &Node| node.log().contains("member lost acknowledged log entries");
     assert!(cluster.nodes.iter().any(said), "the leader says nothing");
     assert_five(&cluster.nodes[(place + 1) % 3]);
@@ -509,7 +511,7 @@ fn with_anothers_folder(leads: bool) {
         wait_for_voter(&cluster.nodes[a].url(), &name);
         muster(&cluster.nodes[a].url(), &["member", "move-leader", &name]);
     }
-    assert_refused(&mut cluster.nodes[b], "every machine needs a data folder of its own");
+    assert_refused(&mut cluster.nodes[b], "each member needs its own data directory");
     put(&cluster.nodes[a], "after");
     assert_five(&cluster.nodes[c]);
     for place in [a, c] {

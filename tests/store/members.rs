@@ -206,7 +206,7 @@ fn a_read_replica_serves_and_never_votes_until_it_is_promoted() {
     put(&cluster.nodes[0], "a", "3");
     let line = watch.chunk().expect("an event").expect("an event");
     assert!(text(&line).contains("\"value\":\"3\""));
-    assert!(refused(&url, &["member", "move-leader", "n1"]).contains("does not vote"));
+    assert!(refused(&url, &["member", "move-leader", "n1"]).contains("is not a voter"));
 
     // Nobody needs it to go on.
     cluster.nodes[replica].kill();
@@ -215,7 +215,7 @@ fn a_read_replica_serves_and_never_votes_until_it_is_promoted() {
     assert_eq!(standing(&url, "n1").expect("it is listed")["role"], "replica");
     done(&url, &["member", "promote", "n1"]);
     wait_for_role(&url, "n1", "voter");
-    assert!(refused(&url, &["member", "promote", "n1"]).contains("no read replica"));
+    assert!(refused(&url, &["member", "promote", "n1"]).contains("not a read replica"));
     done(&url, &["member", "move-leader", "n1"]);
     assert_eq!(cluster.leader(), replica);
 }
@@ -246,7 +246,7 @@ fn the_leader_is_removed_under_a_writer_and_nothing_is_lost() {
 
     // With its old data it says so again, and the others do not take it back.
     let log = cluster.nodes[leader].log();
-    assert!(log.contains("was removed from its cluster for good"), "{log}");
+    assert!(log.contains("was permanently removed from its cluster"), "{log}");
     cluster.nodes[leader].launch();
     assert_eq!(cluster.nodes[leader].wait_for_end(LIMIT).code(), REMOVED);
     let again = refused(&urls[1], &["member", "remove", &leader_id]);
@@ -311,16 +311,16 @@ fn a_removal_that_loses_the_quorum_is_refused_and_when_forced_waits_for_one() {
     done(&url, &["member", "remove", &name]);
     assert_eq!(cluster.nodes[dead].wait_for_end(LIMIT).code(), REMOVED);
     let last = cluster.nodes[leader].name().to_string();
-    assert!(refused(&url, &["member", "remove", &last, "--force"]).contains("no member would be left"));
+    assert!(refused(&url, &["member", "remove", &last, "--force"]).contains("no running voter would remain"));
     // In etcd's words the server says nothing of it.
     let last = id(&url, &last);
     let why = refused(&url, &["kv", "member", "remove", &last]);
-    assert!(why.contains("no member would be left") && !why.contains("may or may not"), "{why}");
+    assert!(why.contains("no running voter would remain") && !why.contains("may or may not"), "{why}");
     put(&cluster.nodes[leader], "a", "3");
     // Nor can another have its name: a list with both would start neither.
     let name = cluster.nodes[leader].name().to_string();
     let why = refused(&url, &["member", "add", &name, "http://127.0.0.1:9"]);
-    assert!(why.contains(&format!("member {last} is named {name} already")), "{why}");
+    assert!(why.contains(&format!("member {last} is already named {name}")), "{why}");
 }
 
 #[test]

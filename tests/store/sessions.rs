@@ -95,7 +95,7 @@ async fn who_does_not_want_to_wait_gets_a_free_lock_and_leaves_nothing_behind() 
     holder.acquire(Some(Instant::now().into()), |_| {}).await.expect("a free lock");
     for wait in ["0s", "1ms", "300ms"] {
         let (code, said) = run(wait);
-        assert!(code == Some(75) && said.contains("not had in time"), "{wait}: {said}");
+        assert!(code == Some(75) && said.contains("timed out waiting for the lock"), "{wait}: {said}");
         assert_eq!(tickets(&cluster).await, 1, "{wait}");
     }
     let mut other = join(&cluster, "other", 60).await;

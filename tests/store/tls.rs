@@ -211,9 +211,7 @@ fn a_member_of_another_authority_is_refused_and_both_say_why() {
     command.env("MUSTER_STORE_PEER_TLS_TRUSTED_CA_FILE", &store.authority.file);
     let intruder = Daemon::start(&mut command, &log);
     wait_for("the reason in the log of the member", LIMIT, || {
-        store.nodes[0]
-            .said()
-            .contains("the certificate of the other end is not of an authority that is trusted here")
+        store.nodes[0].said().contains("the peer's certificate is not signed by a trusted CA")
     });
     assert!(!intruder.said().contains("ready to serve"));
 }

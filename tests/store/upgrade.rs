@@ -91,7 +91,7 @@ fn three_nodes_go_to_the_next_version_one_by_one_under_writes_and_back_as_long_a
     become_next(&mut cluster.nodes[0], true);
     become_next(&mut cluster.nodes[1], true);
     assert!(
-        listed(&cluster.nodes[2]).contains("Cluster version: 0.1, held by n2\n"),
+        listed(&cluster.nodes[2]).contains("Cluster version: 0.1, upgrade blocked by n2\n"),
         "{}",
         listed(&cluster.nodes[2])
     );
@@ -131,7 +131,11 @@ fn a_folder_of_the_next_version_is_refused_and_left_as_it_is(cluster: &mut Clust
     let before = contents(&folder);
     node.launch();
     assert_eq!(node.wait_for_end(LIMIT).code(), Some(1));
-    assert!(node.log().contains("needs Muster 0.2 or later, and this one does 0.1"), "{}", node.log());
+    assert!(
+        node.log().contains("needs Muster 0.2 or later, but this binary supports only up to 0.1"),
+        "{}",
+        node.log()
+    );
     let after = contents(&folder);
     assert_eq!(before.keys().collect::<Vec<_>>(), after.keys().collect::<Vec<_>>());
     for (path, bytes) in &before {
