@@ -21,7 +21,7 @@ const PURE: [&str; 29] = [
     "raft/peer/identity",
     "schedule/incremental",
     "schedule/cluster",
-    "schedule/instance_counts",
+    "schedule/planner",
     "schedule/constraints",
     "schedule/budget_updates",
     "schedule/plan",

@@ -1,63 +1,115 @@
 //! Rebalances unit counts across machines, one move at a time. Runs only if requested or configured;
 //! [`plan`](super::plan()) never rebalances.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use super::cluster::ClusterState;
-use super::constraints::UnitConstraints;
-use super::plan::{PlacementAction, Planner, plan};
+use super::plan::{PlacementAction, plan};
+use super::planner::Planner;
 use crate::ids::{MachineId, UnitName};
 use crate::model::unit::{DesiredUnitState, PartitionPolicy};
 
 /// Returns the next move that improves the balance, if any.
 pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
-    let rules: BTreeMap<&UnitName, UnitConstraints<'_>> =
-        cluster.wanted_units().map(|(unit, record)| (unit, UnitConstraints::new(&record.options))).collect();
-    let mut planner = Planner::new(cluster, &rules);
-    planner.keep_valid_placements();
-    planner.add_globals();
-    let mut by_load = planner.machine_loads();
-    by_load.sort_by_key(|(load, id)| (std::cmp::Reverse(*load), *id));
-    for (load, from) in by_load {
-        let units = cluster.schedule.iter().filter(|(_, placement)| placement.machine.as_ref() == Some(from));
-        for (unit, _) in units.filter(|(unit, _)| may_move(cluster, unit, from)) {
-            // With a difference below two, a move would not improve the balance.
-            if let Some((to, target_load)) =
-                planner.less_loaded_machine(unit, from).filter(|(_, target_load)| target_load + 2 <= load)
-            {
-                let name = |id: &MachineId| {
-                    cluster.machines.get(id).map_or(id.short().into(), |machine| machine.hostname.clone())
-                };
-                let reason =
-                    format!("rebalanced: {} had {load} units, {} had {target_load}", name(from), name(to));
-                return Some(PlacementAction::Place { unit: unit.clone(), machine: to.clone(), reason });
-            }
-        }
-    }
-    None
+    Balancer::new(cluster).next_move()
 }
 
-/// Simulates rebalancing to completion and returns the moves.
+/// Simulates rebalancing to completion and returns the moves. Each unit moves at most once.
 pub fn all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
-    let mut cluster = cluster.clone();
+    let mut cluster = Cow::Borrowed(cluster);
     let mut moves = Vec::new();
-    // Each move reduces the imbalance, so this bound is only a safeguard.
-    while moves.len() < cluster.units.len() {
-        let Some(action) = next_move(&cluster) else { break };
-        if let PlacementAction::Place { unit, machine, .. } = &action {
-            if let Some(placement) = cluster.schedule.get_mut(unit) {
-                placement.machine = Some(machine.clone());
-            }
-            cluster.running.remove(unit);
+    loop {
+        let (mut balancer, applied) = (Balancer::new(&cluster), moves.len());
+        while !balancer.is_stale {
+            let Some(action) = balancer.next_move() else { return moves };
+            moves.push(action);
         }
-        moves.push(action);
+        let cluster = cluster.to_mut();
+        for action in &moves[applied..] {
+            if let PlacementAction::Place { unit, machine, .. } = action
+                && let Some(placement) = cluster.schedule.get_mut(unit)
+            {
+                placement.machine = Some(machine.clone());
+                cluster.running.remove(unit);
+            }
+        }
     }
-    moves
+}
+
+struct Balancer<'a> {
+    planner: Planner<'a>,
+    /// For each machine, the units that are safe to move: they run there, may briefly run twice, and no `MachineOf=`
+    /// names them.
+    movable: Vec<Vec<usize>>,
+    globals: Vec<usize>,
+    /// The last move may have evicted a unit or made room for a global one, which `planner` does not reflect.
+    is_stale: bool,
+}
+
+impl<'a> Balancer<'a> {
+    fn new(cluster: &'a ClusterState) -> Self {
+        let mut planner = Planner::new(cluster);
+        planner.keep_valid_placements();
+        planner.add_globals();
+        let followed: BTreeSet<&UnitName> =
+            cluster.units.values().flat_map(|record| &record.options.machine_of).collect();
+        let mut movable = vec![Vec::new(); cluster.machines.len()];
+        for (number, unit) in planner.units.iter().enumerate() {
+            if let (Some(id), Some(machine)) = (unit.placed_on, unit.machines.first())
+                && unit.record.desired == DesiredUnitState::Launched
+                && unit.record.partition == PartitionPolicy::Keep
+                && cluster.running.get(unit.name).is_some_and(|machines| machines.contains(id))
+                && !followed.contains(unit.name)
+            {
+                movable[machine].push(number);
+            }
+        }
+        Self { globals: planner.global_units(), planner, movable, is_stale: false }
+    }
+
+    /// Moves one unit off the most loaded machine that can give one away.
+    fn next_move(&mut self) -> Option<PlacementAction> {
+        let planner = &mut self.planner;
+        // With a difference below two, a move would not improve the balance.
+        let lowest = planner.loads.retain_lowest(&mut planner.machines.open.clone());
+        for load in (lowest + 2..=planner.loads.upper_bound()).rev() {
+            let sources = planner.loads.above(load - 1).difference(planner.loads.above(load));
+            let targets = planner.machines.open.difference(planner.loads.above(load - 2));
+            for from in sources.iter() {
+                let with_target =
+                    |unit: &usize| Some((*unit, planner.rebalance_target(*unit, from, &targets)?));
+                if let Some((unit, to)) = self.movable[from].iter().find_map(with_target) {
+                    return Some(self.move_unit(unit, from, to));
+                }
+            }
+        }
+        None
+    }
+
+    fn move_unit(&mut self, unit: usize, from: usize, to: usize) -> PlacementAction {
+        let planner = &mut self.planner;
+        let (load, target_load) = (planner.loads.get(from), planner.loads.get(to));
+        let name = |machine: usize| &planner.machines.states[machine].hostname;
+        let reason = format!("rebalanced: {} had {load} units, {} had {target_load}", name(from), name(to));
+        let id = planner.machines.ids[to];
+        planner.remove_unit(unit);
+        planner.place_on(unit, id);
+        self.movable[from].retain(|other| *other != unit);
+        self.is_stale = !planner.units[unit].record.options.replaces.is_empty()
+            || self.globals.iter().any(|global| planner.are_in_conflict(unit, *global));
+        PlacementAction::Place { unit: planner.units[unit].name.clone(), machine: id.clone(), reason }
+    }
 }
 
 /// Returns the units that are starting, moving or have a planned action. Rebalancing waits for them. Units that fit on
 /// no machine do not count.
 pub fn units_in_transition(cluster: &ClusterState) -> BTreeSet<UnitName> {
+    let planned = plan(cluster).into_iter().map(PlacementAction::into_unit);
+    starting_or_moving_units(cluster).into_iter().chain(planned).collect()
+}
+
+pub(super) fn starting_or_moving_units(cluster: &ClusterState) -> Vec<UnitName> {
     let is_moving = |(unit, machines): &(&UnitName, &BTreeSet<MachineId>)| {
         let global = cluster.units.get(*unit).is_some_and(|record| record.options.global);
         let placed = cluster.schedule.get(*unit).and_then(|placement| placement.machine.as_ref());
@@ -67,19 +119,7 @@ pub fn units_in_transition(cluster: &ClusterState) -> BTreeSet<UnitName> {
         |unit: &UnitName| cluster.schedule.get(unit).is_some_and(|placement| placement.machine.is_none());
     let starting = cluster.starting.iter().map(|(unit, _)| unit.clone()).filter(|unit| !is_unplaced(unit));
     let leaving = cluster.running.iter().filter(is_moving).map(|(unit, _)| unit.clone());
-    let planned = plan(cluster).into_iter().map(PlacementAction::into_unit);
-    starting.chain(leaving).chain(planned).collect()
-}
-
-/// Returns whether a unit is safe to move: it runs on `from`, may briefly run twice, and no `MachineOf=` names it.
-fn may_move(cluster: &ClusterState, unit: &UnitName, from: &MachineId) -> bool {
-    let Some(record) = cluster.units.get(unit) else { return false };
-    let runs = cluster.running.get(unit).is_some_and(|machines| machines.contains(from));
-    let is_followed = || cluster.units.values().any(|other| other.options.machine_of.contains(unit));
-    record.desired == DesiredUnitState::Launched
-        && record.partition == PartitionPolicy::Keep
-        && runs
-        && !is_followed()
+    starting.chain(leaving).collect()
 }
 
 #[cfg(test)]

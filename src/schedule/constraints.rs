@@ -13,21 +13,11 @@ use super::cluster::MachineState;
 pub struct UnitConstraints<'a> {
     pub options: &'a UnitOptions,
     conflicts: UnitPatterns,
-    replaces: UnitPatterns,
 }
 
 impl<'a> UnitConstraints<'a> {
     pub fn new(options: &'a UnitOptions) -> Self {
-        Self {
-            options,
-            conflicts: UnitPatterns::new(&options.conflicts),
-            replaces: UnitPatterns::new(&options.replaces),
-        }
-    }
-
-    /// Whether this unit's `Replaces=` names `other`.
-    pub fn replaces(&self, other: &UnitName) -> bool {
-        self.replaces.matches(other)
+        Self { options, conflicts: UnitPatterns::new(&options.conflicts) }
     }
 }
 
@@ -83,6 +73,13 @@ pub fn eviction_reason(machine: &MachineState) -> Option<UnmetConstraint> {
     leaving.or_else(drained).or_else(|| machine.will_reboot.then_some(UnmetConstraint::Rebooting))
 }
 
+/// Returns why a machine accepts no new units, or `None` if it accepts them.
+pub fn closed_reason(machine: &MachineState) -> Option<UnmetConstraint> {
+    eviction_reason(machine)
+        .or(machine.cordon.then_some(UnmetConstraint::Cordoned))
+        .or(machine.agent_stopped.then_some(UnmetConstraint::AgentStopped))
+}
+
 /// Checks `MachineID=` and `MachineMetadata=`, which do not depend on other units.
 pub fn machine_mismatch(
     options: &UnitOptions,
@@ -97,9 +94,11 @@ pub fn machine_mismatch(
         .machine_metadata
         .iter()
         .find(|(key, values)| machine.metadata.get(*key).is_none_or(|actual| !values.contains(actual)));
-    lacking.map(|(key, values)| UnmetConstraint::MissingMetadata {
-        wanted: format!("{key}={}", values.join(" or ")),
-    })
+    lacking.map(|(key, values)| missing_metadata(key, values))
+}
+
+pub(super) fn missing_metadata(key: &str, values: &[String]) -> UnmetConstraint {
+    UnmetConstraint::MissingMetadata { wanted: format!("{key}={}", values.join(" or ")) }
 }
 
 /// Returns the first of `placed_units` that conflicts with `unit`, in either direction.
@@ -112,18 +111,6 @@ pub fn find_conflict<'a>(
         other != unit && (rules.conflicts.matches(other) || other_rules.conflicts.matches(unit))
     };
     placed_units.iter().find(|(other, other_rules)| clash(other, other_rules)).map(|(other, _)| *other)
-}
-
-/// Returns the first of `placed_units` that replaces `unit`. Mutual `Replaces=` has no effect.
-pub fn find_replacing_unit<'a>(
-    unit: &UnitName,
-    rules: &UnitConstraints<'_>,
-    placed_units: &UnitsOnMachine<'a>,
-) -> Option<&'a UnitName> {
-    let replaces = |other: &UnitName, other_rules: &UnitConstraints<'_>| {
-        other != unit && other_rules.replaces(unit) && !rules.replaces(other)
-    };
-    placed_units.iter().find(|(other, other_rules)| replaces(other, other_rules)).map(|(other, _)| *other)
 }
 
 /// Returns the global units that match a machine and do not conflict with `placed_units`. Of two conflicting global units,

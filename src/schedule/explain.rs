@@ -9,51 +9,106 @@ use super::constraints::UnmetConstraint;
 const MAX_LISTED_MACHINES: usize = 8;
 const MAX_LISTED_CONSTRAINTS: usize = 12;
 
-/// Explains why no machine can run a unit, given each machine's unmet constraint.
-pub fn unplaced_reason<'a>(
-    refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>,
-) -> String {
-    let mut groups: BTreeMap<UnmetConstraint, Vec<&str>> = BTreeMap::new();
-    let mut machines = 0;
-    for (machine, constraint) in refusals {
-        groups.entry(constraint).or_default().push(&machine.hostname);
-        machines += 1;
+/// The unmet constraints of one unit, reduced to what its explanation shows.
+#[derive(Clone, Debug, Default)]
+pub struct Obstacles<'a> {
+    groups: Vec<MachineGroup<'a>>,
+    /// Number of groups that were dropped because the explanation has no room for them.
+    omitted: usize,
+    /// Number of machines, including those in omitted groups.
+    machines: usize,
+}
+
+/// Machines that fail the same constraint.
+#[derive(Clone, Debug)]
+struct MachineGroup<'a> {
+    constraint: UnmetConstraint,
+    /// The first [`MAX_LISTED_MACHINES`] host names; never empty.
+    hostnames: Vec<&'a str>,
+    count: usize,
+}
+
+impl<'a> Obstacles<'a> {
+    /// Groups machines by their unmet constraint, and keeps the groups that would be listed first.
+    pub fn from_machines(refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>) -> Self {
+        let mut groups: BTreeMap<UnmetConstraint, Vec<&MachineState>> = BTreeMap::new();
+        for (machine, constraint) in refusals {
+            groups.entry(constraint).or_default().push(machine);
+        }
+        let mut obstacles =
+            Self { omitted: groups.len().saturating_sub(MAX_LISTED_CONSTRAINTS), ..Self::default() };
+        for (constraint, machines) in groups {
+            obstacles.add(constraint, machines.iter().copied(), machines.len());
+        }
+        obstacles.sort();
+        obstacles.groups.truncate(MAX_LISTED_CONSTRAINTS);
+        obstacles
     }
-    if machines == 0 {
-        return "no machine is present".into();
+
+    /// Adds `count` machines that fail `constraint`.
+    pub fn add(
+        &mut self,
+        constraint: UnmetConstraint,
+        machines: impl Iterator<Item = &'a MachineState>,
+        count: usize,
+    ) {
+        if count > 0 {
+            let hostnames =
+                machines.take(MAX_LISTED_MACHINES).map(|machine| machine.hostname.as_str()).collect();
+            self.groups.push(MachineGroup { constraint, hostnames, count });
+            self.machines += count;
+        }
     }
-    let mut groups: Vec<(UnmetConstraint, Vec<&str>)> = groups.into_iter().collect();
-    groups.sort_by(|(_, a), (_, b)| a.first().cmp(&b.first()));
-    let mut sentences: Vec<(bool, String)> = groups
-        .iter()
-        .map(|(constraint, hostnames)| {
-            describe_constraint(constraint, hostnames, hostnames.len() == machines)
-        })
-        .collect();
-    // List reasons about individual machines before cluster-wide ones.
-    sentences.sort_by_key(|(everywhere, _)| *everywhere);
-    let more = sentences.len().saturating_sub(MAX_LISTED_CONSTRAINTS);
-    let mut parts: Vec<String> =
-        sentences.into_iter().take(MAX_LISTED_CONSTRAINTS).map(|(_, text)| text).collect();
-    if more > 0 {
-        parts.push(format!("and {more} more reasons"));
+
+    pub fn merge(&mut self, other: &Self) {
+        self.groups.extend_from_slice(&other.groups);
+        self.omitted += other.omitted;
+        self.machines += other.machines;
     }
-    parts.join("; ")
+
+    fn sort(&mut self) {
+        self.groups.sort_by(|a, b| (a.hostnames[0], &a.constraint).cmp(&(b.hostnames[0], &b.constraint)));
+    }
+
+    /// Explains why no machine can run the unit.
+    pub fn into_reason(mut self) -> String {
+        self.sort();
+        let Self { groups, omitted, machines } = self;
+        if machines == 0 {
+            return "no machine is present".into();
+        }
+        let mut sentences: Vec<(bool, String)> = groups
+            .iter()
+            .map(|MachineGroup { constraint, hostnames, count }| {
+                describe_constraint(constraint, hostnames, *count, *count == machines)
+            })
+            .collect();
+        // List reasons about individual machines before cluster-wide ones.
+        sentences.sort_by_key(|(everywhere, _)| *everywhere);
+        let more = omitted + sentences.len().saturating_sub(MAX_LISTED_CONSTRAINTS);
+        let mut parts: Vec<String> =
+            sentences.into_iter().take(MAX_LISTED_CONSTRAINTS).map(|(_, text)| text).collect();
+        if more > 0 {
+            parts.push(format!("and {more} more reasons"));
+        }
+        parts.join("; ")
+    }
 }
 
 /// Explains why a unit must leave `machine`.
 pub fn eviction_message(machine: &MachineState, constraint: &UnmetConstraint) -> String {
-    describe_constraint(constraint, &[&machine.hostname], false).1
+    describe_constraint(constraint, &[&machine.hostname], 1, false).1
 }
 
 /// Describes one unmet constraint. Returns whether the description applies to the whole cluster, and the description.
 fn describe_constraint(
     constraint: &UnmetConstraint,
     hostnames: &[&str],
+    count: usize,
     is_everywhere: bool,
 ) -> (bool, String) {
-    let several = hostnames.len() > 1;
-    let machines = format_names(hostnames);
+    let several = count > 1;
+    let machines = format_names(hostnames, count);
     let text = match constraint {
         UnmetConstraint::OtherMachine { wanted } if is_everywhere => {
             return (true, format!("no present machine matches {wanted}"));
@@ -107,9 +162,9 @@ fn pluralize<'a>(several: bool, one: &'a str, many: &'a str) -> &'a str {
     if several { many } else { one }
 }
 
-fn format_names(names: &[&str]) -> String {
-    let listed = names.iter().take(MAX_LISTED_MACHINES).copied().collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(MAX_LISTED_MACHINES) {
+fn format_names(names: &[&str], count: usize) -> String {
+    let listed = names.join(", ");
+    match count - names.len() {
         0 => listed,
         more => format!("{listed} and {more} more"),
     }
@@ -118,6 +173,12 @@ fn format_names(names: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn unplaced_reason<'a>(
+        refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>,
+    ) -> String {
+        Obstacles::from_machines(refusals).into_reason()
+    }
 
     fn machine(name: &str) -> MachineState {
         MachineState { hostname: name.into(), ..MachineState::default() }

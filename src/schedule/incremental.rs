@@ -118,11 +118,7 @@ impl IncrementalPlanner {
             changed.filter(|unit| is_wanted(unit) && !self.placed.contains_key(*unit)).collect::<Vec<_>>()
         {
             let accepts_units = |id: &MachineId| {
-                cluster.machines.get(id).is_some_and(|machine| {
-                    constraints::eviction_reason(machine).is_none()
-                        && !machine.cordon
-                        && !machine.agent_stopped
-                })
+                cluster.machines.get(id).is_some_and(|machine| constraints::closed_reason(machine).is_none())
             };
             let (load, id) = self.by_load.iter().find(|(_, id)| accepts_units(id))?.clone();
             self.record_placement(unit, &id);

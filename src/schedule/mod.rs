@@ -20,12 +20,12 @@ pub mod first_seen;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod incremental;
-mod instance_counts;
 mod lease;
 mod metrics;
 mod mirrors;
 mod placement;
 pub mod plan;
+mod planner;
 pub mod reachability;
 mod retry;
 mod runs;

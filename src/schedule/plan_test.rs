@@ -1,9 +1,12 @@
 //! Example-based tests of the planner.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::*;
 use crate::model::options::{UnitOptions, UnitPatterns};
 use crate::model::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, UnitJobType, UnitRecord};
 use crate::schedule::cluster::MachineState;
+use crate::schedule::constraints;
 use crate::schedule::incremental::IncrementalPlanner;
 
 #[path = "plan_random_test.rs"]

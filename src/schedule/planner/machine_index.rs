@@ -1,0 +1,116 @@
+//! Numbers the registered machines and finds them by name or metadata.
+
+use std::collections::BTreeMap;
+
+use super::machine_set::MachineSet;
+use crate::ids::MachineId;
+use crate::model::lookup;
+use crate::schedule::cluster::MachineState;
+use crate::schedule::constraints::{self, UnmetConstraint};
+
+#[derive(Default)]
+pub struct MachineIndex<'a> {
+    /// Sorted ids. A machine's number is its position here and in `states`.
+    pub ids: Vec<&'a MachineId>,
+    pub states: Vec<&'a MachineState>,
+    pub all: MachineSet,
+    /// Machines that accept new units.
+    pub open: MachineSet,
+    /// Machines that accept no new units, by reason.
+    pub closed: BTreeMap<UnmetConstraint, MachineSet>,
+    by_metadata: BTreeMap<&'a str, MetadataValues<'a>>,
+    by_host_label: BTreeMap<String, Vec<usize>>,
+}
+
+/// The machines that have one metadata key.
+#[derive(Default)]
+struct MetadataValues<'a> {
+    any: MachineSet,
+    by_value: BTreeMap<&'a str, MachineSet>,
+}
+
+impl<'a> MachineIndex<'a> {
+    pub fn new(machines: &'a BTreeMap<MachineId, MachineState>) -> Self {
+        let mut index = Self::default();
+        for (number, (id, machine)) in machines.iter().enumerate() {
+            index.ids.push(id);
+            index.states.push(machine);
+            index.all.insert(number);
+            match constraints::closed_reason(machine) {
+                Some(reason) => index.closed.entry(reason).or_default().insert(number),
+                None => index.open.insert(number),
+            }
+            for (key, value) in &machine.metadata {
+                let values = index.by_metadata.entry(key).or_default();
+                values.any.insert(number);
+                values.by_value.entry(value).or_default().insert(number);
+            }
+            index.by_host_label.entry(host_label(&machine.hostname)).or_default().push(number);
+        }
+        index
+    }
+
+    pub fn number(&self, id: &MachineId) -> Option<usize> {
+        self.ids.binary_search(&id).ok()
+    }
+
+    /// Returns the registered machines among `ids`.
+    pub fn set_of<'b>(&self, ids: impl IntoIterator<Item = &'b MachineId>) -> MachineSet {
+        ids.into_iter().filter_map(|id| self.number(id)).collect()
+    }
+
+    /// Returns the machines that match `MachineID=name`.
+    pub fn named(&self, name: &str) -> MachineSet {
+        let start = self.ids.partition_point(|id| id.as_str() < name);
+        let by_id = (start..self.ids.len()).take_while(|number| self.ids[*number].as_str().starts_with(name));
+        let by_host = self.by_host_label.get(&host_label(name)).into_iter().flatten().copied();
+        let matches = |number: &usize| {
+            lookup::match_rank(self.ids[*number], Some(&self.states[*number].hostname), name).is_some()
+        };
+        by_id.chain(by_host).filter(matches).collect()
+    }
+
+    /// Returns the machines that have one of `values` for the metadata key.
+    pub fn with_metadata<'b>(&self, key: &str, values: impl IntoIterator<Item = &'b String>) -> MachineSet {
+        let mut machines = MachineSet::default();
+        let sets =
+            values.into_iter().filter_map(|value| self.by_metadata.get(key)?.by_value.get(value.as_str()));
+        sets.for_each(|set| machines.insert_all(set));
+        machines
+    }
+
+    /// Returns the machines that share `machine`'s value for `key`. Machines without the key form one group.
+    pub fn spread_group(&self, key: &str, machine: usize) -> MachineSet {
+        match (self.states[machine].metadata.get(key), self.by_metadata.get(key)) {
+            (Some(value), _) => self.with_metadata(key, [value]),
+            (None, Some(values)) => self.all.difference(&values.any),
+            (None, None) => self.all.clone(),
+        }
+    }
+}
+
+/// Returns the part that a host name shares with all its spellings that [`lookup::match_rank`] accepts.
+fn host_label(name: &str) -> String {
+    name.split(['.', '/']).next().unwrap_or_default().to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_index_finds_every_spelling_of_a_machine_name() {
+        let machines = [("0123456789", "db"), ("abcdef0123", "Web.example.org")].map(|(id, hostname)| {
+            (id.parse().unwrap(), MachineState { hostname: hostname.into(), ..MachineState::default() })
+        });
+        let machines = BTreeMap::from(machines);
+        let index = MachineIndex::new(&machines);
+        for name in ["abcdef0123", "abcdef01", "WEB", "web.example", "web.example.org", "web.example.org/ab"]
+        {
+            assert_eq!(index.named(name).iter().collect::<Vec<_>>(), [1], "{name}");
+        }
+        for name in ["", "a", "web.other", "db/ab"] {
+            assert!(index.named(name).is_empty(), "{name}");
+        }
+    }
+}

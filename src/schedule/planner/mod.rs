@@ -1,0 +1,23 @@
+//! The working state of one plan, shared by placement and rebalancing.
+//!
+//! Machines and units are numbered in name order, and every rule is an operation on bit sets of machines. Choosing among
+//! 1,000 machines therefore takes a few passes over 16 words, whichever options the unit has.
+//!
+//! - `machine_index` and `patterns` index the inputs, which are constant during a plan.
+//! - `state` holds the tentative placements and the counts derived from them.
+//! - `rules` finds the eligible machines, `ranking` chooses one, and `reasons` explains why there is none.
+
+mod machine_index;
+mod machine_set;
+mod patterns;
+mod ranking;
+mod reasons;
+mod rules;
+mod state;
+#[cfg(test)]
+mod work_test;
+
+pub(super) use ranking::MachineChoice;
+pub(super) use reasons::ReasonCache;
+pub(super) use rules::UnplacedUnits;
+pub(super) use state::Planner;

@@ -1,0 +1,98 @@
+//! Chooses among the eligible machines, by narrowing the set with one criterion after another.
+
+use std::collections::BTreeMap;
+
+use super::machine_set::{MachineCounts, MachineSet};
+use super::state::Planner;
+
+pub struct MachineChoice {
+    pub machine: usize,
+    /// The unit is not running on this machine yet.
+    pub moves: bool,
+    /// For each `Spread=` key, the number of instances of the same template on machines that share this machine's value.
+    pub spread_counts: Vec<usize>,
+    /// The machine's unit count plus the affinity penalty.
+    pub load: i64,
+}
+
+impl Planner<'_> {
+    /// Returns the machines that have refused or failed the unit's current request.
+    pub fn failed_machines(&self, unit: usize) -> MachineSet {
+        let name = self.units[unit].name;
+        let listed = self.cluster.schedule.get(name).into_iter().flat_map(|record| &record.failures.on);
+        self.machines.set_of(listed.filter(|id| self.cluster.has_failed_on(name, id)))
+    }
+
+    /// Returns the best of `candidates`. The criteria are, in order: already runs the unit, is not in `failed`, has the
+    /// lowest spread counts, the lowest load, the lowest id.
+    pub fn best_machine(
+        &self,
+        unit: usize,
+        candidates: MachineSet,
+        failed: &MachineSet,
+    ) -> Option<MachineChoice> {
+        let planned = &self.units[unit];
+        let running = self.machines.set_of(self.cluster.running.get(planned.name).into_iter().flatten());
+        let prefer = |preferred: MachineSet, all| if preferred.is_empty() { all } else { preferred };
+        let candidates = prefer(candidates.intersection(&running), candidates);
+        let mut candidates = prefer(candidates.difference(failed), candidates);
+        let narrow = |key: &String| {
+            self.spread_counts(unit, key).map_or(0, |counts| counts.retain_lowest(&mut candidates))
+        };
+        let spread_counts = planned.record.options.taste.spread.iter().map(narrow).collect();
+        let least_loaded = |(penalty, mut machines): (i64, MachineSet)| {
+            Some((self.loads.retain_lowest(&mut machines) as i64 + penalty, machines.first()?))
+        };
+        let (load, machine) =
+            self.group_by_penalty(unit, candidates).into_iter().filter_map(least_loaded).min()?;
+        Some(MachineChoice { machine, moves: !running.contains(machine), spread_counts, load })
+    }
+
+    /// Returns the least loaded of `targets` to which `unit` could move. The machine must satisfy the unit's spread and
+    /// affinity preferences at least as well as its current machine, `from`.
+    pub fn rebalance_target(&mut self, unit: usize, from: usize, targets: &MachineSet) -> Option<usize> {
+        self.remove_unit(unit);
+        let affinity = &self.units[unit].record.options.taste;
+        // `tied` has the machines that equal `from` in all criteria so far.
+        let mut tied = self.eligible_machines(unit).intersection(targets);
+        tied.remove_all(&self.failed_machines(unit));
+        let mut acceptable = MachineSet::default();
+        for counts in affinity.spread.iter().filter_map(|key| self.spread_counts(unit, key)) {
+            let current = counts.get(from);
+            tied.remove_all(counts.above(current));
+            if let Some(lower) = current.checked_sub(1) {
+                acceptable.insert_all(&tied.difference(counts.above(lower)));
+                tied.remove_all(&acceptable);
+            }
+        }
+        let penalty = affinity.penalty(&self.machines.states[from].metadata);
+        for (_, machines) in self.group_by_penalty(unit, tied).range(..=penalty) {
+            acceptable.insert_all(machines);
+        }
+        self.loads.retain_lowest(&mut acceptable);
+        self.place_on(unit, self.machines.ids[from]);
+        acceptable.first()
+    }
+
+    fn spread_counts(&self, unit: usize, key: &str) -> Option<&MachineCounts> {
+        self.instance_counts(unit)?.spread.get(key)
+    }
+
+    /// Groups machines by the penalty that the unit's `Prefer=` and `Avoid=` rules give them.
+    fn group_by_penalty(&self, unit: usize, machines: MachineSet) -> BTreeMap<i64, MachineSet> {
+        let mut groups = BTreeMap::from([(0, machines)]);
+        for rule in &self.units[unit].record.options.taste.wishes {
+            let matching = self.machines.with_metadata(&rule.key, [&rule.value]);
+            for (penalty, group) in std::mem::take(&mut groups) {
+                let parts = [
+                    (penalty - rule.weight, group.intersection(&matching)),
+                    (penalty, group.difference(&matching)),
+                ];
+                for (penalty, part) in parts.into_iter().filter(|(_, part)| !part.is_empty()) {
+                    groups.entry(penalty).or_default().insert_all(&part);
+                }
+            }
+        }
+        groups
+    }
+}

@@ -1,0 +1,238 @@
+//! Applies the placement rules: which machines may get a unit, and which placements remain valid.
+
+use std::collections::BTreeMap;
+
+use super::machine_set::MachineSet;
+use super::state::Planner;
+use crate::ids::{MachineId, UnitName};
+use crate::model::unit::DesiredUnitState;
+use crate::schedule::constraints::{self, UnmetConstraint};
+use crate::schedule::{explain, finished};
+
+/// Numbers of the units that need a machine, each with the reason for leaving its previous one.
+pub type UnplacedUnits = BTreeMap<usize, Option<String>>;
+
+/// A unit option that can exclude machines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rule<'a> {
+    MachineId(&'a str),
+    Metadata(&'a str, &'a [String]),
+    Conflicts,
+    MaxPerMachine(u32),
+    MachineOf(&'a UnitName),
+    Replaces,
+}
+
+/// Result of applying a unit's rules to a set of machines.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RuleOutcome<'a> {
+    pub allowed: MachineSet,
+    /// The other machines, each under the first rule that excludes it.
+    pub excluded: Vec<(Rule<'a>, MachineSet)>,
+}
+
+impl<'a> RuleOutcome<'a> {
+    fn exclude(&mut self, rule: Rule<'a>, machines: &MachineSet) {
+        let excluded = self.allowed.intersection(machines);
+        if !excluded.is_empty() {
+            self.allowed.remove_all(&excluded);
+            self.excluded.push((rule, excluded));
+        }
+    }
+
+    fn require(&mut self, rule: Rule<'a>, machines: &MachineSet) {
+        self.exclude(rule, &self.allowed.difference(machines));
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PlacementKind {
+    New,
+    /// A stored placement, checked before the global units are added.
+    Existing,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Number of times that rules were applied to a set of machines or explained for one machine.
+    pub(super) static EVALUATIONS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+impl<'a> Planner<'a> {
+    /// Keeps the valid placements, oldest first. Returns the units that need a machine.
+    pub fn keep_valid_placements(&mut self) -> UnplacedUnits {
+        let cluster = self.cluster;
+        let (mut placed, mut unplaced) = (Vec::new(), UnplacedUnits::new());
+        for (unit, planned) in self.units.iter().enumerate().filter(|(_, unit)| !unit.record.options.global) {
+            let record = cluster.schedule.get(planned.name);
+            match record.and_then(|record| Some((record.generation, unit, record.machine.as_ref()?))) {
+                Some(placement) => placed.push(placement),
+                None => drop(unplaced.insert(unit, None)),
+            }
+        }
+        placed.sort();
+        // Evaluate `MachineOf=` against the current placements. If its target moves now, the dependent unit follows in
+        // the next round.
+        for (_, unit, id) in &placed {
+            self.record_placement(*unit, id);
+        }
+        let colocated = std::cell::LazyCell::new(|| finished::colocated_units(cluster));
+        for (_, unit, id) in placed {
+            let name = self.units[unit].name;
+            let may_move = |_: &String| !cluster.is_finished(name) || colocated.contains(name);
+            if let Some(cause) = self.reason_to_leave(unit, id).filter(may_move) {
+                unplaced.insert(unit, Some(cause));
+            } else if let Some(machine) = self.units[unit].machines.first() {
+                self.add_resident(unit, machine);
+            }
+        }
+        unplaced.keys().for_each(|unit| self.remove_unit(*unit));
+        unplaced
+    }
+
+    fn reason_to_leave(&self, unit: usize, id: &MachineId) -> Option<String> {
+        let (cluster, planned) = (self.cluster, &self.units[unit]);
+        let Some(number) = planned.machines.first() else {
+            return self.cluster.may_declare_dead.then(|| format!("machine {} is gone", id.short()));
+        };
+        let machine = self.machines.states[number];
+        let outcome = self.apply_rules(unit, &planned.machines, PlacementKind::Existing);
+        let unmet = outcome.excluded.first().and_then(|(rule, _)| self.unmet_constraint(unit, *rule, number));
+        // Do not evict a starting unit: its work could be done twice.
+        let is_starting = || {
+            cluster.starting.contains(&(planned.name.clone(), id.clone()))
+                && !cluster.is_finished(planned.name)
+        };
+        let unmet = unmet.or_else(|| constraints::eviction_reason(machine).filter(|_| !is_starting()))?;
+        Some(explain::eviction_message(machine, &unmet))
+    }
+
+    /// Adds the global units to the machines that [`constraints::global_units_on`] chooses for them.
+    pub fn add_globals(&mut self) {
+        for unit in self.global_units() {
+            let machines = self.apply_common_rules(unit, &self.machines.all).allowed;
+            machines.iter().for_each(|machine| self.add_resident(unit, machine));
+            self.units[unit].machines = machines;
+        }
+    }
+
+    /// Evicts units whose `MachineOf=` names a global unit that cannot run on their machine.
+    pub fn evict_without_globals(&mut self) -> UnplacedUnits {
+        let evicted = self.units.iter().enumerate().filter_map(|(unit, planned)| {
+            let machine = planned.placed_on.and(planned.machines.first())?;
+            let is_missing = |name: &&UnitName| {
+                self.unit_named(name).is_none_or(|target| !target.machines.contains(machine))
+            };
+            let missing = planned.record.options.machine_of.iter().find(is_missing)?;
+            self.unit_named(missing).filter(|target| target.record.options.global)?;
+            let unmet = self.unmet_constraint(unit, Rule::MachineOf(missing), machine)?;
+            Some((unit, Some(explain::eviction_message(self.machines.states[machine], &unmet))))
+        });
+        let evicted: UnplacedUnits = evicted.collect();
+        evicted.keys().for_each(|unit| self.remove_unit(*unit));
+        evicted
+    }
+
+    /// Returns the machines on which an unplaced unit can be placed.
+    pub fn eligible_machines(&self, unit: usize) -> MachineSet {
+        self.apply_rules(unit, &self.machines.open, PlacementKind::New).allowed
+    }
+
+    /// Applies the rules that also hold for global units.
+    fn apply_common_rules(&self, unit: usize, machines: &MachineSet) -> RuleOutcome<'a> {
+        #[cfg(test)]
+        EVALUATIONS.set(EVALUATIONS.get() + 1);
+        let options = &self.units[unit].record.options;
+        let mut outcome = RuleOutcome { allowed: machines.clone(), excluded: Vec::new() };
+        if let Some(name) = &options.machine_id {
+            outcome.require(Rule::MachineId(name), &self.machines.named(name));
+        }
+        for (key, values) in &options.machine_metadata {
+            outcome.require(Rule::Metadata(key, values), &self.machines.with_metadata(key, values));
+        }
+        let mut conflicting = self.conflicts.machines_naming(unit);
+        conflicting.insert_all(&self.conflicts.machines_named_by(unit));
+        outcome.exclude(Rule::Conflicts, &conflicting);
+        outcome
+    }
+
+    /// Applies all rules of a unit, ignoring cordons and drains. The unit must not be in `residents`, or it could
+    /// conflict with itself.
+    pub(super) fn apply_rules(
+        &self,
+        unit: usize,
+        machines: &MachineSet,
+        kind: PlacementKind,
+    ) -> RuleOutcome<'a> {
+        let options = &self.units[unit].record.options;
+        let mut outcome = self.apply_common_rules(unit, machines);
+        match (options.taste.max_per_machine, self.instance_counts(unit)) {
+            (Some(0), _) => outcome.exclude(Rule::MaxPerMachine(0), machines),
+            (Some(limit), Some(instances)) => {
+                // Instances without a limit do not evict one that has a limit.
+                let counts = if kind == PlacementKind::New { &instances.all } else { &instances.limited };
+                outcome.exclude(Rule::MaxPerMachine(limit), counts.above(limit as usize - 1));
+            }
+            _ => {}
+        }
+        for name in &options.machine_of {
+            match self.unit_named(name) {
+                // `evict_without_globals` checks this later.
+                Some(target) if target.record.options.global && kind == PlacementKind::Existing => break,
+                Some(target) => outcome.require(Rule::MachineOf(name), &target.machines),
+                None => outcome.exclude(Rule::MachineOf(name), machines),
+            }
+        }
+        let mut replaced = self.replaces.machines_naming(unit).intersection(&outcome.allowed);
+        // A machine needs an individual check only if the replacement may be mutual.
+        let mutual = replaced.intersection(&self.replaces.machines_named_by(unit));
+        replaced.remove_all(
+            &mutual.iter().filter(|machine| self.replacing_unit(unit, *machine).is_none()).collect(),
+        );
+        outcome.exclude(Rule::Replaces, &replaced);
+        outcome
+    }
+
+    /// Returns the first unit on the machine that replaces `unit`. Mutual `Replaces=` has no effect.
+    fn replacing_unit(&self, unit: usize, machine: usize) -> Option<usize> {
+        let replaces =
+            |other: &usize| self.replaces.names(*other, unit) && !self.replaces.names(unit, *other);
+        self.replacing[machine].iter().copied().find(replaces)
+    }
+
+    pub fn are_in_conflict(&self, unit: usize, other: usize) -> bool {
+        self.conflicts.names(unit, other) || self.conflicts.names(other, unit)
+    }
+
+    /// Describes why `rule` has excluded `machine`.
+    pub(super) fn unmet_constraint(
+        &self,
+        unit: usize,
+        rule: Rule<'_>,
+        machine: usize,
+    ) -> Option<UnmetConstraint> {
+        #[cfg(test)]
+        EVALUATIONS.set(EVALUATIONS.get() + 1);
+        Some(match rule {
+            Rule::MachineId(name) => UnmetConstraint::OtherMachine { wanted: name.into() },
+            Rule::Metadata(key, values) => constraints::missing_metadata(key, values),
+            Rule::Conflicts => {
+                let other =
+                    self.residents[machine].iter().find(|other| self.are_in_conflict(unit, **other))?;
+                let other = &self.units[*other];
+                let stopped = other.record.desired == DesiredUnitState::Loaded;
+                UnmetConstraint::Conflict { with: other.name.clone(), stopped }
+            }
+            Rule::MaxPerMachine(limit) => UnmetConstraint::InstanceLimit { limit },
+            Rule::MachineOf(name) => {
+                let target = self.unit_named(name);
+                let placed =
+                    target.is_some_and(|target| target.placed_on.is_some() || !target.machines.is_empty());
+                UnmetConstraint::MissingUnit { unit: name.clone(), placed }
+            }
+            Rule::Replaces => UnmetConstraint::ReplacedBy {
+                unit: self.units[self.replacing_unit(unit, machine)?].name.clone(),
+            },
+        })
+    }
+}

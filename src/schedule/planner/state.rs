@@ -1,0 +1,157 @@
+//! Tentative placements, and the per-machine counts that follow from them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::machine_index::MachineIndex;
+use super::machine_set::{CountChange, MachineCounts, MachineSet};
+use super::patterns::PatternIndex;
+use crate::ids::{MachineId, UnitName};
+use crate::model::unit::UnitRecord;
+use crate::schedule::cluster::ClusterState;
+
+/// Tentative placements while a plan is computed. Methods take units and machines by number.
+pub struct Planner<'a> {
+    pub cluster: &'a ClusterState,
+    pub machines: MachineIndex<'a>,
+    /// The wanted units, sorted by name. A unit's number is its position.
+    pub units: Vec<PlannedUnit<'a>>,
+    /// Number of units on each machine.
+    pub loads: MachineCounts,
+    /// The units on each machine.
+    pub(super) residents: Vec<BTreeSet<usize>>,
+    /// The units with `Replaces=` on each machine.
+    pub(super) replacing: Vec<BTreeSet<usize>>,
+    pub(super) conflicts: PatternIndex,
+    pub(super) replaces: PatternIndex,
+    templates: Vec<InstanceCounts<'a>>,
+}
+
+pub struct PlannedUnit<'a> {
+    pub name: &'a UnitName,
+    pub record: &'a UnitRecord,
+    /// The machine of a non-global unit. It may be unregistered.
+    pub placed_on: Option<&'a MachineId>,
+    /// The registered machines that have the unit; at most one unless it is global.
+    pub machines: MachineSet,
+    /// Position in `Planner::templates`, if the unit is an instance.
+    template: Option<usize>,
+}
+
+/// Counts of one template's non-global instances.
+#[derive(Default)]
+pub(super) struct InstanceCounts<'a> {
+    pub all: MachineCounts,
+    /// Instances with `MaxPerMachine=`.
+    pub limited: MachineCounts,
+    /// For each `Spread=` key, the instances on all machines that share a machine's value.
+    pub spread: BTreeMap<&'a str, MachineCounts>,
+}
+
+impl<'a> Planner<'a> {
+    /// Creates a planner in which no unit is placed.
+    pub fn new(cluster: &'a ClusterState) -> Self {
+        let (mut units, mut templates, mut template_numbers) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (name, record) in cluster.wanted_units() {
+            let template = name.instance().map(|_| {
+                let number = *template_numbers.entry((name.prefix(), name.suffix())).or_insert_with(|| {
+                    templates.push(InstanceCounts::default());
+                    templates.len() - 1
+                });
+                for key in &record.options.taste.spread {
+                    templates[number].spread.entry(key.as_str()).or_default();
+                }
+                number
+            });
+            units.push(PlannedUnit {
+                name,
+                record,
+                placed_on: None,
+                machines: MachineSet::default(),
+                template,
+            });
+        }
+        let names: Vec<&UnitName> = units.iter().map(|unit| unit.name).collect();
+        Self {
+            cluster,
+            machines: MachineIndex::new(&cluster.machines),
+            loads: MachineCounts::default(),
+            residents: vec![BTreeSet::new(); cluster.machines.len()],
+            replacing: vec![BTreeSet::new(); cluster.machines.len()],
+            conflicts: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.conflicts)),
+            replaces: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.replaces)),
+            units,
+            templates,
+        }
+    }
+
+    /// Returns a unit's number, or `None` if the unit is not wanted.
+    pub fn unit_number(&self, name: &UnitName) -> Option<usize> {
+        self.units.binary_search_by_key(&name, |unit| unit.name).ok()
+    }
+
+    pub fn unit_named(&self, name: &UnitName) -> Option<&PlannedUnit<'a>> {
+        self.unit_number(name).map(|unit| &self.units[unit])
+    }
+
+    pub fn global_units(&self) -> Vec<usize> {
+        (0..self.units.len()).filter(|unit| self.units[*unit].record.options.global).collect()
+    }
+
+    pub(super) fn instance_counts(&self, unit: usize) -> Option<&InstanceCounts<'a>> {
+        self.units[unit].template.map(|template| &self.templates[template])
+    }
+
+    /// Places a non-global unit that is currently unplaced.
+    pub fn place_on(&mut self, unit: usize, id: &'a MachineId) {
+        self.record_placement(unit, id);
+        if let Some(machine) = self.units[unit].machines.first() {
+            self.add_resident(unit, machine);
+        }
+    }
+
+    /// Records a placement for `MachineOf=` and `Replaces=`, but not yet for conflicts or load.
+    pub(super) fn record_placement(&mut self, unit: usize, id: &'a MachineId) {
+        let planned = &mut self.units[unit];
+        planned.placed_on = Some(id);
+        let Some(machine) = self.machines.number(id) else { return };
+        planned.machines.insert(machine);
+        if !planned.record.options.replaces.is_empty() {
+            self.replacing[machine].insert(unit);
+            self.replaces.update(unit, &planned.machines, CountChange::Increment);
+        }
+    }
+
+    pub(super) fn add_resident(&mut self, unit: usize, machine: usize) {
+        self.residents[machine].insert(unit);
+        self.update_counts(unit, machine, CountChange::Increment);
+    }
+
+    /// Undoes `record_placement` or `place_on`.
+    pub fn remove_unit(&mut self, unit: usize) {
+        self.units[unit].placed_on = None;
+        let machines = std::mem::take(&mut self.units[unit].machines);
+        let Some(machine) = machines.first() else { return };
+        if self.replacing[machine].remove(&unit) {
+            self.replaces.update(unit, &machines, CountChange::Decrement);
+        }
+        if self.residents[machine].remove(&unit) {
+            self.update_counts(unit, machine, CountChange::Decrement);
+        }
+    }
+
+    fn update_counts(&mut self, unit: usize, machine: usize, change: CountChange) {
+        let single = MachineSet::from_iter([machine]);
+        self.loads.update(&single, change);
+        self.conflicts.update(unit, &single, change);
+        let options = &self.units[unit].record.options;
+        let Some(template) = self.units[unit].template.filter(|_| !options.global) else { return };
+        let instances = &mut self.templates[template];
+        instances.all.update(&single, change);
+        if options.taste.max_per_machine.is_some() {
+            instances.limited.update(&single, change);
+        }
+        for (key, counts) in &mut instances.spread {
+            counts.update(&self.machines.spread_group(key, machine), change);
+        }
+    }
+}
