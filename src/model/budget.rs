@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 use super::RecordTime;
 use super::options::UnitPatterns;
 pub use super::options::is_budget_name as is_name;
-use crate::ids::{MachineId, UnitName};
+use crate::ids::MachineId;
 
 pub const BUDGETS: &str = "/muster/budgets";
 
@@ -144,8 +144,8 @@ impl<'de> Deserialize<'de> for MaxUnavailable {
 
 impl Budget {
     /// Returns whether one of the budget's patterns matches `unit`.
-    pub fn covers_unit(&self, unit: &UnitName) -> bool {
-        UnitPatterns::new(&self.units).matches(unit)
+    pub fn unit_patterns(&self) -> UnitPatterns {
+        UnitPatterns::new(&self.units)
     }
 
     pub fn covers_machine(&self, id: &MachineId, metadata: &BTreeMap<String, String>) -> bool {

@@ -3,7 +3,7 @@
 //!
 //! Machines act only on assignments, so a unit that must leave a machine keeps an assignment there until it is gone.
 
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -101,12 +101,18 @@ pub fn plan_assignments_for<'a>(
     Some(diff_assignments(cluster, &wanted, all))
 }
 
+/// `all` must have every machine on which one of its units is wanted, assigned or reported.
 fn diff_assignments(
     cluster: &ClusterState,
     wanted: &DesiredAssignments<'_>,
     all: BTreeSet<(&MachineId, &UnitName)>,
 ) -> AssignmentChanges {
     let mut changes = AssignmentChanges::default();
+    let machines_by_unit = LazyCell::new(|| {
+        let mut by_unit: BTreeMap<&UnitName, Vec<&MachineId>> = BTreeMap::new();
+        all.iter().for_each(|(id, unit)| by_unit.entry(unit).or_default().push(id));
+        by_unit
+    });
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
         let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
         let mut evidence = Vec::new();
@@ -143,9 +149,7 @@ fn diff_assignments(
                 && record.moved_to.is_none()
         });
         if is_start {
-            let reporting = cluster.reported.get(unit).into_iter().flatten();
-            let unassigned = reporting.filter(|other| !cluster.assignments.contains_key(*other));
-            for other in cluster.assignments.keys().chain(unassigned).filter(|other| *other != id) {
+            for other in machines_by_unit[unit].iter().copied().filter(|other| *other != id) {
                 match stop_status(cluster, other, unit) {
                     StopStatus::Stopped => {}
                     StopStatus::StoppedIf(proof) => evidence.push(proof),
@@ -158,7 +162,7 @@ fn diff_assignments(
         }
         Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, evidence })
     };
-    let now = all.into_iter().filter_map(&mut change).collect();
+    let now = all.iter().copied().filter_map(&mut change).collect();
     AssignmentChanges { now, ..changes }
 }
 

@@ -208,23 +208,22 @@ fn cut_off() -> ClusterState {
     cluster
 }
 
-fn held(cluster: &ClusterState) -> Option<Option<u64>> {
-    let held = plan_assignments(cluster).waiting_for_stop;
-    held.get(&unit("a.service")).map(|(machine, time)| {
-        assert_eq!(*machine, id("m1"));
-        time.map(|time| time.as_secs())
-    })
+/// Returns the longest remaining wait for m1 to stop the unit, in seconds, if it is known. Panics if the unit is not waiting.
+fn max_stop_wait(cluster: &ClusterState) -> Option<u64> {
+    let (machine, time) = &plan_assignments(cluster).waiting_for_stop[&unit("a.service")];
+    assert_eq!(*machine, id("m1"));
+    time.map(|time| time.as_secs())
 }
 
 #[test]
 fn a_unit_that_must_not_run_twice_is_told_to_nobody_else_before_its_machine_has_stopped_it_for_certain() {
     let mut cluster = cut_off();
-    assert_eq!(held(&cluster), Some(None), "it has a guard still");
+    assert_eq!(max_stop_wait(&cluster), None, "it has a guard still");
     let gone = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
     for (seconds, left) in [(0, 25), (24, 1)] {
         cluster.unguarded.insert(id("m1"), Duration::from_secs(seconds));
-        assert_eq!(held(&cluster), Some(Some(left)));
+        assert_eq!(max_stop_wait(&cluster), Some(left));
         assert_eq!(plan_assignments(&cluster).now, []);
     }
     cluster.unguarded.insert(id("m1"), Duration::from_secs(25));
@@ -239,7 +238,7 @@ fn such_a_unit_moves_between_living_machines_by_stopping_first() {
     reports(&mut cluster, &["m1"]);
     let gone = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
-    assert_eq!(held(&cluster), Some(None));
+    assert_eq!(max_stop_wait(&cluster), None);
     reports(&mut cluster, &[]);
     let here = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Launched, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), None), ("m2".into(), Some(here))]);
@@ -252,7 +251,7 @@ fn whoever_destroys_such_a_unit_and_makes_it_again_shortens_nothing() {
     (cluster.units, cluster.schedule) = Default::default();
     apply(&mut cluster);
     (cluster.units, cluster.schedule) = (again, placed);
-    assert_eq!(held(&cluster), Some(None));
+    assert_eq!(max_stop_wait(&cluster), None);
 }
 
 #[test]
@@ -266,7 +265,7 @@ fn another_text_for_a_machine_that_is_cut_off_does_not_change_how_long_others_wa
     cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     apply(&mut cluster);
     cluster.unguarded.insert(id("m1"), Duration::from_secs(1000));
-    assert_eq!(held(&cluster), Some(None), "it has no guard, and runs on");
+    assert_eq!(max_stop_wait(&cluster), None, "it has no guard, and runs on");
 }
 
 /// A partitioned machine stays registered for some seconds, and gets assignments that it never sees.
@@ -296,7 +295,7 @@ fn another_text_for_a_machine_that_may_not_have_heard_of_it_does_not_shorten_how
         cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
         apply(&mut cluster);
         cluster.unguarded.insert(id("m1"), Duration::ZERO);
-        assert_eq!(held(&cluster), Some(bound), "{partition:?}");
+        assert_eq!(max_stop_wait(&cluster), bound, "{partition:?}");
     }
 }
 
@@ -335,7 +334,7 @@ fn a_guarded_unit_waits_for_a_machine_that_reports_it_without_an_assignment() {
     let mut cluster = moved_before_first_report();
     cluster.assignments.clear();
     reports(&mut cluster, &["m1"]);
-    assert_eq!(held(&cluster), Some(None));
+    assert_eq!(max_stop_wait(&cluster), None);
 }
 
 #[test]

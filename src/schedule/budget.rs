@@ -38,8 +38,9 @@ pub enum BudgetError {
 /// Returns the units and machines that a budget covers, and which of them are down.
 pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> BudgetMembers {
     let mut coverage = BudgetMembers::default();
+    let patterns = budget.unit_patterns();
     for (unit, record) in cluster.wanted_units().filter(|(_, record)| !record.options.global) {
-        if !budget.covers_unit(unit) && !record.options.budgets.iter().any(|known| known == name) {
+        if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
             continue;
         }
         coverage.members.insert(unit.to_string());

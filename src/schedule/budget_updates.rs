@@ -54,7 +54,16 @@ pub fn apply_budgets(
             updates.actions.push((action, needed));
         }
     }
-    let slots = |run: &RunId, machine: &MachineId| runs::required_slots(cluster, run, machine, now);
+    let running = std::cell::LazyCell::new(|| {
+        let mut by_machine: BTreeMap<&MachineId, Vec<&UnitName>> = BTreeMap::new();
+        for (unit, machines) in &cluster.running {
+            machines.iter().for_each(|id| by_machine.entry(id).or_default().push(unit));
+        }
+        by_machine
+    });
+    let slots = |run: &RunId, machine: &MachineId| {
+        runs::required_slots(running.get(machine).map_or(&[], Vec::as_slice), run, machine, now)
+    };
     updates.steps = runs::plan_steps(cluster, runs, |run, machine| match cluster.reboot_lock_holders {
         Some(_) => reserve(&slots(run, machine)),
         None => Err("the reboot records have not been loaded".into()),
@@ -162,7 +171,8 @@ fn can_release(cluster: &ClusterState, runs: &RunsSnapshot, slot: &BudgetSlot, s
                 .parse::<UnitName>()
                 .ok()
                 .filter(|_| machine.is_none_or(|id| id.as_str() != slot.what));
-            let wanted = unit.filter(|unit| cluster.wanted_units().any(|(wanted, _)| wanted == unit));
+            let wanted = unit
+                .filter(|unit| cluster.units.get(unit).is_some_and(|record| cluster.is_wanted(unit, record)));
             machine.is_none_or(is_idle)
                 && wanted.is_none_or(|unit| is_unit_running(cluster, &unit) || cluster.is_finished(&unit))
         }

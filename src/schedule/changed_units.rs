@@ -59,6 +59,8 @@ impl ClusterState {
         let mut partial = Self { machines: std::mem::take(&mut self.machines), ..Self::default() };
         let mut found = partial.read_units(&subset);
         self.machines = std::mem::take(&mut partial.machines);
+        self.starting.retain(|(unit, _)| !changed.contains_key(unit));
+        self.starting.extend(partial.starting.iter().filter(|(unit, _)| changed.contains_key(unit)).cloned());
         for unit in changed.keys() {
             self.replace_unit(unit, &mut partial);
             errors.remove(unit);
@@ -66,22 +68,12 @@ impl ClusterState {
         }
     }
 
-    /// Replaces all state of `unit` with that in `partial`.
+    /// Replaces the state of `unit` with that in `partial`, except for `starting`.
     fn replace_unit(&mut self, unit: &UnitName, partial: &mut Self) {
         fn put<T>(unit: &UnitName, from: &mut BTreeMap<UnitName, T>, to: &mut BTreeMap<UnitName, T>) {
             to.remove(unit);
             to.extend(from.remove_entry(unit));
         }
-        let placed = |cluster: &Self| cluster.schedule.get(unit).and_then(|record| record.machine.clone());
-        let locations = |cluster: &Self| {
-            let all = cluster.reported.get(unit).into_iter().flatten().cloned().chain(placed(cluster));
-            all.map(|id| (unit.clone(), id)).collect::<Vec<_>>()
-        };
-        for at in locations(self) {
-            self.starting.remove(&at);
-        }
-        let begun = locations(partial).into_iter().filter(|at| partial.starting.contains(at));
-        self.starting.extend(begun.collect::<Vec<_>>());
         self.unreadable.remove(unit);
         self.unreadable.extend(partial.unreadable.take(unit));
         put(unit, &mut partial.units, &mut self.units);
@@ -122,6 +114,20 @@ mod tests {
         let all = [UNITS, SCHEDULE, MACHINES, MACHINE_SETTINGS, ASSIGNMENTS, REBOOT].map(below);
         let [units, schedule, machines, settings, assignments, reboots] = &all;
         with(&ClusterEntries { units, schedule, machines, settings, assignments, reboots })
+    }
+
+    #[test]
+    fn a_unit_that_the_engine_moved_no_longer_starts_on_its_previous_machine() {
+        let unit: UnitName = "a.service".parse().unwrap();
+        // The engine updates `schedule` in place, so nothing else links the unit to m1.
+        let mut cluster = ClusterState {
+            starting: [(unit.clone(), "m1".parse().unwrap())].into(),
+            ..ClusterState::default()
+        };
+        read(&Store::new(), |entries| {
+            cluster.reread_units(entries, &[(unit, BTreeSet::new())].into(), &mut BTreeMap::new())
+        });
+        assert!(cluster.starting.is_empty());
     }
 
     prop_compose! {

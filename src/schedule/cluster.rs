@@ -101,11 +101,11 @@ impl ClusterState {
 
     /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.
     pub fn wanted_units(&self) -> impl Iterator<Item = (&UnitName, &UnitRecord)> {
-        self.units.iter().filter(|(name, record)| {
-            record.desired > DesiredUnitState::Inactive
-                && !name.is_template()
-                && !self.unreadable.contains(*name)
-        })
+        self.units.iter().filter(|(name, record)| self.is_wanted(name, record))
+    }
+
+    pub(super) fn is_wanted(&self, name: &UnitName, record: &UnitRecord) -> bool {
+        record.desired > DesiredUnitState::Inactive && !name.is_template() && !self.unreadable.contains(name)
     }
 }
 
@@ -138,27 +138,19 @@ impl ClusterState {
 
     /// Parses machine infos, settings and reboot records.
     fn read_machines(&mut self, entries: &ClusterEntries<'_>) {
-        for (key, file) in entries.machines {
+        for key in entries.machines.keys() {
             if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
-                && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
+                && let Some(machine) = MachineState::read(entries, &id)
             {
-                let settings = entries.settings.get(&model::machine_settings_key(&id));
-                // Invalid settings may have been meant as a cordon or a drain.
-                let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
-                let settings =
-                    settings.map(|file| serde_json::from_str(&file.value).unwrap_or_else(cordoned));
-                self.machines.insert(id, MachineState::new(&info, &settings.unwrap_or_default()));
+                self.machines.insert(id, machine);
             }
         }
         for (key, file) in entries.reboots {
-            let Some(id) = reboot::parse_reboot_record_key(key) else { continue };
-            let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
+            let Some(ActiveReboot { id, evicts_units }) = ActiveReboot::parse(key, file) else { continue };
             if let Some(machine) = self.machines.get_mut(&id) {
-                machine.will_reboot |= record.as_ref().is_some_and(RebootRecord::evicts_units);
+                machine.will_reboot |= evicts_units;
             }
-            if record.is_none_or(|record| record.phase >= RebootPhase::Draining) {
-                self.rebooting.insert(id);
-            }
+            self.rebooting.insert(id);
         }
     }
 
@@ -269,7 +261,34 @@ fn clear_superseded(
     AssignmentRecord { earlier, ..assignment }
 }
 
+/// The part of a reboot record that affects scheduling.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ActiveReboot {
+    id: MachineId,
+    evicts_units: bool,
+}
+
+impl ActiveReboot {
+    /// Returns `None` for other keys and for a reboot that is still waiting. An invalid record counts as active.
+    pub fn parse(key: &str, file: &VersionedValue) -> Option<Self> {
+        let id = reboot::parse_reboot_record_key(key)?;
+        let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
+        let evicts_units = record.as_ref().is_some_and(RebootRecord::evicts_units);
+        record.is_none_or(|record| record.phase >= RebootPhase::Draining).then_some(Self { id, evicts_units })
+    }
+}
+
 impl MachineState {
+    /// Parses a machine's info and settings, leaving `will_reboot` false. Returns `None` without a valid info.
+    pub(super) fn read(entries: &ClusterEntries<'_>, id: &MachineId) -> Option<Self> {
+        let info = serde_json::from_str(&entries.machines.get(&model::machine_info_key(id))?.value).ok()?;
+        let settings = entries.settings.get(&model::machine_settings_key(id));
+        // Invalid settings may have been meant as a cordon or a drain.
+        let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
+        let settings = settings.map(|file| serde_json::from_str(&file.value).unwrap_or_else(cordoned));
+        Some(Self::new(&info, &settings.unwrap_or_default()))
+    }
+
     /// Combines a machine's own info with the settings made by users.
     pub fn new(info: &MachineInfo, settings: &MachineSettings) -> Self {
         Self {
@@ -285,7 +304,8 @@ impl MachineState {
     }
 }
 
-fn parse_records<T: DeserializeOwned>(
+/// Parses unit records or placements, and collects an error message for each invalid one.
+pub fn parse_records<T: DeserializeOwned>(
     files: &BTreeMap<String, VersionedValue>,
     into: &mut BTreeMap<UnitName, T>,
     errors: &mut BTreeMap<UnitName, String>,

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::changed_units::ChangedUnits;
-use super::cluster::{ClusterEntries, ClusterState};
+use super::cluster::{ActiveReboot, ClusterEntries, ClusterState, MachineState};
 use super::mirrors::StoreMirrors;
 use super::writer::{ReadIndexes, index_entry};
-use crate::client::{ChangeFeed, ChangedFiles};
-use crate::ids::UnitName;
+use crate::client::{ChangeFeed, ChangedFiles, Mirror};
+use crate::ids::{MachineId, UnitName};
+use crate::model::run::parse_run_assignment_key;
 use crate::model::{self, MachineKey};
 
 /// Maximum number of changed units that are parsed individually. Above it, the whole cluster is parsed again.
@@ -20,83 +21,122 @@ pub(super) struct ClusterCache {
     pub indexes: ReadIndexes,
     /// Parse error of each unit with an invalid record.
     pub record_errors: BTreeMap<UnitName, String>,
-    /// Change notifications for the store directories whose keys each belong to one unit.
-    unit_feeds: [ChangeFeed; 4],
-    /// Change notifications for the remaining store directories, in which a change may affect any unit.
-    other_feeds: [ChangeFeed; 7],
-    /// The cache is incomplete, so the next refresh must parse everything.
-    is_partial: bool,
+    /// The reboot records that `cluster` reflects, by key.
+    reboots: BTreeMap<String, ActiveReboot>,
+    /// Changes of the directories from which `cluster` is parsed.
+    cluster_feeds: Vec<ChangeFeed>,
+    /// Changes of the directories that each full round reads for itself.
+    other_feeds: [ChangeFeed; 5],
+    /// The next refresh must parse everything.
+    is_stale: bool,
 }
 
-/// Extent of the changes since the last refresh.
+/// What the changes since the last refresh may affect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ChangeScope {
+    Nothing,
     Units(ChangedUnits),
     Everything,
 }
 
 impl ClusterCache {
     pub fn new(mirrors: &StoreMirrors) -> Self {
-        let (unit_feeds, other_feeds) = mirrors.change_feeds();
-        let (cluster, indexes, record_errors) = Default::default();
-        Self { cluster, indexes, record_errors, unit_feeds, other_feeds, is_partial: true }
+        let StoreMirrors { units, settings, guards, balance, reboots, budgets, locks, runs } = mirrors;
+        let cluster_feeds =
+            units.all().into_iter().chain([settings, reboots]).map(Mirror::change_feed).collect();
+        let other_feeds = [guards, balance, budgets, locks, runs].map(Mirror::change_feed);
+        let (cluster, indexes, record_errors, reboots) = Default::default();
+        Self { cluster, indexes, record_errors, reboots, cluster_feeds, other_feeds, is_stale: true }
     }
 
-    /// Updates the cache, completely if `force_full` is set. Returns the scope of the changes and the store index, or `None` if
-    /// the mirrors are not usable yet.
-    pub fn refresh(&mut self, mirrors: &StoreMirrors, force_full: bool) -> Option<(ChangeScope, u64)> {
+    /// Makes the next refresh parse everything.
+    pub fn invalidate(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Updates the cache. Returns the scope of the changes and the store index, or `None` if the mirrors are not usable
+    /// yet.
+    pub fn refresh(&mut self, mirrors: &StoreMirrors) -> Option<(ChangeScope, u64)> {
         // Drain the feeds first, so that a concurrent change is read twice rather than missed.
-        let scope = self.take_changes();
-        let scope = if force_full || self.is_partial { ChangeScope::Everything } else { scope };
-        self.is_partial = true;
-        let (cluster, record_errors) = (&mut self.cluster, &mut self.record_errors);
+        let keys = take_keys(&self.cluster_feeds).filter(|_| !self.is_stale);
+        let needs_full_round = take_keys(&self.other_feeds).is_none_or(|keys| !keys.is_empty())
+            || keys.iter().flatten().any(|key| parse_run_assignment_key(key).is_some());
         let result = mirrors.read_entries(|entries| {
-            match &scope {
-                ChangeScope::Everything => (*cluster, *record_errors) = ClusterState::read(entries),
-                ChangeScope::Units(touched) => cluster.reread_units(entries, touched, record_errors),
+            let Some(touched) = keys.and_then(|keys| self.changed_units(entries, &keys)) else {
+                self.parse_everything(entries);
+                return ChangeScope::Everything;
+            };
+            self.cluster.reread_units(entries, &touched, &mut self.record_errors);
+            update_indexes(&mut self.indexes, entries, &touched);
+            if needs_full_round {
+                ChangeScope::Everything
+            } else if touched.is_empty() {
+                ChangeScope::Nothing
+            } else {
+                ChangeScope::Units(touched)
             }
-            update_indexes(&mut self.indexes, entries, &scope);
         });
-        let ((), index) = result?;
-        self.is_partial = false;
-        Some((scope, index))
+        self.is_stale = result.is_none();
+        result
     }
 
-    fn take_changes(&self) -> ChangeScope {
-        let has_changes = |feed: &ChangeFeed| feed.take() != ChangedFiles::Files(BTreeSet::new());
-        // Use `count`, not `any`: every feed must be drained.
-        let others = self.other_feeds.iter().filter(|feed| has_changes(feed)).count();
-        let files = self.unit_feeds.each_ref().map(ChangeFeed::take);
+    fn parse_everything(&mut self, entries: &ClusterEntries<'_>) {
+        (self.cluster, self.record_errors) = ClusterState::read(entries);
+        self.indexes = entries.assignments.iter().chain(entries.schedule).map(index_entry).collect();
+        let reboots = entries.reboots.iter();
+        self.reboots =
+            reboots.filter_map(|(key, file)| Some((key.clone(), ActiveReboot::parse(key, file)?))).collect();
+    }
+
+    /// Returns the units that the changed `keys` belong to, or `None` if everything must be parsed again. Ignores changes
+    /// that leave `cluster` the same, such as heartbeats and the notes of machines that wait to reboot.
+    fn changed_units(&self, entries: &ClusterEntries<'_>, keys: &BTreeSet<String>) -> Option<ChangedUnits> {
         let mut touched = ChangedUnits::new();
-        for changed in files {
-            let ChangedFiles::Files(files) = changed else { return ChangeScope::Everything };
-            for key in files {
-                let at = match model::parse_machine_key(&key) {
-                    Some((_, MachineKey::Info)) => return ChangeScope::Everything,
-                    Some((id, MachineKey::Unit(unit))) => Some((unit, Some(id))),
-                    None => model::parse_assignment_key(&key).map(|(id, unit)| (unit, Some(id))),
-                };
-                let at = at.or_else(|| Some((model::parse_unit_key(&key)?, None)));
-                // Ignore other keys, such as heartbeats.
-                let Some((unit, id)) = at else { continue };
-                touched.entry(unit).or_default().extend(id);
+        for key in keys {
+            let (machine, unit_on_machine) = match model::parse_machine_key(key) {
+                Some((id, MachineKey::Info)) => (Some(id), None),
+                Some((id, MachineKey::Unit(unit))) => (None, Some((id, unit))),
+                None => (model::parse_machine_settings_key(key), model::parse_assignment_key(key)),
+            };
+            let reboot = entries.reboots.get(key).and_then(|file| ActiveReboot::parse(key, file));
+            if reboot.as_ref() != self.reboots.get(key)
+                || machine.is_some_and(|id| self.has_machine_changed(entries, &id))
+            {
+                return None;
+            }
+            if let Some((id, unit)) = unit_on_machine {
+                touched.entry(unit).or_default().insert(id);
+            } else if let Some(unit) = model::parse_unit_key(key) {
+                touched.entry(unit).or_default();
             }
         }
         // A changed template may affect many replicas.
-        if others > 0 || touched.len() > MAX_INCREMENTAL_UNITS || touched.keys().any(UnitName::is_template) {
-            return ChangeScope::Everything;
-        }
-        ChangeScope::Units(touched)
+        (touched.len() <= MAX_INCREMENTAL_UNITS && !touched.keys().any(UnitName::is_template))
+            .then_some(touched)
+    }
+
+    fn has_machine_changed(&self, entries: &ClusterEntries<'_>, id: &MachineId) -> bool {
+        let cached = self.cluster.machines.get(id);
+        cached.map(|machine| MachineState { will_reboot: false, ..machine.clone() })
+            != MachineState::read(entries, id)
     }
 }
 
-/// Records the modified indexes of the keys in `scope`. Other keys were not parsed again, and their indexes must keep
+/// Drains all `feeds`. Returns the changed keys, or `None` if a directory was reloaded.
+fn take_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
+    let (mut keys, mut is_complete) = (BTreeSet::new(), true);
+    for feed in feeds {
+        match feed.take() {
+            ChangedFiles::Files(files) => keys.extend(files),
+            ChangedFiles::Everything => is_complete = false,
+        }
+    }
+    is_complete.then_some(keys)
+}
+
+/// Records the modified indexes of the `touched` keys. Other keys were not parsed again, and their indexes must keep
 /// matching the cached values.
-fn update_indexes(indexes: &mut ReadIndexes, entries: &ClusterEntries<'_>, scope: &ChangeScope) {
-    let ChangeScope::Units(touched) = scope else {
-        *indexes = entries.assignments.iter().chain(entries.schedule).map(index_entry).collect();
-        return;
-    };
+fn update_indexes(indexes: &mut ReadIndexes, entries: &ClusterEntries<'_>, touched: &ChangedUnits) {
     for (unit, machines) in touched {
         let assignments =
             machines.iter().map(|id| (entries.assignments, model::unit_assignment_key(id, unit)));

@@ -28,14 +28,15 @@ use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
-use super::lease::{self, LeaseReceiver};
+use super::lease::{self, LeaseReceiver, wait_for_lease_loss};
 use super::metrics::EngineMetrics;
 use super::mirrors::{BudgetSnapshot, StoreMirrors};
 use super::placement::{log_placement, placement_record};
 use super::plan::{PlacementAction, plan};
 use super::retry;
-use super::runs::{RunStep, RunWriteTarget};
+use super::runs::{RunStep, RunWrite, RunWriteTarget};
 use super::stop_evidence;
+use super::thread::run_on_own_thread;
 use super::writer::{EngineWriter, ReadIndexes};
 
 /// Bounds of the delay between rounds. Changes that arrive during the delay are handled together.
@@ -50,6 +51,7 @@ const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The scheduler. It acts only while this machine holds the engine lease.
+#[derive(Clone)]
 pub struct Engine {
     pub client: Client,
     pub me: MachineId,
@@ -79,9 +81,17 @@ impl Engine {
                     return;
                 };
                 self.metrics.record_lease_acquired();
-                ActiveEngine::new(&self, lease_watch.clone(), held_lease.term)
-                    .schedule_until_lease_lost()
-                    .await;
+                let (engine, lease_watch) = (self.clone(), lease_watch.clone());
+                let schedule = async move |client| {
+                    let engine = Self { client, ..engine };
+                    ActiveEngine::new(&engine, lease_watch, held_lease.term)
+                        .schedule_until_lease_lost()
+                        .await;
+                };
+                if let Err(error) = run_on_own_thread(&self.client, schedule).await {
+                    tracing::error!(%error, "cannot start the scheduler thread; retrying");
+                    tokio::time::sleep(self.lease_ttl).await;
+                }
                 self.metrics.record_lease_lost();
             }
         };
@@ -90,6 +100,14 @@ impl Engine {
             () = scheduling => {}
         }
     }
+}
+
+/// The actions and run steps whose budget slots are stored.
+struct AllowedWork {
+    actions: Vec<PlacementAction>,
+    steps: Vec<RunStep>,
+    /// Time at which to check the budgets again.
+    recheck_at: Option<Instant>,
 }
 
 /// State of the engine during one lease term.
@@ -102,7 +120,7 @@ struct ActiveEngine<'a> {
     cache: ClusterCache,
     /// Planner for changes of a few units. It exists only after a full round has found nothing left to do.
     incremental: Option<IncrementalPlanner>,
-    /// Time at which all units must be planned again. It is set after an incremental round.
+    /// Time at which all units must be read and planned again even if nothing changes.
     next_full_round: Option<Instant>,
     /// Units whose invalid records have already been logged.
     unreadable: BTreeSet<UnitName>,
@@ -169,13 +187,15 @@ impl<'a> ActiveEngine<'a> {
 
     /// Runs one scheduling round. Returns the time at which to run the next one even if nothing changes.
     async fn run_round(&mut self) -> Option<Instant> {
-        let began = Instant::now();
         let (may_declare_dead, recheck_at) = self.may_declare_dead();
+        if self.next_full_round.is_some_and(|due| due <= Instant::now()) {
+            self.cache.invalidate();
+        }
+        let Some((scope, index)) = self.cache.refresh(&self.mirrors) else { return recheck_at };
+        if scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead {
+            return self.next_full_round;
+        }
         let planner = self.incremental.take().filter(|_| may_declare_dead);
-        let is_due = self.next_full_round.is_some_and(|check| check <= began);
-        let Some((scope, index)) = self.cache.refresh(&self.mirrors, is_due || planner.is_none()) else {
-            return recheck_at;
-        };
         let mut cluster = ClusterState { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
         let done = match (scope, planner) {
             (ChangeScope::Units(changed), Some(planner)) => {
@@ -183,10 +203,11 @@ impl<'a> ActiveEngine<'a> {
             }
             _ => false,
         };
-        let next =
-            if done { self.next_full_round } else { self.full_round(&mut cluster, index, recheck_at).await };
+        if !done {
+            self.next_full_round = self.full_round(&mut cluster, index, recheck_at).await;
+        }
         self.cache.cluster = cluster;
-        next
+        self.next_full_round
     }
 
     /// Plans and writes only the changed units. Returns false if a full round is needed.
@@ -222,18 +243,20 @@ impl<'a> ActiveEngine<'a> {
         recheck_at: Option<Instant>,
     ) -> Option<Instant> {
         let (began, metrics) = (Instant::now(), &self.engine.metrics);
-        self.next_full_round = None;
         if !self.add_observations(cluster) {
             return recheck_at;
         }
         metrics.update_gauges(cluster);
-        let (rebalance_move, rebalance_at) = self.next_rebalance_move(cluster).await;
-        let actions: Vec<PlacementAction> = plan(cluster).into_iter().chain(rebalance_move).collect();
+        let mut actions = plan(cluster);
+        let (rebalance_move, rebalance_at) =
+            if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
+        actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
         let mut snapshot = self.budget_snapshot().await;
         let wants_balance = self.engine.rebalance.is_some() || self.mirrors.balance_request().is_some();
         let is_settled = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
-        let (actions, steps, slots) = self.apply_budgets(actions, &mut snapshot, cluster).await;
+        let AllowedWork { actions, steps, recheck_at: slots } =
+            self.apply_budgets(actions, &mut snapshot, cluster).await;
         let placed = self.write_placements(actions, cluster, index).await;
         let changes = assignments::plan_assignments(cluster);
         let is_settled =
@@ -241,12 +264,16 @@ impl<'a> ActiveEngine<'a> {
         let (assigned, next) = self.write_assignments(changes).await;
         let steps_written = self.write_run_steps(steps, &mut snapshot.indexes).await;
         let retry = (!placed || !assigned || !steps_written).then(|| Instant::now() + RETRY_DELAY);
+        if retry.is_some() {
+            // A cached index may be outdated: no feed reports a key that is rewritten with the same value.
+            self.cache.invalidate();
+        }
         let wait = retry::failure_retries(cluster).map(|retry| retry.backoff.max(MIN_ROUND_DELAY)).min();
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // The member list cannot be watched.
         let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
         let next = [recheck_at, retry, next, rebalance_at, slots, members].into_iter().flatten().min();
-        self.incremental = IncrementalPlanner::new(cluster).filter(|_| is_settled && next.is_none());
+        self.incremental = if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         next
     }
 
@@ -258,8 +285,8 @@ impl<'a> ActiveEngine<'a> {
     ) -> (Option<PlacementAction>, Option<Instant>) {
         let request = self.mirrors.balance_request();
         let delay = if request.is_some() { Some(Duration::ZERO) } else { self.engine.rebalance };
-        let Some(delay) =
-            delay.filter(|_| cluster.may_declare_dead && balance::units_in_transition(cluster).is_empty())
+        let Some(delay) = delay
+            .filter(|_| cluster.may_declare_dead && balance::starting_or_moving_units(cluster).is_empty())
         else {
             return (None, None);
         };
@@ -304,32 +331,32 @@ impl<'a> ActiveEngine<'a> {
         let now = RecordTime::new(wall_time());
         let (mut assignment_writes, mut record_writes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
         for step in steps {
-            let (target, key, value) = step.into_write(now);
+            let RunWrite { target, key, value } = step.into_write(now);
             match target {
                 RunWriteTarget::Assignments => assignment_writes.push((key, value)),
                 RunWriteTarget::RunRecords => record_writes.push((key, value)),
                 RunWriteTarget::Budgets => budgets.push((key, value)),
             }
         }
-        let StoreMirrors { runs, assignments, budgets: budget_mirror, .. } = &self.mirrors;
-        let mut written = self.writer.write_if_unchanged(assignments, read_indexes, assignment_writes).await;
+        let StoreMirrors { runs, units, budgets: budget_mirror, .. } = &self.mirrors;
+        let mut written =
+            self.writer.write_if_unchanged(&units.assignments, read_indexes, assignment_writes).await;
         written.extend(self.writer.write_if_unchanged(runs, read_indexes, record_writes).await);
         written.extend(self.writer.write_if_unchanged(budget_mirror, read_indexes, budgets).await);
         written.into_iter().all(|written| written)
     }
 
-    /// Reserves and releases budget slots. Returns the actions and run steps whose slots are stored, and the time at
-    /// which to check again.
+    /// Reserves and releases budget slots.
     async fn apply_budgets(
         &mut self,
         actions: Vec<PlacementAction>,
         snapshot: &mut BudgetSnapshot,
         cluster: &ClusterState,
-    ) -> (Vec<PlacementAction>, Vec<RunStep>, Option<Instant>) {
+    ) -> AllowedWork {
         let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
         if error.is_none() && budgets.is_empty() && runs.all.is_empty() && runs.assignments.is_empty() {
-            return (actions, Vec::new(), None);
+            return AllowedWork { actions, steps: Vec::new(), recheck_at: None };
         }
         let named = |(name, budget): (&String, &Budget)| {
             budget.holders.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
@@ -362,7 +389,8 @@ impl<'a> ActiveEngine<'a> {
             .filter(|left| !left.is_zero());
         let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
         let steps = updates.steps.into_iter().filter(|(_, needed)| is_reserved(needed));
-        (actions.map(|(action, _)| action).collect(), steps.map(|(step, _)| step).collect(), recheck_at)
+        let actions = actions.map(|(action, _)| action).collect();
+        AllowedWork { actions, steps: steps.map(|(step, _)| step).collect(), recheck_at }
     }
 
     /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.
@@ -385,8 +413,10 @@ impl<'a> ActiveEngine<'a> {
             )
         };
         let writes = records.iter().map(write).collect();
-        let written =
-            self.writer.write_if_unchanged(&self.mirrors.schedule, &mut self.cache.indexes, writes).await;
+        let written = self
+            .writer
+            .write_if_unchanged(&self.mirrors.units.schedule, &mut self.cache.indexes, writes)
+            .await;
         let all_ok = written.iter().all(|written| *written);
         for ((unit, record), _) in records.into_iter().zip(written).filter(|(_, written)| *written) {
             log_placement(&unit, cluster.schedule.get(&unit), record.as_ref());
@@ -421,7 +451,7 @@ impl<'a> ActiveEngine<'a> {
         }
         // Assign sockets first, because systemd refuses a socket whose service is already running.
         let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let (mirror, read_indexes) = (&self.mirrors.assignments, &mut self.cache.indexes);
+        let (mirror, read_indexes) = (&self.mirrors.units.assignments, &mut self.cache.indexes);
         let mut written = self.writer.write_if_unchanged(mirror, read_indexes, sockets).await;
         written.extend(self.writer.write_if_unchanged(mirror, read_indexes, rest).await);
         (all_ok && written.into_iter().all(|written| written), next)
@@ -463,9 +493,6 @@ impl<'a> ActiveEngine<'a> {
     }
 }
 
-/// Waits until the lease term ends, even if the next one has begun already.
-async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u64) {
-    // An error means that the lease task has ended.
-    let _ =
-        lease_watch.wait_for(|held_lease| held_lease.is_none_or(|held_lease| held_lease.term != term)).await;
-}
+#[cfg(test)]
+#[path = "engine_test.rs"]
+mod tests;

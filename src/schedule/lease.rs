@@ -10,12 +10,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
+use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::{ENGINE_LEASE, machine::EngineLease};
 
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Delay after a failed renewal. It needs no backoff, because only one machine renews, for at most one TTL.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +61,13 @@ pub(super) async fn maintain_lease(
     }
 }
 
+/// Waits until the lease term ends, even if the next one has begun already.
+pub(super) async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u64) {
+    // An error means that the lease task has ended.
+    let _ =
+        lease_watch.wait_for(|held_lease| held_lease.is_none_or(|held_lease| held_lease.term != term)).await;
+}
+
 struct LeaseClient {
     client: Client,
     me: MachineId,
@@ -73,13 +81,14 @@ struct LeaseClient {
 impl LeaseClient {
     /// Waits until the lease is acquired.
     async fn acquire(&mut self) -> HeldLease {
+        let mut backoff = Backoff::default();
         loop {
             match self.try_acquire().await {
                 Ok(Some(acquired)) => return acquired,
-                Ok(None) => {}
+                Ok(None) => backoff.reset(),
                 Err(error) => {
                     tracing::debug!(%error, "cannot acquire the scheduler lease; retrying");
-                    sleep(RETRY_DELAY).await;
+                    sleep(backoff.next_delay()).await;
                 }
             }
         }
@@ -167,7 +176,7 @@ impl LeaseClient {
                 Ok(Ok(None)) => return,
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "cannot renew the scheduler lease; retrying");
-                    Instant::now() + RETRY_DELAY
+                    Instant::now() + RENEWAL_RETRY_DELAY
                 }
                 Err(_) => until,
             };

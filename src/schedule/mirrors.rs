@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::client::{ChangeFeed, Client, Mirror};
+use futures_util::future::select_all;
+
+use crate::client::{Client, Mirror};
 use crate::ids::MachineId;
 use crate::model::budget::{BUDGETS, Budget, parse_budget_key};
 use crate::model::run::{RUNS, RunProgress, parse_run_assignment_key};
@@ -27,26 +29,54 @@ pub(super) struct BudgetSnapshot {
     pub indexes: ReadIndexes,
 }
 
+/// Local copies of the store directories that have keys for each unit.
+#[derive(Clone)]
+pub struct UnitMirrors {
+    pub records: Mirror,
+    /// Placements.
+    pub schedule: Mirror,
+    /// Machine infos and reported unit states.
+    pub machines: Mirror,
+    pub assignments: Mirror,
+}
+
+impl UnitMirrors {
+    pub fn open(client: &Client) -> Self {
+        let [records, schedule, machines, assignments] =
+            [UNITS, SCHEDULE, MACHINES, ASSIGNMENTS].map(|dir| Mirror::open(client, dir));
+        Self { records, schedule, machines, assignments }
+    }
+
+    /// Returns the mirrors in the order of the fields.
+    pub fn all(&self) -> [&Mirror; 4] {
+        [&self.records, &self.schedule, &self.machines, &self.assignments]
+    }
+
+    /// Waits until any mirror changes. Cancel-safe.
+    pub async fn changed(&mut self) {
+        any_changed([&mut self.records, &mut self.schedule, &mut self.machines, &mut self.assignments]).await;
+    }
+}
+
+async fn any_changed<const N: usize>(mirrors: [&mut Mirror; N]) {
+    select_all(mirrors.map(|mirror| Box::pin(mirror.changed()))).await;
+}
+
 /// Local copies of the store directories that the scheduler reads. Clones share the data, but each is notified of
 /// changes separately.
 #[derive(Clone)]
 pub(super) struct StoreMirrors {
-    units: Mirror,
-    /// Placements.
-    pub schedule: Mirror,
-    /// Machine infos and reported unit states.
-    machines: Mirror,
+    pub units: UnitMirrors,
     /// Machine settings made by users.
-    settings: Mirror,
-    pub assignments: Mirror,
+    pub settings: Mirror,
     /// Lease guard keys.
-    guards: Mirror,
+    pub guards: Mirror,
     /// The pending rebalance request.
     pub balance: Mirror,
-    reboots: Mirror,
+    pub reboots: Mirror,
     pub budgets: Mirror,
     /// Reboot locks.
-    locks: Mirror,
+    pub locks: Mirror,
     /// Records of `muster run`.
     pub runs: Mirror,
 }
@@ -55,11 +85,8 @@ impl StoreMirrors {
     pub fn open(client: &Client) -> Self {
         let open = |dir| Mirror::open(client, dir);
         Self {
-            units: open(UNITS),
-            schedule: open(SCHEDULE),
-            machines: open(MACHINES),
+            units: UnitMirrors::open(client),
             settings: open(MACHINE_SETTINGS),
-            assignments: open(ASSIGNMENTS),
             guards: open(LEASE_GUARDS),
             balance: open(BALANCE),
             reboots: open(REBOOT),
@@ -71,38 +98,17 @@ impl StoreMirrors {
 
     /// Waits until any mirror changes.
     pub async fn changed(&mut self) {
+        let Self { units, settings, guards, balance, reboots, budgets, locks, runs } = self;
         tokio::select! {
-            () = self.units.changed() => {}
-            () = self.schedule.changed() => {}
-            () = self.machines.changed() => {}
-            () = self.settings.changed() => {}
-            () = self.assignments.changed() => {}
-            () = self.guards.changed() => {}
-            () = self.balance.changed() => {}
-            () = self.reboots.changed() => {}
-            () = self.budgets.changed() => {}
-            () = self.locks.changed() => {}
-            () = self.runs.changed() => {}
+            () = units.changed() => {}
+            () = any_changed([settings, guards, balance, reboots, budgets, locks, runs]) => {}
         }
     }
 
-    /// Returns change feeds: first for the mirrors with per-unit keys, then for all others.
-    pub fn change_feeds(&self) -> ([ChangeFeed; 4], [ChangeFeed; 7]) {
-        let Self {
-            units,
-            schedule,
-            machines,
-            settings,
-            assignments,
-            guards,
-            balance,
-            reboots,
-            budgets,
-            locks,
-            runs,
-        } = self;
-        let unit_feeds = [units, schedule, machines, assignments].map(Mirror::change_feed);
-        (unit_feeds, [settings, guards, balance, reboots, budgets, locks, runs].map(Mirror::change_feed))
+    #[cfg(test)]
+    pub fn all(&self) -> Vec<&Mirror> {
+        let Self { units, settings, guards, balance, reboots, budgets, locks, runs } = self;
+        units.all().into_iter().chain([settings, guards, balance, reboots, budgets, locks, runs]).collect()
     }
 
     /// Returns the index of the pending request to balance the machines' loads.
@@ -143,7 +149,7 @@ impl StoreMirrors {
             snapshot.indexes.extend(tree.files.iter().map(index_entry));
             RunProgress::parse_all(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())))
         })?;
-        self.assignments.read(|tree| {
+        self.units.assignments.read(|tree| {
             snapshot.runs.all = all;
             for (key, file) in &tree.files {
                 let Some(assignment_id) = parse_run_assignment_key(key) else { continue };
@@ -180,7 +186,12 @@ impl StoreMirrors {
     /// Calls `read` with the mirrored entries and returns its result with the store index. Returns `None` if a mirror
     /// has not loaded or the units directory has vanished.
     pub fn read_entries<T>(&self, read: impl FnOnce(&ClusterEntries<'_>) -> T) -> Option<(T, u64)> {
-        let Self { units, schedule, machines, settings, assignments, reboots, .. } = self;
+        let Self {
+            units: UnitMirrors { records: units, schedule, machines, assignments },
+            settings,
+            reboots,
+            ..
+        } = self;
         let locked = [units, schedule, machines, settings, assignments].map(Mirror::lock);
         let [Some(units), Some(schedule), Some(machines), Some(settings), Some(assignments)] =
             locked.each_ref().map(|locked| locked.tree())

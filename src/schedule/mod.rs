@@ -1,6 +1,7 @@
 //! The scheduler: decides which unit runs on which machine.
 //!
-//! - [`engine`] holds a lease, so that one machine schedules at a time. It watches the store and writes the decisions.
+//! - [`engine`] holds a lease, so that one machine schedules at a time. It watches the store and writes the decisions,
+//!   on a thread of its own.
 //! - [`plan()`] computes placements from a [`ClusterState`] without I/O or clocks; [`incremental`] is its fast path.
 //! - `assignments` turns placements into instructions for each machine.
 //! - [`budget`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
@@ -30,10 +31,12 @@ pub mod reachability;
 mod retry;
 mod runs;
 mod stop_evidence;
+mod thread;
 mod writer;
 
 pub use cluster::{ClusterState, MachineState};
 pub use engine::Engine;
 pub use metrics::EngineMetrics;
+pub use mirrors::UnitMirrors;
 pub use plan::{PlacementAction, plan};
 pub use reachability::StoreReachability;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use url::{Host, Url};
 
 use super::cluster::ClusterState;
-use crate::ids::MachineId;
+use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::budget::{Budget, BudgetSlot, DisruptionCause, record_key};
 use crate::model::run::{ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress};
@@ -52,11 +52,17 @@ pub enum RunWriteTarget {
     Budgets,
 }
 
+pub struct RunWrite {
+    pub target: RunWriteTarget,
+    pub key: String,
+    /// The new value; `None` deletes the key.
+    pub value: Option<String>,
+}
+
 impl RunStep {
-    /// Returns the directory, key and value to write. A value of `None` deletes the key.
-    pub fn into_write(self, now: RecordTime) -> (RunWriteTarget, String, Option<String>) {
+    pub fn into_write(self, now: RecordTime) -> RunWrite {
         let assignment = |stop| serde_json::to_string(&RunAssignment { stop }).ok();
-        match self {
+        let (target, key, value) = match self {
             Self::Assign(run, machine) => {
                 (RunWriteTarget::Assignments, run.assignment_key(&machine), assignment(false))
             }
@@ -91,7 +97,8 @@ impl RunStep {
                 (RunWriteTarget::Budgets, record_key(&run.budget_name()), serde_json::to_string(&budget).ok())
             }
             Self::DeleteBudget(run) => (RunWriteTarget::Budgets, record_key(&run.budget_name()), None),
-        }
+        };
+        RunWrite { target, key, value }
     }
 }
 
@@ -123,13 +130,12 @@ impl RunsSnapshot {
 /// Returns the budget slots needed to execute a run on `machine`: one for the machine and one for each unit running on
 /// it.
 pub fn required_slots(
-    cluster: &ClusterState,
+    running: &[&UnitName],
     run: &RunId,
     machine: &MachineId,
     now: RecordTime,
 ) -> Vec<BudgetSlot> {
-    let units = cluster.running.iter().filter(|(_, machines)| machines.contains(machine));
-    let all = units.map(|(unit, _)| unit.to_string()).chain([machine.to_string()]);
+    let all = running.iter().map(ToString::to_string).chain([machine.to_string()]);
     let slot = |what| BudgetSlot {
         what,
         by: DisruptionCause::Run,
@@ -250,8 +256,8 @@ fn steps_in_progress(
 
 /// Checks that the store keeps its quorum while machines are unavailable for a `muster run` command.
 struct QuorumCheck<'a> {
-    cluster: &'a ClusterState,
-    members: Option<&'a [Vec<String>]>,
+    /// The machine of each voter, if it is registered. `None` if the member list is unknown.
+    hosts: Option<Vec<Option<&'a MachineId>>>,
     /// Machines that are unavailable or about to be.
     unavailable: BTreeSet<MachineId>,
 }
@@ -260,31 +266,31 @@ impl<'a> QuorumCheck<'a> {
     fn new(cluster: &'a ClusterState, runs: &'a RunsSnapshot) -> Self {
         let unavailable =
             cluster.machines.keys().filter(|id| cluster.rebooting.contains(*id) || runs.is_busy(id));
-        Self { cluster, members: runs.members.as_deref(), unavailable: unavailable.cloned().collect() }
-    }
-
-    /// Checks that the store keeps its quorum without `machine`. One unavailable member is always allowed; otherwise a
-    /// run could never proceed in a store of one or two members.
-    fn check_quorum_without(&self, machine: &MachineId) -> Result<(), String> {
-        let Some(members) = self.members else {
-            return Err("cannot list the store members".into());
-        };
         let host = |urls: &Vec<String>| {
-            let mut machines = self.cluster.machines.iter();
+            let mut machines = cluster.machines.iter();
             machines
                 .find(|(_, info)| {
                     urls.iter().any(|url| url_matches_machine(url, &info.hostname, &info.addresses))
                 })
                 .map(|(id, _)| id)
         };
-        let hosts: Vec<Option<&MachineId>> = members.iter().map(host).collect();
+        let hosts = runs.members.as_ref().map(|members| members.iter().map(host).collect());
+        Self { hosts, unavailable: unavailable.cloned().collect() }
+    }
+
+    /// Checks that the store keeps its quorum without `machine`. One unavailable member is always allowed; otherwise a
+    /// run could never proceed in a store of one or two members.
+    fn check_quorum_without(&self, machine: &MachineId) -> Result<(), String> {
+        let Some(hosts) = &self.hosts else {
+            return Err("cannot list the store members".into());
+        };
         if !hosts.contains(&Some(machine)) {
             return Ok(());
         }
         let is_unavailable =
             |host: &&Option<&MachineId>| host.is_none_or(|id| self.unavailable.contains(id) || id == machine);
         let unavailable = hosts.iter().filter(is_unavailable).count();
-        if unavailable <= ((members.len().saturating_sub(1)) / 2).max(1) {
+        if unavailable <= ((hosts.len().saturating_sub(1)) / 2).max(1) {
             return Ok(());
         }
         Err(format!("the store would lose its quorum without {machine}"))

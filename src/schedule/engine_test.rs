@@ -1,0 +1,178 @@
+//! Counts the engine's plans and requests against a mock store.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Barrier, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::client::{KeyResponse, Mirror};
+use crate::config::ClientSettings;
+use crate::schedule::assignments::StopEvidence;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A store without keys or events. It closes the connection on a write.
+struct EmptyStore {
+    /// Requests other than watches.
+    requests: AtomicUsize,
+    /// Reads are answered only when this many are pending.
+    batch: Barrier,
+}
+
+impl EmptyStore {
+    async fn start(batch: usize) -> (Arc<Self>, Client) {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let settings = ClientSettings {
+            endpoints: vec![format!("http://{}", listener.local_addr().unwrap()).parse().unwrap()],
+            request_timeout: TIMEOUT,
+            credentials: None,
+            on_behalf_of: None,
+            tls: Default::default(),
+        };
+        let store = Arc::new(Self { requests: AtomicUsize::new(0), batch: Barrier::new(batch) });
+        let server = store.clone();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(server.clone().serve(stream));
+            }
+        });
+        (store, Client::new(&settings).unwrap())
+    }
+
+    async fn serve(self: Arc<Self>, stream: TcpStream) -> Option<()> {
+        let mut lines = BufReader::new(stream).lines();
+        loop {
+            let request = lines.next_line().await.ok()??;
+            while !lines.next_line().await.ok()??.is_empty() {}
+            if request.contains("wait=true") {
+                continue;
+            }
+            self.requests.fetch_add(1, Ordering::Relaxed);
+            request.strip_prefix("GET")?;
+            self.batch.wait().await;
+            let body = r#"{"errorCode":100,"message":"Key not found","cause":"/","index":1}"#;
+            let reply = format!("HTTP/1.1 404 Not Found\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            lines.get_mut().write_all(reply.as_bytes()).await.ok()?;
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_changes_that_affect_scheduling_cause_a_plan() {
+    let (_, client) = EmptyStore::start(1).await;
+    let registry = prometheus::Registry::new();
+    let engine = Engine {
+        client,
+        me: "m1".parse().unwrap(),
+        lease_ttl: TIMEOUT,
+        // Automatic rebalancing rules out incremental rounds.
+        rebalance: Some(TIMEOUT),
+        reachability: Arc::new(Mutex::new(StoreReachability::new(Duration::ZERO, Duration::ZERO))),
+        epoch: Instant::now(),
+        id_claim: IdClaim::new(watch::channel(None).1),
+        metrics: EngineMetrics::new(&registry).unwrap(),
+    };
+    let mut active = ActiveEngine::new(&engine, watch::channel(None).1, 1);
+    let mut mirrors = active.mirrors.clone();
+    while mirrors.all().iter().any(|mirror| mirror.read(|_| ()).is_none()) {
+        timeout(TIMEOUT, mirrors.changed()).await.unwrap();
+    }
+    active.run_round().await;
+    let plans = || {
+        let family =
+            registry.gather().into_iter().find(|family| family.name() == "muster_engine_plan_seconds");
+        family.unwrap().get_metric()[0].get_histogram().get_sample_count()
+    };
+    let info = |boot, leaving| json!({"id": "m1", "hostname": "m1", "boot_id": boot, "leaving": leaving});
+    let reboot = |phase, note| json!({"since": "2026-01-31T12:00:00Z", "boot_id": "a", "reason": "", "drains": true, "phase": phase, "waits_for": note});
+    let changes = [
+        ("machines/m1/info", info("a", false), 1),
+        ("machines/m1/beats/web", json!({}), 0),
+        ("reboot/default/members/m1", json!({}), 0),
+        ("reboot/default/requests/m1", json!({}), 0),
+        ("reboot/default/holders/m1", reboot("waiting-for-lock", "m2"), 0),
+        ("reboot/default/holders/m1", reboot("waiting-for-lock", "m3"), 0),
+        ("reboot/default/holders/m1", reboot("draining", "a.service"), 1),
+        ("reboot/default/holders/m1", reboot("draining", "b.service"), 0),
+        ("machines/m1/info", info("b", false), 0),
+        ("reboot/default/holders/m1", reboot("back", ""), 1),
+        ("reboot/default/holders/m1", json!(null), 1),
+        ("reboot/default/holders/m1", json!("invalid"), 1),
+        ("machines/m1/info", info("b", true), 1),
+        ("settings/m1", json!({"cordon": true}), 1),
+        ("guards/m1", json!({}), 1),
+        ("machines/m1/info", json!(null), 1),
+    ];
+    for ((key, value, expected), index) in changes.into_iter().zip(2..) {
+        let node = json!({"key": format!("/muster/{key}"), "value": value.to_string(), "modifiedIndex": index, "createdIndex": index});
+        let response = KeyResponse {
+            action: if value.is_null() { "delete" } else { "set" }.into(),
+            node: serde_json::from_value(node).unwrap(),
+            prev_node: None,
+            index,
+            raft_index: 0,
+            raft_term: 0,
+        };
+        mirrors.all().into_iter().for_each(|mirror| Mirror::apply_response(mirror, &response));
+        let before = plans();
+        active.run_round().await;
+        assert_eq!(plans() - before, expected, "{key} = {value}");
+    }
+}
+
+#[tokio::test]
+async fn stop_evidence_is_read_concurrently_and_once_per_machine() {
+    let (store, client) = EmptyStore::start(16).await;
+    let change = |number| AssignmentChange {
+        machine: "new".parse().unwrap(),
+        unit: format!("u{number}.service").parse().unwrap(),
+        record: None,
+        evidence: vec![StopEvidence::NoLeaseGuard(format!("m{}", number % 32).parse().unwrap())],
+    };
+    let verified = stop_evidence::verified_changes(&client, (0..320).map(change).collect());
+    assert_eq!(timeout(TIMEOUT, verified).await.unwrap().len(), 320);
+    assert_eq!(store.requests.load(Ordering::Relaxed), 32);
+}
+
+#[tokio::test]
+async fn a_blocked_scheduler_thread_does_not_delay_other_requests() {
+    let (_, client) = EmptyStore::start(1).await;
+    let (blocking, is_blocked) = oneshot::channel();
+    let (unblock, unblocked) = std::sync::mpsc::channel();
+    let scheduler = run_on_own_thread(&client, async move |client: Client| {
+        client.read_tree("/a").await.unwrap();
+        // Let the connection return to its pool.
+        tokio::task::yield_now().await;
+        blocking.send(()).unwrap();
+        unblocked.recv_timeout(TIMEOUT).unwrap()
+    });
+    let (outcome, ()) = tokio::join!(scheduler, async {
+        is_blocked.await.unwrap();
+        client.read_tree("/b").await.unwrap();
+        unblock.send(()).unwrap();
+    });
+    outcome.unwrap();
+}
+
+#[tokio::test]
+async fn attempts_to_acquire_the_lease_back_off() {
+    let (store, client) = EmptyStore::start(1).await;
+    let (started, sender) = (Instant::now(), watch::channel(None).0);
+    tokio::spawn(lease::maintain_lease(
+        client,
+        "m1".parse().unwrap(),
+        TIMEOUT,
+        sender,
+        CancellationToken::new(),
+    ));
+    while store.requests.load(Ordering::Relaxed) < 6 {
+        assert!(started.elapsed() < TIMEOUT, "the attempts have stopped");
+        sleep(Duration::from_millis(10)).await;
+    }
+    // The shortest delays are 50, 100, 200, 400 and 800 ms. A slow computer only lengthens them.
+    assert!(started.elapsed() >= Duration::from_millis(1550));
+}
