@@ -9,5 +9,6 @@ mod etcdctl_link;
 mod etcdctl_pairs;
 mod live;
 mod release_build;
+mod status_watch;
 mod units_security;
 mod usage;

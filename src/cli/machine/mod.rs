@@ -239,7 +239,7 @@ fn duplicate_note(other: &RefusedMachineRecord) -> String {
 }
 
 fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
-    view.states.values().filter(|states| states.get(id).is_some_and(|state| state.active == "active")).count()
+    view.active_units.get(id).copied().unwrap_or(0)
 }
 
 fn present_document(view: &ClusterView, id: &MachineId, info: &MachineInfo) -> serde_json::Value {

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use super::forecast::RebootForecast;
 use super::progress::{FORECAST_INTERVAL, ProgressReporter};
 use crate::cli::terminal::machines::MachineLookup;
@@ -204,9 +206,17 @@ impl RebootWatch {
                 return final_result(&self.trackers, lookup);
             }
             self.report_progress(&mut progress, &overview, lookup).await?;
-            let Ok(change) = tokio::time::timeout(FORECAST_INTERVAL, self.watch.next()).await else {
+            let Ok(mut change) = tokio::time::timeout(FORECAST_INTERVAL, self.watch.next()).await else {
                 continue;
             };
+            // Apply all events that have arrived, so that they share one read of the group's status.
+            while let Ok(event) = &change
+                && !event.node.dir
+                && let Some(next) = self.watch.next().now_or_never()
+            {
+                self.apply_event(event);
+                change = next;
+            }
             match change {
                 // A directory event does not list the affected keys.
                 Ok(event) if event.node.dir => self.resync().await?,

@@ -7,10 +7,11 @@ use url::Url;
 
 use super::report::{self, MachinesAndUnits, MemberReport, ReportPart, StatusReport};
 use crate::cli::cluster::{is_rejected_by_members, is_removed};
-use crate::cli::unit::{self, ClusterView};
-use crate::cli::{Failure, cert, machine};
+use crate::cli::unit::ClusterView;
+use crate::cli::{Failure, cert};
 use crate::client::{Client, ClientError};
-use crate::heartbeat::list::list_heartbeats;
+use crate::heartbeat::HeartbeatError;
+use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::model::reboot::RebootGroup;
 use crate::reboot::RebootError;
 use crate::reboot::member_probe::probe_members;
@@ -18,12 +19,32 @@ use crate::reboot::overview::RebootGroupStatus;
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub(super) async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
+    let cluster = async { ClusterView::load(client).await.map(MachinesAndUnits::new) };
+    let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
+    build_report(
+        client,
+        cluster,
+        RebootGroupStatus::read(client, group),
+        heartbeats,
+        cert::ca_warnings(client),
+    )
+    .await
+}
+
+/// Probes the members while the other parts are read, and combines the results.
+pub(super) async fn build_report(
+    client: &Client,
+    cluster: impl Future<Output = Result<MachinesAndUnits, Failure>>,
+    reboot: impl Future<Output = Result<RebootGroupStatus, RebootError>>,
+    heartbeats: impl Future<Output = Result<Vec<HeartbeatStatus>, HeartbeatError>>,
+    authority: impl Future<Output = Result<Vec<String>, Failure>>,
+) -> StatusReport {
     let (members, cluster, reboot, heartbeats, authority, statuses) = tokio::join!(
         fetch_member_reports(client),
-        fetch_machines_and_units(client),
-        RebootGroupStatus::read(client, group),
-        list_heartbeats(client, None),
-        cert::ca_warnings(client),
+        cluster,
+        reboot,
+        heartbeats,
+        authority,
         client.member_statuses()
     );
     let denied =
@@ -37,19 +58,13 @@ pub(super) async fn fetch_report(client: &Client, group: &RebootGroup) -> Status
         members: ReportPart::from(members),
         cluster: ReportPart::from(cluster.map_err(|failure| failure.message)),
         reboot: ReportPart::from(reboot),
-        heartbeats: ReportPart::from(heartbeats.map(|listing| listing.heartbeats)),
+        heartbeats: ReportPart::from(heartbeats),
         removed: false,
     };
     if report.key_read_error().is_some() && !denied {
         report.removed = is_rejected_by_members(client).await;
     }
     report
-}
-
-async fn fetch_machines_and_units(client: &Client) -> Result<MachinesAndUnits, Failure> {
-    let view = ClusterView::load(client).await?;
-    let (machines, units) = (machine::json_documents(&view), unit::unit_rows(&view, false));
-    Ok(MachinesAndUnits { view, machines, units })
 }
 
 async fn fetch_member_reports(client: &Client) -> Result<Vec<MemberReport>, ClientError> {

@@ -2,6 +2,7 @@
 
 mod fetch;
 mod health;
+mod live;
 mod render;
 mod report;
 
@@ -68,8 +69,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             };
         };
         let mut screen = RefreshingScreen::new(context.output);
+        let mut live = live::LiveStatus::open(&client, &group).await;
         loop {
-            let report = fetch::fetch_report(&client, &group).await;
+            let report = live.report().await;
             screen.show(match report.unreachable_error() {
                 Some(error) => format!("{error}\n"),
                 None => format_report(&report, context.output, options)?,

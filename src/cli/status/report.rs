@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 
-use crate::cli::unit::{ClusterView, UnitRow};
+use crate::cli::machine;
+use crate::cli::unit::{self, ClusterView, UnitRow};
 use crate::client::{MemberInfo, MemberStatus, MemberStatuses};
 use crate::heartbeat::list::HeartbeatStatus as Heartbeat;
 use crate::reboot::health::StoreMemberHealth;
@@ -60,6 +61,12 @@ pub(super) struct MachinesAndUnits {
     pub machines: Vec<serde_json::Value>,
     /// The units, as `muster unit ls` lists them.
     pub units: Vec<UnitRow>,
+}
+
+impl MachinesAndUnits {
+    pub fn new(view: ClusterView) -> Self {
+        Self { machines: machine::json_documents(&view), units: unit::unit_rows(&view, false), view }
+    }
 }
 
 impl<T> ReportPart<T> {

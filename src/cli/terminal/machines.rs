@@ -114,7 +114,7 @@ impl MachineLookup {
 }
 
 /// Machines that have received certificates from the cluster's CA.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::cli) struct EnrolledMachines {
     /// Host names of the machines that still have an unrevoked certificate.
     pub admitted: BTreeMap<MachineId, String>,

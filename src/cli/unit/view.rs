@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::de::DeserializeOwned;
-
 use crate::cli::Failure;
 use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
 use crate::cli::terminal::tree::read_tree;
@@ -17,6 +15,8 @@ use crate::model::{
     self, ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, MachineKey, REFUSED_MACHINES, SCHEDULE, UNITS, replicas,
 };
 use crate::registry::StoredUnit;
+use crate::schedule::UnitMirrors;
+use crate::schedule::cluster::parse_records;
 
 /// Snapshot of the cluster's units and machines.
 #[derive(Debug, Default)]
@@ -35,6 +35,8 @@ pub(in crate::cli) struct ClusterView {
     pub settings: BTreeMap<MachineId, MachineSettings>,
     /// Unit states reported by the machines.
     pub states: BTreeMap<UnitName, BTreeMap<MachineId, UnitState>>,
+    /// Number of units in `states` that each machine reports as active.
+    pub active_units: BTreeMap<MachineId, usize>,
     /// For each unit, the machines that it is assigned to. A machine stays listed until it confirms that it has removed
     /// the unit.
     pub assigned: BTreeMap<UnitName, BTreeSet<MachineId>>,
@@ -63,17 +65,34 @@ impl ClusterView {
             EnrolledMachines::load(client)
         )?;
         let mut view = Self::from_trees(&units, &schedule, &machines, &settings, &assignments);
-        let present = view.machines.keys().cloned().collect();
-        let name = |id: &MachineId| view.machines.get(id).map(|info| info.hostname.clone());
-        view.absent = enrolled.absent_machines(&present, name);
+        view.add_missing_machines(&enrolled, &duplicates);
+        Ok(view)
+    }
+
+    /// Returns a snapshot without `absent` and `duplicates`, or `None` until the mirrors have loaded.
+    pub fn from_mirrors(mirrors: &UnitMirrors, settings: &DirectoryTree) -> Option<Self> {
+        let [units, schedule, machines, assignments] = mirrors.all().map(Mirror::lock);
+        Some(Self::from_trees(
+            units.tree()?,
+            schedule.tree()?,
+            machines.tree()?,
+            settings,
+            assignments.tree()?,
+        ))
+    }
+
+    /// Fills in `absent` and `duplicates`.
+    pub fn add_missing_machines(&mut self, enrolled: &EnrolledMachines, duplicates: &DirectoryTree) {
+        let present = self.machines.keys().cloned().collect();
+        let name = |id: &MachineId| self.machines.get(id).map(|info| info.hostname.clone());
+        self.absent = enrolled.absent_machines(&present, name);
         for (key, file) in &duplicates.files {
             if let (Some(id), Ok(note)) =
                 (model::parse_refused_machine_key(key), serde_json::from_str(&file.value))
             {
-                view.duplicates.entry(id).or_default().push(note);
+                self.duplicates.entry(id).or_default().push(note);
             }
         }
-        Ok(view)
     }
 
     fn from_trees(
@@ -84,13 +103,13 @@ impl ClusterView {
         assignments: &DirectoryTree,
     ) -> Self {
         let mut view = Self::default();
-        view.unreadable = parse_records(units, &mut view.units);
+        parse_records(&units.files, &mut view.units, &mut view.unreadable);
         replicas::expand_templates(&mut view.units);
         let index = |(key, file): (&String, &VersionedValue)| {
             Some((model::parse_unit_key(key)?, file.modified_index))
         };
         view.indices = units.files.iter().filter_map(index).collect();
-        view.unreadable.extend(parse_records(schedule, &mut view.schedule));
+        parse_records(&schedule.files, &mut view.schedule, &mut view.unreadable);
         for (key, file) in &machines.files {
             match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => {
@@ -99,7 +118,9 @@ impl ClusterView {
                     }
                 }
                 Some((id, MachineKey::Unit(unit))) => {
-                    if let Ok(state) = serde_json::from_str(&file.value) {
+                    if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
+                        *view.active_units.entry(id.clone()).or_default() +=
+                            usize::from(state.active == "active");
                         view.states.entry(unit).or_default().insert(id, state);
                     }
                 }
@@ -215,60 +236,22 @@ impl ClusterView {
     }
 }
 
-fn parse_records<T: DeserializeOwned>(
-    tree: &DirectoryTree,
-    records: &mut BTreeMap<UnitName, T>,
-) -> BTreeMap<UnitName, String> {
-    let mut unreadable = BTreeMap::new();
-    for (key, file) in &tree.files {
-        let Some(unit) = model::parse_unit_key(key) else { continue };
-        match serde_json::from_str(&file.value) {
-            Ok(record) => {
-                records.insert(unit, record);
-            }
-            Err(error) => {
-                unreadable.insert(unit, format!("cannot parse {key}: {error}"));
-            }
-        }
-    }
-    unreadable
-}
-
 /// Source of [`ClusterView`] snapshots that watches keep up to date. The snapshots leave `settings`, `absent` and
 /// `duplicates` empty.
-pub(super) struct LiveClusterView {
-    units: Mirror,
-    schedule: Mirror,
-    machines: Mirror,
-    assignments: Mirror,
-}
+pub(super) struct LiveClusterView(UnitMirrors);
 
 impl LiveClusterView {
     pub fn open(client: &Client) -> Self {
-        let open = |dir| Mirror::open(client, dir);
-        Self {
-            units: open(UNITS),
-            schedule: open(SCHEDULE),
-            machines: open(MACHINES),
-            assignments: open(ASSIGNMENTS),
-        }
+        Self(UnitMirrors::open(client))
     }
 
     pub async fn changed(&mut self) {
-        tokio::select! {
-            () = self.units.changed() => {}
-            () = self.schedule.changed() => {}
-            () = self.machines.changed() => {}
-            () = self.assignments.changed() => {}
-        }
+        self.0.changed().await;
     }
 
     /// Returns the current snapshot, or `None` while the store has not been read.
     pub fn view(&self) -> Option<ClusterView> {
-        let copy = |mirror: &Mirror| mirror.read(DirectoryTree::clone);
-        let (units, schedule) = (copy(&self.units)?, copy(&self.schedule)?);
-        let (machines, assignments) = (copy(&self.machines)?, copy(&self.assignments)?);
-        Some(ClusterView::from_trees(&units, &schedule, &machines, &DirectoryTree::default(), &assignments))
+        ClusterView::from_mirrors(&self.0, &DirectoryTree::default())
     }
 }
 

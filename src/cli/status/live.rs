@@ -1,0 +1,146 @@
+//! Keeps the report of `muster status --watch` current without reading the whole cluster for each refresh.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::fetch;
+use super::report::{MachinesAndUnits, StatusReport};
+use crate::cli::terminal::machines::EnrolledMachines;
+use crate::cli::unit::ClusterView;
+use crate::cli::{Failure, cert};
+use crate::client::{ChangeFeed, ChangedFiles, Client, Mirror};
+use crate::heartbeat::HeartbeatError;
+use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use crate::heartbeat::mirror::HeartbeatMirror;
+use crate::ids::MachineId;
+use crate::model::reboot::RebootGroup;
+use crate::model::{CERTIFICATES, MACHINE_SETTINGS, REBOOT, REFUSED_MACHINES};
+use crate::reboot::overview::RebootGroupStatus;
+use crate::schedule::UnitMirrors;
+
+/// Longest wait for the mirrors before the first report.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Age at which a cached part is read again even without a change. The CA warnings also depend on the time.
+const MAX_CACHE_AGE: Duration = Duration::from_secs(300);
+/// Largest number of machine and heartbeat keys that a refresh lists to learn the heartbeats' remaining TTLs. Watches do
+/// not report TTL refreshes.
+const MAX_POLLED_KEYS: usize = 1000;
+
+pub(super) struct LiveStatus<'a> {
+    client: &'a Client,
+    group: &'a RebootGroup,
+    units: UnitMirrors,
+    settings: Mirror,
+    refused: Mirror,
+    heartbeats: HeartbeatMirror,
+    /// The machines that were present in the previous report.
+    present: BTreeSet<MachineId>,
+    /// Modified index of the reboot semaphore in the previous report. Viewers may not watch its directory.
+    semaphore_index: Option<u64>,
+    enrolled: CachedPart<EnrolledMachines>,
+    authority: CachedPart<Vec<String>>,
+    reboot: CachedPart<RebootGroupStatus>,
+}
+
+impl<'a> LiveStatus<'a> {
+    pub async fn open(client: &'a Client, group: &'a RebootGroup) -> Self {
+        let open = |dir| Mirror::open(client, dir);
+        let certificates = open(CERTIFICATES);
+        let mut live = Self {
+            client,
+            group,
+            units: UnitMirrors::open(client),
+            settings: open(MACHINE_SETTINGS),
+            refused: open(REFUSED_MACHINES),
+            heartbeats: HeartbeatMirror::open(client),
+            present: BTreeSet::new(),
+            semaphore_index: None,
+            enrolled: CachedPart::new(certificates.clone()),
+            authority: CachedPart::new(certificates),
+            reboot: CachedPart::new(open(REBOOT)),
+        };
+        // After a timeout, `report` reads the store directly and shows any error.
+        let _ = timeout(LOAD_TIMEOUT, live.wait_until_loaded()).await;
+        live
+    }
+
+    async fn wait_until_loaded(&mut self) {
+        for mirror in self.units.all().into_iter().chain([&self.settings, &self.refused]) {
+            let mut mirror = mirror.clone();
+            while mirror.read(|_| ()).is_none() {
+                mirror.changed().await;
+            }
+        }
+        while self.heartbeats.read(|_, _| ()).is_none() {
+            self.heartbeats.changed().await;
+        }
+    }
+
+    pub async fn report(&mut self) -> StatusReport {
+        let (client, group) = (self.client, self.group);
+        // Mirrors keep their contents during an outage. Use them only while this quorum read succeeds.
+        let semaphore = client.read_tree(&group.semaphore_key()).await;
+        let view = self.settings.read(|settings| ClusterView::from_mirrors(&self.units, settings));
+        let (Ok(semaphore), Some(mut view), Some(refused)) =
+            (semaphore, view.flatten(), self.refused.read(Clone::clone))
+        else {
+            return fetch::fetch_report(client, group).await;
+        };
+        let index = semaphore.files.values().next().map(|file| file.modified_index);
+        if std::mem::replace(&mut self.semaphore_index, index) != index {
+            self.reboot.value = None;
+        }
+        if !view.machines.keys().eq(&self.present) {
+            self.present = view.machines.keys().cloned().collect();
+            // The reboot status and the progress of a CA rotation name absent machines.
+            self.reboot.value = None;
+            self.authority.value.take_if(|(warnings, _)| !warnings.is_empty());
+        }
+        let cluster = async {
+            view.add_missing_machines(&self.enrolled.get(EnrolledMachines::load(client)).await?, &refused);
+            Ok::<_, Failure>(MachinesAndUnits::new(view))
+        };
+        let reboot = self.reboot.get(RebootGroupStatus::read(client, group));
+        let authority = self.authority.get(cert::ca_warnings(client));
+        fetch::build_report(client, cluster, reboot, current_heartbeats(client, &self.heartbeats), authority)
+            .await
+    }
+}
+
+async fn current_heartbeats(
+    client: &Client,
+    mirror: &HeartbeatMirror,
+) -> Result<Vec<HeartbeatStatus>, HeartbeatError> {
+    let keys = mirror.read(|heartbeats, machines| heartbeats.files.len() + machines.files.len());
+    match mirror.statuses() {
+        Some(statuses) if statuses.is_empty() || keys > Some(MAX_POLLED_KEYS) => Ok(statuses),
+        _ => Ok(list_heartbeats(client, None).await?.heartbeats),
+    }
+}
+
+/// A part of the report that is read again only after a change in the directory that it comes from.
+struct CachedPart<T> {
+    source: Mirror,
+    changes: ChangeFeed,
+    value: Option<(T, Instant)>,
+}
+
+impl<T: Clone> CachedPart<T> {
+    fn new(source: Mirror) -> Self {
+        Self { changes: source.change_feed(), source, value: None }
+    }
+
+    /// Returns the cached value if it is current, and otherwise the result of `read`. Errors are not cached.
+    async fn get<E>(&mut self, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        // A mirror that cannot load reports no changes.
+        if self.changes.take() != ChangedFiles::Files(BTreeSet::new()) || self.source.read(|_| ()).is_none() {
+            self.value = None;
+        }
+        match &self.value {
+            Some((value, read_at)) if read_at.elapsed() < MAX_CACHE_AGE => Ok(value.clone()),
+            _ => Ok(self.value.insert((read.await?, Instant::now())).0.clone()),
+        }
+    }
+}
