@@ -27,6 +27,7 @@ pub use api::batch::WriteOp;
 pub use api::directory::RemoteDirectory;
 pub use api::one_off::send_json_request;
 pub use api::{probe, prometheus};
+pub use endpoints::backoff::Backoff;
 pub use endpoints::srv;
 pub use error::{ClientError, EtcdError, FailedAttempt};
 pub use options::{DeleteOptions, GetOptions, PutOptions};
@@ -79,6 +80,7 @@ pub struct Client {
     http: reqwest::Client,
     /// Connection pool for the long polls of watches.
     watch_http: reqwest::Client,
+    pool_factory: PoolFactory,
     endpoints: Arc<Endpoints>,
     /// Total timeout of a request across all endpoints.
     timeout: Duration,
@@ -92,6 +94,16 @@ pub struct Client {
     batch_unsupported: Arc<AtomicBool>,
     /// Idle time after which a watch replaces its long poll. Jitter shortens it by up to half.
     poll_renewal_interval: Duration,
+}
+
+/// Creates a connection pool with the given TCP keep-alive interval and user timeout.
+#[derive(Clone)]
+struct PoolFactory(Arc<dyn Fn(Duration, Duration) -> Result<reqwest::Client, ClientError> + Send + Sync>);
+
+impl std::fmt::Debug for PoolFactory {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("PoolFactory")
+    }
 }
 
 impl Client {
@@ -111,13 +123,15 @@ impl Client {
             (false, false) => CONNECT_TIMEOUT,
         };
         let headers = default_headers(settings)?;
-        let build_http = |keepalive, user_timeout| {
+        let connect_timeout = connect_timeout.min(settings.request_timeout);
+        let user_name = access_denied::requesting_user(settings, &tls);
+        let build_http = move |keepalive, user_timeout| {
             http::builder(&tls, uses_tls)
                 .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
                 .default_headers(headers.clone())
                 .tls_info(true)
                 .redirect(redirect::Policy::custom(redirect_policy))
-                .connect_timeout(connect_timeout.min(settings.request_timeout))
+                .connect_timeout(connect_timeout)
                 .tcp_keepalive(keepalive)
                 .tcp_keepalive_interval(keepalive)
                 .tcp_keepalive_retries(3)
@@ -135,7 +149,8 @@ impl Client {
             http,
             watch_http,
             endpoints,
-            user_name: access_denied::requesting_user(settings, &tls),
+            pool_factory: PoolFactory(Arc::new(build_http)),
+            user_name,
             denials: Arc::default(),
             batch_unsupported: Arc::default(),
             timeout: settings.request_timeout,
@@ -147,6 +162,13 @@ impl Client {
     /// Sets the timeout for each endpoint that a request tries.
     pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
         Self { attempt_timeout, ..self }
+    }
+
+    /// Returns a clone that shares no connections with this client, for use in another runtime.
+    pub fn with_separate_connections(&self) -> Result<Self, ClientError> {
+        let http = self.pool_factory.0(KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT)?;
+        let watch_http = self.pool_factory.0(WATCH_KEEPALIVE_INTERVAL, WATCH_TCP_USER_TIMEOUT)?;
+        Ok(Self { http, watch_http, ..self.clone() })
     }
 
     /// Returns a clone that uses only `endpoint`.

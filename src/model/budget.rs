@@ -143,7 +143,6 @@ impl<'de> Deserialize<'de> for MaxUnavailable {
 }
 
 impl Budget {
-    /// Returns whether one of the budget's patterns matches `unit`.
     pub fn unit_patterns(&self) -> UnitPatterns {
         UnitPatterns::new(&self.units)
     }

@@ -8,7 +8,7 @@ const INITIAL_DELAY: Duration = Duration::from_millis(100);
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::client) struct Backoff {
+pub struct Backoff {
     failures: u32,
 }
 
