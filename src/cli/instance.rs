@@ -145,6 +145,8 @@ fn is_trusted(uid: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use socket2::{Domain, SockAddr, Socket, Type};
+
     use super::*;
     use crate::config::ClientFragment;
 

@@ -141,7 +141,9 @@ pub fn main() -> ExitCode {
         return code;
     }
     if std::env::args_os().len() == 1 {
-        out!("{}", help_groups::with_grouped_help(Cli::command()).render_help());
+        let help = help_groups::with_grouped_help(Cli::command()).render_help();
+        // Ignore write errors: a reader such as `head` may close the pipe early.
+        let _ = terminal::say::print_text(format_args!("{help}"));
         return ExitCode::from(EX_USAGE);
     }
     let cli = match parse_arguments() {

@@ -1,22 +1,33 @@
 //! "Did you mean" suggestions for mistyped words.
 
-/// A word is suggested despite one typo in this many characters.
-const CHARACTERS_PER_TYPO: usize = 3;
+/// Lowest Jaro-Winkler similarity, from 0 to 1, at which a word is suggested.
+const MIN_SIMILARITY: f64 = 0.8;
 
-/// A word is also suggested if it starts with this many of the typed characters.
-const MIN_PREFIX_CHARACTERS: usize = 4;
-
-/// Returns the word in `candidates` that is most similar to `text`, if it is similar enough. Ignores case.
+/// Returns the word in `candidates` that is most similar to `text`, if it is similar enough.
 pub fn nearest<'a>(text: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let text = text.to_ascii_lowercase();
-    let with_distance = |word: &'a str| {
-        let lowercase = word.to_ascii_lowercase();
-        let (distance, length) = (edit_distance(&text, &lowercase), text.len().max(word.len()));
-        let prefix = text.chars().zip(lowercase.chars()).take_while(|(a, b)| a == b).count();
-        (distance * CHARACTERS_PER_TYPO <= length || prefix >= MIN_PREFIX_CHARACTERS)
-            .then_some((distance, word))
-    };
-    candidates.into_iter().filter_map(with_distance).min().map(|(_, word)| word)
+    let similarity = |word: &str| jaro_winkler(text.as_bytes(), word.to_ascii_lowercase().as_bytes());
+    let best =
+        candidates.into_iter().map(|word| (similarity(word), word)).max_by(|(a, _), (b, _)| a.total_cmp(b));
+    best.filter(|(similarity, _)| *similarity >= MIN_SIMILARITY).map(|(_, word)| word)
+}
+
+fn jaro_winkler(left: &[u8], right: &[u8]) -> f64 {
+    let window = (left.len().max(right.len()) / 2).saturating_sub(1);
+    let mut matched = Vec::new();
+    for (index, byte) in left.iter().enumerate() {
+        let mut nearby = index.saturating_sub(window)..right.len().min(index + window + 1);
+        matched.extend(nearby.find(|position| right[*position] == *byte && !matched.contains(position)));
+    }
+    let mut sorted = matched.clone();
+    sorted.sort_unstable();
+    let transpositions = matched.iter().zip(&sorted).filter(|(a, b)| right[**a] != right[**b]).count() / 2;
+    let share = |part: usize, whole: usize| part as f64 / whole.max(1) as f64;
+    let count = matched.len();
+    let jaro =
+        (share(count, left.len()) + share(count, right.len()) + share(count - transpositions, count)) / 3.0;
+    let prefix = left.iter().zip(right).take(4).take_while(|(a, b)| a == b).count();
+    if jaro > 0.7 { jaro + 0.1 * prefix as f64 * (1.0 - jaro) } else { jaro }
 }
 
 /// Counts the insertions, deletions, substitutions and swaps of adjacent bytes that turn `from` into `to`.
@@ -47,7 +58,7 @@ mod tests {
         {
             assert_eq!(nearest(text, candidates), Some(word), "{text}");
         }
-        for text in ["", "b", "1", "conf", "html"] {
+        for text in ["", "b", "1", "conf", "html", "market"] {
             assert_eq!(nearest(text, candidates), None, "{text}");
         }
     }

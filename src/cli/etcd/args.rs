@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn of_a_flag_that_is_given_twice_the_last_counts() {
-        for flag in flags::GROUPS.iter().flat_map(|(_, flags)| *flags).filter(|flag| flag.name != "version") {
+        for flag in flags::groups().flat_map(|(_, flags)| flags).filter(|flag| flag.name != "version") {
             let (first, last) = match flag.kind {
                 EtcdFlagType::Switch(_) => ("true", "false"),
                 EtcdFlagType::Number(_) => ("1", "2"),
