@@ -45,14 +45,15 @@ fn reboots_drains_and_people_together_never_take_more_than_the_budget_allows() {
     one.write("/root/db@.service", DB);
     one.ok(&["muster", "unit", "start", "/root/db@{1..3}.service"]);
     let set = one.ok(&["muster", "budget", "set", "db", "--max-unavailable", "1"]);
-    assert_eq!(set, "db: at most 1 of 3 may be away");
+    assert_eq!(set, "db: at most 1 of 3 may be unavailable");
 
     let first = one.ok(&["muster", "unit", "stop", UNITS[0]]);
     assert!(first.contains("inactive"), "{first}");
     let refused = one.run(&["muster", "unit", "stop", UNITS[1]]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
-        refused.status.code() == Some(1) && said.contains("at most 1 of 3 may be away, away: db@1.service"),
+        refused.status.code() == Some(1)
+            && said.contains("at most 1 of 3 may be unavailable, currently unavailable: db@1.service"),
         "{said}"
     );
     one.ok(&["muster", "unit", "start", UNITS[0]]);

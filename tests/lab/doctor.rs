@@ -38,13 +38,13 @@ fn whatever_is_broken_is_named_and_mended_by_what_it_says() {
 
     // Each of these is mended by the very words that are printed.
     for (broken, check, says) in [
-        ("systemctl stop muster-rebootd", "muster-rebootd", "does not run"),
-        ("systemctl disable --quiet muster-agent", "muster-agent", "after the next boot"),
+        ("systemctl stop muster-rebootd", "muster-rebootd", "is not running"),
+        ("systemctl disable --quiet muster-agent", "muster-agent", "will not start at boot"),
         ("chmod 644 /etc/muster/tls/machine.key", "keys", "machine.key"),
         (
             "cp /lib/systemd/system/muster-agent.service /etc/systemd/system/ && systemctl daemon-reload",
             "muster-agent",
-            "is replaced by /etc/systemd/system/muster-agent.service",
+            "is overridden by /etc/systemd/system/muster-agent.service",
         ),
     ] {
         one.ok(&["sh", "-c", broken]);
@@ -59,21 +59,21 @@ fn whatever_is_broken_is_named_and_mended_by_what_it_says() {
 
     // What a firewall does is told from a program that does not run.
     three.cut();
-    names(one, "network", "m3 at https://10.77.0.13:2379/ is silent");
+    names(one, "network", "m3 at https://10.77.0.13:2379/ does not respond");
     three.heal();
     three.ok(&["systemctl", "stop", "muster-store"]);
     names(one, "network", "nothing listens on port 2379");
     let status = one.run(&["muster", "status"]);
     let said = String::from_utf8_lossy(&status.stdout).into_owned();
     assert_eq!(status.status.code(), Some(1), "{said}");
-    assert!(said.starts_with("Degraded") && said.contains("1 of 3 members does not answer: m3"), "{said}");
+    assert!(said.starts_with("Degraded") && said.contains("1 of 3 members is unhealthy: m3"), "{said}");
     // Another program has its port, and it is started again and again.
     let thief = ["systemd-socket-activate", "--accept", "--listen=2379", "/bin/cat"];
     three.ok(&[&["systemd-run", "--unit=thief"], &thief[..]].concat());
     wait_for("the port to be taken", SOON, || three.succeeds(&["sh", "-c", "ss -ltn | grep -q :2379"]));
     three.ok(&["systemctl", "start", "--no-block", "muster-store"]);
-    wait_for("a reason", SOON, || wrong(three).iter().any(|[_, says, _]| says.contains("does not come up")));
-    assert!(names(three, "muster-store", "does not come up").contains("journalctl -u muster-store"));
+    wait_for("a reason", SOON, || wrong(three).iter().any(|[_, says, _]| says.contains("fails to start")));
+    assert!(names(three, "muster-store", "fails to start").contains("journalctl -u muster-store"));
     lab.machine(2).ok(&["systemctl", "stop", "muster-store"]);
     wait_for("no quorum", SOON, || one.run(&["muster", "status"]).status.code() == Some(2));
 }

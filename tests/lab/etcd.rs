@@ -86,7 +86,7 @@ fn units_are_submitted_started_moved_and_replaced_with_an_etcd_as_the_store() {
     one.write("/root/single.service", single);
     let refused = one.run(&["muster", "unit", "start", "/root/single.service"]);
     let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("needs a store of Muster"), "{said}");
+    assert!(!refused.status.success() && said.contains("requires a Muster store"), "{said}");
 
     // What it had is stopped there, too.
     lost.start();

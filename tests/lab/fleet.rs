@@ -60,7 +60,7 @@ fn fleetctl_prints_and_ends_as_it_did_with_fleet() {
     let failed = "Failed to find an active unit bad.service within 2s";
     let bad = "Unit bad.service inactive\nUnit bad.service launched on M";
     ends(machine, "start /root/bad.service", 1, [bad, failed]);
-    let waits = "Unit nowhere.service waits: no machine has a=b\ntimed out waiting for unit nowhere.service to report state launched";
+    let waits = "Unit nowhere.service is pending: no machine has a=b\ntimed out waiting for unit nowhere.service to report state launched";
     ends(
         machine,
         "start --block-attempts=1 /root/nowhere.service",

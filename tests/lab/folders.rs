@@ -46,7 +46,7 @@ fn one_is_older(lab: &Lab, keys: &mut Keys) {
     older.ok(&["systemctl", "stop", STORE]);
     older.ok(&["mv", "/var/lib/muster/store", "/var/lib/muster/newest"]);
     older.ok(&["mv", "/var/lib/muster/copy", "/var/lib/muster/store"]);
-    assert_refused(older, "its data folder is an older copy");
+    assert_refused(older, "its data directory is an older copy");
     keys.write(lab.machine(1));
     older.ok(&["rm", "-rf", "/var/lib/muster/store"]);
     older.ok(&["mv", "/var/lib/muster/newest", "/var/lib/muster/store"]);
@@ -66,7 +66,7 @@ fn two_are_emptied_at_once(lab: &Lab, keys: &mut Keys) {
     }
     both.iter().for_each(|machine| start(*machine));
     for machine in both {
-        wait_until_refused(machine, "has run before with another data folder");
+        wait_until_refused(machine, "has run before with a different data directory");
     }
     // One that gets its folder back is enough for a majority; the other becomes a member anew.
     let (back, anew) = (both[0], both[1]);

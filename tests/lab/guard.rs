@@ -287,5 +287,5 @@ fn what_could_not_be_kept_is_refused() {
     machine.write("/root/a.service", "[Service]\nExecStart=/bin/true\n[X-Muster]\nOnPartition=stop");
     let refused = machine.run(&["muster", "unit", "start", "/root/a.service"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("needs a TimeoutStopSec="), "{said}");
+    assert!(!refused.status.success() && said.contains("requires TimeoutStopSec="), "{said}");
 }

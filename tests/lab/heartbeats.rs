@@ -74,7 +74,7 @@ fn what_hangs_is_helped_and_a_store_that_is_away_is_no_reason_to_help() {
     let stays = freeze(&lab, "told.service");
     let status =
         || String::from_utf8_lossy(&one.run(&["muster", "unit", "status", "told"]).stdout).into_owned();
-    wait_for("its hook's failure to be seen", SOON, || status().contains("ended with status 3"));
+    wait_for("its hook's failure to be seen", SOON, || status().contains("exited with status 3"));
     assert!(stays.succeeds(&["systemctl", "is-active", "--quiet", "told.service"]), "nothing else is done");
     stays.ok(&["systemctl", "kill", "-s", "CONT", "told.service"]);
 

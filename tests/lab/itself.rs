@@ -55,7 +55,7 @@ fn machines_reach_each_other_until_one_is_cut_off() {
     assert!(reaches(two, two), "a machine that is cut off still has its own address");
 
     let before = two.boot_id();
-    two.ok(&["systemctl", "reboot"]);
+    two.run(&["systemctl", "reboot"]);
     two.wait_until_booted(before.as_deref());
     assert!(!reaches(two, one), "a cut lasts over a reboot");
 

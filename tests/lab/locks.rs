@@ -35,7 +35,7 @@ fn holder<'a>(lab: &'a Lab) -> Option<Machine<'a>> {
         let said = machine.run(&["muster", "lock", "ls", "job"]);
         said.status.success().then(|| String::from_utf8_lossy(&said.stdout).into_owned())
     })?;
-    let line = said.lines().find(|line| line.contains(" holds "))?;
+    let line = said.lines().find(|line| line.contains(" holding "))?;
     let name = line.split_whitespace().nth(2)?.to_string();
     lab.machines().find(|machine| machine.name() == name)
 }

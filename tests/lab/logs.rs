@@ -49,8 +49,8 @@ fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
     wait_for("the last lines of a destroyed unit", SOON, || {
         one.ok(&["muster", "unit", "logs", "-n", "5", "tick@1"]).contains("Stopped tick@1.service")
     });
-    refused(&one.run(&["muster", "unit", "logs", "nonsense"]), "nonsense.service is not known");
-    refused(&one.run(&["muster", "unit", "logs", "all", "nonsense"]), "nonsense.service is not known");
+    refused(&one.run(&["muster", "unit", "logs", "nonsense"]), "unit nonsense.service not found");
+    refused(&one.run(&["muster", "unit", "logs", "all", "nonsense"]), "unit nonsense.service not found");
     refused(&one.run(&["muster", "unit", "logs", "-g", "(", "all"]), "(");
     step!(the_last_ones_of_a_span_are_told(one));
     let said = one.ok(&["muster", "-o", "json", "unit", "logs", "-n", "6", "-g", "^[0-9]", "all"]);
@@ -125,9 +125,9 @@ fn only_some_may_read_all(one: Machine<'_>) {
         one.run(&["muster", "--cert", &cert, "--key", &key, "unit", "logs", "-m", "m2", "-n", "1", unit])
     };
     assert!(by("viewer", "all").status.success());
-    refused(&by("viewer", "muster-agent"), "no unit of the cluster");
+    refused(&by("viewer", "muster-agent"), "is not a cluster unit");
     assert!(by("ann", "all").status.success(), "by her role, whatever she is called");
-    refused(&by("ann", "muster-agent"), "no unit of the cluster");
+    refused(&by("ann", "muster-agent"), "is not a cluster unit");
     assert!(by("bob", "muster-agent").status.success(), "who may change units may read everything");
     one.ok(&["muster", "user", "revoke", "ann", "--roles", "viewer"]);
     let ann = ["curl", "-sk", "--cert", "/root/ann.crt", "--key", "/root/ann.key"];
@@ -257,7 +257,7 @@ fn whoever_cannot_be_asked_is_named(lab: &Lab) {
     wait_for("it to be known", SOON, || {
         let said = one.run(&["muster", "unit", "logs", "-n", "1", "all"]);
         said.status.code() == Some(1)
-            && text(&said.stderr).contains("not asked")
+            && text(&said.stderr).contains("skipped machines")
             && text(&said.stderr).contains("m2/")
     });
     let said = two.ok(&["muster", "unit", "logs", "-m", "m2", "-n", "1", "all"]);

@@ -254,7 +254,7 @@ fn a_system_extension_joins_at_the_first_boot_and_is_there_after_the_next() {
     two.write("/etc/muster/token", token);
     for machine in [two, one] {
         let before = machine.boot_id().expect("it runs");
-        machine.ok(&["systemctl", "reboot"]);
+        machine.run(&["systemctl", "reboot"]);
         machine.wait_until_booted(Some(&before));
         wait_for("both machines in the cluster", Duration::from_secs(120), || {
             one.sees("m1") && one.sees("m2")

@@ -365,7 +365,7 @@ fn what_differs_each_time_is_left_out_and_nothing_else() {
         "muster: web@4.service cannot be placed: …",
         "muster: web@4.service cannot be placed: m2 is full"
     ));
-    assert!(!is_like("db: at most 1 of 3 may be away", "db: at most 2 of 3 may be away"));
+    assert!(!is_like("db: at most 1 of 3 may be unavailable", "db: at most 2 of 3 may be unavailable"));
     assert_eq!(differences(&["a".into()], &["a".into(), "b".into()]), ["besides: b"]);
     assert_eq!(differences(&["a".into(), "…".into()], &["b".into()]), ["missing: a"]);
 }

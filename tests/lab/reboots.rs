@@ -179,7 +179,7 @@ fn a_machine_that_does_not_become_well_stops_the_rest(
     let before = three.boot_id();
     let stopped = || {
         let why = line(one, "m3")["waits_for"].as_str().unwrap_or_default().to_string();
-        why.contains("the roll-out has stopped")
+        why.contains("the rollout has stopped")
     };
     wait_for("m3 to wait for that", SOON, stopped);
     assert_eq!(three.boot_id(), before);

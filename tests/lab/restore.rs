@@ -28,7 +28,7 @@ fn after_a_restore_machines_say_again_what_runs_and_nothing_runs_twice() {
     // The backup knows of no unit: an empty registry is no reason to stop anything, and somebody is told.
     one.ok(&["muster", "restore", "/root/before", "--yes"]);
     wait_for("the status to say so", SOON, || {
-        one.status().contains("machines have 3 units of which the cluster has no record")
+        one.status().contains("machines report 3 units that are not in the store")
     });
     wait_for("the machines to say again what runs", SOON, || {
         one.ok(&["muster", "unit", "ls"]).matches("running").count() == 3

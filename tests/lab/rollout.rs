@@ -367,7 +367,10 @@ fn one_reboots_out_of_turn(lab: &Lab) {
     let night = roll_out(lab, "one reboots out of turn", || {
         sample_until("one to leave", SOON, || in_phase(lab, "leaving").is_some());
         by_hand = in_phase(lab, "waiting-for-lock");
-        by_hand.expect("others wait").ok(&["systemctl", "reboot"]);
+        let machine = by_hand.expect("others wait");
+        let before = machine.boot_id();
+        machine.run(&["systemctl", "reboot"]);
+        machine.wait_until_booted(before.as_deref());
     });
     let sent = lab.machines().filter(|machine| Some(machine.name()) != by_hand.map(|it| it.name()));
     night.judge(lab, 2, &sent.collect::<Vec<_>>());

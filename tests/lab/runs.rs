@@ -42,23 +42,23 @@ fn a_command_runs_once_on_every_machine_whoever_crashes() {
         &["m2: one\nm2: two\n", "status 7"],
     );
     ends(&run(&["-m", "m2", "--", "sh", "-c", "kill -9 $$"]), 137, &["signal 9"]);
-    ends(&run(&["-m", "m2", "--limit", "1s", "--", "sleep", "60"]), 124, &["took too long"]);
+    ends(&run(&["-m", "m2", "--limit", "1s", "--", "sleep", "60"]), 124, &["timed out"]);
     ends(&run(&["-m", "m2", "--as-user", "nobody", "--", "id", "-un"]), 0, &["m2: nobody"]);
     ends(&run(&["-m", "m2", "--", "sh", "-c", "cd ~ && pwd"]), 0, &["m2: /root\n"]);
     // It would write to the journal itself, and be gone before that has looked whose words they are.
     let failed = run(&["--", "systemctl", "restart", "nosuch"]);
     ends(&failed, 5, &["m1: Failed to restart", "m2: Failed to restart", "m3: Failed to restart"]);
-    ends(&run(&["--", "nonesuch"]), 125, &["there is no program nonesuch"]);
+    ends(&run(&["--", "nonesuch"]), 125, &["program nonesuch not found"]);
     ends(
         &run(&["--fail-fast", "--max-away", "1", "--", "false"]),
         1,
-        &["ended with status 1", "did not begin"],
+        &["exited with status 1", "not started"],
     );
-    ends(&run(&["-m", "m9", "--", "true"]), 1, &["no machine is called \"m9\""]);
-    ends(&run(&["--on", "a=b", "--", "true"]), 1, &["there is no such machine"]);
-    ends(&run(&["--budget", "none", "--", "true"]), 1, &["there is no budget called \"none\""]);
-    ends(&run(&["attach", "zz"]), 1, &["there is no run \"zz\""]);
-    ends(&run(&[]), 64, &["say muster run"]);
+    ends(&run(&["-m", "m9", "--", "true"]), 1, &["machine \"m9\" not found"]);
+    ends(&run(&["--on", "a=b", "--", "true"]), 1, &["no machine matches"]);
+    ends(&run(&["--budget", "none", "--", "true"]), 1, &["budget \"none\" not found"]);
+    ends(&run(&["attach", "zz"]), 1, &["run \"zz\" not found"]);
+    ends(&run(&[]), 64, &["missing command; usage: muster run"]);
     one.ok(&["muster", "machine", "label", "m3", "disk=ssd"]);
     let only = run(&["--on", "disk=ssd", "--", "hostname"]);
     ends(&only, 0, &["m3: m3\n"]);
@@ -159,7 +159,11 @@ fn a_machine_that_dies_leaves_a_question(lab: &Lab) {
     sample_until("it to begin", SOON, || three.succeeds(&["test", "-e", "/root/died"]));
     let before = three.boot_id();
     three.kill();
-    ends(&one.run(&["muster", "run", "attach", &name]), 125, &["nobody knows: the machine has gone"]);
+    ends(
+        &one.run(&["muster", "run", "attach", &name]),
+        125,
+        &["result unknown: lost contact with the machine"],
+    );
     ends(&one.run(&["muster", "run", "-m", "m3", "--", "true"]), 1, &["m3/", "is absent"]);
     ends(&one.run(&["muster", "run", "--", "true"]), 125, &["done", "the machine was absent"]);
     let without = last(one);
@@ -168,7 +172,7 @@ fn a_machine_that_dies_leaves_a_question(lab: &Lab) {
     wait_for("it to be back", SOON, || one.sees("m3"));
     let said = one.ok(&["muster", "run", "attach", "--again", &without]);
     assert_eq!(said.matches(" done ").count(), 3, "{said}");
-    ends(&one.run(&["muster", "run", "attach", &name]), 125, &["nobody knows"]);
+    ends(&one.run(&["muster", "run", "attach", &name]), 125, &["result unknown"]);
     expect_once(lab, "died");
     ends(&one.run(&["muster", "run", "attach", "--again", &name]), 0, &["done"]);
     assert_eq!(three.ok(&["cat", "/root/died"]), "x\nx", "when it is asked for");
@@ -190,7 +194,7 @@ fn a_command_a_drain_and_a_reboot_share_one_budget() {
         one.ok(&["muster", "machine", "label", name, "role=db"]);
     }
     let set = one.ok(&["muster", "budget", "set", "db", "--machines", "role=db", "--max-unavailable", "1"]);
-    assert_eq!(set, "db: at most 1 of 2 may be away");
+    assert_eq!(set, "db: at most 1 of 2 may be unavailable");
     let over = AtomicBool::new(false);
     let most = thread::scope(|scope| {
         let watching = scope.spawn(|| {

@@ -23,27 +23,27 @@ fn a_unit_whose_name_is_the_hosts_or_vital_is_refused_and_the_hosts_own_runs_on(
     machine.ok(&["systemd-run", "--quiet", "--unit=loose.service", "sleep", "infinity"]);
     let before = processes(machine);
     for (unit, why) in [
-        ("host.service", "this machine has /lib/systemd/system/host.service"),
-        ("nick.service", "this machine has /etc/systemd/system/nick.service"),
-        ("loose.service", "this machine has /run/systemd/transient/loose.service"),
+        ("host.service", "it conflicts with the local file /lib/systemd/system/host.service"),
+        ("nick.service", "it conflicts with the local file /etc/systemd/system/nick.service"),
+        ("loose.service", "it conflicts with the local file /run/systemd/transient/loose.service"),
     ] {
         let file = format!("/root/units/{unit}");
         machine.write(&file, ANOTHER);
         // The machine finds out, then everybody knows.
-        let why = why.trim_start_matches("this machine has /lib");
+        let why = why.trim_start_matches("it conflicts with the local file /lib");
         for _ in 0..2 {
             assert!(refused(machine, &["muster", "unit", "start", &file]).contains(why), "{unit}");
         }
         let listed = machine.ok(&["muster", "unit", "ls"]);
         assert!(listed.contains(&format!("{unit} is refused")) && listed.contains(why), "{listed}");
-        assert_eq!(machine.ok(&["muster", "unit", "destroy", unit]), format!("{unit}: gone"));
+        assert_eq!(machine.ok(&["muster", "unit", "destroy", unit]), format!("{unit}: destroyed"));
     }
     for unit in ["dbus.service", "muster-agent.service", "multi-user.target", "-.slice", "init.scope"] {
         let file = format!("/root/units/{unit}");
         machine.write(&file, ANOTHER);
         for verb in ["submit", "start"] {
             let said = refused(machine, &["muster", "unit", verb, &file]);
-            assert!(said.starts_with(&format!("muster: {unit} is refused: ")), "{said}");
+            assert!(said.starts_with(&format!("muster: unit name {unit} is reserved: ")), "{said}");
         }
     }
     // Past the command line, by hand.
@@ -95,7 +95,7 @@ fn a_reboot_waits_for_who_blocks_it_and_is_not_repeated_for_a_file_that_stays() 
     wait_for("the inhibitor", SOON, || machine.ok(&["systemd-inhibit", "--list"]).contains("apt"));
     machine.ok(&["muster", "reboot", "request"]);
     wait_for("the machine to say who blocks it", SOON, || {
-        status(machine).contains("apt blocks a shutdown: upgrade")
+        status(machine).contains("shutdown is inhibited by apt: upgrade")
     });
     assert!(status(machine).starts_with("Available: 1\n"), "others may go meanwhile");
     assert_eq!(machine.boot_id(), first);
@@ -107,13 +107,13 @@ fn a_reboot_waits_for_who_blocks_it_and_is_not_repeated_for_a_file_that_stays() 
     machine.write("/root/req", "please");
     machine.wait_until_booted(second.as_deref());
     wait_for("the file to be seen", SOON, || {
-        status(machine).contains("/root/req exists (please), and did before the reboot for it")
+        status(machine).contains("/root/req exists (please); ignored because the last reboot did not clear")
     });
     let third = machine.boot_id();
     assert_ne!(second, third);
     machine.ok(&["muster", "reboot", "request"]);
     machine.wait_until_booted(third.as_deref());
-    wait_for("the file to be seen again", SOON, || status(machine).contains("and did before"));
+    wait_for("the file to be seen again", SOON, || status(machine).contains("did not clear this trigger"));
     // From the first on: for the request, for the file, by hand.
     let boots = machine.ok(&["journalctl", "--list-boots", "--no-pager", "-q"]);
     let fourth = machine.boot_id();
@@ -137,15 +137,15 @@ fn names(machine: Machine<'_>) {
     ] {
         let said = refused(machine, &[&["muster", "reboot"], words].concat());
         assert!(
-            said.contains("no machine is called") && said.contains(&format!("m1/{}", &id[..8])),
+            said.contains("not found; known machine") && said.contains(&format!("m1/{}", &id[..8])),
             "{said}"
         );
     }
     for words in [&["lock"][..], &["unlock"], &["request"], &["request", "--all"], &["cancel"], &["status"]] {
         let said = refused(machine, &[&["muster", "reboot", "--group", "nope"], words].concat());
-        assert!(said.contains("there is no group \"nope\""), "{said}");
+        assert!(said.contains("reboot group \"nope\" does not exist"), "{said}");
     }
-    assert!(refused(machine, &["muster", "reboot", "cancel"]).contains("not asked to reboot"));
+    assert!(refused(machine, &["muster", "reboot", "cancel"]).contains("no reboot request found"));
     assert!(is_idle(machine));
     for name in ["m1", &id[..6], &id, &format!("m1/{}", &id[..8])] {
         machine.ok(&["muster", "reboot", "lock", name]);
@@ -189,7 +189,7 @@ fn of_two_machines_with_one_id_the_second_does_nothing_and_the_first_names_it() 
     let agent = second.run(&["muster", "agent"]);
     let said = String::from_utf8_lossy(&agent.stderr);
     assert_eq!(agent.status.code(), Some(64), "{said}");
-    assert!(said.contains(&format!("machine id {id} is in use by the living machine m1")), "{said}");
+    assert!(said.contains(&format!("machine id {id} is in use by the running machine m1")), "{said}");
     assert!(!second.succeeds(&["systemctl", "cat", "web.service"]), "nothing was started here");
     let told = first.status();
     assert!(told.contains("m2 at 10.77.0.12") && told.contains(&boot), "{told}");

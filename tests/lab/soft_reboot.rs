@@ -55,7 +55,7 @@ fn an_older_systemd_is_not_asked_for_it(one: Machine<'_>, three: Machine<'_>) {
     let before = three.boot_id();
     coordinate(three, "method = 'soft-reboot'");
     one.ok(&["muster", "reboot", "request", "--machine", "m3", "--reason", "libraries"]);
-    wait_for("m3 to say what it cannot do", REBOOT, || status(one).contains("knows no soft-reboots"));
+    wait_for("m3 to say what it cannot do", REBOOT, || status(one).contains("does not support soft-reboot"));
     let said = status(one);
     assert!(said.starts_with(NOBODY) && said.contains("waiting-for-lock"), "{said}");
     assert!((1..=3).any(|n| runs(three, &format!("web@{n}.service"))), "its units stay");

@@ -97,7 +97,7 @@ fn three_bare_machines_become_a_cluster_that_nobody_on_the_network_can_read() {
     assert_eq!(one.ok(&["muster", "init"]).split('_').next(), line.split('_').next(), "it may be run again");
     for machine in [&two, &three] {
         let (joined, said) = join(machine, &line);
-        assert!(joined && said.contains("as a member of the store"), "{said}");
+        assert!(joined && said.contains("as a store member"), "{said}");
     }
     // Whoever is in the group muster may restart services, and not read this.
     let keys = "cd /etc/muster/tls && stat -c '%n %U:%G %a' *.key";
@@ -235,12 +235,12 @@ fn the_authority_is_changed_under_a_writer_that_loses_nothing(machines: [&Machin
     // Broken off in the middle, and finished on another machine.
     one.ok(&["bash", "-c", BROKEN_OFF]);
     let status = one.status();
-    assert!(status.contains("The authority is being changed"), "{status}");
+    assert!(status.contains("CA rotation in progress"), "{status}");
     let said = two.ok(&["muster", "cert", "rotate-ca"]);
-    assert!(said.contains("the cluster has a new authority"), "{said}");
+    assert!(said.contains("the cluster has a new CA"), "{said}");
     assert_ne!(authority(), old);
     let (status, listed) = (one.status(), one.ok(&["muster", "cert", "ls"]));
-    assert!(!status.contains("Authority") && !listed.contains("authority"), "{status}\n{listed}");
+    assert!(!status.contains("CA\n") && !listed.contains("CA "), "{status}\n{listed}");
 
     three.ok(&["touch", "/root/enough"]);
     writer.wait().expect("it ends");
@@ -262,7 +262,7 @@ fn a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(machine: &Machine<'
     });
     wait_for("the unsealing error in the journal", Duration::from_secs(30), || {
         let journal = machine.ok(&["journalctl", "-u", "muster-store", "-o", "cat"]);
-        journal.contains("cannot be unsealed on this machine")
+        journal.contains(&format!("cannot unseal {sealed} on this machine"))
     });
 }
 
@@ -315,7 +315,7 @@ fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine
     let left = three.run(&["muster", "leave"]);
     let said = String::from_utf8_lossy(&left.stderr).into_owned();
     assert!(
-        !left.status.success() && said.contains("was removed from its cluster: muster leave --force"),
+        !left.status.success() && said.contains("was removed from its cluster: run `muster leave --force`"),
         "{said}"
     );
     three.ok(&["muster", "leave", "--force"]);
@@ -326,7 +326,7 @@ fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine
     // Somebody else's cluster at the same address.
     let other = ParsedJoinToken::new(token.addresses().to_vec(), Fingerprint([7; 32]), token.secret.clone());
     let (joined, said) = join(three, &other.expect("a token").reveal());
-    assert!(!joined && said.contains("not the cluster that the token is for"), "{said}");
+    assert!(!joined && said.contains("does not match the token"), "{said}");
     let (joined, said) = join(three, &line);
     assert!(joined, "{said}");
     wait_for("three members", Duration::from_secs(30), || one.status().matches(" healthy ").count() == 3);
@@ -336,7 +336,7 @@ fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine
 
 fn a_machine_without_a_node_comes_and_goes(one: &Machine<'_>, three: &Machine<'_>) {
     let (joined, said) = join(three, &one.ok(&["muster", "token", "create", "--no-store"]));
-    assert!(joined && said.contains("without a node of the store"), "{said}");
+    assert!(joined && said.contains("without a store node"), "{said}");
     wait_for("the machine", Duration::from_secs(30), || one.sees("m3"));
     let logs = ["muster", "unit", "logs", "-m", "m3", "-n", "1", "muster-agent"];
     wait_for("what it writes", Duration::from_secs(30), || {
@@ -417,7 +417,7 @@ fn a_member_that_the_store_needs_is_not_removed([one, two, three]: [&Machine<'_>
 fn the_first_machine_leaves_and_the_others_go_on(one: &Machine<'_>, two: &Machine<'_>) {
     let refused = one.run(&["muster", "machine", "remove", "m1"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("muster leave takes it out"), "{said}");
+    assert!(!refused.status.success() && said.contains("run `muster leave` instead"), "{said}");
     one.ok(&["muster", "leave"]);
     assert!(!one.succeeds(&["test", "-e", "/etc/muster/tls/root.crt"]));
     wait_for("two members", Duration::from_secs(30), || two.status().matches(" healthy ").count() == 2);
@@ -459,7 +459,7 @@ fn a_machine_that_leaves_stops_its_units_once_they_run_elsewhere() {
     let said = String::from_utf8_lossy(&left.stderr).into_owned();
     assert!(left.status.success(), "{said}");
     assert!(said.contains("roam@1.service: active (running) on "), "{said}");
-    assert!(said.contains(": runs nowhere else: ") && said.contains("conflicts with web@"), "{said}");
+    assert!(said.contains(": cannot be moved: ") && said.contains("conflicts with web@"), "{said}");
     assert_eq!(runs(&home), Vec::<String>::new());
     assert_eq!(others.iter().flat_map(runs).filter(|unit| unit == "roam@1.service").count(), 1);
     let members = others[0].ok(&["muster", "member", "ls"]);
@@ -474,7 +474,7 @@ fn who_cannot_leave_stays_and_takes_units(home: &Machine<'_>, other: &Machine<'_
     let said = String::from_utf8_lossy(&left.stderr).into_owned();
     assert!(!left.status.success() && said.contains("only 1 of 2 voters would be running"), "{said}");
     let machines = home.ok(&["muster", "machine", "ls"]);
-    assert!(!machines.contains("leaves the cluster"), "{machines}");
+    assert!(!machines.contains("leaving the cluster"), "{machines}");
     let pinned = format!("{ROAM}\n[X-Fleet]\nMachineID={}", home.ok(&["cat", "/etc/machine-id"]));
     home.write("/root/pinned.service", &pinned);
     home.ok(&["muster", "unit", "start", "/root/pinned.service"]);

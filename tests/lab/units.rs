@@ -38,7 +38,7 @@ fn the_daemons_come_up_at_boot_and_go_down_without_delay() {
 
     let before = machine.boot_id();
     let began = Instant::now();
-    machine.ok(&["systemctl", "reboot"]);
+    machine.run(&["systemctl", "reboot"]);
     machine.wait_until_booted(before.as_deref());
     assert!(began.elapsed() < Duration::from_secs(20), "a reboot took {:?}", began.elapsed());
 }

@@ -111,7 +111,7 @@ fn more_units_than_the_bus_answers_calls_at_a_time(machine: Machine<'_>) {
 
 fn what_a_machine_makes_of_units_is_shown_and_left(machine: Machine<'_>) {
     start(machine, 0, "web.service", "[Service]\nExecStart=/bin/sleep infinity");
-    assert!(ends(machine, 0, &["muster", "unit", "drift"]).contains("all units are as"));
+    assert!(ends(machine, 0, &["muster", "unit", "drift"]).contains("no drift"));
     let pid = main_pid(machine, "web");
     let drifts = |word: &str| {
         let what = format!("drift: {word}");
@@ -150,8 +150,8 @@ fn what_systemd_would_refuse_is_not_stored(machine: Machine<'_>) {
 /// Whatever has gone wrong with a unit, it can be taken away without a trace.
 fn what_could_not_start_can_be_destroyed(machine: Machine<'_>) {
     for (install, why) in [
-        ("Alias=dbus.service", "that name is this machine's own"),
-        ("RequiredBy=dbus.service", "would depend on the cluster's"),
+        ("Alias=dbus.service", "the name belongs to a local unit"),
+        ("RequiredBy=dbus.service", "must not depend on a cluster unit"),
     ] {
         let text = format!("[Service]\nExecStart=/bin/sleep infinity\n[Install]\n{install}");
         machine.write("/root/greedy.service", &text);
@@ -167,7 +167,7 @@ fn what_could_not_start_can_be_destroyed(machine: Machine<'_>) {
     assert_eq!(machine.ok(&["find", "/run/systemd/system", "-name", "loose*"]), "");
     machine.ok(&["truncate", "--size=0", "/root/empty.service"]);
     let said = ends(machine, 1, &["muster", "unit", "start", "/root/empty.service"]);
-    assert!(said.contains("takes for a mask"), "{said}");
+    assert!(said.contains("would treat the unit as masked"), "{said}");
     let said =
         start(machine, 1, "own.service", "[Unit]\nRefuseManualStop=yes\n[Service]\nExecStart=/bin/true");
     assert!(said.contains("line 2: RefuseManualStop=yes"), "{said}");
@@ -201,7 +201,7 @@ fn work_goes_on_without_the_agent_and_is_done_once(machine: Machine<'_>) {
 fn outcomes_of_starts(machine: Machine<'_>) {
     let unmet = "[Unit]\nConditionPathExists=/nope\n[Service]\nExecStart=/bin/sleep infinity";
     let said = start(machine, 1, "unmet.service", unmet);
-    assert!(said.contains("not started: ConditionPathExists=/nope does not hold"), "{said}");
+    assert!(said.contains("not started: ConditionPathExists=/nope is not met"), "{said}");
     let said = start(machine, 0, "once.service", "[Service]\nType=oneshot\nExecStart=/bin/true");
     assert!(said.contains("once.service: finished on m1"), "{said}");
     let said = start(machine, 1, "fails.service", "[Service]\nType=oneshot\nExecStart=/bin/false");
@@ -232,9 +232,9 @@ fn units_that_fail_are_started_again_as_they_ask(machine: Machine<'_>) {
     let flaky = "[Unit]\nStartLimitIntervalSec=1h\nStartLimitBurst=1\n[Service]\nType=oneshot\nRemainAfterExit=yes\n\
         ExecStart=/bin/sh -c 'echo try >>/root/NAME; test $(wc -l </root/NAME) = 3'\n[X-Muster]\nOnFailure=restart\n";
     let said = start(machine, 0, "flaky.service", &flaky.replace("NAME", "flaky"));
-    assert!(said.contains("to be started again") && said.contains("active (exited) on m1"), "{said}");
+    assert!(said.contains("will be retried") && said.contains("active (exited) on m1"), "{said}");
     let shown = machine.ok(&["muster", "unit", "status", "flaky"]);
-    assert!(shown.contains("try 2 of 5") && shown.contains("2 in a row, on m1"), "{shown}");
+    assert!(shown.contains("retry 2 of 5") && shown.contains("2 in a row, on m1"), "{shown}");
     let hopeless = flaky.replace("NAME", "hopeless") + "FailureLimit=1";
     assert!(start(machine, 1, "hopeless.service", &hopeless).contains("failed on m1"));
     assert_eq!(machine.ok(&["cat", "/root/hopeless"]), "try\ntry");
@@ -268,7 +268,7 @@ fn units_are_restarted_and_reloaded(machine: Machine<'_>) {
     machine.ok(&["muster", "unit", "start", "web"]);
     assert_eq!(main_pid(machine, "web"), second, "it is restarted once");
     start(machine, 0, "plain.service", "[Service]\nExecStart=/bin/sleep infinity");
-    assert!(ends(machine, 1, &["muster", "unit", "reload", "plain"]).contains("it has no ExecReload="));
+    assert!(ends(machine, 1, &["muster", "unit", "reload", "plain"]).contains("the unit has no ExecReload="));
     machine.ok(&["muster", "unit", "stop", "plain"]);
     ends(machine, 1, &["muster", "unit", "reload", "plain"]);
     ends(machine, 1, &["muster", "unit", "restart", "nobody"]);
@@ -380,7 +380,7 @@ fn machines_are_cordoned_drained_and_chosen_by_any_of_their_names() {
     assert!(said.contains("failed on m1") && said.contains("active (running) on m2"), "{said}");
     one.ok(&["muster", "unit", "destroy", "picky"]);
     let said = start(one, 1, "nowhere.service", &format!("{sleep}[X-Fleet]\nMachineID=m7"));
-    assert!(said.contains("no machine is called \"m7\""), "{said}");
+    assert!(said.contains("machine \"m7\" not found"), "{said}");
     // By what somebody says of it.
     one.ok(&["muster", "machine", "label", "m2", "role=db"]);
     start(one, 0, "db.service", &format!("{sleep}[X-Fleet]\nMachineMetadata=role=db"));
@@ -413,28 +413,34 @@ fn machines_are_cordoned_drained_and_chosen_by_any_of_their_names() {
     assert_eq!(state(two, "db"), "active", "it fits nowhere else");
     let listed = one.ok(&["muster", "unit", "ls", "db"]);
     assert!(
-        listed.lines().count() == 2 && listed.contains("goes on here, and has no other place"),
+        listed.lines().count() == 2 && listed.contains("still running here, cannot be moved"),
         "{listed}"
     );
     let said = ends(one, 1, &["muster", "unit", "restart", "db"]);
-    assert!(said.contains("cannot be placed") && said.contains("it goes on as it was on m2"), "{said}");
-    assert!(one.ok(&["muster", "unit", "rebalance", "--wait", "20s"]).contains("0 units were moved"));
+    assert!(said.contains("cannot be placed") && said.contains("it keeps running unchanged on m2"), "{said}");
+    assert!(one.ok(&["muster", "unit", "rebalance", "--wait", "20s"]).contains("0 unit(s) moved"));
     let said = one.ok(&["muster", "machine", "status", "m2"]);
-    assert!(said.contains("gives away") && said.contains("role=db") && said.contains("db.service"), "{said}");
+    assert!(
+        said.contains("existing units move away") && said.contains("role=db") && said.contains("db.service"),
+        "{said}"
+    );
     one.ok(&["muster", "unit", "destroy", "db", "there"]);
-    assert!(one.ok(&["muster", "machine", "drain", "m2"]).contains("drained, 0 units"));
+    assert!(one.ok(&["muster", "machine", "drain", "m2"]).contains("drained, 0 unit(s) moved"));
     // Nothing comes back by itself.
     for name in ["a", "b", "c"] {
         start(one, 0, &format!("{name}.service"), sleep);
     }
     one.ok(&["muster", "machine", "undrain", "m2"]);
     let told = ends(one, 2, &["muster", "unit", "rebalance", "--dry-run"]);
-    assert!(told.contains("a.service: to m2/") && told.contains("evens out: m1 had 4 units, m2 0"), "{told}");
+    assert!(
+        told.contains("a.service: to m2/") && told.contains("rebalanced: m1 had 4 units, m2 had 0"),
+        "{told}"
+    );
     let said = one.ok(&["muster", "unit", "rebalance"]);
-    assert!(said.contains("2 units were moved"), "{said}");
+    assert!(said.contains("2 unit(s) moved"), "{said}");
     wait_for("both to have as many", SOON, || state(one, "a") == "inactive" && state(two, "a") == "active");
     ends(one, 0, &["muster", "unit", "rebalance", "--dry-run"]);
-    assert!(one.ok(&["muster", "unit", "rebalance"]).contains("0 units were moved"));
+    assert!(one.ok(&["muster", "unit", "rebalance"]).contains("0 unit(s) moved"));
     one.ok(&["muster", "unit", "destroy", "a", "b", "c"]);
 
     // Work that has begun is not done twice, and work that is done is not done again.
@@ -463,7 +469,7 @@ fn machines_are_cordoned_drained_and_chosen_by_any_of_their_names() {
     wait_for("the unit to go", SOON, || state(two, "there") == "inactive");
 
     for verb in ["cordon", "uncordon", "drain", "undrain", "status"] {
-        assert!(ends(one, 1, &["muster", "machine", verb, "m9"]).contains("no machine is called"));
+        assert!(ends(one, 1, &["muster", "machine", verb, "m9"]).contains("machine \"m9\" not found"));
     }
 }
 
@@ -501,7 +507,7 @@ fn a_machine_that_boots_while_the_store_is_away_runs_what_it_had() {
 
     let before = machine.boot_id();
     machine.ok(&["systemctl", "disable", "muster-store"]);
-    machine.ok(&["systemctl", "reboot"]);
+    machine.run(&["systemctl", "reboot"]);
     machine.wait_until_booted(before.as_deref());
     wait_for("the unit", SOON, || state(machine, "web") == "active");
     assert_eq!(state(machine, "halted"), "inactive");
