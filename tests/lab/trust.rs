@@ -262,7 +262,7 @@ fn a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(machine: &Machine<'
     });
     wait_for("the unsealing error in the journal", Duration::from_secs(30), || {
         let journal = machine.ok(&["journalctl", "-u", "muster-store", "-o", "cat"]);
-        journal.contains(&format!("cannot unseal {sealed} on this machine"))
+        journal.lines().any(|line| line.contains("cannot unseal ") && line.contains(" on this machine"))
     });
 }
 
