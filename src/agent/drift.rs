@@ -68,10 +68,10 @@ mod tests {
         let added = told(status("loaded", &place, &["/etc/systemd/system/web.service.d/override.conf"]));
         assert_eq!(added, "drop-in /etc/systemd/system/web.service.d/override.conf");
         let other = told(status("loaded", "/etc/systemd/system/web.service", &[]));
-        assert_eq!(other, "its text is /etc/systemd/system/web.service");
+        assert_eq!(other, "unit file overridden by /etc/systemd/system/web.service");
         std::fs::create_dir(path("lib")).unwrap();
         std::fs::write(path("lib/web.service"), "").unwrap();
-        assert!(told(status("loaded", &link, &[])).ends_with("lib/web.service, which has come later"));
+        assert!(told(status("loaded", &link, &[])).ends_with("lib/web.service, which was added later"));
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
         assert!(told(status("loaded", &link, &[])).contains("web.service was edited"));
     }

@@ -69,16 +69,16 @@ mod tests {
         let unknown = origin("a.service", "not-found", "", "inactive");
         for (origin, files, reason) in [
             (&unknown, &["/usr/lib/systemd/system/a.service"][..], "/usr/lib/systemd/system/a.service"),
-            (&origin("b.service", "loaded", "/x/b.service", "active"), &[], "another name of b.service"),
-            (&origin("a.service", "loaded", "", "active"), &[], "without a file"),
+            (&origin("b.service", "loaded", "/x/b.service", "active"), &[], "an alias of b.service"),
+            (&origin("a.service", "loaded", "", "active"), &[], "no unit file"),
             (&origin("a.service", "loaded", "/run/systemd/transient/a.service", "active"), &[], "transient"),
             (&origin("a.service", "masked", "", "inactive"), &[], "masked"),
-            (&origin("a.service", "not-found", "", "active"), &[], "is active on this machine"),
+            (&origin("a.service", "not-found", "", "active"), &[], "the same name is active"),
         ] {
             let said = judged("a.service", origin, files).unwrap();
             assert!(said.starts_with("a.service is refused: ") && said.contains(reason), "{said}");
             assert!(
-                said.ends_with("; destroy it, or free the name and run systemctl daemon-reload there"),
+                said.ends_with("; destroy the cluster unit, or free the name and run `systemctl daemon-reload` on the machine"),
                 "{said}"
             );
         }
@@ -94,6 +94,6 @@ mod tests {
     #[test]
     fn a_vital_name_is_kept_though_nothing_of_it_is_there() {
         let origin = origin("dbus.service", "not-found", "", "inactive");
-        assert!(judged("dbus.service", &origin, &[]).unwrap().contains("every machine needs its own"));
+        assert!(judged("dbus.service", &origin, &[]).unwrap().contains("an essential system unit"));
     }
 }

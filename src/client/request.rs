@@ -376,7 +376,7 @@ mod tests {
             reply(404, "<html>\n no  such page").parse::<serde_json::Value>(&endpoint()).expect_err("a page");
         assert_eq!(
             error.to_string(),
-            "not an answer of the etcd v2 API: http://127.0.0.1:1: status 404: <html> no such page"
+            "not an etcd v2 API response: http://127.0.0.1:1: status 404: <html> no such page"
         );
     }
 

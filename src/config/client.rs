@@ -174,7 +174,8 @@ mod tests {
             ("store:x", "invalid port number"),
         ] {
             let error = parse_endpoint(text, "https").unwrap_err().to_string();
-            assert!(error.ends_with(advice) && !error.contains("secret"), "{error}");
+            let ending = format!("{advice} (example: http://{DEFAULT_ENDPOINT})");
+            assert!(error.ends_with(&ending) && !error.contains("secret"), "{error}");
         }
     }
 
@@ -211,10 +212,7 @@ mod tests {
             })
         };
         let missing = settings(None).unwrap_err().to_string();
-        assert!(
-            missing.starts_with("client.password_file:") && missing.contains("cannot be read"),
-            "{missing}"
-        );
+        assert!(missing.starts_with("client.password_file:") && missing.contains("cannot read"), "{missing}");
         std::fs::write(&file, "from a file\nand more\n").unwrap();
         let password = |given| settings(given).unwrap().credentials.unwrap().password;
         assert_eq!((password(None), password(Some("given"))), ("from a file".into(), "given".into()));

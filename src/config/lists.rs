@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(read("list = 'a, b'").unwrap(), ab);
         assert_eq!(read("").unwrap(), None);
         let error = read("list = 5").map(drop).unwrap_err();
-        assert!(error.message().contains("a text or a list of texts"), "{error}");
+        assert!(error.message().contains("a string or a list of strings"), "{error}");
     }
 
     #[test]

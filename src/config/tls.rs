@@ -408,7 +408,7 @@ mod tests {
         for (toml, words) in [
             ("cert_file = \"/c\"", "store.tls.key_file"),
             ("key_file = \"/k\"", "store.tls.cert_file"),
-            (&format!("{PAIR}allowed_cn = \"a\"\nallowed_hostname = \"b\""), "exclude each other"),
+            (&format!("{PAIR}allowed_cn = \"a\"\nallowed_hostname = \"b\""), "cannot be combined"),
             (&format!("{PAIR}min_version = \"1.1\""), "1.3"),
             (&format!("{PAIR}client_cert_auth = \"maybe\""), "optional"),
             ("auto_tls = true\nself_signed_cert_validity = 0", "at least a year"),

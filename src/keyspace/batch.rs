@@ -164,10 +164,10 @@ mod tests {
         }
         let unknown_kind = [&whole[..], &[2, 0, 0, 0, 0xff, 0x01]].concat();
         let error = decode(&unknown_kind).unwrap_err().to_string();
-        assert!(error.contains("kind 255 is not known"), "{error}");
+        assert!(error.contains("unknown kind 255"), "{error}");
         // Expire has no fields.
         let unknown_field = [&whole[..2], &[2, 0, 0, 0, 7, 1]].concat();
         let error = decode(&unknown_field).unwrap_err().to_string();
-        assert!(error.contains("fields that are not known"), "{error}");
+        assert!(error.contains("bytes of unknown fields"), "{error}");
     }
 }

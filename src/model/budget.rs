@@ -236,7 +236,7 @@ mod tests {
         );
         assert_eq!(
             budget.reserve_slots(&account(&total, &[]), &[slot("a", DisruptionCause::Move)]).unwrap_err(),
-            "at most 1 of 3 may be away, away: c"
+            "at most 1 of 3 may be unavailable, currently unavailable: c"
         );
     }
 

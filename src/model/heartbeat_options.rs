@@ -178,12 +178,12 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_named() {
         for (lines, says) in [
-            ("Port=80", "needs Heartbeat=yes"),
-            ("OnHeartbeatLost=restart", "needs Heartbeat=yes"),
+            ("Port=80", "requires Heartbeat=yes"),
+            ("OnHeartbeatLost=restart", "requires Heartbeat=yes"),
             ("Heartbeat=a b", "expected yes, no"),
             ("Heartbeat=yes\nPort=0", "a port"),
             ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
-            ("Heartbeat=yes\nHealthCheck=ping", "is no check"),
+            ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),
         ] {
             let error = read(lines).unwrap_err().to_string();
             assert!(error.contains(says), "{lines}: {error}");

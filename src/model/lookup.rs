@@ -140,15 +140,18 @@ mod tests {
             assert!(matches!(find(&two(), text), Err(MachineLookupError::Unknown { .. })), "{text:?}");
         }
         let error = find(&two(), "m3").unwrap_err().to_string();
-        assert_eq!(error, "no machine is called \"m3\"; there are m1.example.com/8cd4acaf, m2/8cd5acaf");
-        assert_eq!(find(&[], "m3").unwrap_err().to_string(), "no machine is called \"m3\"; there is none");
+        assert_eq!(error, "machine \"m3\" not found; known machines: m1.example.com/8cd4acaf, m2/8cd5acaf");
+        assert_eq!(
+            find(&[], "m3").unwrap_err().to_string(),
+            "machine \"m3\" not found; known machines: none"
+        );
     }
 
     #[test]
     fn an_ambiguous_name_is_an_error_that_names_the_candidates() {
         let alike = known(&[("8cd4acaf00", Some("m1")), ("8cd4acaf11", Some("m2"))]);
         let error = find(&alike, "8cd4").unwrap_err().to_string();
-        assert_eq!(error, "\"8cd4\" may be any of m1/8cd4acaf, m2/8cd4acaf");
+        assert_eq!(error, "machine name \"8cd4\" is ambiguous: it matches m1/8cd4acaf, m2/8cd4acaf");
         let twins = known(&[(ONE, Some("web")), (TWO, Some("web"))]);
         assert!(matches!(find(&twins, "web"), Err(MachineLookupError::Ambiguous { .. })));
         assert_eq!(find(&twins, "web/8cd5").unwrap().as_str(), TWO);
@@ -184,9 +187,6 @@ mod tests {
             .map(|n| KnownMachine { id: format!("id{n:02}").parse().unwrap(), hostname: None })
             .collect();
         let error = find(&known, "x").unwrap_err().to_string();
-        assert!(
-            error.contains("id08, id09 and 2 more (a machine that is away is named by its id"),
-            "{error}"
-        );
+        assert!(error.contains("id08, id09 and 2 more (specify an absent machine by its ID"), "{error}");
     }
 }

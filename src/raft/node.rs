@@ -530,7 +530,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let node = alone(directory.path(), Arc::new(Clumsy)).await;
         let (reason, proposed) = tokio::join!(node.wait_for_failure(), expire(&node, Duration::from_secs(1)));
-        assert_eq!(reason, "a panic ended the application of entries");
+        assert_eq!(reason, "the state machine panicked");
         assert!(proposed.is_err(), "nothing is acknowledged that was not told");
         node.stop().await;
     }

@@ -138,8 +138,9 @@ mod tests {
         let error = check_quorum(&members(&["a+", "b+", "c-"]), &away(&[])).unwrap_err();
         assert_eq!(
             error,
-            "the store would lose its quorum: 1 of 3 members would stay, 2 are needed (c away); if c will not return, \
-             run `muster machine remove c` and join a new member with `muster token create --store`"
+            "the store would lose its quorum: 1 of 3 members would remain, 2 are needed (c unavailable); \
+             if c will not return, run `muster machine remove c` and join a new member with \
+             `muster token create --store`"
         );
     }
 
@@ -183,15 +184,15 @@ mod tests {
         let mut all = members(&["a+", "b+", "c-"]);
         assert_eq!(check_local_member(&all), Ok(()));
         all[0].index = Some(9);
-        assert_eq!(check_local_member(&all).unwrap_err(), "the store's member a is at index 9 of 10");
+        assert_eq!(check_local_member(&all).unwrap_err(), "store member a is catching up: at index 9 of 10");
         all[0].healthy = false;
-        assert!(check_local_member(&all).unwrap_err().contains("not healthy"));
+        assert!(check_local_member(&all).unwrap_err().contains("is unhealthy"));
     }
 
     #[test]
     fn a_store_alone_has_nobody_to_catch_up_with() {
         assert_eq!(check_local_member(&members(&["a+"])), Ok(()));
-        assert!(check_local_member(&members(&["a+", "b-"])).unwrap_err().contains("no other member"));
+        assert!(check_local_member(&members(&["a+", "b-"])).unwrap_err().contains("no other store member"));
         assert_eq!(check_local_member(&[]), Ok(()));
     }
 

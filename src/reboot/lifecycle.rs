@@ -179,6 +179,6 @@ mod tests {
     #[test]
     fn an_illegal_event_names_both_sides() {
         let error = next_phase(RebootPhase::Idle, RebootEvent::Granted).unwrap_err();
-        assert_eq!(error.to_string(), "Granted cannot happen while idle");
+        assert_eq!(error.to_string(), "invalid reboot event Granted in phase idle");
     }
 }

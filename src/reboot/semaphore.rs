@@ -175,7 +175,7 @@ mod tests {
         let mut semaphore = RebootSemaphore::default();
         semaphore.acquire(&id("a")).unwrap();
         let error = semaphore.acquire(&id("b")).unwrap_err().to_string();
-        assert_eq!(error, "the lock is taken: 1 of at most 1, by a");
+        assert_eq!(error, "the lock is taken: 1 of 1 slots held by a");
     }
 
     #[test]

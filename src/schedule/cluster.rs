@@ -458,7 +458,7 @@ mod tests {
         ]);
         let unit = |name: &str| name.parse::<UnitName>().unwrap();
         assert_eq!(errors.keys().collect::<Vec<_>>(), [&unit("a.service"), &unit("b.service")]);
-        assert!(errors[&unit("b.service")].starts_with("/muster/units/b.service cannot be read"));
+        assert!(errors[&unit("b.service")].starts_with("cannot parse /muster/units/b.service"));
         assert_eq!(cluster.units.len(), 1);
         let m1: MachineId = "m1".parse().unwrap();
         assert_eq!(cluster.machines.keys().collect::<Vec<_>>(), [&m1]);

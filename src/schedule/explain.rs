@@ -202,7 +202,8 @@ mod tests {
         );
         assert_eq!(
             unplaced_reason([(&m1, conflict("web@3.service")), (&m2, lacks())]),
-            "m1 conflicts with web@3.service (not started; muster unit unload frees its place); m2 lacks role=db"
+            "m1 conflicts with web@3.service (not started; run `muster unit unload` on it to free the machine); \
+             m2 lacks role=db"
         );
         assert_eq!(unplaced_reason([(&m1, lacks()), (&m2, lacks())]), "no machine has role=db");
         assert_eq!(unplaced_reason([]), "no machine is present");
@@ -222,6 +223,6 @@ mod tests {
             stopped: false,
         });
         let text = unplaced_reason(machines.iter().zip(units));
-        assert!(text.ends_with("and 988 obstacles more") && text.len() < 600, "{text}");
+        assert!(text.ends_with("and 988 more reasons") && text.len() < 600, "{text}");
     }
 }

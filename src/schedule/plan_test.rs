@@ -165,7 +165,7 @@ fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
     assert_eq!(
         waits(&actions),
         [
-            "web@3.service: m1 conflicts with web@1.service; m2 conflicts with web@2.service (machine m3 is gone)"
+            "web@3.service: m1 conflicts with web@1.service; m2 conflicts with web@2.service (machine m3 is absent)"
         ]
     );
     apply(&mut cluster, &actions, 10);
@@ -239,7 +239,7 @@ fn a_machine_that_leaves_gives_its_units_to_those_where_they_fit() {
     cluster.schedule.insert(unit("b.service"), placed("m1", 2));
     let actions = plan(&cluster);
     assert_eq!(places(&actions), [("a.service", "m2")]);
-    assert_eq!(waits(&actions), ["b.service: m1 leaves the cluster; m2 lacks role=db"]);
+    assert_eq!(waits(&actions), ["b.service: m1 is leaving the cluster; m2 lacks role=db"]);
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn a_unit_follows_the_one_it_must_be_with_in_one_round() {
     let mut cluster = cluster(&["m1", "m2"]);
     let with = UnitOptions { machine_of: vec![unit("z.service")], ..UnitOptions::default() };
     cluster.units.insert(unit("a.service"), launched(with));
-    assert_eq!(waits(&plan(&cluster)), ["a.service: z.service is placed nowhere"]);
+    assert_eq!(waits(&plan(&cluster)), ["a.service: z.service is not placed on any machine"]);
     cluster.units.insert(unit("z.service"), launched(UnitOptions::default()));
     assert_eq!(places(&plan(&cluster)), [("z.service", "m1"), ("a.service", "m1")]);
 }
@@ -336,7 +336,7 @@ fn instances_are_spread_over_the_values_of_a_key_and_then_over_machines() {
     let on: Vec<&str> = places(&actions).into_iter().map(|(_, machine)| machine).collect();
     assert_eq!(on, ["m1", "m4", "m3", "m2", "m4", "m3"]);
     let PlacementAction::Place { reason, .. } = &actions[3] else { panic!("{actions:?}") };
-    assert_eq!(reason, "1 more in rack=a, least loaded (0)");
+    assert_eq!(reason, "1 other instance(s) in rack=a, least loaded (0)");
     apply(&mut cluster, &actions, 10);
     assert_eq!(plan(&cluster), []);
 }
@@ -429,7 +429,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
             assert!(cluster.is_finished(&unit("job.service")));
             // Without another machine, only the timer is pending.
             cluster.machines.clear();
-            assert_eq!(waits(&plan(&cluster)), ["cron.timer: no machine is present (machine m2 is gone)"]);
+            assert_eq!(waits(&plan(&cluster)), ["cron.timer: no machine is present (machine m2 is absent)"]);
         }
     }
 }

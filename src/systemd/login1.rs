@@ -138,6 +138,6 @@ mod tests {
     #[test]
     fn an_inhibitor_is_told_with_who_and_why() {
         let apt = Inhibitor { who: "apt".into(), why: "upgrade".into(), uid: 0, pid: 7 };
-        assert_eq!(apt.to_string(), "apt blocks a shutdown: upgrade (process 7 of user 0)");
+        assert_eq!(apt.to_string(), "shutdown is inhibited by apt: upgrade (PID 7, UID 0)");
     }
 }

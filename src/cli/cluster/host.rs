@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(host(&["203.0.113.7"]).advertised_host(None).unwrap(), "203.0.113.7");
         assert_eq!(host(&[]).advertised_host(Some("fd00::1")).unwrap(), "[fd00::1]");
         assert_eq!(host(&[]).advertised_host(Some("m1.example")).unwrap(), "m1.example");
-        assert!(host(&[]).advertised_host(None).unwrap_err().message.contains("no address"));
+        assert!(host(&[]).advertised_host(None).unwrap_err().message.contains("only loopback addresses"));
         let candidates = host(&["203.0.113.7", "203.0.113.8"]).advertised_host(None).unwrap_err();
         assert!(candidates.code == 64 && candidates.message.contains("203.0.113.8"), "{candidates:?}");
         assert!(host(&[]).advertised_host(Some("a b")).is_err());
@@ -145,10 +145,13 @@ mod tests {
         }
         for own in ["127.0.0.1", "[::1]", "localhost"] {
             let lonely = require_local_address(own).unwrap_err();
-            assert!(lonely.code == 64 && lonely.message.contains("no other machine"), "{lonely:?}");
+            assert!(
+                lonely.code == 64 && lonely.message.contains("other machines cannot reach"),
+                "{lonely:?}"
+            );
         }
         // 192.0.2.7 is reserved for documentation (RFC 5737), so it is not a local address.
         let other = require_local_address("192.0.2.7").unwrap_err();
-        assert!(other.code == 64 && other.message.contains("no address of this machine"), "{other:?}");
+        assert!(other.code == 64 && other.message.contains("not an address of this machine"), "{other:?}");
     }
 }

@@ -173,9 +173,9 @@ mod tests {
         assert_eq!(
             render_findings(&findings, ColourMode::fixed(false)),
             "ok     systemd        version 252\n\
-             WRONG  muster-agent   has failed: systemctl restart muster-agent\n\
+             FAIL   muster-agent   has failed: systemctl restart muster-agent\n\
              ?      disk           only root may measure it\n\
-             1 thing is wrong.\n"
+             1 problem found.\n"
         );
     }
 }

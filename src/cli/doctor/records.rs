@@ -121,7 +121,7 @@ mod tests {
         }
         assert!(
             validate_record("/muster/schedule/web@2.service", "{\"x")
-                .is_err_and(|reason| reason.contains("cannot be read"))
+                .is_err_and(|reason| reason.contains("cannot be parsed"))
         );
         assert_eq!(top_level_key(BUDGETS, "/muster/budgets/nm/00000000000000000253"), "/muster/budgets/nm");
         assert_eq!(top_level_key(SCHEDULE, "/muster/schedule/a.service"), "/muster/schedule/a.service");

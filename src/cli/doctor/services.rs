@@ -205,18 +205,21 @@ mod tests {
         assert_eq!(found(&[("LoadState", "bad-setting")]), ["cannot be loaded"]);
         assert_eq!(found(&[("LoadState", "not-found")]), ["is not installed"]);
         assert_eq!(found(&[("ActiveState", "failed"), ("Result", "exit-code")]), ["has failed (exit-code)"]);
-        assert_eq!(found(&[("ActiveState", "inactive")]), ["does not run"]);
+        assert_eq!(found(&[("ActiveState", "inactive")]), ["is not running"]);
         assert_eq!(
             found(&[("ActiveState", "inactive"), ("UnitFileState", "disabled")]),
-            ["is not meant to run here"]
+            ["not enabled on this machine"]
         );
-        assert_eq!(found(&[("UnitFileState", "disabled")]), ["runs, and will not after the next boot"]);
+        assert_eq!(
+            found(&[("UnitFileState", "disabled")]),
+            ["is running but not enabled, so it will not start at boot"]
+        );
         let joining = [
             ("StatusText", StoreNodePhase::Joining.status()),
             ("NRestarts", "2"),
             (REASON_PROPERTY, "unknown member"),
         ];
-        assert_eq!(found(&joining), ["does not come up: unknown member"]);
+        assert_eq!(found(&joining), ["fails to start: unknown member"]);
         let both = found(&[
             ("NeedDaemonReload", "yes"),
             ("FragmentPath", "/etc/systemd/system/muster-agent.service"),

@@ -98,7 +98,7 @@ mod tests {
         let ls = COMMANDS.iter().find(|command| command.name == "ls").expect("ls");
         let text = render_command_page("etcdctl ls", ls);
         assert!(text.contains("USAGE:\n   etcdctl ls [command options] [key]\n"), "{text}");
-        assert!(text.contains("   -p               put a slash"), "{text}");
+        assert!(text.contains("   -p               append a slash"), "{text}");
         let member = COMMANDS.iter().find(|command| command.name == "member").expect("member");
         assert!(render_command_page("etcdctl member", member).contains("COMMANDS:\n   list  "));
     }

@@ -101,7 +101,7 @@ mod tests {
         };
         assert_eq!(
             render_table(&[heartbeat], "2026-01-31T12:01:00Z".parse().unwrap()),
-            "NAME  MACHINE  ADDRESS      STATE  LEFT      FOR  SOURCE  PID\n\
+            "NAME  MACHINE  ADDRESS      STATE  TTL       AGE  SOURCE  PID\n\
              web   one/m1   10.0.0.1:80  alive  4s of 5s  1m   unit    -\n"
         );
     }

@@ -220,7 +220,7 @@ mod tests {
         }
         assert!(page_of("muster-budget.1").contains("counts units by patterns"));
         assert!(page_of("muster-agent.8").contains("presence_ttl"));
-        assert!(page_of("muster-heartbeat.1").contains("file service discovery"));
+        assert!(page_of("muster-heartbeat.1").contains("file\\-based service discovery"));
         assert!(page_of("muster.1").contains("muster\\-agent(8)"));
     }
 

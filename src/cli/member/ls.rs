@@ -205,7 +205,7 @@ mod tests {
             cluster_version_line(&versions.into_iter().zip(names).map(row).collect::<Vec<_>>())
         };
         let next = Some("0.2");
-        assert_eq!(said([next, Some("0.1"), None]), "Cluster version: 0.1, held by two, a1\n");
-        assert_eq!(said([next, next, next]), "Cluster version: 0.1, about to rise\n");
+        assert_eq!(said([next, Some("0.1"), None]), "Cluster version: 0.1, upgrade blocked by two, a1\n");
+        assert_eq!(said([next, next, next]), "Cluster version: 0.1, upgrade pending\n");
     }
 }

@@ -179,7 +179,7 @@ mod tests {
         let stuck = RebootRecord { stuck: true, ..record(RebootPhase::Checking, Some("degraded")) };
         assert_eq!(
             blockers([stuck, queued()], false, 1),
-            ["unhealthy: degraded", "the roll-out has stopped at a: degraded"]
+            ["unhealthy: degraded", "the rollout has stopped at a: degraded"]
         );
     }
 

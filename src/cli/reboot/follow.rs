@@ -449,7 +449,7 @@ mod tests {
         assert_eq!(trail.outcome, Some(RebootOutcome::Unknown));
         let trackers = BTreeMap::from([("m1".parse().unwrap(), trail)]);
         let failure = final_result(&trackers, &MachineLookup::default()).unwrap_err();
-        assert!(failure.message.contains("does not remember"), "{}", failure.message);
+        assert!(failure.message.contains("no longer has the events"), "{}", failure.message);
     }
 
     #[test]
@@ -467,10 +467,10 @@ mod tests {
             Some("cancelled")
         );
         assert_eq!(ended(None).status_text(Some(&line("locked", None))), None);
-        let checking = line("checking", Some("systemd says degraded"));
+        let checking = line("checking", Some("the system state is degraded"));
         assert_eq!(
             ended(None).status_text(Some(&checking)).as_deref(),
-            Some("checking: systemd says degraded")
+            Some("checking: the system state is degraded")
         );
     }
 

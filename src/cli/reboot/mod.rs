@@ -357,7 +357,7 @@ mod tests {
         let error = check_local_machine(&lookup, id.clone(), None).unwrap_err();
         assert_eq!(
             (error.code, error.message),
-            (1, format!("this machine ({id}) is not known: does its agent run?"))
+            (1, format!("this machine ({id}) is not registered; check that muster-agent is running"))
         );
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();

@@ -141,7 +141,7 @@ mod tests {
             phase: "checking".into(),
             since: Some(RecordTime::new(at("2026-01-31T12:00:00Z"))),
             reason: Some("kernel".into()),
-            waits_for: Some("systemd says degraded".into()),
+            waits_for: Some("the system state is degraded".into()),
             present: true,
             stuck: true,
         };
@@ -160,8 +160,8 @@ mod tests {
                 &MachineLookup::from_present([(&id, &info)]),
                 at("2026-01-31T12:01:30Z")
             ),
-            "MACHINE      LOCK  PHASE     FOR    REASON  WAITS BECAUSE          NOTE\n\
-             m1/8cd4acaf  held  checking  1m30s  kernel  systemd says degraded  nobody else goes\n"
+            "MACHINE      LOCK  PHASE     AGE    REASON  BLOCKED BY                    NOTE\n\
+             m1/8cd4acaf  held  checking  1m30s  kernel  the system state is degraded  blocks the rollout\n"
         );
     }
 }

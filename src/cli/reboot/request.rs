@@ -150,7 +150,7 @@ mod tests {
     fn a_request_that_ends_too_late_is_told_so() {
         assert_eq!(cancel_warning(None), "");
         assert_eq!(cancel_warning(Some(RebootPhase::WaitingForLock)), "");
-        assert!(cancel_warning(Some(RebootPhase::Leaving)).contains("it is leaving"));
-        assert!(cancel_warning(Some(RebootPhase::Checking)).contains("has rebooted already"));
+        assert!(cancel_warning(Some(RebootPhase::Leaving)).contains("is in the leaving phase"));
+        assert!(cancel_warning(Some(RebootPhase::Checking)).contains("has already rebooted"));
     }
 }

@@ -182,12 +182,12 @@ mod tests {
                 (1..=count).map(|number| format!("m{number}")).collect(),
                 total,
                 "machine",
-                "is away",
-                "are away",
+                "is unavailable",
+                "are unavailable",
             )
         };
         assert_eq!(of(0, 3), None);
-        assert_eq!(of(1, 1).as_deref(), Some("1 of 1 machine is away: m1"));
-        assert_eq!(of(5, 300).as_deref(), Some("5 of 300 machines are away: m1, m2, m3 and 2 more"));
+        assert_eq!(of(1, 1).as_deref(), Some("1 of 1 machine is unavailable: m1"));
+        assert_eq!(of(5, 300).as_deref(), Some("5 of 300 machines are unavailable: m1, m2, m3 and 2 more"));
     }
 }

@@ -323,17 +323,17 @@ mod tests {
              Members\n\
              \x20 NAME  ID  ROLE    HEALTH   INDEX  CLIENTS        PEERS\n\
              \x20 m1    8e  leader  healthy  7      http://h:2379  http://h:2380\n\
-             \x20 Without TLS, readable by whoever is on the network: http://h:2379 http://h:2380\n\
+             \x20 Without TLS, so traffic can be read on the network: http://h:2379 http://h:2380\n\
              \n\
-             Machines: not known: no endpoint answers\n\
+             Machines: unknown: no endpoint answers\n\
              \n\
-             Units: not known: no endpoint answers\n\
+             Units: unknown: no endpoint answers\n\
              \n\
              Reboot lock: 1 of 1 free\n\
              \n\
              Heartbeats: none\n\
              \n\
-             Authority\n\
+             CA\n\
              \x20 It is being changed\n"
         );
     }
@@ -389,7 +389,7 @@ mod tests {
         let report = report(cluster(299, 1000));
         let text = render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN());
         for part in [
-            "Degraded\n  1 of 300 machines is away or has no agent: gone/9999\n  1 of 1000 units does not run: u1000.service\n",
+            "Degraded\n  1 of 300 machines is unavailable or has no agent: gone/9999\n  1 of 1000 units is not running: u1000.service\n",
             "Machines: 300\n  299 present, 1 absent\n",
             "Units: 1000\n  999 active, 1 failed\n",
             "result: exit-code",

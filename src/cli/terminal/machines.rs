@@ -190,7 +190,7 @@ mod tests {
         let machines = MachineLookup { known, ..MachineLookup::default() };
         assert_eq!(machines.display_name(&ONE.parse().unwrap()), "m1/8cd4acaf");
         assert_eq!(machines.display_name(&GONE.parse().unwrap()), GONE);
-        let sentence = |first: &str| format!("the lock is taken: 2 of at most 2, by {first}, {GONE}");
+        let sentence = |first: &str| format!("the lock is taken: 2 of 2 slots held by {first}, {GONE}");
         assert_eq!(machines.with_host_names(&sentence(ONE)), sentence("m1/8cd4acaf"));
     }
 }

@@ -240,7 +240,11 @@ mod tests {
             r#"{"m2""#,
             r#"{"m1":{"load":"loaded","active":"active","sub":"running","generation":7},"m2""#,
         );
-        assert_eq!(place(&on(&m2), &both), (1, pending("being stopped here")), "it is waited for");
+        assert_eq!(
+            place(&on(&m2), &both),
+            (1, pending("stopping on the drained machine")),
+            "it is waited for"
+        );
         let finished = on(&m1).replace('}', r#","finished":3}"#);
         assert_eq!(place(&finished, "{}"), (0, DrainState::Finished));
         let triggered = r#"{"m1":{"load":"loaded","active":"activating","sub":"start","generation":7}}"#;

@@ -362,8 +362,8 @@ mod tests {
             unit_rows(&view, false).into_iter().map(|row| row.note).collect::<Vec<_>>()
         };
         assert_eq!(notes("m1", "failed", "h"), ["result: exit-code"]);
-        assert_eq!(notes("m1", "inactive", "h"), ["ended or stopped by hand"]);
-        assert_eq!(notes("m1", "active", "other"), ["an older text"]);
+        assert_eq!(notes("m1", "inactive", "h"), ["exited or stopped by hand"]);
+        assert_eq!(notes("m1", "active", "other"), ["outdated unit file"]);
         assert_eq!(notes("m2", "active", "h"), ["placed on m2 now", "its machine is absent"]);
     }
 
@@ -374,7 +374,7 @@ mod tests {
         let state = r#"{"a.service":{"m1":{"load":"loaded","active":"active","sub":"running","hash":"h","generation":1,"request":3}}}"#;
         let view = view(LAUNCHED, is_unplaced, state);
         let notes: Vec<String> = unit_rows(&view, false).into_iter().map(|row| row.note).collect();
-        assert_eq!(notes, ["goes on here, and has no other place: one is drained"]);
+        assert_eq!(notes, ["still running here, cannot be moved: one is drained"]);
     }
 
     #[test]

@@ -365,7 +365,7 @@ mod tests {
         };
         assert!(matches!(at("{}", 0), Failed(_)));
         let restarts = r#"{"on_failure":"restart","failure_limit":2}"#;
-        assert_eq!(at(restarts, 1), Retrying("failed on one/m1, to be started again: exit-code".into()));
+        assert_eq!(at(restarts, 1), Retrying("failed on one/m1, will be retried: exit-code".into()));
         assert_eq!(at(restarts, 2), Failed("failed on one/m1: exit-code".into()));
     }
 
@@ -413,15 +413,18 @@ mod tests {
         };
         assert_eq!(
             at(&refused(3), &state("active", 3, 3)),
-            Reached("active on two/m2 and wherever else it may run".into())
+            Reached("active on two/m2 (global unit: runs on every eligible machine)".into())
         );
-        let unplaced = Pending("waiting for the first machine; one/m1 says that it is taken".into());
+        let unplaced =
+            Pending("waiting for the first machine; unit name refused by one/m1: it is taken".into());
         assert_eq!(at(&refused(3), ""), unplaced);
         assert_eq!(at(&refused(3), &refused(2)), unplaced);
         assert_eq!(at(&refused(2), &refused(2)), Pending("waiting for the first machine".into()));
         assert_eq!(
             at(&refused(3), &refused(4)),
-            Failed("one/m1 says that it is taken; two/m2 says that it is taken".into())
+            Failed(
+                "unit name refused by one/m1: it is taken; unit name refused by two/m2: it is taken".into()
+            )
         );
     }
 

@@ -275,7 +275,10 @@ mod tests {
     fn a_name_is_refused_at_once_only_while_no_other_machine_has_or_may_have_the_unit() {
         let taken = r#""m1":{"load":"not-found","active":"inactive","sub":"dead","generation":1,"refused":true,"problem":"it is taken"}"#;
         let stopped = r#""m2":{"load":"loaded","active":"inactive","sub":"dead","generation":1}"#;
-        assert_eq!(refusal("{}", &format!("{{{taken}}}")).as_deref(), Some("m1 says that it is taken"));
+        assert_eq!(
+            refusal("{}", &format!("{{{taken}}}")).as_deref(),
+            Some("unit name refused by m1: it is taken")
+        );
         assert_eq!(refusal("{}", &format!("{{{taken},{stopped}}}")), None);
         assert_eq!(refusal(r#"{"global":true}"#, &format!("{{{taken}}}")), None);
         assert_eq!(refusal("{}", "{}"), None);

@@ -208,7 +208,7 @@ mod tests {
     async fn a_record_whose_target_is_more_than_a_host_is_an_error_that_names_it() {
         let server = server([record(1, 1, 1, "good"), record(1, 1, 2, "a/b")].concat(), 2).await;
         let error = lookup("etcd-server", "example.org", Some(server)).await.unwrap_err().to_string();
-        assert!(error.contains("_etcd-server._tcp.example.org name \"a\\/b\""), "{error}");
+        assert!(error.contains("\"a\\/b\" in the SRV records of _etcd-server._tcp.example.org"), "{error}");
     }
 
     #[test]

@@ -202,7 +202,7 @@ mod tests {
         assert!(error.contains("discovery_srv") && error.contains("initial_cluster_state"), "{error}");
         let error = of(|f| f.discovery_fallback = Some("exit".into())).unwrap_err();
         assert!(
-            error.contains("discovery_fallback") && error.contains("store.discovery is not set"),
+            error.contains("discovery_fallback") && error.contains("requires store.discovery"),
             "{error}"
         );
     }

@@ -292,7 +292,10 @@ mod tests {
         let mut scene = scene();
         assert_eq!(missing(&scene), ["host-3/33560194", "host-8/8cd4acaf"]);
         let told = RotationProgress::from_status(&scene).unwrap().to_string();
-        assert!(told.ends_with("0 of 2; missing: host-3/33560194 (away), host-8/8cd4acaf"), "{told}");
+        assert!(
+            told.ends_with("0 of 2; waiting for host-3/33560194 (unavailable), host-8/8cd4acaf"),
+            "{told}"
+        );
         scene.holders[0].authorities.trusts = known(&["old", "new"]);
         scene.holders[1].authorities.trusts = known(&["old", "new"]);
         scene.holders[1].authorities.keys = known(&["old"]);

@@ -565,7 +565,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut log = LogStore::open(directory.path(), false, RaftLayerMetrics::new().unwrap()).unwrap();
         for (commands, reason) in
-            [(&b"\x09\x09later"[..], "needs Muster 9.9 or later"), (b"\x01", "no version")]
+            [(&b"\x09\x09later"[..], "needs Muster 9.9 or later"), (b"\x01", "the version is missing")]
         {
             let ticket = BatchId { node: 1, session: 1, seq: 1 };
             let proposal = Proposal { at: Stamp::default(), ticket, commands: commands.into() };

@@ -154,7 +154,7 @@ mod tests {
         later[..4].copy_from_slice(&crc.to_le_bytes());
         std::fs::write(&path, [later, later].concat()).unwrap();
         let error = Watermark::open(&fs, false).err().unwrap().to_string();
-        assert!(error.contains("its form is 2"), "{error}");
+        assert!(error.contains("in format 2"), "{error}");
         std::fs::write(&path, vec![0; 2 * SLOT_BYTES]).unwrap();
         let error = Watermark::open(&fs, false).err().unwrap().to_string();
         assert!(error.contains("watermark") && error.contains("damaged"), "{error}");

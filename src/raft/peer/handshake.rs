@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(negotiate_version(&newer, &versions), Ok(max_supported_version()));
         let far = Hello { highest: NEXT, lowest: NEXT, ..hello };
         let reason = negotiate_version(&far, &versions).unwrap_err().why;
-        assert!(reason.contains("no version that both speak"), "{reason}");
+        assert!(reason.contains("no common version"), "{reason}");
     }
 
     #[test]
@@ -229,6 +229,6 @@ mod tests {
         assert_eq!(said(PREFACE), Ok(()));
         assert!(said(b"MUSTER-PEER/1\n").unwrap_err().contains("an earlier version"));
         assert!(said(b"MUSTER-PEER/3\n").unwrap_err().contains("a later version"));
-        assert!(said(b"GET / HTTP/1.1").unwrap_err().contains("no member"));
+        assert!(said(b"GET / HTTP/1.1").unwrap_err().contains("does not use Muster's peer protocol"));
     }
 }

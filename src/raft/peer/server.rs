@@ -629,7 +629,10 @@ mod tests {
         // The sender gets an error before its own timeout.
         fill();
         let answer = entries.call(&behind, LIMIT).await.unwrap();
-        assert!(matches!(&answer, PeerResponse::Failed(reason) if reason.contains("no room")), "{answer:?}");
+        assert!(
+            matches!(&answer, PeerResponse::Failed(reason) if reason.contains("log is full")),
+            "{answer:?}"
+        );
         served.end().await;
     }
 

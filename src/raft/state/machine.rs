@@ -455,7 +455,7 @@ mod tests {
         // Two cases: an unknown command after a valid one, and a batch from a newer version.
         let unknown = [&understood[..], &[2, 0, 0, 0, 0xff, 0x01]].concat();
         let later = [b"\x09\x09", &understood[2..]].concat();
-        for (commands, reason) in [(unknown, "kind 255 is not known"), (later, "needs Muster 9.9 or later")] {
+        for (commands, reason) in [(unknown, "unknown kind 255"), (later, "needs Muster 9.9 or later")] {
             let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
             let batch_id = BatchId { node: 1, session: 1, seq: 1 };
             let proposal = Proposal { at: Stamp::default(), ticket: batch_id, commands: commands.into() };

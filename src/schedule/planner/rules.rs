@@ -93,7 +93,7 @@ impl<'a> Planner<'a> {
     fn reason_to_leave(&self, unit: usize, id: &MachineId) -> Option<String> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
         let Some(number) = planned.machines.first() else {
-            return self.cluster.may_declare_dead.then(|| format!("machine {} is gone", id.short()));
+            return self.cluster.may_declare_dead.then(|| format!("machine {} is absent", id.short()));
         };
         let machine = self.machines.states[number];
         let outcome = self.apply_rules(unit, &planned.machines, PlacementKind::Existing);

@@ -117,7 +117,7 @@ mod tests {
         struct Outer(#[source] io::Error);
         let inner = rustls::Error::InvalidCertificate(CertificateError::Revoked);
         let outer = Outer(io::Error::new(io::ErrorKind::InvalidData, inner));
-        assert_eq!(describe_tls_error(&outer).unwrap(), "the certificate of the other end was revoked");
+        assert_eq!(describe_tls_error(&outer).unwrap(), "the peer's certificate was revoked");
         assert_eq!(describe_tls_error(&Outer(io::ErrorKind::TimedOut.into())), None);
     }
 }

@@ -108,15 +108,15 @@ async fn who_shows_a_good_certificate_is_let_in_and_others_hear_why_not() {
     let of_server = scene.ours.issue_odd("server", &[], of_server);
     let strange = scene.theirs.issue("eve", &[]);
     for (pair, here, there) in [
-        (None, "no certificate was shown", "asks for a certificate"),
-        (Some(&expired), "has expired", "not valid now"),
-        (Some(&early), "not valid yet", "not valid now"),
-        (Some(&of_server), "not for this purpose", "does not take the certificate"),
-        (Some(&strange), "not of an authority that is trusted", "does not trust the authority"),
+        (None, "the peer presented none", "requires a client certificate, but none was presented"),
+        (Some(&expired), "has expired", "expired or not yet valid"),
+        (Some(&early), "not valid yet", "expired or not yet valid"),
+        (Some(&of_server), "not valid for this purpose", "rejected our certificate"),
+        (Some(&strange), "not signed by a trusted CA", "does not trust the CA that signed our certificate"),
     ] {
         let (called, calling) = meet(&server, &scene.client(pair), "127.0.0.1").await;
         let (called, calling) = (called.unwrap_err(), calling.unwrap_err());
-        assert!(called.contains(here) && calling.contains(there), "{pair:?}: {called}; {calling}");
+        assert!(called.contains(here) && calling.ends_with(there), "{pair:?}: {called}; {calling}");
     }
 }
 
@@ -140,7 +140,7 @@ async fn who_is_refused_reads_why_although_a_request_is_on_its_way() {
         tokio::task::yield_now().await;
     }
     let error = stream.read_exact(&mut [0]).await.unwrap_err();
-    assert!(describe_tls_error(&error).unwrap().contains("does not trust the authority"), "{error}");
+    assert!(describe_tls_error(&error).unwrap().contains("does not trust the CA"), "{error}");
     drop(stream);
     refused.await.unwrap();
 }
@@ -154,7 +154,7 @@ async fn a_server_of_another_authority_or_for_another_host_is_not_believed() {
     assert!(error.contains("for another host"), "{error}");
     let stranger = TlsClient::new(&caller(&scene.theirs.file, None)).unwrap();
     let error = meet(&server, &stranger, "localhost").await.1.unwrap_err();
-    assert!(error.contains("not of an authority that is trusted here"), "{error}");
+    assert!(error.contains("not signed by a trusted CA"), "{error}");
     // `server_name` overrides the host.
     let named = ClientTls { server_name: Some("localhost".into()), ..caller(&scene.ours.file, None) };
     assert_eq!(meet(&server, &TlsClient::new(&named).unwrap(), "10.0.0.1").await.1, Ok(()));
@@ -178,7 +178,7 @@ async fn names_and_revocation_lists_decide_as_well() {
     let server = scene.server(|tls| tls.crl_file = Some(list));
     assert!(meet(&server, &scene.client(Some(&good)), "127.0.0.1").await.0.is_ok());
     let (called, calling) = meet(&server, &scene.client(Some(&revoked)), "127.0.0.1").await;
-    assert!(called.unwrap_err().contains("was revoked") && calling.unwrap_err().contains("was revoked"));
+    assert!(called.unwrap_err().contains("was revoked") && calling.unwrap_err().contains("as revoked"));
     // A CRL from another CA does not cover these certificates.
     let strange = scene.theirs.revoke(&[8]);
     let server = scene.server(|tls| tls.crl_file = Some(strange));
@@ -405,14 +405,14 @@ async fn what_speaks_no_tls_is_known_as_such() {
             client.connect(TcpStream::connect(address).await.unwrap(), "127.0.0.1").await.unwrap_err();
         describe_tls_error(&error).unwrap()
     };
-    assert_eq!(tokio::join!(plain, calling).1, "the other end does not speak TLS");
+    assert_eq!(tokio::join!(plain, calling).1, "the peer does not use TLS");
     let server = scene.server(|_| {});
     let (one, mut other) = tokio::join!(async { tcp.accept().await.unwrap().0 }, async {
         TcpStream::connect(address).await.unwrap()
     });
     other.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let error = server.accept(one, IpAddr::from([127, 0, 0, 1])).await.unwrap_err();
-    assert_eq!(describe_tls_error(&error).unwrap(), "the other end does not speak TLS");
+    assert_eq!(describe_tls_error(&error).unwrap(), "the peer does not use TLS");
 }
 
 #[test]
@@ -428,12 +428,15 @@ fn mistakes_in_files_are_named() {
         TlsServer::new(listener(&pair, None), ListenerKind::Clients, Vec::new()).unwrap_err().to_string()
     };
     let mixed = refused(Pair { cert: one.cert.clone(), key: other.key.clone() });
-    assert!(mixed.contains("is not the key of"), "{mixed}");
+    assert!(mixed.contains("does not match the certificate"), "{mixed}");
     let missing = refused(Pair { cert: "/nowhere".into(), key: other.key.clone() });
     assert!(missing.contains("/nowhere") && missing.contains("No such file"), "{missing}");
     let empty = refused(Pair { cert: path("empty", ""), key: other.key.clone() });
-    assert!(empty.contains("holds no certificate"), "{empty}");
+    assert!(empty.contains("contains no PEM certificate"), "{empty}");
     let secret =
         refused(Pair { cert: one.cert, key: path("key", "-----BEGIN PRIVATE KEY-----\n!!271828\n") });
-    assert!(secret.contains("holds no key") && !secret.contains("271828"), "{secret}");
+    assert!(
+        secret.contains("contains no unencrypted PEM private key") && !secret.contains("271828"),
+        "{secret}"
+    );
 }
