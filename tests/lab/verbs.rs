@@ -306,7 +306,7 @@ fn texts_are_replaced(machine: Machine<'_>) {
     let said = ends(machine, 0, &["muster", "unit", "submit", "--replace", "/root/t@.service"]);
     assert!(said.contains("muster unit start --replace t@1.service t@2.service"), "{said}");
     let told = ends(machine, 2, &["muster", "unit", "start", "--replace", "--dry-run", "t@1"]);
-    assert!(told.contains("t@1.service: another text, restarted on m1"), "{told}");
+    assert!(told.contains("t@1.service: unit file replaced, restarted on m1"), "{told}");
     machine.ok(&["muster", "unit", "start", "--replace", "t@1"]);
     assert!(runs(1).contains("2002") && runs(2).contains("1001"));
     let edit = "EDITOR='sed -i s/1001/3003/' muster unit edit t@2";
@@ -397,7 +397,7 @@ fn machines_are_cordoned_drained_and_chosen_by_any_of_their_names() {
     assert_eq!(state(two, "web"), "active");
     one.ok(&["muster", "machine", "uncordon", "m1"]);
     let told = ends(one, 1, &["muster", "machine", "drain", "m2", "--dry-run"]);
-    assert!(told.contains("web.service: to m1/") && told.contains("db.service: to no machine"), "{told}");
+    assert!(told.contains("web.service: to m1/") && told.contains("db.service: pending"), "{told}");
     assert!(
         ends(one, 1, &["muster", "machine", "drain", "m2", "--if-plan", "00000000"]).contains("out of date")
     );

@@ -11,7 +11,7 @@ use crate::store;
 #[command(
     after_help = "The copy has new IDs and an empty member list. Start the new cluster's first node from it once with \
      --force-new-cluster, then add the other members. To back up a running cluster, use `muster backup`.\n\n\
-     Example:\n  muster kv backup --data-dir /var/lib/muster --backup-dir /srv/copy"
+     Example:\n  muster kv backup --data-dir /var/lib/muster/store --backup-dir /srv/copy"
 )]
 pub(super) struct Backup {
     /// Data directory to copy; no node may be using it

@@ -49,8 +49,8 @@ impl PlanPreview {
             | PlacementAction::Retry { unit, machine, reason, .. } => {
                 format!("{unit}: to {} ({reason})", name(machine))
             }
-            PlacementAction::Wait { unit, reason } => format!("{unit}: to no machine ({reason})"),
-            PlacementAction::Forget { unit } => format!("{unit}: placed no more"),
+            PlacementAction::Wait { unit, reason } => format!("{unit}: pending ({reason})"),
+            PlacementAction::Forget { unit } => format!("{unit}: placement removed"),
             PlacementAction::Finish { unit } => format!("{unit}: finished"),
         };
         Self {
@@ -98,7 +98,7 @@ impl PlannedStart {
             },
             _ => None,
         };
-        let text = self.replaces_text.then(|| "another text".to_string());
+        let text = self.replaces_text.then(|| "unit file replaced".to_string());
         let effects: Vec<String> = text.into_iter().chain(start).collect();
         (!effects.is_empty()).then(|| format!("{}: {}", self.unit, effects.join(", ")))
     }
@@ -264,20 +264,17 @@ mod tests {
             PlannedStart { unit, record, replaces_text, is_running: runs, location: Some("m1".into()) }
                 .describe(actions)
         };
-        assert_eq!(effects(true, true, &[]).unwrap(), "a.service: another text, restarted on m1");
+        assert_eq!(effects(true, true, &[]).unwrap(), "a.service: unit file replaced, restarted on m1");
         assert_eq!(effects(false, false, &[]).unwrap(), "a.service: started on m1");
         assert_eq!(effects(false, true, &[]), None);
         let moves = PlacementAction::Wait { unit: "a.service".parse().unwrap(), reason: String::new() };
-        assert_eq!(effects(true, true, &[moves]).unwrap(), "a.service: another text");
+        assert_eq!(effects(true, true, &[moves]).unwrap(), "a.service: unit file replaced");
     }
 
     #[test]
     fn what_finds_no_place_cannot_be_done() {
         let nowhere = UnitOptions { machine_id: Some("m9".into()), ..UnitOptions::default() };
         let effects = compare(&cluster(), |cluster| add(cluster, "web.service", nowhere));
-        assert!(
-            effects.is_impossible && effects.lines[0].starts_with("web.service: to no machine"),
-            "{effects:?}"
-        );
+        assert!(effects.is_impossible && effects.lines[0].starts_with("web.service: pending"), "{effects:?}");
     }
 }
