@@ -23,7 +23,7 @@ pub struct LockSnapshot {
     /// Store index at the time of the read, for starting a watch.
     pub index: u64,
     /// Modified index of the key; `None` if it does not exist.
-    modified_index: Option<u64>,
+    pub(super) modified_index: Option<u64>,
 }
 
 #[derive(Clone, Debug)]

@@ -27,6 +27,8 @@ const UNANSWERED_REQUEST_HINT: &str =
 const PICKUP_GRACE_SECONDS: u64 = 10;
 /// Pseudo-phase: a trigger is present but ignored because of an earlier reboot.
 const PHASE_ANSWERED: &str = "answered";
+/// Number of machines ahead that a queued machine's reason names.
+const MAX_NAMED_MACHINES: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RebootGroupStatus {
@@ -116,7 +118,13 @@ impl RebootGroupStatus {
             records.read_percentage_limit(),
             records.machine_pauses()
         )?;
-        let overview = Self::new(group, &snapshot.semaphore, &reboots, &requests, &handled, &present);
+        let mut overview = Self::new(group, &snapshot.semaphore, &reboots, &requests, &handled, &present);
+        // Machines far back in the queue notice a pause only when they move up.
+        for status in overview.machines.iter_mut().filter(|status| is_queued(status, &reboots)) {
+            if let Some(pause) = paused.as_ref().or(pauses.get(&status.machine).map(|(pause, _)| pause)) {
+                status.waits_for = Some(format!("reboots are paused: {}", pause.reason));
+            }
+        }
         let idle = infos.iter().filter(|(id, _)| !reboots.contains_key(*id) && !requests.contains_key(*id));
         let required =
             idle.filter_map(|(id, (info, _))| Some((id.clone(), info.required.clone()?))).collect();
@@ -187,8 +195,36 @@ impl RebootGroupStatus {
         };
         let mut machines: Vec<MachineRebootStatus> = all.into_iter().map(status).collect();
         machines.sort_by(|a, b| (!a.holds, a.since, &a.machine).cmp(&(!b.holds, b.since, &b.machine)));
+        explain_queue(machines.iter_mut().filter(|status| is_queued(status, reboots)), semaphore);
         let (available, max) = (semaphore.free_slots(), semaphore.max());
         Self { group: group.as_str().to_string(), available, max, machines, ..Self::default() }
+    }
+}
+
+/// Returns whether a machine waits only for a slot.
+fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, Indexed<RebootRecord>>) -> bool {
+    let record = reboots.get(&status.machine);
+    !status.holds
+        && record.is_some_and(|(record, _)| record.phase == RebootPhase::WaitingForLock && record.ready)
+}
+
+/// Sets the current reason of each machine in `queue`. The machines do not store it, because it changes for all of them
+/// with every reboot.
+fn explain_queue<'a>(queue: impl Iterator<Item = &'a mut MachineRebootStatus>, semaphore: &RebootSemaphore) {
+    let mut first: Vec<String> = Vec::new();
+    for (ahead, status) in queue.enumerate() {
+        if let Err(full) = semaphore.clone().acquire(&status.machine) {
+            status.waits_for = Some(full.to_string());
+        } else if ahead > 0 {
+            let mut names = first.join(", ");
+            if ahead > first.len() {
+                names += &format!(" and {} more", ahead - first.len());
+            }
+            status.waits_for = Some(format!("queued behind {names}"));
+        }
+        if first.len() < MAX_NAMED_MACHINES {
+            first.push(status.machine.to_string());
+        }
     }
 }
 
@@ -307,5 +343,21 @@ mod tests {
             assert_eq!(displayed_reason(Some(&holder), None), Some("kernel"), "{phase}");
         }
         assert_eq!(displayed_reason(None, Some(&request)), Some("firmware"));
+    }
+
+    #[test]
+    fn a_queued_machine_shows_the_current_holder_or_at_most_three_machines_ahead() {
+        let record = RebootRecord { ready: true, ..holder(RebootPhase::WaitingForLock, Some("stale")).0 };
+        let reboots = ["a", "b", "c", "d", "e", "f"].map(|name| (id(name), (record.clone(), 1))).into();
+        let last_reason = |semaphore: &RebootSemaphore| {
+            let (group, requests, handled, present) = Default::default();
+            let mut status =
+                RebootGroupStatus::new(&group, semaphore, &reboots, &requests, &handled, &present);
+            status.machines.pop().unwrap().waits_for.unwrap()
+        };
+        let mut semaphore = RebootSemaphore::default();
+        assert_eq!(last_reason(&semaphore), "queued behind a, b, c and 2 more");
+        semaphore.acquire(&id("holder")).unwrap();
+        assert_eq!(last_reason(&semaphore), semaphore.acquire(&id("f")).unwrap_err().to_string());
     }
 }

@@ -1,6 +1,6 @@
 //! Reads and writes a group's reboot records, requests, pauses and `RebootdInfo` records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 
@@ -13,6 +13,7 @@ use crate::model::reboot::{
     HandledTriggers, RebootGroup, RebootPause, RebootRecord, RebootRequest, RebootdInfo, group_of,
     parse_rebootd_info_key,
 };
+use crate::model::tree::VersionedValue;
 
 /// A record and the index of its last change.
 pub type Indexed<T> = (T, u64);
@@ -58,6 +59,45 @@ impl RebootRecords {
     /// Returns the records of all reboots in progress.
     pub async fn list_reboots(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
         self.list(&self.group.records_dir(), |text| serde_json::from_str(text)).await
+    }
+
+    /// Like [`Self::list_reboots`], but reads only the records of `machines`.
+    pub(super) async fn read_reboots(
+        &self,
+        machines: Vec<MachineId>,
+    ) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
+        let mut records = BTreeMap::new();
+        for id in machines {
+            match self.read_reboot(&id).await {
+                Ok(Some(record)) => drop(records.insert(id, record)),
+                // The listing before each reboot logs unreadable records.
+                Ok(None) | Err(RebootError::Record { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(records)
+    }
+
+    /// Returns this group and all others that have a directory in the store.
+    pub(super) async fn list_groups(&self) -> Result<BTreeSet<RebootGroup>, RebootError> {
+        let (response, _) = self.read(REBOOT, "list the reboot groups").await?;
+        let directories =
+            response.into_iter().flat_map(|response| response.node.nodes).filter(|node| node.dir);
+        let groups = directories.filter_map(|node| group_of(&format!("{}/", node.key)));
+        Ok(groups.chain([self.group.clone()]).collect())
+    }
+
+    /// Reads the files at or below each of `keys`.
+    pub(super) async fn read_files(
+        &self,
+        keys: Vec<String>,
+    ) -> Result<BTreeMap<String, VersionedValue>, RebootError> {
+        let mut files = BTreeMap::new();
+        for key in keys {
+            let tree = self.client.read_tree(&key).await;
+            files.extend(tree.map_err(RebootError::store("read the reboot records"))?.files);
+        }
+        Ok(files)
     }
 
     /// Returns a machine's request, if any, and the store index for starting a watch.

@@ -9,17 +9,27 @@ use tokio::time::Instant;
 use crate::client::{GetOptions, prometheus};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
+use crate::model::reboot::RebootRecord;
 use crate::model::run::{RunRecord, parse_run_assignment_key};
 use crate::model::{assignments_dir, window};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::records::RebootRecords;
+use crate::reboot::records::Indexed;
+use crate::reboot::semaphore::RebootSemaphore;
 use crate::systemd::transient::TransientOutcome;
 
 /// Recheck delay if the next allowed time is unknown.
 const DEFAULT_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
+
+/// The records in which to look for a machine that has stopped the roll-out.
+#[derive(Clone, Copy)]
+pub(super) enum RolloutScan {
+    /// All of the group. Required before the drain and before the shutdown, because a stuck machine may have no slot.
+    AllMachines,
+    /// Those of the lock's holders and of a machine known to be stuck. Cheap enough for polling.
+    Holders,
+}
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks pauses and windows. The inner error holds the reason and the delay until the next check.
@@ -74,12 +84,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn abort_event(
         &self,
         reboot: &mut ActiveReboot,
-        is_shutdown_requested: bool,
+        scan: RolloutScan,
     ) -> Result<Option<RebootEvent>, RebootError> {
         if self.needs_lock() && !self.lock.read().await?.semaphore.is_held_by(&self.id) {
             return Ok(Some(RebootEvent::LockLost));
         }
-        if is_shutdown_requested || !self.is_staying_up().await {
+        if reboot.is_shutdown_requested || !self.is_staying_up().await {
             return Ok(None);
         }
         let (request, _) = self.records.read_request(&self.id).await?;
@@ -92,13 +102,32 @@ impl<H: RebootHost> RebootCoordinator<H> {
             RebootEvent::Closed
         } else if let Some(reason) = self.blocking_run().await? {
             return self.yield_lock(reboot, reason, self.settings.check_interval).await.map(Some);
-        } else if let Some(reason) = rollout_blocker(&self.records, &self.lock, &self.id).await? {
+        } else if let Some(reason) = self.check_rollout(reboot, scan).await? {
             return self.yield_lock(reboot, reason, self.settings.check_interval).await.map(Some);
         } else {
             return Ok(None);
         };
         self.release_lock(reboot).await?;
         Ok(Some(event))
+    }
+
+    /// Returns a message if another machine has stopped the group's roll-out.
+    pub(super) async fn check_rollout(
+        &self,
+        reboot: &mut ActiveReboot,
+        scan: RolloutScan,
+    ) -> Result<Option<String>, RebootError> {
+        let semaphore = self.lock.read().await?.semaphore;
+        let records = match scan {
+            RolloutScan::AllMachines => self.records.list_reboots().await?,
+            RolloutScan::Holders => {
+                let machines = semaphore.holders().chain(&reboot.stuck_machine).cloned().collect();
+                self.records.read_reboots(machines).await?
+            }
+        };
+        let (machine, reason) = rollout_blocker(&records, &semaphore, &self.id).unzip();
+        reboot.stuck_machine = machine;
+        Ok(reason)
     }
 
     /// Returns a message if a `muster run` command on this machine blocks the reboot. Only runs that use a budget or
@@ -150,8 +179,30 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Sleeps until `until`, or until the reboot is no longer wanted.
     pub(super) async fn back_off(&self, until: Instant) {
-        while Instant::now() < until && self.is_still_wanted().await.unwrap_or(true) {
-            tokio::time::sleep(self.settings.check_interval).await;
+        let wait_until_withdrawn = async {
+            loop {
+                // Sleeping first saves a short backoff from opening a watch, and paces retries after an error.
+                tokio::time::sleep(self.settings.check_interval).await;
+                let Ok((request, index)) = self.records.read_request(&self.id).await else { continue };
+                if request.is_none() && matches!(self.active_trigger().await, Ok(None)) {
+                    return;
+                }
+                self.wait_for_request_change(index).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep_until(until) => {}
+            () = wait_until_withdrawn => {}
+        }
+    }
+
+    /// Waits until this machine's request changes after `index` or its triggers disappear.
+    pub(super) async fn wait_for_request_change(&self, index: u64) {
+        let request = self.records.group().request_key(&self.id);
+        tokio::select! {
+            () = self.wait_for_change(self.client.watch(&request, false, Some(index))) => {}
+            () = self.wait_until_triggers_gone() => {}
         }
     }
 
@@ -189,22 +240,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 }
 
-/// Returns a message if a machine other than `id` has stopped the group's roll-out.
-pub(super) async fn rollout_blocker(
-    records: &RebootRecords,
-    lock: &RebootLock,
+/// Returns a machine other than `id` that has stopped the group's roll-out, and a message about it.
+pub(super) fn rollout_blocker(
+    records: &BTreeMap<MachineId, Indexed<RebootRecord>>,
+    semaphore: &RebootSemaphore,
     id: &MachineId,
-) -> Result<Option<String>, RebootError> {
-    let mut stuck = records.list_reboots().await?;
-    stuck.retain(|other, (record, _)| other != id && record.stuck);
-    if stuck.is_empty() {
-        return Ok(None);
-    }
+) -> Option<(MachineId, String)> {
     // A stuck machine no longer blocks once its slot has been released.
-    let semaphore = lock.read().await?.semaphore;
-    stuck.retain(|id, (record, _)| !record.took_lock || semaphore.is_held_by(id));
-    Ok(stuck.first_key_value().map(|(id, (record, _))| {
-        let reason = record.waits_for.as_deref().unwrap_or("the machine is unhealthy");
-        format!("the rollout has stopped at {id}: {reason}")
-    }))
+    let (id, (record, _)) = records.iter().find(|(other, (record, _))| {
+        *other != id && record.stuck && (!record.took_lock || semaphore.is_held_by(other))
+    })?;
+    let reason = record.waits_for.as_deref().unwrap_or("the machine is unhealthy");
+    Some((id.clone(), format!("the rollout has stopped at {id}: {reason}")))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::checks::RolloutScan;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::client::GetOptions;
 use crate::clock::wall_time;
@@ -20,12 +21,13 @@ use crate::schedule::budget;
 
 /// Delay before competing for the lock again after a budget had no free slot.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the `draining` phase. After a crash the whole phase is repeated.
     pub(super) async fn drain(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
-        if let Some(event) = self.abort_event(reboot, false).await? {
+        if let Some(event) = self.abort_event(reboot, RolloutScan::AllMachines).await? {
             return Ok(event);
         }
         // Two machines may acquire slots at the same time although the store's quorum allows only one of them to reboot.
@@ -60,7 +62,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
             return self.yield_lock(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
         }
-        match self.abort_event(reboot, false).await? {
+        match self.abort_event(reboot, RolloutScan::Holders).await? {
             Some(event) => Ok(event),
             None => {
                 // New requests or triggers may have appeared during the drain.
@@ -89,7 +91,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
         patience: Duration,
     ) -> Result<Option<RebootEvent>, RebootError> {
-        let until = Instant::now() + patience;
+        let started_at = Instant::now();
+        let until = started_at + patience;
         let mut last_check = Instant::now();
         loop {
             let remaining = self.units_being_moved().await?;
@@ -104,11 +107,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
             self.set_waiting(reboot, &format!("waiting for units to move: {names}")).await?;
             if last_check.elapsed() >= self.settings.check_interval {
                 last_check = Instant::now();
-                if let Some(event) = self.abort_event(reboot, false).await? {
+                if let Some(event) = self.abort_event(reboot, RolloutScan::Holders).await? {
                     return Ok(Some(event));
                 }
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // Each poll reads a record per unit, so a long drain polls less often.
+            let delay = (started_at.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+            tokio::time::sleep_until(until.min(Instant::now() + delay)).await;
         }
     }
 
@@ -199,7 +204,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             self.set_waiting(reboot, &format!("waiting up to users_wait for users to log out: {users}"))
                 .await?;
-            if let Some(event) = self.abort_event(reboot, false).await? {
+            if let Some(event) = self.abort_event(reboot, RolloutScan::Holders).await? {
                 return Ok(Some(event));
             }
             tokio::time::sleep(self.settings.check_interval).await;

@@ -12,9 +12,7 @@ use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::budget::BudgetSlot;
 use crate::model::machine::{MachineInfo, zincati_id};
-use crate::model::reboot::{
-    RebootPhase, RebootRecord, RebootRequest, parse_reboot_record_key, parse_rebootd_info_key,
-};
+use crate::model::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_rebootd_info_key};
 use crate::model::{MACHINES, MachineKey, REBOOT, RecordTime, parse_machine_key};
 use crate::reboot::fleetlock::{FleetLockClient, FleetLockError};
 use crate::reboot::host::RebootHost;
@@ -140,10 +138,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     async fn record_in_any_group(&self, id: &MachineId) -> Result<Option<RebootRecord>, RebootError> {
-        let all =
-            self.client.read_tree(REBOOT).await.map_err(RebootError::store("list the reboot records"))?;
-        let entry = all.files.iter().find(|(key, _)| parse_reboot_record_key(key).as_ref() == Some(id));
-        Ok(entry.and_then(|(_, file)| serde_json::from_str(&file.value).ok()))
+        let keys = self.records.list_groups().await?.iter().map(|group| group.record_key(id)).collect();
+        let files = self.records.read_files(keys).await?;
+        Ok(files.values().next().and_then(|file| serde_json::from_str(&file.value).ok()))
     }
 
     /// Fails unless a lock slot is available for `id`. To free one, it may release the slot of a machine that has been
@@ -353,7 +350,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Some(reason));
         }
         let lock = RebootLock::new(self.client.clone(), &caller.group);
-        if let Some(reason) = rollout_blocker(&records, &lock, id).await? {
+        let reboots = records.list_reboots().await?;
+        if let Some((_, reason)) = rollout_blocker(&reboots, &lock.read().await?.semaphore, id) {
             return Ok(Some(reason));
         }
         Ok(self.check_blockers(FLEETLOCK_REASON).await.err())

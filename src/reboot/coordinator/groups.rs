@@ -2,7 +2,6 @@
 
 use super::RebootCoordinator;
 use crate::client::DeleteOptions;
-use crate::model::REBOOT;
 use crate::model::reboot::{RebootPhase, RebootRecord, RebootRequest, group_of};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
@@ -15,12 +14,20 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// # Errors
     /// `Unfinished` if a reboot in another group is too far along to move.
     pub(super) async fn leave_other_groups(&self) -> Result<(), RebootError> {
-        let all = self.client.read_tree(REBOOT).await;
-        let all = all.map_err(RebootError::store("list the reboot records"))?;
-        let others = all.files.iter().filter_map(|(key, file)| {
-            let group = group_of(key).filter(|group| group != self.records.group())?;
-            Some((key, file, group))
-        });
+        let mut keys = Vec::new();
+        for group in self.records.list_groups().await? {
+            if group != *self.records.group() {
+                let id = &self.id;
+                keys.extend([
+                    group.record_key(id),
+                    group.request_key(id),
+                    group.handled_triggers_key(id),
+                    group.rebootd_info_key(id),
+                ]);
+            }
+        }
+        let files = self.records.read_files(keys).await?;
+        let others = files.iter().filter_map(|(key, file)| Some((key, file, group_of(key)?)));
         let others: Vec<_> = others.collect();
         for (key, file, group) in &others {
             if **key != group.record_key(&self.id) {

@@ -28,9 +28,10 @@ use super::host::RebootHost;
 use super::lifecycle::{self, RebootEvent};
 use super::lock::RebootLock;
 use super::member_probe::probe_members;
+use super::queue::QueuePosition;
 use super::records::RebootRecords;
 use crate::claim;
-use crate::client::{Client, ClientError, KeyWatch};
+use crate::client::{Client, ClientError, KeyWatch, jitter};
 use crate::clock::wall_time;
 use crate::config::{RebootStrategy, RebootdSettings};
 use crate::ids::MachineId;
@@ -85,11 +86,23 @@ struct ActiveReboot {
     needs_write: bool,
     /// This process has requested the shutdown. Kept here so that it survives a step that fails and is retried.
     is_shutdown_requested: bool,
+    /// Kept across phases, so that a pause or a closed window does not make every machine list the queue again.
+    queue: QueuePosition,
+    /// The machine that had stopped the roll-out at the last check, if any.
+    stuck_machine: Option<MachineId>,
 }
 
 impl ActiveReboot {
     fn new(record: RebootRecord, index: u64) -> Self {
-        Self { record, index, backoff: None, needs_write: false, is_shutdown_requested: false }
+        Self {
+            record,
+            index,
+            backoff: None,
+            needs_write: false,
+            is_shutdown_requested: false,
+            queue: QueuePosition::default(),
+            stuck_machine: None,
+        }
     }
 }
 
@@ -178,7 +191,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     }
                     tracing::warn!(%error, delay = ?retry_delay, "reboot coordinator step failed; retrying");
                     notify::status(&format!("retrying in {retry_delay:?}: {error}"));
-                    tokio::time::sleep(retry_delay).await;
+                    tokio::time::sleep(jitter(retry_delay)).await;
                     retry_delay = (2 * retry_delay).min(MAX_RETRY_DELAY);
                 }
             }
@@ -256,6 +269,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         };
         let next = ActiveReboot {
             backoff: active.backoff.take(),
+            queue: std::mem::take(&mut active.queue),
             ..ActiveReboot::new(active.record.clone(), active.index)
         };
         Ok(Some(self.advance_phase(next, event).await?))
@@ -313,7 +327,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             if let Err(error) = refresh.await {
                 tracing::warn!(%error, "cannot update this machine's rebootd record; reboot status may be stale");
-                tokio::time::sleep(MAX_RETRY_DELAY).await;
+                tokio::time::sleep(jitter(MAX_RETRY_DELAY)).await;
             }
         }
     }
@@ -385,8 +399,20 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Waits for a watch event or error. The caller must reread the key.
-    async fn wait_for_change(&self, mut watch: KeyWatch) {
-        match watch.next().await {
+    async fn wait_for_change(&self, watch: KeyWatch) {
+        self.wait_for_value(watch, |_| true).await;
+    }
+
+    /// Like `wait_for_change`, but skips events unless their new value `is_relevant`.
+    async fn wait_for_value(&self, mut watch: KeyWatch, is_relevant: impl Fn(&str) -> bool) {
+        let mut outcome = watch.next().await;
+        while outcome
+            .as_ref()
+            .is_ok_and(|event| !is_relevant(event.node.value.as_deref().unwrap_or_default()))
+        {
+            outcome = watch.next().await;
+        }
+        match outcome {
             Ok(_) => {}
             // The delay avoids a busy loop if the history is too short for any watch.
             Err(ClientError::HistoryCleared { .. }) => tokio::time::sleep(self.settings.check_interval).await,
@@ -395,10 +421,5 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 tokio::time::sleep(self.settings.check_interval).await;
             }
         }
-    }
-
-    /// Whether a request or an active trigger still exists.
-    async fn is_still_wanted(&self) -> Result<bool, RebootError> {
-        Ok(self.records.read_request(&self.id).await?.0.is_some() || self.active_trigger().await?.is_some())
     }
 }

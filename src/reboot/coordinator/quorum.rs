@@ -6,8 +6,7 @@ use std::net::IpAddr;
 use super::RebootCoordinator;
 use crate::client::MemberInfo;
 use crate::ids::MachineId;
-use crate::model::REBOOT;
-use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord, group_of, parse_reboot_record_key};
+use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord, parse_reboot_record_key};
 use crate::reboot::RebootError;
 use crate::reboot::health::{self, StoreMemberHealth};
 use crate::reboot::host::RebootHost;
@@ -51,12 +50,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         excluded: &MachineId,
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<BTreeSet<String>, RebootError> {
-        let records = self.client.read_tree(REBOOT).await;
-        let records = records.map_err(RebootError::store("list the reboot records"))?;
+        let groups = self.records.list_groups().await?;
+        let directories = groups.iter().map(RebootGroup::records_dir).collect();
+        let records = self.records.read_files(directories).await?;
         let mut rebooting: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
         // Machines without a recorded store member. Their members are found by address.
         let mut member_unknown = BTreeSet::new();
-        for (key, file) in &records.files {
+        for (key, file) in &records {
             let Some(id) = parse_reboot_record_key(key) else { continue };
             // Assume that a machine with an unreadable record is rebooting.
             let Ok(record) = serde_json::from_str::<RebootRecord>(&file.value) else {
@@ -76,8 +76,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
             rebooting.insert(id, record.member.filter(|_| is_down));
         }
         // FleetLock clients can hold a slot without a reboot record.
-        let groups = records.files.keys().filter_map(|key| group_of(key));
-        let groups: BTreeSet<RebootGroup> = groups.chain([self.records.group().clone()]).collect();
         for group in groups {
             let semaphore = RebootLock::new(self.client.clone(), &group).read().await?.semaphore;
             let holders = semaphore.holders().filter(|id| *id != excluded && !rebooting.contains_key(*id));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::checks::RolloutScan;
 use super::fleetlock::withdraw_fleetlock_request;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::ids::MachineId;
@@ -24,17 +25,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// cancelled or blocked. A blocked reboot releases the lock.
     pub(super) async fn shut_down(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
         loop {
-            let is_shutdown_requested = reboot.is_shutdown_requested;
             if reboot.record.fleetlock
                 && reboot.record.ready
                 && let Some(event) = self.wait_for_external_reboot(reboot).await?
             {
                 return Ok(event);
             }
-            if let Some(event) = self.abort_event(reboot, is_shutdown_requested).await? {
+            // For a FleetLock client this is the last check before the shutdown.
+            let scan = if reboot.record.fleetlock { RolloutScan::AllMachines } else { RolloutScan::Holders };
+            if let Some(event) = self.abort_event(reboot, scan).await? {
                 return Ok(event);
             }
-            if !is_shutdown_requested {
+            if !reboot.is_shutdown_requested {
                 let before = reboot.record.clone();
                 self.record_triggers(reboot).await?;
                 reboot.record.leaving_index.get_or_insert(reboot.index);
@@ -69,7 +71,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             self.verify_id_claim().await?;
             // Check once more: probing the members takes time, and a shutdown cannot be undone.
-            if let Some(event) = self.abort_event(reboot, is_shutdown_requested).await? {
+            if let Some(event) = self.abort_event(reboot, RolloutScan::AllMachines).await? {
                 return Ok(event);
             }
             tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");

@@ -1,26 +1,43 @@
 //! The phases before the drain: waits for a request or trigger, for the window and for the lock.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::rollout_blocker;
+use super::checks::{RolloutScan, rollout_blocker};
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
 use crate::model::RecordTime;
 use crate::model::reboot::{RebootRecord, RebootRequest};
+use crate::reboot::RebootError;
 use crate::reboot::health;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
+use crate::reboot::lock::LockSnapshot;
 use crate::reboot::method::{self, RebootScope};
+use crate::reboot::queue::{QueueKey, QueueState};
 use crate::reboot::semaphore::SemaphoreError;
-use crate::reboot::{RebootError, queue};
 
 /// Longest wait on a watch before rereading the state, as a safety net.
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(60);
-/// Interval for checking whether machines ahead in the queue have acquired the lock.
-const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Like `MAX_WATCH_WAIT`, for machines that are paused or outside their window.
+const MAX_SUSPENDED_WAIT: Duration = Duration::from_secs(10 * 60);
+/// Interval for checking the window and, at the front of the queue, absent holders. They produce no watch events.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Machines further back check for absent holders only once in this many polls of the lock.
+const POLLS_PER_HOLDER_CHECK: u32 = 10;
+/// Number of predecessors found to have left the queue after which a machine lists the queue again.
+const MAX_PREDECESSOR_READS: usize = 32;
+/// Stored reason of a machine that waits for its turn. It names no machine, so it stays true as the queue advances.
+const QUEUED_REASON: &str = "queued behind machines that have waited longer";
+
+/// The machine ahead whose record is watched.
+struct Predecessor {
+    key: QueueKey,
+    state: QueueState,
+}
 
 /// Why the reboot is blocked, and the delay until the next check.
 type RetryReason = (String, Duration);
@@ -85,27 +102,53 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             self.set_waiting(reboot, &reason).await?;
             self.track_lost_holders().await?;
-            let group = self.records.group();
-            let watch = |key: String| self.wait_for_change(self.client.watch(&key, false, Some(index)));
-            tokio::select! {
-                () = watch(group.request_key(&self.id)) => {}
-                () = watch(group.pause_key()) => {}
-                () = watch(group.machine_pause_key(&self.id)) => {}
-                () = self.wait_until_triggers_gone() => {}
-                () = tokio::time::sleep(delay.min(MAX_WATCH_WAIT)) => {}
+            if self.needs_lock() && !reboot.queue.is_listed() {
+                // List now, or all machines would do so at the moment when the window opens.
+                self.list_queue(reboot, &[QueueState::Queued, QueueState::Suspended]).await?;
             }
+            let max_wait = self.settings.lost_after.map_or(MAX_SUSPENDED_WAIT, |lost_after| {
+                (lost_after / POLLS_PER_HOLDER_CHECK).clamp(MAX_WATCH_WAIT, MAX_SUSPENDED_WAIT)
+            });
+            tokio::select! {
+                () = self.wait_for_request_change(index) => {}
+                () = self.wait_for_pause_change(index) => {}
+                () = self.wait_for_window_change() => {}
+                () = tokio::time::sleep(delay.min(max_wait)) => {}
+            }
+        }
+    }
+
+    /// Polls the local clock, which may jump, until the window opens or closes.
+    async fn wait_for_window_change(&self) {
+        let was_open = self.check_window().is_ok();
+        while self.check_window().is_ok() == was_open {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn wait_for_pause_change(&self, index: u64) {
+        let group = self.records.group();
+        let watch = |key: String| self.wait_for_change(self.client.watch(&key, false, Some(index)));
+        tokio::select! {
+            () = watch(group.pause_key()) => {}
+            () = watch(group.machine_pause_key(&self.id)) => {}
         }
     }
 
     /// Waits until the lock is held, the window closes or the reboot is withdrawn.
     pub(super) async fn wait_for_lock(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
-        let mut free_since = None;
         if let Some((until, _)) = reboot.backoff.take() {
             self.back_off(until).await;
         }
-        self.lock.apply_percentage(&self.records).await?;
+        reboot.queue.reset_reservation();
+        // This lists the group's machines, so leave it to the front of the queue once the position is known.
+        let mut is_percentage_applied = false;
         loop {
-            let (request, _) = self.records.read_request(&self.id).await?;
+            if !is_percentage_applied && reboot.queue.is_near_front() {
+                self.lock.apply_percentage(&self.records).await?;
+                is_percentage_applied = true;
+            }
+            let (request, index) = self.records.read_request(&self.id).await?;
             if request.is_none() && self.active_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
@@ -114,40 +157,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.abandon_lock(reboot).await?;
                 return Ok(RebootEvent::Closed);
             }
-            // Cheap check first: many machines may wait for one slot.
-            let snapshot = self.lock.read().await?;
-            if self.needs_lock()
-                && let Err(full) = snapshot.semaphore.clone().acquire(&self.id)
-            {
-                free_since = None;
-                if !self.release_lost_holder(&snapshot.semaphore).await? {
-                    self.set_ready_waiting(reboot, &full.to_string()).await?;
-                    self.wait_for_lock_change(snapshot.index).await;
-                }
+            if self.needs_lock() && self.wait_unless_next(reboot, index).await? {
                 continue;
             }
             if let Err((blocker, delay)) = self.check_before_lock(reboot).await? {
-                free_since = None;
+                reboot.queue.reset_reservation();
                 self.abandon_lock(reboot).await?;
                 self.set_waiting(reboot, &blocker).await?;
-                self.back_off(Instant::now() + delay).await;
+                self.back_off(Instant::now() + delay.max(reboot.queue.poll_interval())).await;
                 continue;
             }
-            if !self.needs_lock() {
-                return Ok(RebootEvent::Granted);
-            }
-            let free_for = free_since.get_or_insert_with(Instant::now).elapsed();
-            let free = snapshot.semaphore.free_slots();
-            let reboots = self.records.list_reboots().await?;
-            let ahead = queue::machines_ahead(&reboots, &self.id, reboot.record.since, free, free_for);
-            if !ahead.is_empty() && !snapshot.semaphore.is_held_by(&self.id) {
-                let names = ahead.iter().map(|id| id.as_str()).collect::<Vec<_>>().join(", ");
-                self.set_ready_waiting(reboot, &format!("queued behind {names}")).await?;
-                tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
-                continue;
-            }
-            if !reboot.record.took_lock && snapshot.semaphore.is_held_by(&self.id) {
-                // An operator or another program acquired the slot for this machine.
+            let Some(snapshot) = self.confirm_turn(reboot).await? else { continue };
+            // An operator or another program may have acquired the slot for this machine.
+            if !self.needs_lock() || !reboot.record.took_lock && snapshot.semaphore.is_held_by(&self.id) {
                 return Ok(RebootEvent::Granted);
             }
             if !reboot.record.took_lock || reboot.needs_write {
@@ -164,6 +186,142 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Reads the lock and updates the queue position from it.
+    async fn observe_lock(&self, reboot: &mut ActiveReboot) -> Result<LockSnapshot, RebootError> {
+        let snapshot = self.lock.read().await?;
+        let lock_index = snapshot.modified_index.unwrap_or(0);
+        reboot.queue.observe_lock(&snapshot.semaphore, lock_index, self.started_at.elapsed());
+        Ok(snapshot)
+    }
+
+    async fn list_queue(&self, reboot: &mut ActiveReboot, states: &[QueueState]) -> Result<(), RebootError> {
+        let records = self.records.list_reboots().await?;
+        reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), states);
+        Ok(())
+    }
+
+    /// Checks against all records that it is this machine's turn and that the roll-out has not stopped. Returns the lock
+    /// if so.
+    async fn confirm_turn(&self, reboot: &mut ActiveReboot) -> Result<Option<LockSnapshot>, RebootError> {
+        // The slot may have been taken during slow checks.
+        if self.needs_lock() && self.lock.read().await?.semaphore.acquire(&self.id).is_err() {
+            return Ok(None);
+        }
+        let records = self.records.list_reboots().await?;
+        reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), &[QueueState::Queued]);
+        let snapshot = self.observe_lock(reboot).await?;
+        if let Some((machine, _)) = rollout_blocker(&records, &snapshot.semaphore, &self.id) {
+            // The next `check_before_lock` reports it.
+            reboot.stuck_machine = Some(machine);
+            return Ok(None);
+        }
+        if !self.needs_lock()
+            || snapshot.semaphore.is_held_by(&self.id)
+            || reboot.queue.is_turn(self.started_at.elapsed())
+        {
+            return Ok(Some(snapshot));
+        }
+        self.report_queued(reboot, &snapshot).await?;
+        Ok(None)
+    }
+
+    /// Finds a machine ahead that still waits for the lock, and drops those that do not from the queue position.
+    async fn find_predecessor(&self, reboot: &mut ActiveReboot) -> Result<Option<Predecessor>, RebootError> {
+        for _ in 0..MAX_PREDECESSOR_READS {
+            let Some(key) = reboot.queue.predecessor() else { return Ok(None) };
+            let record = self.records.read_reboots(vec![key.1.clone()]).await?.into_values().next();
+            let record = record.filter(|(record, _)| record.since == key.0);
+            match record.map_or(QueueState::Left, |(record, _)| QueueState::of(&record)) {
+                state @ (QueueState::Queued | QueueState::Blocked) => {
+                    return Ok(Some(Predecessor { key, state }));
+                }
+                QueueState::Rebooting => reboot.queue.advance_past(key, self.started_at.elapsed()),
+                QueueState::Suspended | QueueState::Left => reboot.queue.remove(&key),
+            }
+        }
+        self.list_queue(reboot, &[QueueState::Queued]).await?;
+        Ok(reboot.queue.predecessor().map(|key| Predecessor { key, state: QueueState::Queued }))
+    }
+
+    /// Returns false at once if this machine should try to take a slot. Otherwise waits until something may have changed
+    /// after the store index `index`, and returns true.
+    async fn wait_unless_next(&self, reboot: &mut ActiveReboot, index: u64) -> Result<bool, RebootError> {
+        if !reboot.queue.is_listed() {
+            self.list_queue(reboot, &[QueueState::Queued, QueueState::Blocked]).await?;
+        }
+        let mut snapshot = self.observe_lock(reboot).await?;
+        let predecessor = self.find_predecessor(reboot).await?;
+        let should_try = |reboot: &ActiveReboot, snapshot: &LockSnapshot| {
+            // What blocks the predecessor often blocks this machine too, and the checks cost less than a listing.
+            let needs_checks = QueueState::of(&reboot.record) == QueueState::Blocked
+                || predecessor.as_ref().is_some_and(|predecessor| predecessor.state == QueueState::Blocked);
+            snapshot.semaphore.is_held_by(&self.id)
+                || reboot.queue.is_turn(self.started_at.elapsed())
+                || reboot.queue.has_free_slot() && needs_checks
+        };
+        if should_try(reboot, &snapshot) {
+            return Ok(false);
+        }
+        let is_near_front = reboot.queue.is_near_front();
+        // These watches stay open across polls, because dropping a watch closes its connection.
+        let mut interrupted = pin!(async {
+            tokio::select! {
+                () = self.wait_for_request_change(index) => {}
+                () = self.wait_for_predecessor(predecessor.as_ref(), index) => {}
+                () = self.wait_for_pause_change(index), if is_near_front => {}
+                () = self.wait_for_window_change() => {}
+            }
+        });
+        for poll in 0_u32.. {
+            let checks_holders = !reboot.queue.has_free_slot() && poll.is_multiple_of(POLLS_PER_HOLDER_CHECK);
+            if checks_holders && self.release_lost_holder(&snapshot.semaphore).await? {
+                break;
+            }
+            self.report_queued(reboot, &snapshot).await?;
+            tokio::select! {
+                () = &mut interrupted => break,
+                () = self.wait_for_lock_change(reboot, snapshot.index) => {}
+            }
+            snapshot = self.observe_lock(reboot).await?;
+            let is_behind =
+                predecessor.as_ref().is_some_and(|predecessor| reboot.queue.is_behind(&predecessor.key));
+            if !is_behind || reboot.queue.is_near_front() || should_try(reboot, &snapshot) {
+                break;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Marks this machine as ready. Only the front of the queue stores who holds the lock; for the other machines,
+    /// `RebootGroupStatus` works it out.
+    async fn report_queued(
+        &self,
+        reboot: &mut ActiveReboot,
+        snapshot: &LockSnapshot,
+    ) -> Result<(), RebootError> {
+        let proof_at = reboot.queue.liveness_proof_at(reboot.index);
+        reboot.needs_write |= proof_at.is_some_and(|at| at <= self.started_at.elapsed());
+        match snapshot.semaphore.clone().acquire(&self.id) {
+            Err(full) if reboot.queue.is_near_front() => {
+                self.set_ready_waiting(reboot, &full.to_string()).await
+            }
+            // A hand-over is normally too short to be worth a write.
+            Ok(_) if reboot.record.ready && !reboot.needs_write => Ok(()),
+            _ => self.set_ready_waiting(reboot, QUEUED_REASON).await,
+        }
+    }
+
+    /// Waits until the predecessor's queue state changes after `index`. Never returns without a predecessor.
+    async fn wait_for_predecessor(&self, predecessor: Option<&Predecessor>, index: u64) {
+        let Some(Predecessor { key: (_, id), state }) = predecessor else {
+            return std::future::pending().await;
+        };
+        let watch = self.client.watch(&self.records.group().record_key(id), false, Some(index));
+        let has_changed =
+            |value: &str| !serde_json::from_str(value).is_ok_and(|record| QueueState::of(&record) == *state);
+        self.wait_for_value(watch, has_changed).await;
     }
 
     /// Checks for absent lock holders if all slots are taken. Called outside the reboot window, so that their
@@ -212,7 +370,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         {
             return Ok(Err((reason.into(), retry_delay)));
         }
-        if let Some(stopped) = rollout_blocker(&self.records, &self.lock, &self.id).await? {
+        if let Some(stopped) = self.check_rollout(reboot, RolloutScan::Holders).await? {
             return Ok(Err((stopped, retry_delay)));
         }
         if let Some(command) = self.blocking_run().await? {
@@ -227,22 +385,22 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(self.check_blockers(&reboot.record.reason).await.map_err(|reason| (reason, BLOCKED_RETRY_DELAY)))
     }
 
-    /// Waits until the lock, request or group pause changes after `index`, the triggers disappear, or a timeout passes.
-    async fn wait_for_lock_change(&self, index: u64) {
-        let request = self.records.group().request_key(&self.id);
-        // Windows and absence timers produce no watch events, so poll more often.
-        let needs_polling = !self.settings.windows.is_empty() || self.settings.lost_after.is_some();
-        let max_wait = if needs_polling {
-            self.settings.check_interval.max(Duration::from_secs(5))
+    /// Waits until the lock, last read at `index`, should be read again.
+    async fn wait_for_lock_change(&self, reboot: &ActiveReboot, index: u64) {
+        let queue = &reboot.queue;
+        let is_watching = queue.is_near_front() || queue.has_free_slot();
+        let max_wait = if !is_watching {
+            queue.poll_interval()
+        } else if self.settings.lost_after.is_some() && !queue.has_free_slot() {
+            self.settings.check_interval.max(POLL_INTERVAL)
         } else {
             MAX_WATCH_WAIT
         };
+        let deadlines = queue.turn_at().into_iter().chain(queue.liveness_proof_at(reboot.index));
+        let wake_at = deadlines.fold(self.started_at.elapsed() + max_wait, Duration::min);
         tokio::select! {
-            () = self.wait_for_change(self.client.watch(self.lock.key(), false, Some(index))) => {}
-            () = self.wait_for_change(self.client.watch(&request, false, Some(index))) => {}
-            () = self.wait_for_change(self.client.watch(&self.records.group().pause_key(), false, Some(index))) => {}
-            () = self.wait_until_triggers_gone() => {}
-            () = tokio::time::sleep(max_wait) => {}
+            () = self.wait_for_change(self.client.watch(self.lock.key(), false, Some(index))), if is_watching => {}
+            () = tokio::time::sleep_until(self.started_at + wake_at) => {}
         }
     }
 
