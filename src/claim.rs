@@ -7,13 +7,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, ClientError, GetOptions, KeyNode, PutOptions};
+use crate::client::{Backoff, Client, ClientError, GetOptions, KeyNode, PutOptions};
 use crate::ids::MachineId;
 use crate::model;
 use crate::model::duplicate_id::{DuplicateIdDetector, PresenceObservation, PresenceOwner, presence_owner};
 use crate::model::machine::RefusedMachineRecord;
+use crate::repeats::LogThrottle;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// TTL of the record that reports a duplicate machine id. It is long enough for an operator to find the record.
 const REFUSAL_TTL_SECONDS: u64 = 24 * 60 * 60;
 
@@ -121,7 +123,8 @@ pub async fn resolve_ownership(
 ) -> Result<Option<FoundPresence>, DuplicateMachineId> {
     let epoch = Instant::now();
     let mut detector = DuplicateIdDetector::default();
-    let mut has_logged = false;
+    let mut backoff = Backoff::up_to(MAX_RETRY_DELAY);
+    let wait_log = LogThrottle::until_reset();
     loop {
         let began = epoch.elapsed();
         match find_presence(client, id, boot_id, with_units).await {
@@ -133,7 +136,7 @@ pub async fn resolve_ownership(
                         let (other, boot_id) = (other.hostname.clone(), other.boot_id.clone());
                         return Err(DuplicateMachineId { id: id.clone(), other, boot_id });
                     }
-                    if !std::mem::replace(&mut has_logged, true) {
+                    if wait_log.allows() {
                         tracing::info!(
                             boot_id = other.boot_id,
                             hostname = %other.hostname, "machine id is registered by another boot; waiting for that registration to expire"
@@ -145,6 +148,8 @@ pub async fn resolve_ownership(
             Err(error) => {
                 tracing::debug!(%error, "cannot read the owner of this machine id; retrying");
                 detector.reset();
+                backoff.wait().await;
+                continue;
             }
         }
         sleep(POLL_INTERVAL).await;

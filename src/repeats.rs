@@ -1,22 +1,23 @@
 //! Throttles repeated log messages and counts the suppressed ones.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Minimum time between two messages of the same kind.
+/// Default for the minimum time between two messages of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of message kinds that are throttled separately. Further kinds share one entry, so a client cannot
 /// flood the log by varying the message.
 const MAX_KINDS: usize = 64;
 
-/// Limits a log message to once a minute for each key of type `K`.
+/// Limits a log message to once per interval for each key of type `K`.
 #[derive(Debug)]
 pub struct LogThrottle<K = ()>(Mutex<LogThrottleState<K>>);
 
 #[derive(Debug)]
 struct LogThrottleState<K> {
+    interval: Duration,
     kinds: BTreeMap<K, LastLogged>,
     /// Shared entry for the kinds beyond [`MAX_KINDS`].
     others: Option<LastLogged>,
@@ -29,13 +30,13 @@ struct LastLogged {
 }
 
 impl LastLogged {
-    fn is_recent(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.at) < LOG_INTERVAL
+    fn is_recent(&self, now: Instant, interval: Duration) -> bool {
+        now.saturating_duration_since(self.at) < interval
     }
 
     /// Counts an occurrence. Returns the number suppressed if it is time to log again.
-    fn should_log_again(&mut self, now: Instant) -> Option<u64> {
-        if self.is_recent(now) {
+    fn should_log_again(&mut self, now: Instant, interval: Duration) -> Option<u64> {
+        if self.is_recent(now, interval) {
             self.suppressed += 1;
             return None;
         }
@@ -45,8 +46,36 @@ impl LastLogged {
 }
 
 impl<K> LogThrottle<K> {
+    /// Logs each kind once a minute.
     pub const fn new() -> Self {
-        Self(Mutex::new(LogThrottleState { kinds: BTreeMap::new(), others: None }))
+        Self::with_interval(LOG_INTERVAL)
+    }
+
+    /// Logs each kind once until [`Self::reset`], for example once per outage.
+    pub const fn until_reset() -> Self {
+        Self::with_interval(Duration::MAX)
+    }
+
+    pub const fn with_interval(interval: Duration) -> Self {
+        Self(Mutex::new(LogThrottleState { interval, kinds: BTreeMap::new(), others: None }))
+    }
+
+    /// Forgets all messages. Returns whether there were any, so that the caller can log the recovery.
+    pub fn reset(&self) -> bool {
+        let mut state = self.state();
+        state.others = None;
+        !std::mem::take(&mut state.kinds).is_empty()
+    }
+
+    fn state(&self) -> MutexGuard<'_, LogThrottleState<K>> {
+        self.0.lock().expect("log throttle lock poisoned")
+    }
+}
+
+impl LogThrottle {
+    /// Like [`Self::should_log`], for a single message whose repeats need no count.
+    pub fn allows(&self) -> bool {
+        self.should_log(&()).is_some()
     }
 }
 
@@ -64,16 +93,16 @@ impl<K: Ord + Clone> LogThrottle<K> {
     }
 
     fn should_log_at(&self, kind: &K, now: Instant) -> Option<u64> {
-        let mut state = self.0.lock().expect("log throttle lock poisoned");
-        let LogThrottleState { kinds, others } = &mut *state;
+        let mut state = self.state();
+        let LogThrottleState { interval, kinds, others } = &mut *state;
         if let Some(entry) = kinds.get_mut(kind) {
-            return entry.should_log_again(now);
+            return entry.should_log_again(now, *interval);
         }
         if kinds.len() >= MAX_KINDS {
             // Evict expired kinds and move their suppressed counts to the shared entry.
             let mut suppressed = 0;
             kinds.retain(|_, entry| {
-                let keep = entry.is_recent(now);
+                let keep = entry.is_recent(now, *interval);
                 suppressed += if keep { 0 } else { entry.suppressed };
                 keep
             });
@@ -87,7 +116,7 @@ impl<K: Ord + Clone> LogThrottle<K> {
             return Some(0);
         }
         match others {
-            Some(entry) => entry.should_log_again(now),
+            Some(entry) => entry.should_log_again(now, *interval),
             None => {
                 *others = Some(first);
                 Some(0)
@@ -145,5 +174,13 @@ mod tests {
             assert_eq!(repeats.should_log_at(&kind, later), Some(0));
         }
         assert_eq!(repeats.should_log_at(&1002, later), Some(MAX_KINDS as u64));
+    }
+
+    #[test]
+    fn an_outage_is_logged_once_however_long_it_lasts() {
+        let outage = LogThrottle::until_reset();
+        assert!(!outage.reset() && outage.allows());
+        assert_eq!(outage.should_log_at(&(), Instant::now() + 1000 * LOG_INTERVAL), None);
+        assert!(outage.reset() && outage.allows());
     }
 }

@@ -9,12 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::facts;
 use crate::chain::format_error_chain;
-use crate::client::{Client, KeyWatch};
+use crate::client::{Backoff, Client, KeyWatch};
 use crate::clock::wall_time;
 use crate::enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, sync_certificates,
 };
 use crate::model::certificate::AUTHORITY;
+use crate::repeats::LogThrottle;
 use crate::systemd::Bus;
 use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
 
@@ -40,8 +41,8 @@ struct CertificateRenewer {
     hostname: String,
     /// PEM certificates of the CAs whose keys were last fetched, and the time of that fetch.
     ca_keys_fetched: Option<(String, Instant)>,
-    last_error: Option<String>,
-    retry_delay: Duration,
+    error_log: LogThrottle<String>,
+    backoff: Backoff,
 }
 
 /// Renews certificates as they become due, until `stop`. Does nothing on a machine without certificates from the
@@ -53,8 +54,8 @@ pub async fn renew_until_stopped(client: Client, hostname: String, stop: Cancell
         client,
         hostname,
         ca_keys_fetched: None,
-        last_error: None,
-        retry_delay: MIN_RETRY_DELAY,
+        error_log: LogThrottle::until_reset(),
+        backoff: Backoff::new(MIN_RETRY_DELAY, CHECK_INTERVAL),
     };
     while stop.run_until_cancelled(renewer.check_and_wait()).await.is_some() {}
 }
@@ -84,18 +85,16 @@ impl CertificateRenewer {
         let ca_watch = watch_authority(&self.client).await;
         let delay = match self.update_certificates().await {
             Ok(()) => {
-                (self.last_error, self.retry_delay) = (None, MIN_RETRY_DELAY);
+                self.error_log.reset();
+                self.backoff.reset();
                 CHECK_INTERVAL
             }
             Err(error) => {
                 let message = format_error_chain(&error);
-                if self.last_error.as_ref() != Some(&message) {
+                if self.error_log.should_log(&message).is_some() {
                     tracing::warn!(error = message, "cannot update this machine's certificates; retrying");
                 }
-                self.last_error = Some(message);
-                let delay = self.retry_delay;
-                self.retry_delay = (delay * 2).min(CHECK_INTERVAL);
-                delay
+                self.backoff.next_delay()
             }
         };
         let changed = async {

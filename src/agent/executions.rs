@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::driver::DriverContext;
 use crate::chain::format_error_chain;
 use crate::claim::IdClaim;
-use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions};
+use crate::client::{Backoff, Client, DeleteOptions, GetOptions, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
@@ -25,6 +25,7 @@ use crate::systemd::transient::{self, TransientCommand};
 use crate::systemd::{Bus, BusError, journal, persistent_run, systemctl};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const STORE_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2));
 
 /// systemd's search path for bare program names (systemd.exec(5), `ExecSearchPath=`).
 const PROGRAM_SEARCH_PATH: [&str; 6] =
@@ -205,6 +206,7 @@ impl RunExecution {
 
     /// Reads the run, retrying until the store answers. Returns `None` if the run was removed.
     async fn read_progress(&self) -> Option<RunProgress> {
+        let mut backoff = STORE_BACKOFF;
         loop {
             match self.client.read_tree(&self.run.dir()).await {
                 Ok(tree) => {
@@ -213,7 +215,7 @@ impl RunExecution {
                 }
                 Err(error) => tracing::debug!(run = %self.run, %error, "cannot read the run; retrying"),
             }
-            sleep(RETRY_DELAY).await;
+            backoff.wait().await;
         }
     }
 
@@ -234,13 +236,14 @@ impl RunExecution {
             ..Default::default()
         };
         let mut may_have_claimed = false;
+        let mut backoff = STORE_BACKOFF;
         loop {
             // The assignment may have been withdrawn during a store outage.
             match self.client.get(&self.run.assignment_key(&self.me), &GetOptions::linearizable()).await {
                 Err(error) if error.is_not_found() => return ExecutionClaim::Finished,
                 Err(error) => {
                     tracing::debug!(run = %self.run, %error, "cannot confirm the run assignment; retrying");
-                    sleep(RETRY_DELAY).await;
+                    backoff.wait().await;
                     continue;
                 }
                 Ok(_) => {}
@@ -271,19 +274,20 @@ impl RunExecution {
                 }
             };
             tracing::debug!(run = %self.run, %error, "cannot write the execution record; retrying");
-            sleep(RETRY_DELAY).await;
+            backoff.wait().await;
         }
     }
 
     /// Deletes the claim written at `index`, so that this machine counts as not started.
     async fn withdraw_claim(&self, index: u64) {
         let options = DeleteOptions { prev_index: Some(index), ..Default::default() };
+        let mut backoff = STORE_BACKOFF;
         while let Err(error) = self.client.delete(&self.run.execution_key(&self.me), &options).await {
             if error.is_not_found() || error.is_compare_failed() {
                 return;
             }
             tracing::debug!(run = %self.run, %error, "cannot withdraw the claim of a run; retrying");
-            sleep(RETRY_DELAY).await;
+            backoff.wait().await;
         }
     }
 
@@ -353,6 +357,7 @@ impl RunExecution {
             prev_index: Some(claim_index),
             ..Default::default()
         };
+        let mut backoff = STORE_BACKOFF;
         loop {
             match self.client.put(&self.run.execution_key(&self.me), &put).await {
                 Ok(_) => return,
@@ -361,7 +366,7 @@ impl RunExecution {
                     tracing::debug!(run = %self.run, %error, "cannot write the outcome of the run; retrying");
                 }
             }
-            sleep(RETRY_DELAY).await;
+            backoff.wait().await;
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::task::JoinSet;
 
-use crate::client::{Client, ClientError, GetOptions};
+use crate::client::{Backoff, Client, ClientError, GetOptions};
 use crate::ids::UnitName;
 use crate::model;
 use crate::model::unit::UnitState;
@@ -15,6 +15,7 @@ use crate::model::unit::UnitState;
 use super::assignments::UnitMove;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct PendingMoves {
     client: Client,
@@ -82,6 +83,7 @@ async fn until_active(client: &Client, unit: &UnitName, handover: &UnitMove) {
         let state = value.and_then(|value| serde_json::from_str::<UnitState>(value).ok());
         state.is_some_and(|state| state.active == "active" && state.generation >= handover.generation)
     };
+    let mut backoff = Backoff::new(RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let index = match client.get(&key, &GetOptions::linearizable()).await {
             Ok(response) if is_active(response.node.value.as_deref()) => return,
@@ -100,6 +102,6 @@ async fn until_active(client: &Client, unit: &UnitName, handover: &UnitMove) {
             };
             tracing::debug!(key, %error, "watch of a moved unit failed; reading its state again");
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        backoff.wait().await;
     }
 }

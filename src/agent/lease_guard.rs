@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, ClientError, PutOptions};
+use crate::client::{Backoff, Client, ClientError, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model;
@@ -18,7 +18,8 @@ use crate::systemd::notify;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Longest retry delay while units depend on the key. It is short, because it counts against `WATCHDOG_TIMEOUT`.
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The lease guard could not refresh its key in the store in time.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +42,7 @@ pub async fn run(
     stop: CancellationToken,
 ) -> Result<(), LeaseGuardExpired> {
     let mut confirmed: Option<Instant> = None;
+    let mut backoff = Backoff::for_ttl(WATCHDOG_TIMEOUT);
     loop {
         let sent = Instant::now();
         let deadline = confirmed.map(|confirmed| confirmed + WATCHDOG_TIMEOUT);
@@ -58,9 +60,10 @@ pub async fn run(
                     notify::ready();
                 }
                 notify::watchdog();
+                backoff = Backoff::up_to(MAX_RETRY_DELAY);
                 sent + REFRESH_INTERVAL
             }
-            None => Instant::now() + RETRY_DELAY,
+            None => Instant::now() + backoff.next_delay(),
         };
         if confirmed.is_some_and(|confirmed| confirmed.elapsed() >= WATCHDOG_TIMEOUT) {
             return Err(LeaseGuardExpired);

@@ -9,6 +9,7 @@ use super::probe::HealthMonitor;
 use super::sender::{HeartbeatOutcome, HeartbeatSender};
 use super::statistics::HeartbeatStatistics;
 use crate::ids::UnitName;
+use crate::repeats::LogThrottle;
 use crate::systemd::{BusError, Systemd, UnitChange, UnitStatus};
 
 /// Time allowed for the last store requests before the process exits. A first beat takes two requests.
@@ -37,7 +38,7 @@ pub fn unit_health(active: &str) -> UnitHealth {
 #[derive(Debug)]
 pub struct HeartbeatReporter {
     sender: HeartbeatSender,
-    is_failing: bool,
+    outage_log: LogThrottle,
     has_started: bool,
     /// The TTL has been shortened since the last beat.
     is_ttl_shortened: bool,
@@ -45,7 +46,7 @@ pub struct HeartbeatReporter {
 
 impl HeartbeatReporter {
     pub fn new(sender: HeartbeatSender) -> Self {
-        Self { sender, is_failing: false, has_started: false, is_ttl_shortened: false }
+        Self { sender, outage_log: LogThrottle::until_reset(), has_started: false, is_ttl_shortened: false }
     }
 
     /// Returns whether any beat has reached the store.
@@ -59,7 +60,7 @@ impl HeartbeatReporter {
         match self.sender.beat().await {
             Ok(outcome) => {
                 self.has_started = true;
-                if std::mem::take(&mut self.is_failing) {
+                if self.outage_log.reset() {
                     tracing::info!("the heartbeat reaches the store again");
                 }
                 if outcome == HeartbeatOutcome::Created {
@@ -96,7 +97,7 @@ impl HeartbeatReporter {
     }
 
     fn log_failure(&mut self, message: &str) {
-        if !std::mem::replace(&mut self.is_failing, true) {
+        if self.outage_log.allows() {
             tracing::warn!(error = %message, "heartbeat request failed; retrying at every beat");
         }
     }

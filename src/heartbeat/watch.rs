@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use super::list;
 use super::tracker::{HeartbeatChange, HeartbeatTracker};
-use crate::client::{Client, ClientError, KeyNode};
+use crate::client::{Backoff, Client, ClientError, KeyNode};
 use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
 use crate::model::{HEARTBEATS, MACHINES};
+use crate::repeats::LogThrottle;
 
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
 
 /// Calls `on_change` in order for each change of the heartbeats that match `name`, or of all for `None`. Reports a store
 /// outage to `on_error` and catches up afterwards.
@@ -25,19 +26,20 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
 ) -> Result<Infallible, E> {
     let mut services = ServiceNames::default();
     let mut tracker = HeartbeatTracker::default();
-    let mut outage_reported = false;
+    let mut backoff = BACKOFF;
+    let outage_log = LogThrottle::until_reset();
     loop {
         let listing = match list::list_heartbeats(client, None).await {
             Ok(listing) => listing,
             Err(error) => {
-                if !std::mem::replace(&mut outage_reported, true) {
+                if outage_log.allows() {
                     on_error(error.to_string());
                 }
-                tokio::time::sleep(RETRY_DELAY).await;
+                backoff.wait().await;
                 continue;
             }
         };
-        outage_reported = false;
+        outage_log.reset();
         services.0.extend(
             listing.heartbeats.iter().map(|status| (status.name.clone(), status.service().to_string())),
         );
@@ -58,6 +60,7 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
             match event {
                 Ok(event) => {
                     has_events = true;
+                    backoff.reset();
                     services.record(&event.node);
                     let changes = tracker.handle_event(&event.action, &event.node.key).into_iter();
                     for change in changes.filter(|change| services.matches(change, name)) {
@@ -68,13 +71,13 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
                 Err(ClientError::HistoryCleared { .. }) => {
                     // Avoid a busy loop if the event history is too short for any watch.
                     if !has_events {
-                        tokio::time::sleep(RETRY_DELAY).await;
+                        backoff.wait().await;
                     }
                     break;
                 }
                 Err(error) => {
                     on_error(error.to_string());
-                    tokio::time::sleep(RETRY_DELAY).await;
+                    backoff.wait().await;
                     break;
                 }
             }

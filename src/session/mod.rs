@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::model::{self, LOCKS};
+use crate::repeats::LogThrottle;
 use queue::{LockQueueEntry, LockTicket, QueuePosition, queue_position};
-
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Event actions that remove a key.
 const REMOVALS: [&str; 3] = ["delete", "compareAndDelete", "expire"];
@@ -75,23 +74,24 @@ impl LockSession {
 
     async fn create_ticket(&mut self) -> Result<(), LockSessionError> {
         let text = serde_json::to_string(&self.ticket).unwrap_or_default();
-        let mut has_warned = false;
+        let mut backoff = self.backoff();
+        let outage_log = LogThrottle::until_reset();
         loop {
             let sent_at = Instant::now();
             let key = match self.client.post(&self.dir, &text, Some(self.ttl)).await {
                 Ok(response) => response.node.key,
                 // The ticket may have been created anyway.
                 Err(ClientError::UnknownOutcome { .. }) => {
-                    match retry_while_unavailable(async || self.find_ticket_key().await).await? {
+                    match self.backoff().retry(async || self.find_ticket_key().await, ignore_outage).await? {
                         Some(key) => key,
                         None => continue,
                     }
                 }
                 Err(error) if error.is_unavailable() => {
-                    if !std::mem::replace(&mut has_warned, true) {
+                    if outage_log.allows() {
                         tracing::warn!(%error, "store unreachable; still trying to queue for the lock");
                     }
-                    sleep(RETRY_DELAY).await;
+                    backoff.wait().await;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
@@ -117,16 +117,19 @@ impl LockSession {
         deadline: Option<Instant>,
         mut on_wait: impl FnMut(&[LockQueueEntry]),
     ) -> Result<u64, LockSessionError> {
+        let mut backoff = self.backoff();
         loop {
-            let (queue, index) =
-                retry_while_unavailable(async || read_queue(&self.client, &self.dir).await).await?;
+            let (queue, index) = self
+                .backoff()
+                .retry(async || read_queue(&self.client, &self.dir).await, ignore_outage)
+                .await?;
             match queue_position(&queue, &self.key) {
                 QueuePosition::Holding(token) => {
                     // Refresh first, because a store outage may have outlasted the ticket's TTL.
                     let requested_at = Instant::now();
                     match self.refresh().await {
                         Ok(()) if self.refreshed_at >= requested_at => return Ok(token),
-                        Ok(()) => sleep(RETRY_DELAY).await,
+                        Ok(()) => backoff.wait().await,
                         Err(_) => self.create_ticket().await?,
                     }
                     continue;
@@ -217,6 +220,10 @@ impl LockSession {
         self.refreshed_at + Duration::from_secs(self.ttl)
     }
 
+    fn backoff(&self) -> Backoff {
+        Backoff::for_ttl(Duration::from_secs(self.ttl))
+    }
+
     fn refresh_interval(&self) -> Duration {
         Duration::from_secs(self.ttl) / 10
     }
@@ -274,13 +281,6 @@ pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-async fn retry_while_unavailable<T>(
-    operation: impl AsyncFn() -> Result<T, ClientError>,
-) -> Result<T, ClientError> {
-    loop {
-        match operation().await {
-            Err(error) if error.is_unavailable() => sleep(RETRY_DELAY).await,
-            outcome => return outcome,
-        }
-    }
+fn ignore_outage(error: ClientError) -> Result<(), ClientError> {
+    if error.is_unavailable() { Ok(()) } else { Err(error) }
 }

@@ -1,5 +1,6 @@
 //! Serves the API on its own thread, so that requests and listener failures delay neither presence refreshes nor units.
 
+use std::convert::Infallible;
 use std::io;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
@@ -10,11 +11,12 @@ use tokio::task::JoinSet;
 use super::AgentApi;
 use crate::agent::AgentMetrics;
 use crate::chain::format_error_chain;
-use crate::client::{Client, ClientError};
+use crate::client::{Backoff, Client, ClientError};
 use crate::config::{ClientSettings, ListenAddress, ListenerKind};
+use crate::repeats::LogThrottle;
 use crate::serve::{HttpServer, HttpServerError};
 
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+const START_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 pub struct AgentApiServer {
     /// Unix sockets that are already listening.
@@ -44,7 +46,8 @@ impl AgentApiServer {
         let tls = listen.as_ref().and_then(|(_, tls)| tls.as_ref());
         let authorities = tls.and_then(|tls| tls.trusted_ca_file.clone());
         let open = async || AgentApi::new(Client::new(&machine)?, cli.clone(), authorities.clone());
-        let api = Arc::new(retry_until_ok::<_, ClientError>(open).await.with_metrics(metrics));
+        let Ok(api) = START_BACKOFF.retry(open, log_start_errors::<ClientError>()).await;
+        let api = Arc::new(api.with_metrics(metrics));
         let mut serving = JoinSet::new();
         for socket in sockets {
             match HttpServer::from_unix_listener(socket) {
@@ -54,7 +57,7 @@ impl AgentApiServer {
         }
         if let Some((url, tls)) = listen {
             let open = async || HttpServer::bind(&url, tls.as_ref(), ListenerKind::Agent).await;
-            let server = retry_until_ok::<_, HttpServerError>(open).await;
+            let Ok(server) = START_BACKOFF.retry(open, log_start_errors::<HttpServerError>()).await;
             tracing::info!(%url, "agent API is listening");
             serving.spawn(api.clone().serve(server));
         }
@@ -62,20 +65,14 @@ impl AgentApiServer {
     }
 }
 
-/// Retries `attempt` until it succeeds. Logs an error only if it differs from the previous one.
-async fn retry_until_ok<T, E: std::error::Error>(attempt: impl AsyncFn() -> Result<T, E>) -> T {
-    let mut last_logged = String::new();
-    loop {
-        match attempt().await {
-            Ok(done) => return done,
-            Err(error) => {
-                let reason = format_error_chain(&error);
-                if last_logged != reason {
-                    tracing::error!(error = %reason, "cannot start the agent API; retrying");
-                    last_logged = reason;
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+/// Returns an error handler that logs each distinct error once and never gives up.
+fn log_start_errors<E: std::error::Error>() -> impl Fn(E) -> Result<(), Infallible> {
+    let error_log = LogThrottle::until_reset();
+    move |error| {
+        let reason = format_error_chain(&error);
+        if error_log.should_log(&reason).is_some() {
+            tracing::error!(error = %reason, "cannot start the agent API; retrying");
         }
+        Ok(())
     }
 }

@@ -29,6 +29,7 @@ use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::partition;
 use crate::model::tree::DirectoryTree;
+use crate::repeats::LogThrottle;
 use crate::systemd::{Systemd, UnitChange, UnitStatus};
 
 use crate::agent::assignments;
@@ -299,7 +300,10 @@ impl UnitDriver {
                 None
             }
             Err(error) => {
-                tracing::warn!(error = %format_error_chain(&error), "cannot read unit states from systemd; retrying");
+                static STATUS_LOG: LogThrottle = LogThrottle::new();
+                if let Some(suppressed) = STATUS_LOG.should_log(&()) {
+                    tracing::warn!(error = %format_error_chain(&error), suppressed, "cannot read unit states from systemd; retrying");
+                }
                 Some(Instant::now() + RETRY_DELAY)
             }
         }

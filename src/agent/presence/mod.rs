@@ -13,18 +13,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::claim::{self, DuplicateMachineId, FoundPresence};
-use crate::client::{Client, ClientError, KeyNode, PutOptions};
+use crate::client::{Backoff, Client, ClientError, KeyNode, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::duplicate_id::PresenceOwner;
 use crate::model::machine::{MachineInfo, RefusedMachineRecord};
 use crate::model::unit::UnitState;
 use crate::model::{self, RecordTime};
+use crate::repeats::LogThrottle;
 use crate::schedule::StoreReachability;
 
 use super::facts;
@@ -32,7 +33,6 @@ use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
 use tracked_client::TrackedClient;
 
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for recording in the store that the agent has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -139,6 +139,7 @@ impl MachinePresence {
         let info_key = model::machine_info_key(&self.info.id);
         let mut info_watch = Some(self.link.client.watch(&info_key, false, None));
         let mut is_restored = false;
+        let mut backoff = Backoff::for_ttl(self.ttl);
         loop {
             if is_restored && let Ok(seen) = publisher.resync_after_restore(&self.info).await {
                 is_restored = false;
@@ -155,7 +156,10 @@ impl MachinePresence {
                 registered.get_or_insert_with(|| until.clone());
                 is_new
             });
-            let retry_at = Instant::now() + RETRY_DELAY;
+            if outcome.is_ok() && !is_restored {
+                backoff.reset();
+            }
+            let retry_at = Instant::now() + backoff.next_delay();
             let watched = async {
                 match &mut info_watch {
                     Some(watch) => watch.next().await,
@@ -180,18 +184,19 @@ impl MachinePresence {
 
     /// Claims the machine id by creating its directory, or by taking over one that no other machine owns.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
-        let mut has_warned = false;
+        let mut backoff = Backoff::for_ttl(self.ttl);
+        let outage_log = LogThrottle::until_reset();
         loop {
             match self.try_register().await? {
                 Ok(registration) => return Ok(registration),
                 Err(error) => {
                     tracing::debug!(%error, "cannot register this machine; retrying");
-                    if error.etcd_error().is_none() && !std::mem::replace(&mut has_warned, true) {
+                    if error.etcd_error().is_none() && outage_log.allows() {
                         tracing::warn!(
                             "store unreachable during registration; the agent leaves units running"
                         );
                     }
-                    sleep(RETRY_DELAY).await;
+                    backoff.wait().await;
                 }
             }
         }

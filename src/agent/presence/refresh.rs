@@ -5,12 +5,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::client::PutOptions;
+use crate::client::{Backoff, PutOptions};
+use crate::repeats::LogThrottle;
 
 use super::tracked_client::TrackedClient;
-
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the options that refresh an existing machine directory.
 pub(super) fn refresh_options(ttl: Duration) -> PutOptions {
@@ -41,8 +39,8 @@ impl PresenceRefresher {
         let refresh = refresh_options(self.ttl);
         // Counted from when the last refresh was sent, so that latency is not added to the interval.
         let mut refresh_at = *self.valid_until.borrow() - (self.ttl - self.ttl / 3);
-        let mut retry_delay = MIN_RETRY_DELAY;
-        let mut is_unreachable = false;
+        let mut backoff = Backoff::for_ttl(self.ttl);
+        let outage_log = LogThrottle::until_reset();
         loop {
             sleep_until(refresh_at).await;
             let sent = Instant::now();
@@ -51,21 +49,20 @@ impl PresenceRefresher {
                     return "recreated by another process";
                 }
                 Ok(_) => {
-                    if std::mem::take(&mut is_unreachable) {
+                    if outage_log.reset() {
                         tracing::info!("store reachable again; refreshed this machine's presence");
                     }
                     self.valid_until.send_replace(sent + self.ttl);
                     refresh_at = sent + self.ttl / 3;
-                    retry_delay = MIN_RETRY_DELAY;
+                    backoff.reset();
                 }
                 Err(error) if error.is_not_found() => return "expired",
                 Err(error) => {
                     tracing::debug!(%error, "cannot refresh this machine's presence; retrying");
-                    if error.etcd_error().is_none() && !std::mem::replace(&mut is_unreachable, true) {
+                    if error.etcd_error().is_none() && outage_log.allows() {
                         tracing::warn!("store unreachable; the agent leaves this machine's units running");
                     }
-                    refresh_at = Instant::now() + retry_delay;
-                    retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
+                    refresh_at = Instant::now() + backoff.next_delay();
                 }
             }
         }

@@ -9,7 +9,7 @@ use super::forecast::RebootForecast;
 use super::progress::{FORECAST_INTERVAL, ProgressReporter};
 use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, Format};
-use crate::client::{Client, ClientError, GetOptions, KeyWatch, WatchEvent};
+use crate::client::{Backoff, Client, ClientError, GetOptions, KeyWatch, WatchEvent};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::REBOOT;
@@ -17,6 +17,7 @@ use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use crate::reboot::records::RebootRecords;
+use crate::repeats::LogThrottle;
 
 /// Exit status if a machine stays unhealthy after its reboot.
 const ROLLOUT_STOPPED_STATUS: u8 = 2;
@@ -303,26 +304,19 @@ impl RebootWatch {
 pub(super) async fn with_retries<T>(
     operation: impl AsyncFn() -> Result<T, RebootError>,
 ) -> Result<T, Failure> {
-    let (mut refusals, mut reported) = (0, String::new());
-    loop {
-        match operation().await {
-            Ok(response) => return Ok(response),
-            Err(error @ RebootError::NoGroup(_)) => return Err(Failure::new(error)),
-            Err(error) => {
-                refusals +=
-                    usize::from(matches!(&error, RebootError::Store { cause, .. } if cause.is_denied()));
-                if refusals == MAX_REFUSALS {
-                    return Err(Failure::new(error));
-                }
-                let message = error.to_string();
-                if message != reported {
-                    errln!("muster: {message}; still waiting");
-                    reported = message;
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+    let (mut refusals, error_log) = (0, LogThrottle::until_reset());
+    let on_error = |error: RebootError| {
+        refusals += usize::from(matches!(&error, RebootError::Store { cause, .. } if cause.is_denied()));
+        if refusals == MAX_REFUSALS || matches!(error, RebootError::NoGroup(_)) {
+            return Err(Failure::new(error));
         }
-    }
+        let message = error.to_string();
+        if error_log.should_log(&message).is_some() {
+            errln!("muster: {message}; still waiting");
+        }
+        Ok(())
+    };
+    Backoff::new(RETRY_DELAY, 2 * RETRY_DELAY).retry(operation, on_error).await
 }
 
 /// Succeeds only if all machines have rebooted.

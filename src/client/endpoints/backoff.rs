@@ -1,4 +1,4 @@
-//! Exponential backoff with jitter.
+//! Exponential backoff with jitter, and retries that use it.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -7,16 +7,59 @@ use std::time::Duration;
 const INITIAL_DELAY: Duration = Duration::from_millis(100);
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Backoff {
     failures: u32,
+    initial_delay: Duration,
+    max_delay: Duration,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self::up_to(MAX_DELAY)
+    }
 }
 
 impl Backoff {
-    /// Counts a failure and returns the delay before the next attempt. The delay doubles up to `MAX_DELAY`; jitter
+    pub const fn new(initial_delay: Duration, max_delay: Duration) -> Self {
+        Self { failures: 0, initial_delay, max_delay }
+    }
+
+    pub const fn up_to(max_delay: Duration) -> Self {
+        Self::new(INITIAL_DELAY, max_delay)
+    }
+
+    /// Returns a backoff for a key that is refreshed every third of `ttl`. The key must survive an outage of half its TTL,
+    /// which leaves a sixth for the delay and the request.
+    pub fn for_ttl(ttl: Duration) -> Self {
+        Self::up_to((ttl / 7).min(MAX_DELAY))
+    }
+
+    /// Repeats `operation` until it succeeds or `on_error` returns an error.
+    pub async fn retry<T, E, Fatal>(
+        mut self,
+        operation: impl AsyncFn() -> Result<T, E>,
+        mut on_error: impl FnMut(E) -> Result<(), Fatal>,
+    ) -> Result<T, Fatal> {
+        loop {
+            match operation().await {
+                Ok(value) => return Ok(value),
+                Err(error) => on_error(error)?,
+            }
+            self.wait().await;
+        }
+    }
+
+    /// Counts a failure and sleeps until the next attempt is due.
+    pub async fn wait(&mut self) {
+        tokio::time::sleep(self.next_delay()).await;
+    }
+
+    /// Counts a failure and returns the delay before the next attempt. The delay doubles up to the maximum; jitter
     /// removes up to half of it.
     pub fn next_delay(&mut self) -> Duration {
-        let max_delay = INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(self.failures)).min(MAX_DELAY);
+        let max_delay =
+            self.initial_delay.saturating_mul(2_u32.saturating_pow(self.failures)).min(self.max_delay);
         self.failures = self.failures.saturating_add(1);
         jitter(max_delay)
     }
@@ -27,10 +70,13 @@ impl Backoff {
 }
 
 /// Returns a random duration between `full / 2` and `full`, so that clients that failed together do not retry together.
-pub(in crate::client) fn jitter(full: Duration) -> Duration {
-    // A hash map seed is random enough for jitter.
-    let chance = RandomState::new().hash_one(0_u8) % 1000;
-    full / 2 + full.mul_f64(chance as f64 / 2000.0)
+pub fn jitter(full: Duration) -> Duration {
+    full / 2 + full.mul_f64(random_below(1000) as f64 / 2000.0)
+}
+
+pub(super) fn random_below(limit: usize) -> usize {
+    // A hash map seed is random enough for spreading load.
+    RandomState::new().hash_one(0_u8) as usize % limit
 }
 
 #[cfg(test)]
@@ -52,5 +98,14 @@ mod tests {
     fn two_clients_do_not_wait_alike() {
         let waits: Vec<Duration> = (0..20).map(|_| jitter(Duration::from_secs(1))).collect();
         assert!(waits.iter().any(|wait| *wait != waits[0]));
+    }
+
+    #[test]
+    fn retries_for_a_key_with_a_ttl_are_few_and_come_before_it_expires() {
+        let ttl = Duration::from_secs(10);
+        let mut backoff = Backoff::for_ttl(ttl);
+        let delays: Vec<Duration> = (0..430).map(|_| backoff.next_delay()).collect();
+        assert!(delays.iter().sum::<Duration>() > Duration::from_secs(300));
+        assert!(delays.iter().all(|delay| ttl / 3 + ttl / 2 + *delay < ttl));
     }
 }

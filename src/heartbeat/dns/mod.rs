@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use super::mirror::HeartbeatMirror;
 use crate::client::{Client, GetOptions};
 use crate::model::ENGINE_LEASE;
+use crate::repeats::LogThrottle;
 use wildcard::WildcardSocket;
 use zone::Zone;
 
@@ -107,7 +108,7 @@ impl ZoneMirror {
     }
 
     async fn probe_store(&self, client: &Client) -> Infallible {
-        let mut was_reachable = true;
+        let outage_log = LogThrottle::until_reset();
         loop {
             let response = client.get(ENGINE_LEASE, &GetOptions::linearizable()).await;
             // An API error also proves that the store is reachable.
@@ -116,13 +117,14 @@ impl ZoneMirror {
                 *self.last_contact.lock().expect("last contact lock poisoned") = Some(Instant::now());
             }
             match &outage {
-                Some(error) if was_reachable => {
+                Some(error) if outage_log.allows() => {
                     tracing::warn!(%error, "store unreachable; answering DNS queries from cached data")
                 }
-                None if !was_reachable => tracing::info!("store reachable again; DNS data is being updated"),
+                None if outage_log.reset() => {
+                    tracing::info!("store reachable again; DNS data is being updated")
+                }
                 _ => {}
             }
-            was_reachable = outage.is_none();
             tokio::time::sleep(STORE_PROBE_INTERVAL).await;
         }
     }
