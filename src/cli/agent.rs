@@ -54,6 +54,7 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
             info.api = facts::advertised_url(url, &client_settings.endpoints, &info.addresses).await;
         }
         let client = Client::new(&client_settings).map_err(failure_with_causes)?;
+        client.choose_home_endpoint();
         let member_tracker = tokio::spawn(members::track_members(client.clone(), stop.clone()));
         let _member_tracker = AbortOnDropHandle::new(member_tracker);
         let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;

@@ -288,3 +288,20 @@ async fn a_write_waits_a_second_for_a_connection_and_then_goes_on() {
     let elapsed = started.elapsed();
     assert!(elapsed >= Duration::from_millis(900) && elapsed < Duration::from_secs(3), "{elapsed:?}");
 }
+
+#[tokio::test]
+async fn a_daemon_returns_to_its_home_endpoint_once_that_is_healthy() {
+    let health = |status| ScriptedReply::Answer(status, 0, "{}".into());
+    let home = ScriptedServer::start([health(503), health(200)]).await;
+    let members =
+        ScriptedReply::Answer(200, 0, format!(r#"{{"members":[{{"clientURLs":["{}"]}}]}}"#, home.url));
+    let other = ScriptedServer::start([members]).await;
+    let client = client(&[&other.url, &home.url], Duration::from_secs(60));
+    let members = client.with_endpoint(other.url.clone()).members().await.expect("the members");
+    client.endpoints.set_home(1);
+    client.endpoints.record_failure(1);
+    for (members, preferred) in [(&[][..], 0), (&members[..], 0), (&members[..], 1)] {
+        client.return_to_home_endpoint(members).await;
+        assert_eq!(client.endpoints.preferred(), preferred);
+    }
+}

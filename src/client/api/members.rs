@@ -44,8 +44,9 @@ impl Client {
     }
 
     /// Refreshes the endpoint list periodically until the returned handle is dropped, so that a daemon still finds the
-    /// store when all configured endpoints are down. Needs a tokio runtime.
+    /// store when all configured endpoints are down. Also chooses the home endpoint. Needs a tokio runtime.
     pub fn spawn_endpoint_refresh(&self) -> AbortOnDropHandle<()> {
+        self.choose_home_endpoint();
         let client = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
@@ -68,6 +69,7 @@ impl Client {
         let is_usable =
             |url: &Url| url.scheme() == configured.scheme() && (!is_local(url) || is_local(&configured));
         self.endpoints.add_missing(urls.filter(is_usable));
+        self.return_to_home_endpoint(&members).await;
         Ok(members)
     }
 

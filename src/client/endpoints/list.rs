@@ -21,6 +21,8 @@ pub struct Endpoints {
     add_lock: Mutex<()>,
     /// Position of the endpoint that answered last.
     preferred: AtomicUsize,
+    /// Position of the endpoint to return to after a failover; set only in daemons.
+    home: OnceLock<usize>,
 }
 
 #[derive(Debug)]
@@ -37,6 +39,7 @@ impl Endpoints {
             count: AtomicUsize::new(0),
             add_lock: Mutex::new(()),
             preferred: AtomicUsize::new(0),
+            home: OnceLock::new(),
         };
         urls.into_iter().for_each(|url| this.add(url));
         this
@@ -79,6 +82,17 @@ impl Endpoints {
     /// Returns the position of the endpoint to try first.
     pub fn preferred(&self) -> usize {
         self.preferred.load(Ordering::Relaxed)
+    }
+
+    pub fn home(&self) -> Option<usize> {
+        self.home.get().copied()
+    }
+
+    /// Sets the home endpoint and prefers it. Only the first call has an effect.
+    pub fn set_home(&self, position: usize) {
+        if self.home.set(position).is_ok() {
+            self.record_success(position);
+        }
     }
 
     /// Returns all positions in round-robin order, starting with the preferred endpoint.

@@ -2,6 +2,7 @@
 
 pub mod backoff;
 pub mod failover;
+mod home;
 mod list;
 pub mod srv;
 

@@ -1,0 +1,77 @@
+//! Spreads the daemons of all machines over the store's members. Each picks a *home* endpoint and returns to it after a
+//! failover, so that a rolling restart of the members does not leave all connections on one of them.
+
+use std::net::{IpAddr, UdpSocket};
+
+use url::{Host, Url};
+
+use super::backoff::random_below;
+use crate::client::Client;
+use crate::client::response::MemberInfo;
+
+impl Client {
+    /// Makes this client and its clones prefer an endpoint on this machine, or else a random one. Daemons call it before
+    /// their first request; other clients try the endpoints in order.
+    pub fn choose_home_endpoint(&self) {
+        self.endpoints.set_home(choose(&self.endpoints.urls(), is_on_this_machine));
+    }
+
+    /// Prefers the home endpoint again if it is healthy and still one of the `members`.
+    pub(in crate::client) async fn return_to_home_endpoint(&self, members: &[MemberInfo]) {
+        let Some(home) = self.endpoints.home().filter(|home| *home != self.endpoints.preferred()) else {
+            return;
+        };
+        let url = self.endpoints.url(home);
+        let is_member = members
+            .iter()
+            .flat_map(|member| &member.client_urls)
+            .any(|text| Url::parse(text).as_ref() == Ok(url));
+        if is_member && matches!(self.get_raw(url, "/health").await, Ok((200, _))) {
+            self.endpoints.record_success(home);
+        }
+    }
+}
+
+/// Returns the position of a random local URL, or of any URL if none is local.
+fn choose(urls: &[Url], is_local: impl Fn(&Url) -> bool) -> usize {
+    let local: Vec<usize> = (0..urls.len()).filter(|position| is_local(&urls[*position])).collect();
+    if local.is_empty() { random_below(urls.len()) } else { local[random_below(local.len())] }
+}
+
+/// Uses neither DNS, which may block, nor netlink, which some of the services may not open.
+fn is_on_this_machine(url: &Url) -> bool {
+    // Connecting a UDP socket sends nothing. The kernel picks the destination as the source only for its own addresses.
+    let is_own = |any: IpAddr, address: IpAddr| {
+        let source = UdpSocket::bind((any, 0)).and_then(|socket| {
+            socket.connect((address, url.port_or_known_default().unwrap_or_default()))?;
+            socket.local_addr()
+        });
+        address.is_loopback() || source.is_ok_and(|source| source.ip() == address)
+    };
+    match url.host() {
+        Some(Host::Ipv4(address)) => is_own([0_u8; 4].into(), address.into()),
+        Some(Host::Ipv6(address)) => is_own([0_u8; 16].into(), address.into()),
+        Some(Host::Domain(name)) => {
+            let hostname = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_lowercase();
+            name == "localhost" || name.split('.').next() == hostname.split('.').next()
+        }
+        None => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn daemons_use_all_members_unless_one_is_local() {
+        let urls = ["http://a", "http://b", "http://c"].map(|url| Url::parse(url).unwrap());
+        let chosen = |local| -> BTreeSet<usize> {
+            (0..1000).map(|_| choose(&urls, |url| url.host_str() == Some(local))).collect()
+        };
+        assert_eq!(chosen("elsewhere"), BTreeSet::from([0, 1, 2]));
+        assert_eq!(chosen("b"), BTreeSet::from([1]));
+    }
+}
