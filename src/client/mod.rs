@@ -93,7 +93,7 @@ pub struct Client {
     denials: Arc<LogThrottle<String>>,
     /// Set once the store is known to lack the batch API.
     batch_unsupported: Arc<AtomicBool>,
-    /// Idle time after which a watch replaces its long poll. Jitter shortens it by up to half.
+    /// Idle time after which a watch replaces its long poll. A random margin lets the server end the poll first.
     poll_renewal_interval: Duration,
 }
 

@@ -184,7 +184,7 @@ async fn a_watch_from_now_learns_the_index_first_so_that_a_broken_poll_skips_not
     .await;
     let mut watch = client(&[&server.url], LIMIT).watch("/k", true, None);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 12);
-    let poll = "GET /v2/keys/k?burst=true&recursive=true&wait=true&waitIndex=10";
+    let poll = "GET /v2/keys/k?burst=true&idleTimeout=50&recursive=true&wait=true&waitIndex=10";
     assert_eq!(
         server.requests(),
         ["GET /v2/keys/k?quorum=true&recursive=false&sorted=false", poll, poll, poll]
@@ -201,7 +201,10 @@ async fn a_watch_goes_on_at_another_endpoint_behind_its_last_event() {
     let mut watch = client(&[&first.url, &second.url], LIMIT).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 5);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 8);
-    assert_eq!(second.requests(), ["GET /v2/keys/k?burst=true&recursive=false&wait=true&waitIndex=6"]);
+    assert_eq!(
+        second.requests(),
+        ["GET /v2/keys/k?burst=true&idleTimeout=50&recursive=false&wait=true&waitIndex=6"]
+    );
 }
 
 #[tokio::test]
@@ -304,4 +307,13 @@ async fn a_daemon_returns_to_its_home_endpoint_once_that_is_healthy() {
         client.return_to_home_endpoint(members).await;
         assert_eq!(client.endpoints.preferred(), preferred);
     }
+}
+
+#[tokio::test]
+async fn an_idle_event_advances_the_watch_and_is_not_reported() {
+    let idle = ScriptedReply::Answer(200, 4, r#"{"action":"idle","node":{"modifiedIndex":70}}"#.into());
+    let server = ScriptedServer::start([idle, event(80)]).await;
+    let mut watch = client(&[&server.url], Duration::from_secs(60)).watch("/k", false, Some(4));
+    assert_eq!(watch.next().await.expect("an event").node.modified_index, 80);
+    assert!(matches!(&server.requests()[..], [_, second] if second.ends_with("waitIndex=71")));
 }

@@ -445,3 +445,20 @@ fn what_a_client_sends_ahead_is_answered_after_the_watch() {
         assert_eq!(connection.read_body("GET", head).expect("its body").status, status);
     }
 }
+
+#[test]
+fn an_idle_poll_ends_with_an_index_and_its_connection_serves_the_next_poll() {
+    let cluster = Cluster::start(1, &[]);
+    let node = &cluster.nodes[0];
+    let unrelated = node.request("PUT", "/v2/keys/other", Some("value=1")).index();
+    let mut connection = Connection::open_within(&node.url(), LIMIT).expect("a connection");
+    let mut poll = |from: u64| {
+        let target = format!("/v2/keys/quiet?wait=true&idleTimeout=1&waitIndex={from}");
+        connection.request("GET", &target, None).expect("a response").json()
+    };
+    let idle = poll(unrelated);
+    let index = idle["node"]["modifiedIndex"].as_u64().expect("an index");
+    assert!(idle["action"] == "idle" && index >= unrelated, "{idle}");
+    node.request("PUT", "/v2/keys/quiet", Some("value=new"));
+    assert_eq!(poll(index + 1)["node"]["value"], "new");
+}

@@ -6,7 +6,10 @@
 //! That history is finite. An idle watch on a busy store would fall out of it and fail at the next reconnect. An idle
 //! poll is therefore replaced periodically by one with a higher index.
 //!
-//! The safe index is the one in the old poll's response headers, at which the server began to wait. The server sends
+//! Muster ends an idle poll on request and reports a safe index, so the next poll reuses the connection. etcd and Muster
+//! 0.1 do not, and the client opens a second connection a little later.
+//!
+//! The safe index is then the one in the old poll's response headers, at which the server began to wait. The server sends
 //! older matching events right after the headers, so a poll that stayed idle for [`POLL_RENEWAL_INTERVAL`] had none. The
 //! old poll stays open until the new one is accepted, which shows that server and network were still working.
 
@@ -26,8 +29,10 @@ use crate::client::options::GetOptions;
 use crate::client::request::{EndpointRequest, HttpReply, RequestFailure, header_number};
 use crate::client::response::WatchEvent;
 
-/// Idle time after which a long poll is replaced.
-pub const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+/// Idle time after which a long poll is replaced. Shorter than the 60 s after which many proxies close it.
+pub const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(50);
+/// Action of the pseudo-event with which Muster ends an idle poll.
+const IDLE_ACTION: &str = "idle";
 /// Time for which a long poll must stay open before the retry backoff is reset.
 const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
@@ -109,6 +114,9 @@ impl KeyWatch {
         loop {
             if let Some(event) = self.buffered_events.pop_front() {
                 self.position.after = self.position.after.max(Some(event.node.modified_index));
+                if event.action == IDLE_ACTION {
+                    continue;
+                }
                 return Ok(event);
             }
             self.buffered_events = self.poll().await?;
@@ -223,6 +231,7 @@ impl WatchSpec {
             Some(poll) => poll,
             None => self.open_poll(Some(after), &mut watch_position.cluster, position).await?,
         };
+        let interval = self.client.poll_renewal_interval;
         loop {
             let accepted_at = poll.accepted_at;
             let mut events = Box::pin(read_events(poll.response, endpoint));
@@ -231,7 +240,7 @@ impl WatchSpec {
                     outcome = &mut events => return outcome,
                     // Another request failed at this endpoint, so it may never deliver the event.
                     _ = failures.changed() => return Err(RequestFailure::poll_ended().into()),
-                    () = sleep(jitter(self.client.poll_renewal_interval)) => {}
+                    () = sleep(interval + jitter(interval / 4)) => {}
                 }
                 let next_index = after.max(accepted_at);
                 let renewed = tokio::select! {
@@ -274,8 +283,12 @@ impl WatchSpec {
     ) -> Result<AcceptedPoll, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let wait_index = after.map_or(0, |after| after.saturating_add(1));
-        // With `burst`, Muster returns all available events at once. etcd ignores the parameter.
-        let query = format!("burst=true&recursive={}&wait=true&waitIndex={wait_index}", self.recursive);
+        // With `burst`, Muster returns all available events at once. etcd ignores it and `idleTimeout`.
+        let idle_seconds = POLL_RENEWAL_INTERVAL.as_secs();
+        let query = format!(
+            "burst=true&idleTimeout={idle_seconds}&recursive={}&wait=true&waitIndex={wait_index}",
+            self.recursive
+        );
         let request = EndpointRequest::for_key(Method::GET, &self.key, query, None);
         let timeout = self.client.timeout;
         let response = tokio::time::timeout(timeout, request.send(&self.client.watch_http, endpoint))

@@ -1,14 +1,15 @@
 //! Response bodies that bypass hyper. A handler attaches one to its response, and the connection task writes it.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use super::authorization::Authorization;
 use crate::store::{LargeResponse, Subscription};
 
 /// A body that is written directly to the socket after hyper has sent the headers.
 pub enum DeferredBody {
-    /// Watch events, sent while the authorization stays valid.
-    Watch(Subscription, Authorization),
+    /// Watch events, sent while the authorization stays valid and until the idle timeout, if any.
+    Watch(Subscription, Authorization, Option<Duration>),
     /// A body that is rendered while it is sent.
     Large(Box<LargeResponse>),
 }

@@ -118,6 +118,12 @@ impl EventQueue {
         .await
     }
 
+    /// Whether [`Self::next`] would wait.
+    pub fn is_idle(&self) -> bool {
+        let state = self.state();
+        state.queue.is_empty() && state.end.is_none()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.state().queue.is_empty()
     }

@@ -106,6 +106,14 @@ impl Subscription {
         self.next > after && self.next <= until
     }
 
+    /// Returns the index up to which all matching events have been taken, or `None` if more are pending.
+    pub fn idle_index(&self) -> Option<u64> {
+        // Events are published under this lock, so none is counted but not yet queued.
+        let _state = self.hub.state();
+        let is_idle = matches!(self.stage, SubscriptionStage::Live(_)) && self.queue.is_idle();
+        is_idle.then(|| self.hub.published_index.load(Ordering::Relaxed).max(self.next - 1))
+    }
+
     /// Whether the event just taken completes the watch.
     pub fn is_satisfied(&self) -> bool {
         match self.mode {

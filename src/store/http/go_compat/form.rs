@@ -43,6 +43,7 @@ fields! {
     WAIT_INDEX = "waitIndex", "First index to watch.";
     STREAM = "stream", "Keeps the watch open after the first event.";
     BURST = "burst", "Muster extension: the watch also returns all queued events.";
+    IDLE_TIMEOUT = "idleTimeout", "Muster extension: seconds without an event after which a long poll ends.";
     TO = "to", "Target of a leadership transfer.";
     FORCE = "force", "Removes a member even if the quorum is lost.";
     SIZE = "size", "How many members a cluster will have.";

@@ -1,5 +1,7 @@
 //! Parameters of `/v2/keys`. They are validated for every method, in etcd's order, and the first error is returned.
 
+use std::time::Duration;
+
 use warp::http::Method;
 
 use crate::keyspace::Ttl;
@@ -34,6 +36,8 @@ pub struct KeyRequestParams {
     pub stream: bool,
     /// Ends the watch after the first event and any that are already queued.
     pub burst: bool,
+    /// Time without an event after which a long poll ends with an `idle` event.
+    pub idle_timeout: Option<Duration>,
 }
 
 impl KeyRequestParams {
@@ -95,6 +99,9 @@ impl KeyRequestParams {
             stream,
             // Any value is accepted, because etcd ignores this parameter.
             burst: form.get(FormField::BURST) == Some(b"true"),
+            idle_timeout: Some(index(FormField::IDLE_TIMEOUT)?)
+                .filter(|seconds| *seconds > 0 && !stream)
+                .map(Duration::from_secs),
         })
     }
 

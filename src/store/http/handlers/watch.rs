@@ -31,6 +31,10 @@ pub fn handle(
     let indexes = IndexHeaders { etcd: subscription.index, raft, term };
     let mut response = Response::new(Bytes::new().into());
     response::set_keys_headers(response.headers_mut(), api.store.node().identity().cluster, indexes);
-    response.extensions_mut().insert(DeferredBodySlot::new(DeferredBody::Watch(subscription, authorization)));
+    response.extensions_mut().insert(DeferredBodySlot::new(DeferredBody::Watch(
+        subscription,
+        authorization,
+        params.idle_timeout,
+    )));
     Ok(response)
 }

@@ -138,8 +138,9 @@ async fn serve_requests(
         };
         let (store, DeferredResponse { body, framing }) = (router.store(), deferred);
         let result = match body {
-            DeferredBody::Watch(subscription, authorization) => {
-                let watch = watch_stream::WatchResponse { subscription, authorization, framing };
+            DeferredBody::Watch(subscription, authorization, idle_timeout) => {
+                let watch =
+                    watch_stream::WatchResponse { subscription, authorization, idle_timeout, framing };
                 let writing =
                     watch_stream::stream_events(stream, peer, watch, rest, store.clone(), stop.clone());
                 AbortOnDropHandle::new(store.runtimes().watchers.spawn(writing)).await

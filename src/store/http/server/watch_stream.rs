@@ -3,10 +3,11 @@
 
 use std::io::{self, IoSlice, Write};
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Sleep;
 use tokio_util::bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +28,7 @@ pub struct WatchResponse {
     pub subscription: Subscription,
     /// The watch ends when this authorization becomes invalid.
     pub authorization: Authorization,
+    pub idle_timeout: Option<Duration>,
     pub framing: Framing,
 }
 
@@ -40,7 +42,9 @@ pub async fn stream_events(
     store: Arc<Store>,
     stop: CancellationToken,
 ) -> Option<(MaybeTlsStream, Bytes)> {
-    let WatchResponse { mut subscription, mut authorization, framing } = watch;
+    let WatchResponse { mut subscription, mut authorization, idle_timeout, framing } = watch;
+    // Boxed, so that a watch without a timeout holds no timer.
+    let mut idle_timer = idle_timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
     let mut cancelled = pin!(stop.cancelled());
     let ended = loop {
         if subscription.is_behind() && store.advance_watch(&mut subscription).is_err() {
@@ -62,7 +66,7 @@ pub async fn stream_events(
                 let _ = finish_body(&mut stream, framing).await;
                 return None;
             }
-            queued = subscription.next() => match queued {
+            queued = next_or_idle(&mut subscription, &mut idle_timer) => match queued {
                 Ok(queued) => {
                     let last = subscription.is_satisfied();
                     if let Err(error) = send_event(&mut stream, framing, &queued, last).await {
@@ -97,6 +101,26 @@ pub async fn stream_events(
         }
     }
     Some((stream, pipelined.into()))
+}
+
+/// Waits for the next event. If `idle_timer` fires first, returns an `idle` event with the index up to which the watch
+/// has missed nothing, so that the client can poll again on the same connection.
+async fn next_or_idle(
+    subscription: &mut Subscription,
+    idle_timer: &mut Option<Pin<Box<Sleep>>>,
+) -> Result<QueuedEvent, WatchEndReason> {
+    if let Some(timer) = idle_timer {
+        tokio::select! {
+            biased;
+            queued = subscription.next() => return queued,
+            () = timer => {}
+        }
+        if let Some(index) = subscription.idle_index() {
+            let line = format!("{{\"action\":\"idle\",\"node\":{{\"modifiedIndex\":{index}}}}}\n");
+            return Ok(QueuedEvent { index, line: EventText::Encoded(line.into()) });
+        }
+    }
+    subscription.next().await
 }
 
 /// Ends the body without an event.
