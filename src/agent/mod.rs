@@ -48,10 +48,10 @@ use crate::model::machine::MachineInfo;
 use crate::schedule::{Engine, StoreReachability};
 use crate::systemd::{Systemd, notify};
 
-use driver::{DriverContext, UnitDriver};
+use driver::{DriverContext, LostHeartbeats, UnitDriver};
 use executions::RunExecutor;
 use files::{AgentFileError, AgentFiles};
-use heartbeats::{LostHeartbeats, UnitHeartbeatSender};
+use heartbeats::UnitHeartbeatSender;
 pub use metrics::AgentMetrics;
 use presence::{MachinePresence, UnitStates};
 use saved_units::SavedUnits;

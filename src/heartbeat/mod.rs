@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod mirror;
 pub mod probe;
 pub mod render;
+pub(crate) mod rounds;
 pub mod sender;
 pub mod statistics;
 pub mod supervise;

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
 use super::probe::HealthMonitor;
+use super::rounds::{HeartbeatRounds, run_rounds};
 use super::sender::{HeartbeatOutcome, HeartbeatSender};
 use super::statistics::HeartbeatStatistics;
 use crate::ids::UnitName;
 use crate::repeats::LogThrottle;
-use crate::systemd::{BusError, Systemd, UnitChange, UnitStatus};
+use crate::systemd::{BusError, Systemd, UnitStatus};
 
 /// Time allowed for the last store requests before the process exits. A first beat takes two requests.
 pub const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -23,6 +23,13 @@ pub enum UnitHealth {
     Stopped,
     /// The unit is failing or in transition: the heartbeat expires unless it recovers.
     Unhealthy,
+}
+
+impl UnitHealth {
+    /// Combines systemd's view with the result of the unit's health checks.
+    pub fn with_checks(self, checks_pass: bool) -> Self {
+        if self == Self::Healthy && !checks_pass { Self::Unhealthy } else { self }
+    }
 }
 
 /// Classifies a systemd active state (systemd(1)). A failed unit does not count as stopped.
@@ -109,21 +116,45 @@ pub async fn supervise_unit(
     reporter: &mut HeartbeatReporter,
     systemd: &Systemd,
     unit: &UnitName,
-    mut health: Option<HealthMonitor>,
+    health: Option<HealthMonitor>,
 ) {
-    let mut changes = systemd.changes();
-    let (mut statistics, epoch) = (HeartbeatStatistics::default(), Instant::now());
-    let ttl = 3 * reporter.interval();
-    let mut last = None;
-    let mut ended = false;
-    loop {
+    let (statistics, epoch) = (HeartbeatStatistics::default(), Instant::now());
+    let mut supervised = SupervisedUnit {
+        reporter,
+        systemd,
+        unit,
+        health,
+        statistics,
+        epoch,
+        last_state: None,
+        is_key_deleted: false,
+    };
+    match run_rounds(&mut supervised, systemd, std::slice::from_ref(unit)).await {}
+}
+
+struct SupervisedUnit<'a> {
+    reporter: &'a mut HeartbeatReporter,
+    systemd: &'a Systemd,
+    unit: &'a UnitName,
+    health: Option<HealthMonitor>,
+    statistics: HeartbeatStatistics,
+    epoch: Instant,
+    /// Active state in the previous round, or the error from reading it.
+    last_state: Option<Result<String, String>>,
+    is_key_deleted: bool,
+}
+
+impl HeartbeatRounds for SupervisedUnit<'_> {
+    async fn run_round(&mut self) -> Instant {
+        let Self { reporter, systemd, unit, health, statistics, epoch, last_state, is_key_deleted } = self;
+        let ttl = 3 * reporter.interval();
         let status = read_unit_status(systemd, unit).await;
         let main_pid = status.as_ref().ok().and_then(|status| status.main_pid);
         if status.is_ok() {
             reporter.sender.set_pid(main_pid);
         }
         let active_state = status.map(|status| status.active);
-        if last.as_ref() != Some(&active_state) {
+        if last_state.as_ref() != Some(&active_state) {
             match &active_state {
                 Ok(active) => tracing::info!(%unit, state = %active, "supervised unit changed state"),
                 Err(error) => {
@@ -133,10 +164,8 @@ pub async fn supervise_unit(
         }
         // If systemd does not respond, the heartbeat is left to expire.
         let is_healthy = health.as_ref().is_none_or(HealthMonitor::is_healthy);
-        let verdict = match active_state.as_deref().map_or(UnitHealth::Unhealthy, unit_health) {
-            UnitHealth::Healthy if !is_healthy => UnitHealth::Unhealthy,
-            verdict => verdict,
-        };
+        let verdict =
+            active_state.as_deref().map_or(UnitHealth::Unhealthy, unit_health).with_checks(is_healthy);
         let time = epoch.elapsed();
         statistics.observe(verdict == UnitHealth::Healthy, main_pid, ttl, time);
         let text = if statistics.is_publish_due(time) { status_text(systemd, unit).await } else { None };
@@ -144,25 +173,17 @@ pub async fn supervise_unit(
         reporter.sender.set_status(counts, text);
         match verdict {
             UnitHealth::Healthy => reporter.beat().await,
-            UnitHealth::Stopped if !ended => ended = reporter.stop().await,
-            UnitHealth::Unhealthy if !is_healthy => reporter.shorten_ttl(unhealthy_for(&health)).await,
+            UnitHealth::Stopped if !*is_key_deleted => *is_key_deleted = reporter.stop().await,
+            UnitHealth::Unhealthy if !is_healthy => reporter.shorten_ttl(unhealthy_for(health)).await,
             UnitHealth::Stopped | UnitHealth::Unhealthy => {}
         }
-        ended &= verdict == UnitHealth::Stopped;
-        last = Some(active_state);
-        let next = tokio::time::sleep_until(epoch + time + reporter.interval());
-        tokio::pin!(next);
-        loop {
-            tokio::select! {
-                () = &mut next => break,
-                () = health_changed(&mut health) => break,
-                change = changes.recv() => match change {
-                    Ok(UnitChange::Unit(name)) if name != *unit => {}
-                    Ok(_) | Err(RecvError::Lagged(_)) => break,
-                    Err(RecvError::Closed) => next.as_mut().await,
-                },
-            }
-        }
+        *is_key_deleted &= verdict == UnitHealth::Stopped;
+        *last_state = Some(active_state);
+        *epoch + time + reporter.interval()
+    }
+
+    async fn changed(&mut self) {
+        health_changed(&mut self.health).await;
     }
 }
 

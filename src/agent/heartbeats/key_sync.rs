@@ -1,9 +1,10 @@
 //! Computes the writes that bring this machine's heartbeat keys up to date. Does no I/O.
 //!
 //! A heartbeat whose TTL equals the presence TTL lives in the machine's directory and needs no refresh while the service
-//! is healthy. It gets a TTL of its own when the service becomes unhealthy.
+//! is healthy. It gets a TTL of its own when the service becomes unhealthy. Times are offsets on a monotonic clock.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::client::{DeleteOptions, PutOptions, WriteOp};
 use crate::heartbeat::supervise::UnitHealth;
@@ -16,9 +17,15 @@ pub struct DesiredHeartbeat {
     /// Seconds without a beat after which the heartbeat is lost.
     pub ttl: u64,
     pub unhealthy_seconds: u64,
-    /// Whether the key has its own TTL and must be refreshed in every round. Otherwise it expires with the machine's
+    /// Whether the key has its own TTL and must be refreshed periodically. Otherwise it expires with the machine's
     /// directory.
     pub has_own_ttl: bool,
+}
+
+impl DesiredHeartbeat {
+    pub fn refresh_interval(&self) -> Duration {
+        Duration::from_secs(self.ttl) / 3
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +33,8 @@ struct StoredHeartbeat {
     value: String,
     /// The TTL that was last written, in seconds.
     ttl: Option<u64>,
+    /// Time at which the last write was sent; `None` if it failed or came from an earlier agent.
+    written_at: Option<Duration>,
 }
 
 /// Last known state of this machine's heartbeat keys in the store.
@@ -36,7 +45,7 @@ pub struct HeartbeatKeys {
 
 impl HeartbeatKeys {
     /// Returns the writes that make the store match `wanted`.
-    pub fn plan_writes(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Vec<WriteOp> {
+    pub fn plan_writes(&self, wanted: &BTreeMap<String, DesiredHeartbeat>, now: Duration) -> Vec<WriteOp> {
         let mut writes = Vec::new();
         for (key, entry) in wanted {
             let stored = self.known.get(key);
@@ -50,7 +59,10 @@ impl HeartbeatKeys {
                 (UnitHealth::Healthy, Some(stored))
                     if stored.value == entry.value && stored.ttl.is_some() == entry.has_own_ttl =>
                 {
-                    entry.has_own_ttl.then(|| refresh(entry.ttl))
+                    // Keys that are nearly due join this batch, so that they need no round of their own.
+                    let is_fresh = stored.ttl == Some(entry.ttl)
+                        && stored.written_at.is_some_and(|at| now < at + entry.refresh_interval() / 4 * 3);
+                    (entry.has_own_ttl && !is_fresh).then(|| refresh(entry.ttl))
                 }
                 (UnitHealth::Healthy, _) => Some(PutOptions {
                     value: Some(entry.value.clone()),
@@ -76,15 +88,37 @@ impl HeartbeatKeys {
         writes
     }
 
+    /// Returns the time at which the next refresh is due, if any key needs refreshes.
+    pub fn next_refresh(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Option<Duration> {
+        let refreshed =
+            wanted.iter().filter(|(_, entry)| entry.has_own_ttl && entry.health == UnitHealth::Healthy);
+        refreshed
+            .filter_map(|(key, entry)| Some(self.known.get(key)?.written_at? + entry.refresh_interval()))
+            .min()
+    }
+
+    /// Records a write that may or may not have been applied.
+    pub fn record_failure(&mut self, write: &WriteOp) {
+        let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
+        if let Some(stored) = self.known.get_mut(key) {
+            stored.written_at = None;
+        }
+    }
+
     /// Records a successful write.
-    pub fn record_write(&mut self, write: &WriteOp) {
+    pub fn record_write(&mut self, write: &WriteOp, sent_at: Duration) {
         match write {
             WriteOp::Put(key, options) => match &options.value {
                 Some(value) => {
-                    let stored = StoredHeartbeat { value: value.clone(), ttl: options.ttl };
+                    let stored =
+                        StoredHeartbeat { value: value.clone(), ttl: options.ttl, written_at: Some(sent_at) };
                     self.known.insert(key.clone(), stored);
                 }
-                None => self.known.get_mut(key).into_iter().for_each(|stored| stored.ttl = options.ttl),
+                None => {
+                    if let Some(stored) = self.known.get_mut(key) {
+                        (stored.ttl, stored.written_at) = (options.ttl, Some(sent_at));
+                    }
+                }
             },
             WriteOp::Delete(key, _) => drop(self.known.remove(key)),
         }
@@ -99,14 +133,19 @@ impl HeartbeatKeys {
     /// Replaces the cached keys with those read from the store. Their TTLs are unknown, so they are treated as keys
     /// without a TTL.
     pub fn load(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
-        self.known =
-            keys.into_iter().map(|(key, value)| (key, StoredHeartbeat { value, ttl: None })).collect();
+        self.known = keys
+            .into_iter()
+            .map(|(key, value)| (key, StoredHeartbeat { value, ttl: None, written_at: None }))
+            .collect();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A time at which keys written at time zero are due.
+    const LATER: Duration = Duration::from_secs(4);
 
     fn entry(verdict: UnitHealth, value: &str, is_mortal: bool) -> DesiredHeartbeat {
         DesiredHeartbeat {
@@ -122,8 +161,8 @@ mod tests {
     fn round(keys: &mut HeartbeatKeys, entry: Option<DesiredHeartbeat>) -> String {
         let wanted: BTreeMap<String, DesiredHeartbeat> =
             entry.into_iter().map(|entry| ("k".into(), entry)).collect();
-        let writes = keys.plan_writes(&wanted);
-        writes.iter().for_each(|write| keys.record_write(write));
+        let writes = keys.plan_writes(&wanted, LATER);
+        writes.iter().for_each(|write| keys.record_write(write, Duration::ZERO));
         let told = writes.iter().map(|write| match write {
             WriteOp::Put(_, options) => {
                 format!("{}{:?}", options.value.as_deref().unwrap_or("refresh "), options.ttl)
@@ -177,13 +216,29 @@ mod tests {
     fn what_has_expired_is_written_anew() {
         let mut keys = HeartbeatKeys::default();
         let wanted = BTreeMap::from([("k".to_string(), entry(UnitHealth::Healthy, "a", true))]);
-        keys.plan_writes(&wanted).iter().for_each(|write| keys.record_write(write));
-        let refresh = keys.plan_writes(&wanted);
+        keys.plan_writes(&wanted, LATER).iter().for_each(|write| keys.record_write(write, Duration::ZERO));
+        let refresh = keys.plan_writes(&wanted, LATER);
         keys.record_missing(&refresh[0]);
         assert!(
-            matches!(&keys.plan_writes(&wanted)[..], [WriteOp::Put(_, options)] if options.value.is_some())
+            matches!(&keys.plan_writes(&wanted, LATER)[..], [WriteOp::Put(_, options)] if options.value.is_some())
         );
         keys.load([]);
-        assert_eq!(keys.plan_writes(&BTreeMap::new()), []);
+        assert_eq!(keys.plan_writes(&BTreeMap::new(), LATER), []);
+    }
+
+    #[test]
+    fn starting_300_units_one_by_one_writes_each_heartbeat_once() {
+        let (mut keys, mut wanted, mut count) = (HeartbeatKeys::default(), BTreeMap::new(), 0);
+        for number in 0..300 {
+            let now = Duration::from_millis(number);
+            wanted.insert(number.to_string(), entry(UnitHealth::Healthy, "a", true));
+            for write in keys.plan_writes(&wanted, now) {
+                keys.record_write(&write, now);
+                count += 1;
+            }
+        }
+        let due = Duration::from_secs(10) / 3;
+        assert_eq!((count, keys.next_refresh(&wanted)), (300, Some(due)));
+        assert_eq!(keys.plan_writes(&wanted, due).len(), 300, "one batch refreshes all");
     }
 }

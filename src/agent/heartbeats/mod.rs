@@ -4,21 +4,19 @@ mod key_sync;
 mod run_history;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use futures_util::future::select_all;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::chain::format_error_chain;
 use crate::claim::IdClaim;
-use crate::client::Client;
+use crate::client::{Backoff, Client};
 use crate::clock::wall_time;
 use crate::config::AgentSettings;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
+use crate::heartbeat::rounds::{HeartbeatRounds, any_health_changed, run_rounds};
 use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{self, FINAL_REQUEST_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
@@ -32,36 +30,17 @@ use crate::model::options::UnitOptions;
 use crate::model::unit::UnitState;
 use crate::model::{self, RecordTime};
 use crate::schedule::first_seen::FirstSeenTracker;
-use crate::systemd::{Bus, Systemd, UnitChange};
+use crate::systemd::{Bus, Systemd};
 
-use super::driver::DriverContext;
+use super::driver::{DriverContext, LostHeartbeat, LostHeartbeats};
 use super::files::AgentFiles;
 use super::presence::UnitStates;
 use super::report;
 use key_sync::{DesiredHeartbeat, HeartbeatKeys};
 use run_history::{RunHistory, UnitRun};
 
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Longest time between rounds, as a fallback for missed change notifications.
 const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
-pub type LostHeartbeats = BTreeMap<UnitName, LostHeartbeat>;
-
-/// A lost heartbeat. It is detected locally, so detection works without the store.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LostHeartbeat {
-    pub on_lost: OnHeartbeatLost,
-    /// Time at which the unit became unhealthy.
-    pub since: RecordTime,
-}
-
-pub async fn losses_changed(losses: &mut watch::Receiver<LostHeartbeats>) {
-    if losses.changed().await.is_err() {
-        // The sender is gone: the agent is shutting down.
-        std::future::pending::<()>().await;
-    }
-}
 
 pub struct UnitHeartbeatSender {
     client: Client,
@@ -147,78 +126,24 @@ impl UnitHeartbeatSender {
 
     /// Sends heartbeats until the future `other` completes. If the machine is shutting down, the keys are then deleted.
     /// Otherwise they stay for a restarted agent to take over.
-    pub async fn run_until<T>(mut self, other: impl Future<Output = T>) -> T {
-        let mut keys = HeartbeatKeys::default();
+    pub async fn run_until<T>(self, other: impl Future<Output = T>) -> T {
+        let (systemd, host_units) = (self.systemd.clone(), self.host_units.clone());
+        let (heartbeats, host_states, keys) = Default::default();
+        let backoff = Backoff::for_ttl(self.presence_ttl);
+        let mut rounds =
+            AgentRounds { sender: self, heartbeats, host_states, keys, keys_loaded: false, backoff };
         let ended = tokio::select! {
             ended = other => ended,
-            never = self.run(&mut keys) => match never {},
+            never = run_rounds(&mut rounds, &systemd, &host_units) => match never {},
         };
         let cleanup = async {
-            if self.id_claim.is_valid() && self.systemd.is_shutting_down().await {
-                self.write_keys(&mut keys, &BTreeMap::new()).await;
+            if rounds.sender.id_claim.is_valid() && systemd.is_shutting_down().await {
+                rounds.sender.write_keys(&mut rounds.keys, &BTreeMap::new()).await;
             }
         };
         // If the deletion fails, the keys expire.
         let _ = timeout(FINAL_REQUEST_TIMEOUT, cleanup).await;
         ended
-    }
-
-    async fn run(&mut self, keys: &mut HeartbeatKeys) -> Infallible {
-        let mut heartbeats = UnitHeartbeats::new();
-        let mut changes = self.systemd.changes();
-        let mut host_units = UnitStates::new();
-        // Load the existing keys first: a previous agent may have left some without a TTL.
-        let mut keys_loaded = false;
-        loop {
-            let states = self.states.borrow_and_update().clone();
-            let is_complete = self.load_unit_options(&states, &mut heartbeats).await;
-            host_units = self.host_unit_states(host_units).await;
-            let known = states.iter().chain(&host_units);
-            let mut wanted = BTreeMap::new();
-            let mut next = if is_complete { MAX_ROUND_INTERVAL } else { self.presence_ttl / 3 };
-            for (unit, state) in known {
-                let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
-                let time = self.epoch.elapsed();
-                if heartbeat.statistics.is_publish_due(time) {
-                    heartbeat.status_text = supervise::status_text(&self.systemd, unit).await;
-                }
-                let Some((key, entry)) = self.desired_heartbeat(unit, state, heartbeat, time).await else {
-                    continue;
-                };
-                if entry.has_own_ttl {
-                    next = next.min(Duration::from_secs(entry.ttl) / 3);
-                }
-                wanted.insert(key, entry);
-            }
-            next = next.min(self.detect_losses(&states, &mut heartbeats));
-            // Compute the deadline before the writes, so that their latency is not added to the interval.
-            let mut next = Instant::now() + next;
-            if self.id_claim.is_valid() {
-                keys_loaded = keys_loaded || self.load_keys(keys).await;
-                if !keys_loaded || !self.write_keys(keys, &wanted).await {
-                    next = Instant::now() + RETRY_DELAY;
-                }
-            }
-            let health =
-                heartbeats.values_mut().filter_map(|(_, heartbeat)| heartbeat.as_mut()?.health.as_mut());
-            let health: Vec<_> = health.map(|health| Box::pin(health.changed())).collect();
-            let health = async {
-                match health.is_empty() {
-                    true => std::future::pending().await,
-                    false => drop(select_all(health).await),
-                }
-            };
-            tokio::select! {
-                () = sleep_until(next) => {}
-                () = health => {}
-                () = self.id_claim.changed() => keys_loaded = false,
-                changed = self.states.changed() => if changed.is_err() {
-                    // The sender is gone: the agent is shutting down.
-                    std::future::pending::<()>().await;
-                },
-                () = wait_for_unit_change(&mut changes, &self.host_units) => {}
-            }
-        }
     }
 
     /// Publishes the units that have been unhealthy past their timeout. Returns the time until the next check.
@@ -369,11 +294,7 @@ impl UnitHeartbeatSender {
         {
             self.save_history(unit, heartbeat).await;
         }
-        let verdict = if systemd_health == UnitHealth::Healthy && !is_healthy {
-            UnitHealth::Unhealthy
-        } else {
-            systemd_health
-        };
+        let verdict = systemd_health.with_checks(is_healthy);
         heartbeat.statistics.observe(
             verdict == UnitHealth::Healthy,
             state.main_pid,
@@ -448,20 +369,23 @@ impl UnitHeartbeatSender {
         keys: &mut HeartbeatKeys,
         wanted: &BTreeMap<String, DesiredHeartbeat>,
     ) -> bool {
-        let writes = keys.plan_writes(wanted);
+        // Taken before the writes, so that their latency is not added to the refresh interval.
+        let now = self.epoch.elapsed();
+        let writes = keys.plan_writes(wanted, now);
         if writes.is_empty() {
             return true;
         }
         let mut all_written = true;
         for (write, outcome) in writes.iter().zip(self.client.write_all(&writes).await) {
             match outcome {
-                Ok(_) => keys.record_write(write),
+                Ok(_) => keys.record_write(write, now),
                 Err(error) if error.is_not_found() => {
                     keys.record_missing(write);
                     all_written = false;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot write a unit heartbeat; retrying");
+                    keys.record_failure(write);
                     all_written = false;
                 }
             }
@@ -470,16 +394,62 @@ impl UnitHeartbeatSender {
     }
 }
 
-/// Returns when one of `units` may have changed.
-async fn wait_for_unit_change(
-    changes: &mut tokio::sync::broadcast::Receiver<UnitChange>,
-    units: &[UnitName],
-) {
-    loop {
-        match changes.recv().await {
-            Ok(UnitChange::Unit(unit)) if !units.contains(&unit) => {}
-            Ok(_) | Err(RecvError::Lagged(_)) => return,
-            Err(RecvError::Closed) => std::future::pending().await,
+/// The sender and the state that it carries from one round to the next.
+struct AgentRounds {
+    sender: UnitHeartbeatSender,
+    heartbeats: UnitHeartbeats,
+    host_states: UnitStates,
+    keys: HeartbeatKeys,
+    /// The existing keys are loaded before the first write: a previous agent may have left some without a TTL.
+    keys_loaded: bool,
+    backoff: Backoff,
+}
+
+impl HeartbeatRounds for AgentRounds {
+    async fn run_round(&mut self) -> Instant {
+        let Self { sender, heartbeats, host_states, keys, keys_loaded, backoff } = self;
+        let states = sender.states.borrow_and_update().clone();
+        let is_complete = sender.load_unit_options(&states, heartbeats).await;
+        *host_states = sender.host_unit_states(std::mem::take(host_states)).await;
+        let mut wanted = BTreeMap::new();
+        let mut interval = if is_complete { MAX_ROUND_INTERVAL } else { sender.presence_ttl / 3 };
+        for (unit, state) in states.iter().chain(&*host_states) {
+            let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
+            let time = sender.epoch.elapsed();
+            if heartbeat.statistics.is_publish_due(time) {
+                heartbeat.status_text = supervise::status_text(&sender.systemd, unit).await;
+            }
+            let Some((key, entry)) = sender.desired_heartbeat(unit, state, heartbeat, time).await else {
+                continue;
+            };
+            if entry.has_own_ttl {
+                interval = interval.min(entry.refresh_interval());
+            }
+            wanted.insert(key, entry);
+        }
+        let next = Instant::now() + interval.min(sender.detect_losses(&states, heartbeats));
+        // While the claim is invalid, a retry sends nothing and only notices when the claim is valid again.
+        let is_valid = sender.id_claim.is_valid();
+        *keys_loaded = *keys_loaded || is_valid && sender.load_keys(keys).await;
+        if is_valid && *keys_loaded && sender.write_keys(keys, &wanted).await {
+            backoff.reset();
+            return keys.next_refresh(&wanted).map_or(next, |due| next.min(sender.epoch + due));
+        }
+        // A heartbeat's TTL may be shorter than the presence TTL, on which the backoff is based.
+        next.min(Instant::now() + backoff.next_delay().min(interval / 3))
+    }
+
+    async fn changed(&mut self) {
+        let monitors = self
+            .heartbeats
+            .values_mut()
+            .filter_map(|(_, heartbeat)| heartbeat.as_mut()?.health.as_mut())
+            .collect();
+        tokio::select! {
+            () = any_health_changed(monitors) => {}
+            () = self.sender.id_claim.changed() => self.keys_loaded = false,
+            // An error means that the agent is shutting down.
+            Ok(()) = self.sender.states.changed() => {}
         }
     }
 }

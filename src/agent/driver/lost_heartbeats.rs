@@ -1,0 +1,27 @@
+//! Lost heartbeats, which the heartbeat sender reports to the unit driver.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::watch;
+
+use crate::ids::UnitName;
+use crate::model::RecordTime;
+use crate::model::failure::OnHeartbeatLost;
+
+/// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
+pub type LostHeartbeats = BTreeMap<UnitName, LostHeartbeat>;
+
+/// A lost heartbeat. It is detected locally, so detection works without the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostHeartbeat {
+    pub on_lost: OnHeartbeatLost,
+    /// Time at which the unit became unhealthy.
+    pub since: RecordTime,
+}
+
+pub async fn losses_changed(losses: &mut watch::Receiver<LostHeartbeats>) {
+    if losses.changed().await.is_err() {
+        // The sender is gone: the agent is shutting down.
+        std::future::pending::<()>().await;
+    }
+}

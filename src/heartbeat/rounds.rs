@@ -1,0 +1,57 @@
+//! The loop that sends unit heartbeats, for both the agent and `muster heartbeat --unit`. They differ in where they get
+//! unit states from and in how they write the keys.
+
+use std::convert::Infallible;
+
+use futures_util::future::select_all;
+use tokio::sync::broadcast::{self, error::RecvError};
+use tokio::time::{Instant, sleep_until};
+
+use super::probe::HealthMonitor;
+use crate::ids::UnitName;
+use crate::systemd::{Systemd, UnitChange};
+
+pub(crate) trait HeartbeatRounds {
+    /// Brings the heartbeat keys up to date. Returns the latest time for the next round.
+    async fn run_round(&mut self) -> Instant;
+
+    /// Waits for a change that needs a round and that systemd does not report. Must be cancel-safe.
+    async fn changed(&mut self);
+}
+
+/// Runs a round whenever one is due or one of `units` changes, until the future is dropped.
+pub(crate) async fn run_rounds(
+    rounds: &mut impl HeartbeatRounds,
+    systemd: &Systemd,
+    units: &[UnitName],
+) -> Infallible {
+    let mut changes = systemd.changes();
+    loop {
+        let due = rounds.run_round().await;
+        tokio::select! {
+            () = sleep_until(due) => {}
+            () = rounds.changed() => {}
+            () = wait_for_unit_change(&mut changes, units) => {}
+        }
+    }
+}
+
+/// Waits until one of `monitors` reports a change. Never resolves if there are none.
+pub(crate) async fn any_health_changed(monitors: Vec<&mut HealthMonitor>) {
+    if monitors.is_empty() {
+        return std::future::pending().await;
+    }
+    let changes: Vec<_> = monitors.into_iter().map(|monitor| Box::pin(monitor.changed())).collect();
+    select_all(changes).await;
+}
+
+/// Returns when one of `units` may have changed.
+async fn wait_for_unit_change(changes: &mut broadcast::Receiver<UnitChange>, units: &[UnitName]) {
+    loop {
+        match changes.recv().await {
+            Ok(UnitChange::Unit(unit)) if !units.contains(&unit) => {}
+            Ok(_) | Err(RecvError::Lagged(_)) => return,
+            Err(RecvError::Closed) => std::future::pending().await,
+        }
+    }
+}
