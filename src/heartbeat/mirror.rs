@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::list::{HeartbeatStatus, build_list, parse_status};
-use crate::client::{Client, Mirror};
+use crate::client::{ChangeFeed, ChangedFiles, Client, Mirror};
 use crate::model::heartbeat_record::parse_heartbeat_key;
 use crate::model::tree::DirectoryTree;
 use crate::model::{self, HEARTBEATS, MACHINES, MachineKey};
@@ -11,19 +11,28 @@ use crate::model::{self, HEARTBEATS, MACHINES, MachineKey};
 pub struct HeartbeatMirror {
     heartbeats: Mirror,
     machines: Mirror,
+    /// Opened by the first wait, because a feed that is never read keeps growing.
+    machine_changes: Option<ChangeFeed>,
 }
 
 impl HeartbeatMirror {
     /// Starts mirroring. Must be called inside a tokio runtime.
     pub fn open(client: &Client) -> Self {
-        Self { heartbeats: Mirror::open(client, HEARTBEATS), machines: Mirror::open(client, MACHINES) }
+        Self {
+            heartbeats: Mirror::open(client, HEARTBEATS),
+            machines: Mirror::open(client, MACHINES),
+            machine_changes: None,
+        }
     }
 
-    /// Waits for a possible change. Cancel-safe.
+    /// Waits for a possible change of a heartbeat or a machine's info. Ignores unit states. Cancel-safe.
     pub async fn changed(&mut self) {
-        tokio::select! {
-            () = self.heartbeats.changed() => {}
-            () = self.machines.changed() => {}
+        let feed = self.machine_changes.get_or_insert_with(|| self.machines.change_feed());
+        loop {
+            tokio::select! {
+                () = self.heartbeats.changed() => return,
+                () = self.machines.changed() => if affects_heartbeats(&feed.take()) { return },
+            }
         }
     }
 
@@ -32,6 +41,15 @@ impl HeartbeatMirror {
         self.heartbeats
             .read(|heartbeats| self.machines.read(|machines| reader(heartbeats, machines)))
             .flatten()
+    }
+
+    /// Copies the heartbeats directory and the machines directory. Returns `None` until both have loaded.
+    pub fn copy_without_unit_states(&self) -> Option<(DirectoryTree, DirectoryTree)> {
+        self.read(|heartbeats, machines| {
+            let files = machines.files.iter().filter(|(key, _)| !is_unit_state(key));
+            let files = files.map(|(key, file)| (key.clone(), file.clone())).collect();
+            (heartbeats.clone(), DirectoryTree { files, ..*machines })
+        })
     }
 
     /// Returns the live heartbeats without their remaining TTLs, which a mirror does not know.
@@ -50,5 +68,27 @@ impl HeartbeatMirror {
             }
             build_list(found, &infos, None).heartbeats
         })
+    }
+}
+
+fn affects_heartbeats(changed: &ChangedFiles) -> bool {
+    let ChangedFiles::Files(keys) = changed else { return true };
+    keys.iter().any(|key| !is_unit_state(key))
+}
+
+fn is_unit_state(key: &str) -> bool {
+    matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(_))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unit_states_cause_no_rebuild() {
+        let affects =
+            |name| affects_heartbeats(&ChangedFiles::Files([format!("{MACHINES}/m1/{name}")].into()));
+        assert_eq!(["units/a.service", "beats/a.service", "info"].map(affects), [false, true, true]);
+        assert!(affects_heartbeats(&ChangedFiles::Everything));
     }
 }

@@ -86,7 +86,10 @@ pub async fn serve(
         );
     }
     ready();
-    tokio::join!(zone_mirror.rebuild_on_changes(client), zone_mirror.probe_store(client)).0
+    tokio::select! {
+        failed = zone_mirror.rebuild_on_changes(client) => failed,
+        never = zone_mirror.probe_store(client) => match never {},
+    }
 }
 
 struct ZoneMirror {
@@ -96,14 +99,22 @@ struct ZoneMirror {
 }
 
 impl ZoneMirror {
-    async fn rebuild_on_changes(&self, client: &Client) -> io::Result<Infallible> {
+    async fn rebuild_on_changes(self: &Arc<Self>, client: &Client) -> io::Result<Infallible> {
         let mut mirror = HeartbeatMirror::open(client);
         loop {
             mirror.changed().await;
-            if let Some(zone) = mirror.read(Zone::new) {
-                *self.zone.write().expect("zone lock poisoned") = Some(Arc::new(zone));
+            let started_at = Instant::now();
+            // Build from a copy on another thread, so that queries are answered meanwhile.
+            if let Some((heartbeats, machines)) = mirror.copy_without_unit_states() {
+                let this = self.clone();
+                let rebuild = move || {
+                    let zone = Arc::new(Zone::new(&heartbeats, &machines));
+                    // The previous zone is freed after the lock is released.
+                    let _previous = this.zone.write().expect("zone lock poisoned").replace(zone);
+                };
+                tokio::task::spawn_blocking(rebuild).await?;
             }
-            tokio::time::sleep(CHANGE_BATCH_DELAY).await;
+            tokio::time::sleep(CHANGE_BATCH_DELAY.max(started_at.elapsed())).await;
         }
     }
 

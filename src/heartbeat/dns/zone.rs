@@ -1,6 +1,6 @@
 //! Maps names to services and machines. Names are case-insensitive; nothing else here depends on the DNS protocol.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::ids::MachineId;
@@ -32,7 +32,7 @@ const MAX_LABEL_BYTES: usize = 63;
 /// Snapshot of all service and machine names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
-    services: BTreeMap<String, Vec<ServiceTarget>>,
+    services: BTreeMap<String, BTreeSet<ServiceTarget>>,
     machines: BTreeMap<String, Vec<IpAddr>>,
 }
 
@@ -99,10 +99,7 @@ impl Zone {
             let mut dns_name = vec![short.to_lowercase(), service.to_lowercase()];
             dns_name.dedup();
             for dns_name in dns_name {
-                let targets = zone.services.entry(dns_name).or_default();
-                if !targets.contains(&target) {
-                    targets.push(target.clone());
-                }
+                zone.services.entry(dns_name).or_default().insert(target.clone());
             }
         }
         zone
