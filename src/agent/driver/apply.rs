@@ -18,6 +18,14 @@ use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
 use super::{RETRY_DELAY, SAME_CAUSE_WINDOW_US, UnitDriver};
 
+/// A unit whose file is written but not yet linked.
+struct WrittenUnit<'a> {
+    unit: &'a UnitName,
+    generation: u64,
+    /// Stop timeout of an `OnPartition=stop` unit, in seconds.
+    stop_within: Option<u64>,
+}
+
 impl UnitDriver {
     pub(super) async fn apply_steps(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         let known = desired.keys().chain(self.managed.keys()).chain(&self.needs_reload);
@@ -204,9 +212,9 @@ impl UnitDriver {
                 unit.clone(),
                 ManagedUnit { hash: hash.into(), generation: None, completed, stop_within },
             );
-            written.push((unit, generation, stop_within));
+            written.push(WrittenUnit { unit, generation, stop_within });
         }
-        for (unit, generation, stop_within) in self.link_units(written).await {
+        for WrittenUnit { unit, generation, stop_within } in self.link_units(written).await {
             if to_enable.contains(unit)
                 && let Err(error) = self.context.systemd.enable(&[self.context.files.unit_path(unit)]).await
             {
@@ -249,20 +257,17 @@ impl UnitDriver {
     }
 
     /// Links unit files into systemd. Returns the units for which that succeeded.
-    async fn link_units<'a>(
-        &mut self,
-        written: Vec<(&'a UnitName, u64, Option<u64>)>,
-    ) -> Vec<(&'a UnitName, u64, Option<u64>)> {
+    async fn link_units<'a>(&mut self, written: Vec<WrittenUnit<'a>>) -> Vec<WrittenUnit<'a>> {
         let path_of = |unit: &UnitName| self.context.files.unit_path(unit);
-        let all: Vec<PathBuf> = written.iter().map(|(unit, ..)| path_of(unit)).collect();
+        let all: Vec<PathBuf> = written.iter().map(|written| path_of(written.unit)).collect();
         if all.is_empty() || self.context.systemd.link(&all).await.is_ok() {
             return written;
         }
         // Retry one by one, so that one failure does not block the other units.
         let mut linked = Vec::new();
-        for (unit, generation, stop_within) in written {
+        for WrittenUnit { unit, generation, stop_within } in written {
             match self.context.systemd.link(&[self.context.files.unit_path(unit)]).await {
-                Ok(()) => linked.push((unit, generation, stop_within)),
+                Ok(()) => linked.push(WrittenUnit { unit, generation, stop_within }),
                 Err(error) => self.retry_later(
                     unit.clone(),
                     ProblemKind::from_bus_error(&error),

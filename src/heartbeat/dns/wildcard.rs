@@ -49,6 +49,12 @@ impl ReplySource {
     }
 }
 
+struct ReceivedQuery {
+    query: Vec<u8>,
+    client: SocketAddr,
+    source: ReplySource,
+}
+
 impl WildcardSocket {
     pub fn new(socket: UdpSocket) -> io::Result<Self> {
         match socket.local_addr()? {
@@ -69,12 +75,13 @@ impl WildcardSocket {
     }
 
     async fn answer_next(&self, handler: &impl RequestHandler) -> io::Result<()> {
-        let (query, client, source) = self.0.async_io(Interest::READABLE, || self.receive_query()).await?;
+        let ReceivedQuery { query, client, source } =
+            self.0.async_io(Interest::READABLE, || self.receive_query()).await?;
         let Some(reply) = answer_datagram(handler, query, client).await else { return Ok(()) };
         self.0.async_io(Interest::WRITABLE, || self.send_reply(&reply, client, &source)).await
     }
 
-    fn receive_query(&self) -> io::Result<(Vec<u8>, SocketAddr, ReplySource)> {
+    fn receive_query(&self) -> io::Result<ReceivedQuery> {
         let mut query = [0; MAX_QUERY_BYTES];
         let mut control = nix::cmsg_space!(in6_pktinfo);
         let mut buffers = [IoSliceMut::new(&mut query)];
@@ -92,7 +99,7 @@ impl WildcardSocket {
         let length = received.bytes;
         let (client, source) =
             client.zip(source).ok_or_else(|| io::Error::other("datagram without addresses"))?;
-        Ok((query[..length].to_vec(), client, source))
+        Ok(ReceivedQuery { query: query[..length].to_vec(), client, source })
     }
 
     fn send_reply(&self, reply: &[u8], client: SocketAddr, source: &ReplySource) -> io::Result<()> {
