@@ -13,4 +13,5 @@ mod heartbeat;
 mod kv;
 mod locksmith;
 mod reboot;
+mod reboot_queue;
 mod rights;
