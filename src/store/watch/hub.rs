@@ -1,6 +1,6 @@
 //! Registers watchers and matches events to them. Each node serves its watchers from its own applied state.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
@@ -138,8 +138,7 @@ impl Drop for Subscription {
         let Ok(mut state) = self.hub.state.lock() else { return };
         let Some(watchers) = state.watchers.get_mut(&self.path) else { return };
         // The hub may have removed the watcher after its last event.
-        if let Ok(at) = watchers.binary_search_by_key(&id, |watcher| watcher.id) {
-            watchers.remove(at);
+        if watchers.remove(&id).is_some() {
             self.hub.count.fetch_sub(1, Ordering::Relaxed);
         }
         if watchers.is_empty() {
@@ -171,14 +170,13 @@ pub struct WatcherHub {
 
 #[derive(Debug, Default)]
 struct HubState {
-    /// Watchers by path, each list sorted by id.
-    watchers: HashMap<Arc<[u8]>, Vec<Watcher>>,
+    /// Watchers by path and id. Removing one must be cheap, because all watchers of a path may leave at once.
+    watchers: HashMap<Arc<[u8]>, BTreeMap<u64, Watcher>>,
     last_watcher_id: u64,
 }
 
 #[derive(Debug)]
 struct Watcher {
-    id: u64,
     recursive: bool,
     stream: bool,
     since: u64,
@@ -217,7 +215,7 @@ impl HubState {
     ) {
         let Some(watchers) = self.watchers.get_mut(path) else { return };
         let before = watchers.len();
-        watchers.retain(|watcher| {
+        watchers.retain(|_, watcher| {
             if delivery.event.index < watcher.since || !predicate(watcher) {
                 return true;
             }
@@ -341,8 +339,8 @@ impl WatcherHub {
         let id = state.last_watcher_id;
         let Subscription { recursive, mode, next: since, .. } = *subscription;
         let stream = mode != WatchMode::One;
-        let watcher = Watcher { id, recursive, stream, since, queue: subscription.queue.clone() };
-        state.watchers.entry(subscription.path.clone()).or_default().push(watcher);
+        let watcher = Watcher { recursive, stream, since, queue: subscription.queue.clone() };
+        state.watchers.entry(subscription.path.clone()).or_default().insert(id, watcher);
         self.count.fetch_add(1, Ordering::Relaxed);
         subscription.stage = SubscriptionStage::Live(id);
         Ok(())
@@ -445,7 +443,7 @@ impl WatcherHub {
     /// Unregisters all watchers and ends their queues with `end`.
     fn end_all(&self, end: WatchEndReason, mut state: MutexGuard<'_, HubState>) {
         let mut wake = Vec::new();
-        for watcher in state.watchers.drain().flat_map(|(_, watchers)| watchers) {
+        for watcher in state.watchers.drain().flat_map(|(_, watchers)| watchers.into_values()) {
             wake.extend(watcher.queue.end(end));
         }
         self.count.store(0, Ordering::Relaxed);
@@ -756,5 +754,19 @@ mod tests {
         assert!(good.skipped_by_snapshot());
         assert_eq!(take(&mut slow), Some(Ok(2)));
         assert!(!slow.skipped_by_snapshot(), "it had not even heard what it could");
+    }
+
+    #[test]
+    fn removing_a_watcher_moves_few_others_in_memory() {
+        let f = Fixture { hub: Arc::new(WatcherHub::new(2000)), ..Fixture::new() };
+        let mut watches: Vec<_> = (0..2000).map(|_| f.watch("/a", false, false, None)).collect();
+        let addresses = || -> Vec<*const Watcher> {
+            f.hub.state().watchers[&b"/a"[..]].values().map(std::ptr::from_ref).collect()
+        };
+        let before = addresses();
+        drop(watches.remove(0));
+        let moved = before[1..].iter().zip(addresses()).filter(|(old, new)| **old != *new).count();
+        assert!(moved < 100, "{moved} watchers moved");
+        assert_eq!(f.hub.watcher_count(), 1999);
     }
 }
