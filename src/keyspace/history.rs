@@ -9,13 +9,13 @@ use super::{KeyError, KeyspaceEvent, NodeKind};
 /// Limits on the event history. Exceeding either one drops the oldest events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// Number of most recent store indexes whose events are kept.
+    /// Number of events to keep. TTL refreshes are not kept and do not count.
     pub events: u64,
     /// Approximate size limit. The newest event is kept regardless of its size.
     pub bytes: u64,
 }
 
-/// Limits the number of indexes but not the size.
+/// Limits the number of events but not the size.
 impl From<u64> for HistoryLimits {
     fn from(events: u64) -> Self {
         Self { events, bytes: u64::MAX }
@@ -51,11 +51,13 @@ impl History {
         self.chunks.back().and_then(|chunk| chunk.back()).map_or(0, |event| event.index)
     }
 
-    /// Appends an event and drops the oldest ones that exceed the limits.
+    /// Appends an event and drops the oldest ones that exceed the limits. Ignores TTL refreshes, which no watch reports.
     pub fn push(&mut self, event: Arc<KeyspaceEvent>) {
         let last = self.newest_index();
         assert!(event.index > last, "history went from index {last} to {}", event.index);
-        let oldest = self.oldest_index(event.index);
+        if event.silent {
+            return;
+        }
         self.bytes += event.approx_bytes();
         self.count += 1;
         match self.chunks.back_mut().filter(|chunk| chunk.len() < CHUNK_EVENTS) {
@@ -64,7 +66,7 @@ impl History {
         }
         while self.count > 1
             && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
-            && (front.index < oldest || self.bytes > self.limits.bytes)
+            && (self.count as u64 > self.limits.events || self.bytes > self.limits.bytes)
         {
             self.bytes -= front.approx_bytes();
             self.last_dropped_index = front.index;
@@ -103,7 +105,8 @@ impl History {
     /// Returns a partial clone for [`Self::next_event`], with at least the events from index `since` on. Cheaper than a
     /// full clone.
     pub fn clone_since(&self, since: u64) -> Self {
-        let chunks = self.chunks.range(self.chunk_position(since)..).cloned().collect();
+        // Include an earlier event, from which `oldest_index` sees that the history reaches back to `since`.
+        let chunks = self.chunks.range(self.chunk_position(since).saturating_sub(1)..).cloned().collect();
         let &Self { count, limits, bytes, last_dropped_index: dropped, .. } = self;
         Self { chunks, count, limits, bytes, last_dropped_index: dropped }
     }
@@ -133,7 +136,11 @@ impl History {
 
     /// Returns the oldest index that can be watched, given the current store `index`.
     pub fn oldest_index(&self, index: u64) -> u64 {
-        (index + 1).saturating_sub(self.limits.events.max(1)).max(self.last_dropped_index + 1)
+        // `last_dropped_index` alone is not enough: older releases omit events outside this window from their snapshots
+        // without recording it.
+        let window_start = (index + 1).saturating_sub(self.limits.events.max(1));
+        let first_kept = self.iter().next().map_or(u64::MAX, |event| event.index);
+        window_start.min(first_kept).max(self.last_dropped_index + 1)
     }
 
     /// Returns the first event at or after `since` that matches a watch on `path`, if any. `index` is the current store
@@ -166,11 +173,8 @@ impl History {
 }
 
 /// Whether `event` triggers a watch on `path`: it changes `path`, removes an ancestor, or, if `recursive`, changes a
-/// descendant that is not hidden. Refreshes never match.
+/// descendant that is not hidden.
 fn matches_watch(event: &KeyspaceEvent, path: &[u8], recursive: bool) -> bool {
-    if event.silent {
-        return false;
-    }
     let key = event.key();
     if key.as_bytes() == path {
         return true;

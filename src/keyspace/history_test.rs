@@ -43,22 +43,29 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec((1u64..4, path, action, any::<bool>(), 0usize..2000, prop::bool::weighted(0.2)), 0..40)
 }
 
-fn history(memory: HistoryLimits, steps: &[Step]) -> (History, Vec<Arc<KeyspaceEvent>>, u64) {
+struct Fixture {
+    history: History,
+    /// All events except refreshes.
+    list: Vec<Arc<KeyspaceEvent>>,
+    index: u64,
+}
+
+fn history(memory: HistoryLimits, steps: &[Step]) -> Fixture {
     let (mut history, mut list, mut index) = (History::new(memory), Vec::new(), 0);
     for (gap, path, action, dir, value, silent) in steps {
         index += gap;
         let event = event(index, path, *action, *dir, *value, *silent);
-        list.push(event.clone());
+        list.extend((!silent).then(|| event.clone()));
         history.push(event);
     }
-    (history, list, index)
+    Fixture { history, list, index }
 }
 
 proptest! {
     #[test]
     fn the_newest_changes_are_kept_and_only_those(steps in steps(), events in 1u64..30, kilobytes in 1u64..30) {
         let memory = HistoryLimits { events, bytes: kilobytes << 10 };
-        let (history, list, index) = history(memory, &steps);
+        let Fixture { history, list, .. } = history(memory, &steps);
         let kept: Vec<_> = history.iter().cloned().collect();
         prop_assert!(list.ends_with(&kept));
         prop_assert_eq!(history.is_empty(), list.is_empty(), "the newest is always kept");
@@ -67,7 +74,7 @@ proptest! {
         let weight = |events: &[Arc<KeyspaceEvent>]| events.iter().map(|event| event.approx_bytes()).sum::<u64>();
         prop_assert_eq!(history.bytes(), weight(&kept));
         let fits = |events: &[Arc<KeyspaceEvent>]| {
-            weight(events) <= memory.bytes && events.first().is_none_or(|first| first.index + memory.events > index)
+            weight(events) <= memory.bytes && events.len() as u64 <= memory.events
         };
         prop_assert!(kept.len() <= 1 || fits(&kept));
         let more = &list[list.len() - (kept.len() + 1).min(list.len())..];
@@ -82,7 +89,7 @@ proptest! {
         recursive in any::<bool>(),
         since in 0u64..80,
     ) {
-        let (history, list, index) = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
+        let Fixture { history, list, index } = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
         let oldest = history.oldest_index(index);
         let found = history.next_event(path.as_bytes(), recursive, since, index);
         if since < oldest {
@@ -103,7 +110,7 @@ proptest! {
 
     #[test]
     fn what_was_cleared_stays_cleared(steps in steps(), at in 0u64..60) {
-        let (mut history, _, index) = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
+        let Fixture { mut history, index, .. } = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
         history.clear(at);
         prop_assert!(history.is_empty() && history.bytes() == 0);
         prop_assert!(history.oldest_index(index.max(at)) > at);
@@ -121,4 +128,27 @@ fn two_changes_at_one_index_are_a_fault_of_the_replica() {
     let mut history = History::new(HistoryLimits::from(10));
     history.push(event(5, "/a", EventAction::Set, false, 1, false));
     history.push(event(5, "/a", EventAction::Set, false, 1, false));
+}
+
+#[test]
+fn refreshes_do_not_displace_events() {
+    let mut history = History::new(HistoryLimits::from(300));
+    for index in 1..=3000 {
+        history.push(event(index, "/a", EventAction::Set, false, 1, index % 10 != 0));
+    }
+    assert_eq!(history.len(), 300);
+    for since in 10..=3000 {
+        let found = history.clone_since(since).next_event(b"/a", false, since, 3000).unwrap();
+        assert_eq!(found.unwrap().index, since.next_multiple_of(10));
+    }
+}
+
+#[test]
+fn events_that_an_older_release_omitted_count_as_cleared() {
+    let mut history = History::new(HistoryLimits::from(10));
+    history.push(event(91, "/a", EventAction::Set, false, 1, false));
+    assert_eq!(
+        history.next_event(b"/a", false, 90, 200),
+        Err(KeyError::HistoryCleared { oldest: 91, asked: 90 })
+    );
 }

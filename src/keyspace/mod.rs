@@ -104,7 +104,7 @@ pub struct AppliedCommand {
 }
 
 impl Keyspace {
-    /// Creates an empty keyspace. `history` is a [`HistoryLimits`] or a number of indexes to keep.
+    /// Creates an empty keyspace. `history` is a [`HistoryLimits`] or a number of events to keep.
     pub fn new(history: impl Into<HistoryLimits>) -> Self {
         Self {
             tree: KeyTree::default(),

@@ -332,7 +332,12 @@ impl KeyspaceModel {
 
     /// Returns the first event at or after `since` that matches a watch on `path`.
     fn scan(&self, path: &Path, recursive: bool, since: u64) -> Result<Option<&ModelEvent>, ModelError> {
-        let oldest = (self.index + 1).saturating_sub(HISTORY_EVENTS);
+        let mut indexes = self.events.iter().rev().filter(|event| !event.silent).map(|event| event.index);
+        let first_kept = indexes.by_ref().take(HISTORY_EVENTS as usize).last().unwrap_or(u64::MAX);
+        let oldest = (self.index + 1)
+            .saturating_sub(HISTORY_EVENTS)
+            .min(first_kept)
+            .max(indexes.next().unwrap_or(0) + 1);
         if since < oldest.max(1) {
             return Err((401, format!("the requested history has been cleared [{}/{since}]", oldest.max(1))));
         }

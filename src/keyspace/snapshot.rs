@@ -151,7 +151,7 @@ impl Keyspace {
                 if event.index > self.index || event.index <= self.history.newest_index() {
                     return Err(BackupError::Damaged { what: "its events are out of order".into() });
                 }
-                if event.index >= self.history.oldest_index(self.index) {
+                if event.index > self.history.last_dropped_index() {
                     self.history.push(event);
                 }
             }
