@@ -376,15 +376,15 @@ impl SharedBody {
         })))
     }
 
-    /// Drains the body after the handler has run, and adds `Connection: close` if that fails.
-    pub async fn drain(self, headers: &HeaderMap, response: &mut Response) {
+    /// See [`TimedBody::drain`].
+    pub async fn drain(self, headers: &HeaderMap) -> ConnectionReuse {
         let (begun, ended) = {
             let state = self.0.lock().expect("request body lock poisoned");
             (state.begun, state.ended)
         };
         let mut rest = pin!(data_stream(self));
         let mut rest = TimedBody { stream: rest.as_mut(), begun, ended, stall_timer: StallTimer::new() };
-        rest.drain(headers).await.set_header(response);
+        rest.drain(headers).await
     }
 }
 

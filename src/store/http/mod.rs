@@ -1,7 +1,7 @@
 //! The store's HTTP API: etcd's v2 API and Muster's endpoints below `/muster/v1`.
 //!
 //! - `server` drives connections with hyper, and streams watches and large responses.
-//! - `router` dispatches keys, auth and members directly; `routes` has warp filters for the rest.
+//! - `routes` is the routing table, as warp filters. `router` feeds it; only `/v2/keys`, the hot path, skips warp.
 //! - `handlers` implement the endpoints, using `authorization`, `audit`, `body` and `response`.
 //! - `go_compat` parses requests exactly as etcd's Go libraries do.
 

@@ -1,4 +1,6 @@
-//! Dispatches requests to handlers, and does the common work: path cleaning, CORS and draining bodies.
+//! Entry point for requests: cleans the path, passes the request to warp's [`routes`], drains the body and adds CORS.
+//!
+//! `/v2/keys` is the one exception. It is the hot path, so it skips warp, whose filters copy the path, query and headers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,21 +13,22 @@ use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
 use warp::Reply;
 use warp::http::request::Parts;
-use warp::http::{HeaderMap, Method, Uri};
+use warp::http::{Method, Uri};
 use warp::reply::Response;
 
-use super::body::{BodyStream, SharedBody, TimedBody, data_stream};
+use super::HandlerContext;
+use super::body::{SharedBody, TimedBody, data_stream};
 use super::go_compat::form::has_form_body;
 use super::go_compat::path;
-use super::handlers::{auth, keys, members};
+use super::handlers::keys;
 use super::head::RequestHead;
 use super::origin::ClientOrigin;
 use super::response::{not_found, with_cors};
 use super::routes::routes;
-use super::{HandlerContext, audit, authorization, v3};
 use crate::store::Store;
 
-/// Routes all requests. Key requests, the hot path, bypass warp and the copies that its filters make.
+const KEYS_PREFIX: &[u8] = b"/v2/keys";
+
 pub struct Router {
     api: Arc<HandlerContext>,
     /// The routes implemented as warp filters.
@@ -66,42 +69,36 @@ impl Router {
             path::require_canonical(path, parts.uri.query().unwrap_or_default(), &parts.method)
         };
         let response = match path {
-            Ok(path) if v3::is_gateway_path(&path) => {
-                let rejection = Box::new(v3::reject_gateway_request(origin.address));
-                self.handle_direct(&parts, Err(rejection), body, origin).await
+            Ok(path) => {
+                let query = parts.uri.query().unwrap_or_default();
+                let head = RequestHead {
+                    method: &parts.method,
+                    path: &path,
+                    query,
+                    headers: &parts.headers,
+                    origin,
+                };
+                match head.strip_prefix(KEYS_PREFIX) {
+                    Some(head) => self.handle_keys(head, body).await,
+                    // Boxed, to keep the future of key requests small.
+                    None => Box::pin(self.handle_with_warp(parts, &path, body, origin)).await,
+                }
             }
-            Ok(path) if !bypasses_warp(&path) => {
-                Box::pin(self.handle_with_warp(parts, &path, body, origin)).await
+            Err(mut response) => {
+                SharedBody::new(body).drain(&parts.headers).await.set_header(&mut response);
+                *response
             }
-            path => self.handle_direct(&parts, path, body, origin).await,
         };
         if is_asterisk_form { response } else { with_cors(response) }
     }
 
-    /// Runs a handler that bypasses warp. If `path` is `Err`, returns that response instead.
-    async fn handle_direct(
-        &self,
-        parts: &Parts,
-        path: Result<Vec<u8>, Box<Response>>,
-        body: Incoming,
-        origin: &Arc<ClientOrigin>,
-    ) -> Response {
+    async fn handle_keys(&self, head: RequestHead<'_>, body: Incoming) -> Response {
         let mut body = pin!(data_stream(body));
         let mut body = TimedBody::new(body.as_mut());
-        let (headers, mut reuse) = (&parts.headers, None);
-        let mut response = match path {
-            Ok(path) => {
-                if !reads_body(&parts.method, &path, headers) {
-                    // Discard the request body before the handler runs. The response may reserve shared memory, which
-                    // must not be held while waiting for a slow client.
-                    reuse = Some(body.drain(headers).await);
-                }
-                let query = parts.uri.query().unwrap_or_default();
-                let head = RequestHead { method: &parts.method, path: &path, query, headers, origin };
-                route_direct(&self.api, head, &mut body).await
-            }
-            Err(reply) => *reply,
-        };
+        let headers = head.headers;
+        let reads_body = may_read_body(head.method) && has_form_body(head.method, headers).0;
+        let reuse = if reads_body { None } else { Some(body.drain(headers).await) };
+        let mut response = keys::handle(&self.api, head, &mut body).await;
         let reuse = match reuse {
             Some(reuse) => reuse,
             None => body.drain(headers).await,
@@ -120,6 +117,8 @@ impl Router {
         parts.extensions.insert(origin.clone());
         let body = SharedBody::new(body);
         let headers = parts.headers.clone();
+        let reuse =
+            if may_read_body(&parts.method) { None } else { Some(body.clone().drain(&headers).await) };
         let mut response = match canonical_uri(&parts.uri, path) {
             Some(uri) => {
                 parts.uri = uri;
@@ -128,7 +127,11 @@ impl Router {
             // The path is too long to match any route.
             None => not_found(),
         };
-        body.drain(&headers, &mut response).await;
+        let reuse = match reuse {
+            Some(reuse) => reuse,
+            None => body.drain(&headers).await,
+        };
+        reuse.set_header(&mut response);
         response
     }
 }
@@ -142,43 +145,10 @@ pub(super) fn canonical_uri(uri: &Uri, path: &[u8]) -> Option<Uri> {
     uri.query().map_or(path.clone(), |query| format!("{path}?{query}")).parse().ok()
 }
 
-/// Whether the handler for `path` bypasses warp.
-fn bypasses_warp(path: &[u8]) -> bool {
-    let has_prefix =
-        |prefix: &[u8]| path.strip_prefix(prefix).is_some_and(|rest| matches!(rest, [] | [b'/', ..]));
-    [&b"/v2/keys"[..], b"/v2/auth", b"/v2/members"].into_iter().any(has_prefix)
-}
-
-/// Whether the direct handler for this request reads the body.
-fn reads_body(method: &Method, path: &[u8], headers: &HeaderMap) -> bool {
-    match *method {
-        Method::GET | Method::HEAD | Method::DELETE => false,
-        _ => !path.starts_with(b"/v2/keys") || has_form_body(method, headers).0,
-    }
-}
-
-/// Dispatches a canonical path to the keys, auth or members handler.
-async fn route_direct(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
-    if let Some(key) = head.strip_prefix(b"/v2/keys") {
-        return keys::handle(api, key, body).await;
-    }
-    // Boxed, to keep the future of key requests small.
-    if let Some(rest) = head.strip_prefix(b"/v2/auth") {
-        return Box::pin(audit::run_audited(api, head, auth::handle(api, rest, body))).await;
-    }
-    match head.strip_prefix(b"/v2/members") {
-        Some(rest) => Box::pin(audit::run_audited(api, head, handle_members(api, rest, body))).await,
-        None => not_found(),
-    }
-}
-
-/// Requires root for membership changes. As in etcd, this precedes all other checks.
-async fn handle_members(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
-    let is_write = matches!(*head.method, Method::POST | Method::PUT | Method::DELETE);
-    if is_write && let Err(denied) = authorization::require_root(api, head).await {
-        return denied;
-    }
-    members::handle(&api.store, head, body).await
+/// Whether any handler reads the body of a `method` request. If not, the body is discarded before the handler runs: the
+/// response may reserve shared memory, which must not be held while waiting for a slow client.
+fn may_read_body(method: &Method) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD | Method::DELETE)
 }
 
 #[cfg(test)]
@@ -194,15 +164,5 @@ mod tests {
         assert_eq!(plain("/a%2520", b"/a%20").unwrap(), "/a%2520");
         assert_eq!(plain("host:80", b"/").unwrap(), "/");
         assert_eq!(plain("/x", &[b'\xff'; 60_000]), None);
-    }
-
-    #[test]
-    fn prefixes_of_direct_pages_end_at_a_slash() {
-        for path in ["/v2/keys", "/v2/keys/a", "/v2/auth/users", "/v2/members/"] {
-            assert!(bypasses_warp(path.as_bytes()), "{path}");
-        }
-        for path in ["/v2/keysX", "/v2", "/v2/machines", "/version", "/"] {
-            assert!(!bypasses_warp(path.as_bytes()), "{path}");
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! Warp filters for all endpoints except keys, auth and members. They receive canonical paths with minimal escapes.
+//! The routing table: warp filters for all endpoints except `/v2/keys`. They get canonical paths with minimal escapes.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -12,11 +12,13 @@ use warp::{Filter, Rejection};
 
 use super::body::BodyStream;
 use super::go_compat::path::percent_decode;
-use super::handlers::{admin, admission, backup, bulk_writes, discovery, info, members, rights, statistics};
+use super::handlers::{
+    admin, admission, auth, backup, bulk_writes, discovery, info, members, rights, statistics,
+};
 use super::head::RequestHead;
 use super::origin::ClientOrigin;
 use super::response::{method_not_allowed, not_found};
-use super::{HandlerContext, audit, authorization};
+use super::{HandlerContext, audit, authorization, v3};
 
 /// A filter for one or more routes, which rejects all other requests.
 type RouteFilter = BoxedFilter<(Response,)>;
@@ -36,8 +38,53 @@ pub fn routes(
         .unify()
         .or(bulk_write_route(api))
         .unify();
-    let all_routes = no_trailing_slash().and(exact_routes).or(muster_routes(api)).unify();
+    let subtrees = muster_routes(api)
+        .or(auth_routes(api))
+        .unify()
+        .or(member_routes(api))
+        .unify()
+        .or(v3_gateway_routes())
+        .unify();
+    let all_routes = no_trailing_slash().and(exact_routes).or(subtrees).unify();
     all_routes.or(warp::any().map(not_found)).unify()
+}
+
+fn auth_routes(api: &Arc<HandlerContext>) -> RouteFilter {
+    let handler = async |request: RoutedRequest, body| {
+        let (api, head) = (&request.api, request.head());
+        let Some(rest) = head.strip_prefix(b"/v2/auth") else { return not_found() };
+        audit::run_audited(api, head, auth::handle(api, rest, body)).await
+    };
+    warp::path!("v2" / "auth" / ..).and(routed_request(api)).and(warp::body::stream()).then(handler).boxed()
+}
+
+fn member_routes(api: &Arc<HandlerContext>) -> RouteFilter {
+    let handler = async |request: RoutedRequest, body| {
+        audit::run_audited(&request.api, request.head(), handle_members(&request, body)).await
+    };
+    warp::path!("v2" / "members" / ..)
+        .and(routed_request(api))
+        .and(warp::body::stream())
+        .then(handler)
+        .boxed()
+}
+
+/// Requires root for membership changes. As in etcd, this precedes all other checks.
+async fn handle_members(request: &RoutedRequest, body: impl BodyStream) -> Response {
+    let Some(head) = request.head().strip_prefix(b"/v2/members") else { return not_found() };
+    let is_write = matches!(*head.method, Method::POST | Method::PUT | Method::DELETE);
+    if is_write && let Err(denied) = authorization::require_root(&request.api, head).await {
+        return denied;
+    }
+    members::handle(&request.api.store, head, body).await
+}
+
+fn v3_gateway_routes() -> RouteFilter {
+    let handler = |path: FullPath, origin: Arc<ClientOrigin>| {
+        let is_gateway = v3::is_gateway_path(path.as_str().as_bytes());
+        ready(is_gateway.then(|| v3::reject_gateway_request(origin.address)).ok_or_else(warp::reject))
+    };
+    warp::path::full().and(warp::ext::get()).and_then(handler).boxed()
 }
 
 fn machines_route(api: &Arc<HandlerContext>) -> RouteFilter {
