@@ -107,7 +107,7 @@ impl CertificateRenewer {
             }
         };
         if tokio::time::timeout(delay, changed).await.is_ok() {
-            self.retry_delay = MIN_RETRY_DELAY;
+            self.backoff.reset();
         }
     }
 

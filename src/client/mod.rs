@@ -27,7 +27,6 @@ pub use api::batch::WriteOp;
 pub use api::directory::RemoteDirectory;
 pub use api::one_off::send_json_request;
 pub use api::{probe, prometheus};
-pub use endpoints::backoff::Backoff;
 pub use endpoints::backoff::{Backoff, jitter};
 pub use endpoints::srv;
 pub use error::{ClientError, EtcdError, FailedAttempt};
