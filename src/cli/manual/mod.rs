@@ -30,7 +30,11 @@ const RUN: &str = include_str!("../../../contrib/doc/run.md");
 
 /// Documentation appended to a command's page: command, document and section headings (empty for the whole document).
 const EXTRA_SECTIONS: [(&str, &str, &[&str]); 8] = [
-    ("agent", UNITS, &["On a machine", "Placement", "Names that are the machine's own", "Logs", "Machines"]),
+    (
+        "agent",
+        UNITS,
+        &["How the agent runs units", "Placement", "Local and reserved unit names", "Logs", "Machines"],
+    ),
     ("agent", SETTINGS, &["[agent]"]),
     ("budget", REBOOTS, &["Budgets"]),
     ("dns", SETTINGS, &["[dns]"]),
@@ -51,7 +55,7 @@ const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
         "cluster options in unit files",
         &[
             (UNITS, &["Unit files", "Replicas", "Units that fail", "Units that must not run twice"]),
-            (HEARTBEATS, &["Who beats", "When it is lost"]),
+            (HEARTBEATS, &["Sending heartbeats", "Recovery actions"]),
         ],
     ),
 ];
