@@ -150,6 +150,17 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns the key if the command only refreshes its TTL.
+    pub fn refreshed_key(&self) -> Option<&Key> {
+        match self {
+            Self::Set { key, content, .. }
+            | Self::Create { key, content, .. }
+            | Self::Update { key, content }
+            | Self::CompareAndSwap { key, content, .. } => content.refresh.then_some(key),
+            _ => None,
+        }
+    }
+
     /// Returns the cluster version that is required to propose this command.
     pub fn min_version(&self) -> Version {
         match self {

@@ -1,7 +1,7 @@
 //! Reports the remaining validity of the node's TLS certificates and reloads them on SIGHUP. The next handshake picks up
 //! new files in any case.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use prometheus::IntGaugeVec;
 use tokio::signal::unix::{SignalKind, signal};
@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 use crate::config::ListenerKind;
+use crate::repeats::LogThrottle;
 use crate::trust;
 
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -28,17 +29,14 @@ pub async fn watch_certificates(
             return;
         }
     };
-    let mut last_warning: Option<Instant> = None;
+    let warnings = LogThrottle::with_interval(EXPIRY_WARNING_INTERVAL);
     loop {
         let now = clock::wall_time().as_second();
         for (listener, server) in &servers {
             server.refresh().await;
             let lifetime = server.validity_period();
             validity_gauge.with_label_values(&[listener.table()]).set(lifetime.remaining_seconds(now));
-            if lifetime.is_expiring(now)
-                && last_warning.is_none_or(|at| at.elapsed() >= EXPIRY_WARNING_INTERVAL)
-            {
-                last_warning = Some(Instant::now());
+            if lifetime.is_expiring(now) && warnings.should_log(&listener.table()).is_some() {
                 let days = lifetime.remaining_seconds(now) / 86_400;
                 tracing::warn!(
                     table = listener.table(),

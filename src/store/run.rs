@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -24,6 +24,7 @@ use crate::keyspace::{Command, HistoryLimits, KeyError, MemberError};
 use crate::raft::{
     self, BootstrapConfig, Dialer, RaftBootstrapError, RaftNode, RaftSettings, RejectionReason, Storage,
 };
+use crate::repeats::LogThrottle;
 
 /// How long a stopping leader waits for another to take over.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,7 +73,7 @@ pub async fn run(
     report: fn(StoreNodePhase),
 ) -> Result<(), StoreNodeError> {
     let listeners = StoreListeners::open(&settings).await?;
-    let (pending, node, start_epoch) = tokio::select! {
+    let StartedNode { pending, node, start_epoch } = tokio::select! {
         started = start_raft_node(&settings, &listeners, report) => started?,
         // Startup can wait indefinitely for other members.
         () = stop.cancelled() => return Ok(()),
@@ -189,11 +190,17 @@ fn log_ready(settings: &StoreSettings, cluster: u64) {
     tracing::info!("ready to serve client requests");
 }
 
+struct StartedNode {
+    pending: Arc<PendingBatches>,
+    node: Arc<RaftNode>,
+    start_epoch: u64,
+}
+
 async fn start_raft_node(
     settings: &StoreSettings,
     listeners: &StoreListeners,
     report: fn(StoreNodePhase),
-) -> Result<(Arc<PendingBatches>, Arc<RaftNode>, u64), StoreNodeError> {
+) -> Result<StartedNode, StoreNodeError> {
     let data_dir_error =
         |cause: io::Error| StoreNodeError::DataDir { folder: settings.data_dir.display().to_string(), cause };
     let directory = settings.data_dir.clone();
@@ -224,7 +231,7 @@ async fn start_raft_node(
         dialer: listeners.dialer.clone(),
     };
     let node = RaftNode::start(storage, &raft_settings, pending.clone()).await.map_err(data_dir_error)?;
-    Ok((pending, node, start_epoch))
+    Ok(StartedNode { pending, node, start_epoch })
 }
 
 /// Joins or bootstraps the cluster if necessary and returns the member id. May wait indefinitely.
@@ -302,7 +309,7 @@ async fn publish_member(
         remark: crate::format::simulated_attribute("published"),
     };
     let commands = [Command::Introduce { id, folder: data_dir_id, run: start_epoch }, published];
-    let mut last_logged: Option<(String, Instant)> = None;
+    let log_throttle = LogThrottle::with_interval(WAIT_LOG_INTERVAL);
     for command in commands {
         loop {
             match store.propose(command.clone()).await {
@@ -320,12 +327,8 @@ async fn publish_member(
                 }
                 Err(StoreError::TimedOut | StoreError::NoLeader | StoreError::Busy) => {
                     let waiting = store.node().waiting_reason();
-                    let should_log = last_logged.as_ref().is_none_or(|(logged_reason, at)| {
-                        *logged_reason != waiting || at.elapsed() >= WAIT_LOG_INTERVAL
-                    });
-                    if should_log {
+                    if log_throttle.should_log(&waiting).is_some() {
                         tracing::info!(reason = %waiting, "waiting for a leader");
-                        last_logged = Some((waiting, Instant::now()));
                     }
                 }
                 Err(error) => return Err(StoreNodeError::Failed(error.to_string())),

@@ -39,17 +39,17 @@ impl StallTimeout {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
     fn who_keeps_the_least_speed_may_go_on_and_who_is_slower_may_not() {
-        let mut pace = StallTimeout::new(PATIENCE);
+        let mut pace = StallTimeout::new(TIMEOUT);
         for _ in 0..100 {
             pace.record_wait(SECOND);
             pace.record_bytes(MIN_BYTES_PER_SECOND as usize);
         }
-        assert_eq!(pace.remaining(), PATIENCE);
+        assert_eq!(pace.remaining(), TIMEOUT);
         let mut waits = 0;
         while pace.remaining() > 2 * SECOND {
             pace.record_wait(2 * SECOND);
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn who_drips_is_waited_for_as_one_who_sends_nothing() {
-        let mut pace = StallTimeout::new(PATIENCE);
+        let mut pace = StallTimeout::new(TIMEOUT);
         for _ in 0..1000 {
             pace.record_wait(SECOND / 100);
             pace.record_bytes(1);
@@ -71,10 +71,10 @@ mod tests {
 
     #[test]
     fn speed_earns_no_more_than_the_patience() {
-        let mut pace = StallTimeout::new(PATIENCE);
+        let mut pace = StallTimeout::new(TIMEOUT);
         pace.record_bytes(100 << 20);
-        assert_eq!(pace.remaining(), PATIENCE);
-        pace.record_wait(PATIENCE * 2);
+        assert_eq!(pace.remaining(), TIMEOUT);
+        pace.record_wait(TIMEOUT * 2);
         assert_eq!(pace.remaining(), Duration::ZERO);
     }
 }

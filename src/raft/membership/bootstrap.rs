@@ -25,6 +25,7 @@ use crate::raft::peer::listener::PeerListener;
 use crate::raft::peer::wire::{PeerRequest, PeerResponse};
 use crate::raft::storage::Storage;
 use crate::raft::types::{BatchId, Peer};
+use crate::repeats::LogThrottle;
 
 /// Time that a majority of new members waits for the rest before bootstrapping without them.
 pub const BOOTSTRAP_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -136,7 +137,7 @@ pub async fn join_or_bootstrap(
         batch_id,
         majority_since: None,
         cluster_seen_since: None,
-        last_logged: None,
+        log_throttle: LogThrottle::with_interval(REPEAT_LOG_INTERVAL),
     };
     let result = driver.run_until_joined(storage).await;
     // Stop accepting now, so the peer server gets every later connection.
@@ -178,7 +179,7 @@ struct BootstrapDriver {
     majority_since: Option<Instant>,
     /// Time since which a peer has been reporting an existing cluster.
     cluster_seen_since: Option<Instant>,
-    last_logged: Option<(String, Instant)>,
+    log_throttle: LogThrottle<String>,
 }
 
 impl BootstrapDriver {
@@ -439,17 +440,10 @@ impl BootstrapDriver {
         });
     }
 
-    /// Logs `message` if it differs from the last message or [`REPEAT_LOG_INTERVAL`] has passed.
-    fn log_throttled(&mut self, message: String) {
-        if self
-            .last_logged
-            .as_ref()
-            .is_some_and(|(last_message, at)| *last_message == message && at.elapsed() < REPEAT_LOG_INTERVAL)
-        {
-            return;
+    fn log_throttled(&self, message: String) {
+        if self.log_throttle.should_log(&message).is_some() {
+            tracing::info!("{message}");
         }
-        tracing::info!("{message}");
-        self.last_logged = Some((message, Instant::now()));
     }
 }
 

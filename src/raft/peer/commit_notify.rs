@@ -165,7 +165,7 @@ mod tests {
 
     type Source = mpsc::UnboundedSender<AppendRequest>;
 
-    fn sender() -> (Source, FollowerReads, stream::BoxStream<'static, AppendRequest>) {
+    fn sender() -> Fixture {
         let (source, mut requests) = mpsc::unbounded_channel();
         let readers = FollowerReads::default();
         let requests = stream::poll_fn(move |context| requests.poll_recv(context));
@@ -174,7 +174,7 @@ mod tests {
 
     /// Whether the commit notification is delayed after two consecutive entries from `node`.
     async fn waits(node: u64, readers: impl FnOnce(&FollowerReads)) -> bool {
-        let (source, asked, mut requests) = sender();
+        let Fixture { source, readers: asked, mut requests } = sender();
         for index in [1, 2] {
             source.send(request(index, Some(node))).unwrap();
             assert_eq!(requests.next().await.unwrap().entries.len(), 1);
@@ -193,7 +193,7 @@ mod tests {
 
     #[tokio::test]
     async fn it_is_told_by_itself_when_nothing_follows() {
-        let (source, readers, mut requests) = sender();
+        let Fixture { source, readers, mut requests } = sender();
         source.send(request(1, Some(1))).unwrap();
         source.send(request(1, None)).unwrap();
         requests.next().await.unwrap();

@@ -256,11 +256,21 @@ fn to_rpc_error(error: &io::Error) -> RpcError {
     }
 }
 
-/// Returns the term, previous log index and last log index of an AppendEntries.
-fn append_position(request: &PeerRequest) -> (u64, Option<u64>, Option<u64>) {
-    let PeerRequest::Append { entries, .. } = request else { return (0, None, None) };
+/// Term and log range of an AppendEntries.
+#[derive(Default)]
+struct AppendPosition {
+    term: u64,
+    /// Index before the first entry.
+    prev: Option<u64>,
+    /// Index of the last entry; `prev` if there are no entries.
+    last: Option<u64>,
+}
+
+fn append_position(request: &PeerRequest) -> AppendPosition {
+    let PeerRequest::Append { entries, .. } = request else { return AppendPosition::default() };
     let prev = entries.prev_log_id.map(|id| id.index);
-    (entries.vote.leader_id.term, prev, entries.entries.last().map(|entry| entry.log_id.index).or(prev))
+    let last = entries.entries.last().map(|entry| entry.log_id.index).or(prev);
+    AppendPosition { term: entries.vote.leader_id.term, prev, last }
 }
 
 impl PeerClient {
@@ -294,7 +304,7 @@ impl PeerClient {
     {
         let heartbeat = (self.class == TrafficClass::Control).then(|| entries.clone());
         let request = self.build_append_request(entries);
-        let (term, prev, last) = append_position(&request);
+        let AppendPosition { term, prev, last } = append_position(&request);
         let was_acknowledged =
             prev.is_some_and(|prev| self.peers.registry().has_acknowledged(self.target, term, prev));
         let (started_at, sent) = (Instant::now(), connection.send(&request));

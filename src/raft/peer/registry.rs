@@ -10,14 +10,13 @@ use tokio::sync::watch;
 use super::identity::{KnownPeer, PeerIdentity, PeerRejection, RejectionReason};
 use crate::raft::metadata_store::MetadataStore;
 use crate::raft::state::machine::StateMachine;
+use crate::repeats::LogThrottle;
 
 const START_EPOCHS_KEY: &str = "runs";
 
 /// Time for which this member remembers that a peer rejected it. An isolated member queries its peers again every
 /// second.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
-
-const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct PeerRegistry {
     identity: PeerIdentity,
@@ -33,12 +32,7 @@ pub struct PeerRegistry {
     lost: Mutex<BTreeMap<u64, u64>>,
     recent_rejections: Mutex<BTreeMap<u64, (PeerRejection, Instant)>>,
     rejection: watch::Sender<Option<RejectionReason>>,
-    logged: Mutex<BTreeMap<(u64, RejectionReason), LoggedRejection>>,
-}
-
-struct LoggedRejection {
-    at: Instant,
-    suppressed: u64,
+    log_throttle: LogThrottle<(u64, RejectionReason)>,
 }
 
 impl PeerRegistry {
@@ -61,7 +55,7 @@ impl PeerRegistry {
             lost: Mutex::default(),
             recent_rejections: Mutex::default(),
             rejection: watch::Sender::new(None),
-            logged: Mutex::default(),
+            log_throttle: LogThrottle::new(),
         })
     }
 
@@ -150,22 +144,9 @@ impl PeerRegistry {
         self.rejection.subscribe()
     }
 
-    /// Logs a rejection, at most once per [`REPEAT_LOG_INTERVAL`] for each member and reason.
+    /// Logs a rejection, at most once a minute for each member and reason.
     pub fn log_rejection(&self, member: u64, refusal: RejectionReason, message: &str) {
-        let mut logged = lock(&self.logged);
-        let now = Instant::now();
-        let often = match logged.get_mut(&(member, refusal)) {
-            Some(logged) if now - logged.at < REPEAT_LOG_INTERVAL => {
-                logged.suppressed += 1;
-                return;
-            }
-            Some(logged) => std::mem::replace(logged, LoggedRejection { at: now, suppressed: 0 }).suppressed,
-            None => {
-                logged.insert((member, refusal), LoggedRejection { at: now, suppressed: 0 });
-                0
-            }
-        };
-        drop(logged);
+        let Some(often) = self.log_throttle.should_log(&(member, refusal)) else { return };
         let member = format!("{member:x}");
         match often {
             0 => tracing::warn!(member, why = %refusal, "{message}"),

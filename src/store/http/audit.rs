@@ -7,7 +7,7 @@ use warp::reply::Response;
 use super::head::RequestHead;
 use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
-use crate::keyspace::{Command, CompareCondition, WriteContent};
+use crate::keyspace::{Command, CompareCondition};
 use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
 use crate::store::{ProposalResult, Store, StoreError};
 
@@ -57,8 +57,8 @@ impl<'a> PendingAuditEntry<'a> {
         head: RequestHead<'_>,
         command: &Command,
     ) -> Result<Option<Self>, KeysApiError> {
-        let (action, condition, refresh) = describe_command(command);
-        if api.store.audit().should_log(refresh) {
+        let (action, condition) = describe_command(command);
+        if api.store.audit().should_log(command.refreshed_key().is_some()) {
             Self::begin(api, head, claimed_user(head), action, condition).await
         } else {
             Ok(None)
@@ -98,25 +98,22 @@ fn claimed_user(head: RequestHead<'_>) -> (Option<String>, bool) {
     (user, is_human)
 }
 
-/// Returns a key command's action name, its precondition, and whether it is a TTL refresh.
-fn describe_command(command: &Command) -> (&'static str, &'static str, bool) {
+/// Returns a key command's action name and its precondition.
+fn describe_command(command: &Command) -> (&'static str, &'static str) {
     let compared = |compare: &CompareCondition| match (&compare.value, compare.index) {
         (Some(_), Some(_)) => "prevValue,prevIndex",
         (Some(_), None) => "prevValue",
         _ => "prevIndex",
     };
-    let refreshes = |content: &WriteContent| content.refresh;
     match command {
-        Command::Set { content, .. } => ("set", "", refreshes(content)),
-        Command::Create { content, .. } => ("create", "prevExist=false", refreshes(content)),
-        Command::CreateInOrder { .. } => ("create", "", false),
-        Command::Update { content, .. } => ("update", "prevExist=true", refreshes(content)),
-        Command::CompareAndSwap { compare, content, .. } => {
-            ("compareAndSwap", compared(compare), refreshes(content))
-        }
-        Command::CompareAndDelete { compare, .. } => ("compareAndDelete", compared(compare), false),
-        Command::Delete { recursive: true, .. } => ("delete", "recursive", false),
-        _ => ("delete", "", false),
+        Command::Set { .. } => ("set", ""),
+        Command::Create { .. } => ("create", "prevExist=false"),
+        Command::CreateInOrder { .. } => ("create", ""),
+        Command::Update { .. } => ("update", "prevExist=true"),
+        Command::CompareAndSwap { compare, .. } => ("compareAndSwap", compared(compare)),
+        Command::CompareAndDelete { compare, .. } => ("compareAndDelete", compared(compare)),
+        Command::Delete { recursive: true, .. } => ("delete", "recursive"),
+        _ => ("delete", ""),
     }
 }
 
@@ -216,7 +213,7 @@ fn action_name(path: &[u8]) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::Key;
+    use crate::keyspace::{Key, WriteContent};
 
     #[test]
     fn changes_are_called_as_in_events_and_conditions_by_their_names_alone() {
@@ -224,14 +221,12 @@ mod tests {
         let content = |refresh| WriteContent { value: b"secret".to_vec().into(), ttl: None, refresh };
         let compare = CompareCondition { value: Some(b"secret".to_vec().into()), index: None };
         let told = |command: &Command| describe_command(command);
-        assert_eq!(
-            told(&Command::Set { key: key(), dir: false, content: content(false) }),
-            ("set", "", false)
-        );
+        assert_eq!(told(&Command::Set { key: key(), dir: false, content: content(false) }), ("set", ""));
         let swap = Command::CompareAndSwap { key: key(), compare, content: content(true) };
-        assert_eq!(told(&swap), ("compareAndSwap", "prevValue", true));
+        assert_eq!(told(&swap), ("compareAndSwap", "prevValue"));
+        assert!(swap.refreshed_key().is_some());
         let whole = Command::Delete { key: key(), dir: false, recursive: true };
-        assert_eq!(told(&whole), ("delete", "recursive", false));
+        assert_eq!(told(&whole), ("delete", "recursive"));
     }
 
     #[test]

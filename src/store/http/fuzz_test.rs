@@ -36,7 +36,7 @@ pub fn request(input: &[u8]) {
         sifted(input, input.len().max(1)),
         "it matters in which pieces a request comes"
     );
-    let Some((method, uri, headers, body)) = read(input) else { return };
+    let Some(ParsedRequest { method, uri, headers, body }) = read(input) else { return };
     let query = uri.query().unwrap_or_default();
     let Some(path) = path::percent_decode(uri.path().as_bytes()) else { return };
     let path = match path::require_canonical(path, query, &method) {
@@ -100,8 +100,15 @@ fn sifted(input: &[u8], step: usize) -> Vec<u8> {
     out
 }
 
+struct ParsedRequest<'a> {
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+    body: &'a [u8],
+}
+
 /// Approximates hyper's request parser.
-fn read(input: &[u8]) -> Option<(Method, Uri, HeaderMap, &[u8])> {
+fn read(input: &[u8]) -> Option<ParsedRequest<'_>> {
     let end = input.windows(2).position(|pair| pair == b"\n\n")?;
     let (head, body) = input.split_at(end + 2);
     let head = sifted(head, head.len());
@@ -115,5 +122,5 @@ fn read(input: &[u8]) -> Option<(Method, Uri, HeaderMap, &[u8])> {
         let name = HeaderName::from_bytes(&line[..colon]).ok()?;
         headers.append(name, HeaderValue::from_bytes(line[colon + 1..].trim_ascii()).ok()?);
     }
-    Some((method, uri, headers, body))
+    Some(ParsedRequest { method, uri, headers, body })
 }

@@ -49,7 +49,7 @@ fn check_type(media: &str) -> Result<(), &'static str> {
 fn check_parameters(mut rest: &str) -> Result<(), &'static str> {
     let mut seen = BTreeMap::new();
     while !rest.trim().is_empty() {
-        let Some((name, value, after)) = split_parameter(rest) else {
+        let Some((MediaParameter { name, value }, after)) = split_parameter(rest) else {
             return if rest.trim() == ";" { Ok(()) } else { Err("mime: invalid media parameter") };
         };
         if seen.get(&name).is_some_and(|earlier| *earlier != value) {
@@ -61,8 +61,13 @@ fn check_parameters(mut rest: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Returns the first parameter's name and value, and the remaining text.
-fn split_parameter(text: &str) -> Option<(String, String, &str)> {
+struct MediaParameter {
+    name: String,
+    value: String,
+}
+
+/// Returns the first parameter and the remaining text.
+fn split_parameter(text: &str) -> Option<(MediaParameter, &str)> {
     let (name, rest) = split_token(text.trim_start().strip_prefix(';')?.trim_start());
     let rest = rest.trim_start().strip_prefix('=')?.trim_start();
     let (value, rest) = match rest.strip_prefix('"') {
@@ -72,7 +77,7 @@ fn split_parameter(text: &str) -> Option<(String, String, &str)> {
             (value, rest) => (value.to_string(), rest),
         },
     };
-    (!name.is_empty()).then(|| (name.to_lowercase(), value, rest))
+    (!name.is_empty()).then(|| (MediaParameter { name: name.to_lowercase(), value }, rest))
 }
 
 /// Parses a quoted string after its opening quote. Returns the unescaped value and the remaining text.
