@@ -124,8 +124,7 @@ impl RaftNode {
         let leader_task = statistics::track_leader_changes(raft.clone(), statistics.clone());
         tasks.spawn(&signal, "leader tracking", leader_task);
         let holds = peers.purge_holds().clone();
-        let compacting =
-            compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.kept_entries());
+        let compacting = compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.clone());
         tasks.spawn(&signal, "log compaction", compacting);
         let watcher =
             revocation::watch_revocations(state.clone(), peers.dialer().clone(), revocations.clone());

@@ -19,7 +19,7 @@ pub fn tuning() -> RaftSettings {
     RaftSettings {
         heartbeat_interval: Duration::from_millis(10),
         election_timeout: Duration::from_millis(50),
-        snapshot_count: 1000,
+        snapshot_count: Some(1000),
         history: HistoryLimits::from(10),
         dialer: Dialer::default(),
     }

@@ -19,8 +19,8 @@ const MIN_RPC_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct RaftSettings {
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
-    /// Log entries between snapshots.
-    pub snapshot_count: u64,
+    /// Log entries between snapshots. If `None`, `log::compaction` decides by the size of the log.
+    pub snapshot_count: Option<u64>,
     /// Limits of the event history.
     pub history: HistoryLimits,
     pub dialer: Dialer,
@@ -29,7 +29,7 @@ pub struct RaftSettings {
 impl RaftSettings {
     /// Returns the number of entries to keep in the log after a snapshot has covered them.
     pub(super) fn kept_entries(&self) -> u64 {
-        self.snapshot_count.min(MAX_KEPT_ENTRIES)
+        self.snapshot_count.unwrap_or(u64::MAX).min(MAX_KEPT_ENTRIES)
     }
 
     /// Builds openraft's configuration.
@@ -51,7 +51,7 @@ impl RaftSettings {
             heartbeat_interval: rpc_timeout_ms,
             election_timeout_min: rpc_timeout_ms + 1,
             election_timeout_max: rpc_timeout_ms + 2,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_count),
+            snapshot_policy: self.snapshot_count.map_or(SnapshotPolicy::Never, SnapshotPolicy::LogsSinceLast),
             // Disable openraft's purging, which does not wait for snapshot transfers. `log::compaction` purges instead.
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: self.kept_entries(),

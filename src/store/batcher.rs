@@ -11,6 +11,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::StoreError;
 use super::pending::{BatchResults, NotProposed, PendingBatches, ProposalResult};
+use super::refresh_pacing::RefreshPacer;
 use crate::keyspace::{Command, batch};
 use crate::raft::{NodeError, RaftNode};
 
@@ -57,6 +58,8 @@ struct QueuedCommand {
     /// to cancel on timeout. The first to set it wins.
     claimed: Arc<AtomicBool>,
     deadline: Instant,
+    /// Time until which the command may wait for others to join its batch.
+    send_by: Instant,
     permit: OwnedSemaphorePermit,
 }
 
@@ -78,18 +81,20 @@ impl CommandQueue {
             slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT_DISTANT)),
             batch_finished: Arc::default(),
             seq: 0,
+            pacer: RefreshPacer::new(Instant::now()),
         };
         node.spawn_supervised("the write batcher", batcher.run());
         Self { requests, byte_permits: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)), node }
     }
 
-    /// Queues a command and waits until it is applied.
+    /// Queues a command and waits until it is applied. It may be held for `max_delay` to share a log entry.
     ///
     /// # Errors
     /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error it is
     /// never proposed.
-    pub async fn submit(&self, command: Command) -> Result<ProposalResult, StoreError> {
-        let deadline = Instant::now() + WRITE_TIMEOUT;
+    pub async fn submit(&self, command: Command, max_delay: Duration) -> Result<ProposalResult, StoreError> {
+        let now = Instant::now();
+        let (deadline, send_by) = (now + WRITE_TIMEOUT, now + max_delay);
         let (waiter, receiver) = oneshot::channel();
         let claimed = Arc::new(AtomicBool::new(false));
         let request = async {
@@ -100,7 +105,8 @@ impl CommandQueue {
                 .acquire_many_owned(bytes)
                 .await
                 .map_err(|_| StoreError::Stopping)?;
-            let request = QueuedCommand { command, waiter, claimed: claimed.clone(), deadline, permit };
+            let request =
+                QueuedCommand { command, waiter, claimed: claimed.clone(), deadline, send_by, permit };
             self.requests.send(request).await.map_err(|_| StoreError::Stopping)
         };
         match tokio::time::timeout_at(deadline.into(), request).await {
@@ -168,6 +174,7 @@ struct Batcher {
     slots: Arc<Semaphore>,
     batch_finished: Arc<Notify>,
     seq: u64,
+    pacer: RefreshPacer,
 }
 
 impl Batcher {
@@ -183,10 +190,27 @@ impl Batcher {
         MAX_IN_FLIGHT_DISTANT - self.slots.available_permits()
     }
 
+    /// Waits for a command, and collects more while all of them [may be delayed](super::refresh_pacing).
+    async fn start_batch(&mut self) -> Option<CommandBatch> {
+        let first = self.queue.recv().await?;
+        let (mut batch, mut send_by, now) = (CommandBatch::default(), first.send_by, Instant::now());
+        batch.add(first);
+        if send_by > now {
+            send_by = send_by.min(self.pacer.reserve(now));
+        }
+        while !batch.is_full()
+            && Instant::now() < send_by
+            && let Ok(Some(next)) = tokio::time::timeout_at(send_by.into(), self.queue.recv()).await
+        {
+            send_by = send_by.min(next.send_by);
+            batch.add(next);
+        }
+        Some(batch)
+    }
+
     /// Collects commands until a batch is due. Returns `None` once the queue is closed and empty.
     async fn next_batch(&mut self) -> Option<CommandBatch> {
-        let mut batch = CommandBatch::default();
-        batch.add(self.queue.recv().await?);
+        let mut batch = self.start_batch().await?;
         let max_in_flight = if self.node.should_pipeline() { MAX_IN_FLIGHT_DISTANT } else { MAX_IN_FLIGHT };
         let mut delay = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
         loop {

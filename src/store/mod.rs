@@ -26,6 +26,7 @@ mod metrics;
 mod passwords;
 mod pending;
 mod read_barrier;
+mod refresh_pacing;
 mod run;
 mod run_error;
 mod runtimes;
@@ -67,7 +68,7 @@ use crate::clock::wall_time;
 use crate::config::{AuditScope, AuthorityFiles, StoreSettings};
 use crate::keyspace::auth::AuthState;
 use crate::keyspace::batch::BatchError;
-use crate::keyspace::{Command, CommandError, History, OperationCount, OperationCounters};
+use crate::keyspace::{Command, CommandError, History, Key, OperationCount, OperationCounters};
 use crate::raft::metrics::GaugeGuard;
 use crate::raft::{RaftNode, ReplicatedState};
 use audit::AuditLog;
@@ -234,6 +235,25 @@ impl Store {
     /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error it was
     /// not proposed.
     pub async fn propose(&self, command: Command) -> Result<ProposalResult, StoreError> {
+        self.propose_within(command, Duration::ZERO).await
+    }
+
+    /// Returns how long a refresh of `key` may wait for others; see [`refresh_pacing`].
+    fn max_refresh_delay(&self, key: &Key, client_pause: Duration) -> Duration {
+        if client_pause < refresh_pacing::MIN_CLIENT_PAUSE || key.is_root() {
+            return Duration::ZERO;
+        }
+        let deadline = self.node.state().read().keyspace.find(key).ok().and_then(|node| node.deadline);
+        let remaining = deadline.map_or(0, |deadline| deadline.clock.saturating_sub(self.node.read_clock()));
+        refresh_pacing::max_delay(client_pause, Duration::from_nanos(remaining.max(0).cast_unsigned()))
+    }
+
+    /// Like [`Self::propose`], but the command may wait for `max_delay` to share a log entry with others.
+    async fn propose_within(
+        &self,
+        command: Command,
+        max_delay: Duration,
+    ) -> Result<ProposalResult, StoreError> {
         let cluster_version = self.node.state().cluster_version().current();
         if command.min_version() > cluster_version {
             let needed = command.min_version();
@@ -244,7 +264,7 @@ impl Store {
         let metrics = &self.pending.metrics;
         // The guard also decrements the gauge if the caller is cancelled.
         let waiting = GaugeGuard::new(&metrics.proposals_pending);
-        let result = self.commands.submit(command).await;
+        let result = self.commands.submit(command, max_delay).await;
         drop(waiting);
         if !matches!(result, Ok(_) | Err(StoreError::Refused(_))) {
             metrics.proposals_failed.inc();

@@ -252,7 +252,7 @@ mod tests {
         )
         .unwrap();
         let s = &plan.settings;
-        assert_eq!((s.name.as_str(), s.listen_client.len(), s.snapshot_count), ("m1", 2, 7));
+        assert_eq!((s.name.as_str(), s.listen_client.len(), s.snapshot_count), ("m1", 2, Some(7)));
         assert_eq!(s.election_timeout.as_millis(), 500);
         assert_eq!(plan.output, LogOutput::Stderr);
         assert!(plan.warnings.iter().any(|warning| warning.contains("--logger")), "{:?}", plan.warnings);
@@ -271,7 +271,7 @@ mod tests {
         let environment =
             [("ETCD_NAME", "e"), ("ETCD_SNAPSHOT_COUNT", "9"), ("ETCD_NAEM", "x"), ("ETCD_CERT_FILE", "")];
         let plan = plan("--name f", &environment).unwrap();
-        assert_eq!((plan.settings.name.as_str(), plan.settings.snapshot_count), ("f", 9));
+        assert_eq!((plan.settings.name.as_str(), plan.settings.snapshot_count), ("f", Some(9)));
         assert!(plan.warnings.iter().any(|warning| warning.contains("ETCD_NAEM")), "{:?}", plan.warnings);
     }
 

@@ -33,7 +33,7 @@ pub struct StoreSettings {
     /// Distinguishes clusters that use the same URLs.
     pub cluster_token: String,
     /// Log entries between snapshots.
-    pub snapshot_count: u64,
+    pub snapshot_count: Option<u64>,
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
     /// Maximum number of events in the watch history.
@@ -113,7 +113,10 @@ impl TryFrom<StoreFragment> for StoreSettings {
             is_new_cluster,
             wait_for_all_members: parse_found_with(f.found_with.as_deref())?,
             cluster_token: f.initial_cluster_token.unwrap_or_else(|| default_of("initial_cluster_token")),
-            snapshot_count: nonzero_or_default("snapshot_count", f.snapshot_count)?,
+            snapshot_count: f
+                .snapshot_count
+                .map(|count| nonzero_or_default("snapshot_count", Some(count)))
+                .transpose()?,
             heartbeat_interval: heartbeat,
             election_timeout: election,
             history_events: nonzero_or_default("history_events", f.history_events)?,

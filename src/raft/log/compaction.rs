@@ -9,6 +9,7 @@ use openraft::async_runtime::WatchReceiver;
 use super::disk_budget::{CompactionPlan, DiskBudget, DiskUsage};
 use super::purge_holds::PurgeHolds;
 use super::store::LogStore;
+use crate::raft::settings::RaftSettings;
 use crate::raft::state::machine::{Raft, StateMachine};
 use crate::raft::state::snapshot::SnapshotSizes;
 
@@ -19,9 +20,8 @@ const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const MIN_PURGE_ENTRIES: u64 = 256;
 
-/// Compacts the log until Raft stops. `kept_entries` is the number of entries to keep in the log after a snapshot has
-/// covered them.
-pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHolds, kept_entries: u64) {
+/// Compacts the log until Raft stops.
+pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHolds, settings: RaftSettings) {
     let mut last_inputs = None;
     let mut poll_interval = POLL_INTERVAL;
     loop {
@@ -32,7 +32,7 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHol
         }
         let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         let purge_limit = purge_limit(&raft, &holds, covered);
-        let upto = covered.saturating_sub(kept_entries).min(purge_limit);
+        let upto = covered.saturating_sub(settings.kept_entries()).min(purge_limit);
         let is_purge_due = upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_PURGE_ENTRIES;
         if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
             return;
@@ -44,13 +44,16 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHol
                 continue;
             }
         };
-        let inputs = (covered, purge_limit, *state.watch_applied().borrow(), log.disk_limit().bytes(), sizes);
+        let applied = *state.watch_applied().borrow();
+        let inputs = (covered, purge_limit, applied, log.disk_limit().bytes(), sizes);
         if last_inputs == Some(inputs) {
             continue;
         }
         last_inputs = Some(inputs);
         let standing = disk_usage(&log, &state, covered, sizes);
-        let verdict = DiskBudget::default().plan_compaction(&standing);
+        let mut verdict = DiskBudget::default().plan_compaction(&standing);
+        verdict.snapshot |=
+            settings.snapshot_count.is_none() && standing.justifies_snapshot(applied.saturating_sub(covered));
         tracing::trace!(?standing, ?verdict, "checked the disk budget");
         poll_interval = if verdict.is_urgent { URGENT_POLL_INTERVAL } else { POLL_INTERVAL };
         let is_full = standing.log >= verdict.limit;
@@ -77,7 +80,10 @@ fn disk_usage(log: &LogStore, state: &StateMachine, covered: u64, sizes: Snapsho
         (DiskBudget::live_bytes(keys, size.bytes), replica.applied.map_or(0, |id| id.index))
     };
     let SnapshotSizes { complete: complete_snapshots, unfinished, newest } = sizes;
-    let [covered, uncovered, unapplied] = log.bytes_between(covered, applied);
+    let (first_uncovered, first_unapplied) = (covered + 1, applied.max(covered) + 1);
+    let covered = log.bytes_in(0..first_uncovered);
+    let uncovered = log.bytes_in(first_uncovered..first_unapplied);
+    let unapplied = log.bytes_in(first_unapplied..u64::MAX);
     let (log, segment) = (log.disk_limit().bytes(), log.segment_bytes());
     DiskUsage {
         live,

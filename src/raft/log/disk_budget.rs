@@ -10,6 +10,12 @@ const BASE_BYTES: u64 = 512 << 20;
 /// Approximate snapshot bytes per key, excluding its name and value.
 const KEY_OVERHEAD_BYTES: u64 = 16;
 
+/// Fewest log entries between two snapshots, unless disk space or `snapshot_count` demands one sooner.
+const MIN_SNAPSHOT_ENTRIES: u64 = 10_000;
+
+/// Log bytes that justify one byte of snapshot. A higher ratio writes less, but a restart replays more.
+const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskBudget {
     base: u64,
@@ -40,6 +46,15 @@ pub struct DiskUsage {
     pub unapplied: u64,
     /// Size of one log segment.
     pub segment: u64,
+}
+
+impl DiskUsage {
+    /// Whether the `entries` applied since the newest snapshot justify the cost of writing another.
+    pub fn justifies_snapshot(&self, entries: u64) -> bool {
+        // The newest snapshot stands for the event history, which `live` does not include.
+        let snapshot_bytes = self.live.max(self.newest_snapshot);
+        entries >= MIN_SNAPSHOT_ENTRIES && self.uncovered >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -206,5 +221,18 @@ mod tests {
         };
         let verdict = BUDGET.plan_compaction(&now);
         assert_eq!((verdict.snapshot, verdict.is_urgent, verdict.keep_bytes), (false, false, None));
+    }
+
+    #[test]
+    fn snapshots_of_more_data_are_rarer() {
+        let entries_until_snapshot = |live, newest_snapshot| {
+            (0..1_000_000).find(|entries| {
+                DiskUsage { live, newest_snapshot, uncovered: entries * 200, ..DiskUsage::default() }
+                    .justifies_snapshot(*entries)
+            })
+        };
+        assert_eq!(entries_until_snapshot(1000, 0), Some(10_000));
+        assert_eq!(entries_until_snapshot(10_000_000, 0), Some(100_000));
+        assert_eq!(entries_until_snapshot(10_000_000, 30_000_000), Some(300_000));
     }
 }

@@ -2,11 +2,14 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::fcntl::OFlag;
+
+const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// A root directory with one level of subdirectories. Names are relative to the root; the empty name is the root.
 ///
@@ -57,11 +60,34 @@ pub trait LogFile: Send + Sync {
     fn sync_all(&self) -> io::Result<()>;
 }
 
+/// Reads a whole file. Runs of zeros, such as a segment's unused part, are not copied and so take no resident memory.
 pub fn read(fs: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
     let file = fs.open(name)?;
     let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
-    file.read_exact_at(&mut bytes, 0)?;
+    for_each_nonzero_chunk(&*file, 0..bytes.len() as u64, |offset, chunk| {
+        bytes[offset as usize..][..chunk.len()].copy_from_slice(chunk);
+        Ok(())
+    })?;
     Ok(bytes)
+}
+
+/// Reads `range` in chunks, and calls `visit` with the offset and content of each chunk that is not all zeros.
+pub fn for_each_nonzero_chunk(
+    file: &dyn LogFile,
+    range: Range<u64>,
+    mut visit: impl FnMut(u64, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let length_at = |offset: u64| (range.end - offset).min(READ_CHUNK_BYTES as u64) as usize;
+    let zeros = vec![0; length_at(range.start)];
+    let mut buffer = zeros.clone();
+    for offset in range.clone().step_by(READ_CHUNK_BYTES) {
+        let chunk = &mut buffer[..length_at(offset)];
+        file.read_exact_at(chunk, offset)?;
+        if !zeros.starts_with(chunk) {
+            visit(offset, chunk)?;
+        }
+    }
+    Ok(())
 }
 
 /// A directory on the real file system. Its errors include the file's path.

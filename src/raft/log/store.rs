@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -33,6 +33,9 @@ pub const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
 
 /// Size limit of the in-memory cache from which recent entries are replicated.
 const MAX_CACHE_BYTES: usize = 32 << 20;
+
+/// Entry limit of that cache, so that small entries do not fill it between rare snapshots.
+const MAX_CACHE_ENTRIES: usize = 10_000;
 
 /// Approximate size of one batched read. A larger entry is read alone.
 const READ_BATCH_BYTES: usize = 4 << 20;
@@ -126,9 +129,9 @@ impl LogStore {
         self.0.wal.segment_bytes()
     }
 
-    /// Returns the total entry sizes in three ranges: up to `covered`, from there up to `applied`, and the rest.
-    pub fn bytes_between(&self, covered: u64, applied: u64) -> [u64; 3] {
-        self.0.wal.bytes_between([covered, applied.max(covered)])
+    /// Returns the disk space of the entries in `indexes`.
+    pub fn bytes_in(&self, indexes: Range<u64>) -> u64 {
+        self.0.wal.bytes_in(indexes)
     }
 
     /// Returns the last index that must be purged to shrink the entries up to `upto` to at most `keep` bytes. Returns
@@ -333,10 +336,10 @@ impl EntryCache {
         }
     }
 
-    /// Evicts the oldest entries above the size limit. Entries from `durable_until` on stay, as they are not on disk
+    /// Evicts the oldest entries above the limits. Entries from `durable_until` on stay, as they are not on disk
     /// yet.
     fn shrink(&mut self, durable_until: u64) {
-        while self.bytes > MAX_CACHE_BYTES
+        while (self.bytes > MAX_CACHE_BYTES || self.entries.len() > MAX_CACHE_ENTRIES)
             && let Some(first) = self.entries.first_entry()
             && *first.key() < durable_until
         {

@@ -298,7 +298,12 @@ mod tests {
     use super::*;
 
     fn origin() -> ClientOrigin {
-        ClientOrigin { address: ([127, 0, 0, 1], 1).into(), uses_tls: false, certificate: None }
+        ClientOrigin {
+            address: ([127, 0, 0, 1], 1).into(),
+            uses_tls: false,
+            certificate: None,
+            last_refresh: Default::default(),
+        }
     }
 
     fn of(value: &str) -> RequestCredentials {

@@ -26,6 +26,7 @@ static ORIGIN: LazyLock<Arc<ClientOrigin>> = LazyLock::new(|| {
         address: SocketAddr::from((Ipv4Addr::LOCALHOST, 2379)),
         certificate: None,
         uses_tls: false,
+        last_refresh: Default::default(),
     })
 });
 

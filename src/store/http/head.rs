@@ -37,6 +37,7 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             uses_tls: false,
             certificate: None,
+            last_refresh: Default::default(),
         });
         let head =
             |path| RequestHead { method: &Method::GET, path, query: "", headers: &headers, origin: &origin };

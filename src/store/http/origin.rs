@@ -1,7 +1,8 @@
-//! Address and TLS identity of a client connection.
+//! Address, TLS identity and refresh timing of a client connection.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use crate::trust::Certificate;
 
@@ -11,6 +12,22 @@ pub struct ClientOrigin {
     pub uses_tls: bool,
     /// Client certificate, if the listener maps certificates to users.
     pub certificate: Option<Arc<Certificate>>,
+    pub last_refresh: LastRefresh,
+}
+
+/// Time at which the connection's latest TTL refresh was answered.
+#[derive(Debug, Default)]
+pub struct LastRefresh(Mutex<Option<Instant>>);
+
+impl LastRefresh {
+    pub fn record(&self) {
+        *self.0.lock().expect("last refresh lock poisoned") = Some(Instant::now());
+    }
+
+    /// Returns zero before the first refresh, because the client may be opening one connection after another.
+    pub fn elapsed(&self) -> Duration {
+        self.0.lock().expect("last refresh lock poisoned").map_or(Duration::ZERO, |at| at.elapsed())
+    }
 }
 
 impl ClientOrigin {
@@ -30,6 +47,7 @@ mod tests {
             address: address.parse().unwrap(),
             uses_tls: secure,
             certificate: None,
+            last_refresh: Default::default(),
         };
         for (address, secure, private) in [
             ("127.0.0.1:1", false, true),

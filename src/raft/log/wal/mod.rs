@@ -12,6 +12,7 @@ mod segment;
 
 use std::collections::HashMap;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
@@ -339,14 +340,19 @@ impl Wal {
         self.0.segment_bytes
     }
 
-    /// Splits the log after each of the two ascending `indexes` and returns the sizes of the three ranges.
-    pub fn bytes_between(&self, indexes: [u64; 2]) -> [u64; 3] {
+    /// Returns the disk space of the entries in `indexes`, including other records between them. Takes one step per
+    /// segment, not per entry.
+    pub fn bytes_in(&self, indexes: Range<u64>) -> u64 {
         let state = self.state();
-        let log = &state.log;
-        let mut bytes = [0; 3];
-        for (index, location) in (log.first..).zip(&log.entries) {
-            let part = indexes.iter().filter(|upto| index > **upto).count();
-            bytes[part] += record::record_bytes(location.length as usize) as u64;
+        let entries = &state.log.entries;
+        let position = |index: u64| index.saturating_sub(state.log.first).min(entries.len() as u64) as usize;
+        let (mut start, end) = (position(indexes.start), position(indexes.end));
+        let mut bytes = 0;
+        while start < end {
+            let first = entries[start];
+            start = entries.partition_point(|entry| entry.segment <= first.segment).min(end);
+            let last = entries[start - 1];
+            bytes += last.offset + record::record_bytes(last.length as usize) as u64 - first.offset;
         }
         bytes
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use super::SegmentFiles;
-use crate::raft::log::filesystem::{Filesystem, SharedLogFile};
+use crate::raft::log::filesystem::{Filesystem, SharedLogFile, for_each_nonzero_chunk};
 
 pub const LOG_DIR: &str = "log";
 
@@ -20,8 +20,12 @@ pub fn file_name(number: u64) -> String {
     format!("{LOG_DIR}/{}", base_name(number))
 }
 
-/// Alignment of file offsets and buffers for direct I/O.
+/// Alignment of direct writes that every device accepts.
 const BLOCK_BYTES: usize = 4096;
+
+/// Alignment of small direct writes, if the device accepts it. Each flush rewrites the partly filled unit at the end of
+/// the log, so a smaller unit writes less.
+const SECTOR_BYTES: usize = 512;
 
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
@@ -47,6 +51,8 @@ struct DirectWriter {
     block: Vec<u8>,
     /// File offset of `block`.
     block_offset: u64,
+    /// Cleared once the device has rejected a write aligned to [`SECTOR_BYTES`].
+    accepts_sectors: bool,
 }
 
 impl Segment {
@@ -92,7 +98,7 @@ impl DirectWriter {
         let block_offset = end - within;
         let mut block = vec![0; usize::try_from(within).map_err(io::Error::other)?];
         buffered.read_exact_at(&mut block, block_offset)?;
-        Ok(Some(Self { file, block, block_offset }))
+        Ok(Some(Self { file, block, block_offset, accepts_sectors: true }))
     }
 
     /// Appends `bytes`. Fails with `InvalidInput` if `offset` is not the end of the written data.
@@ -107,7 +113,16 @@ impl DirectWriter {
         let aligned = &mut buffer[skip..][..length.next_multiple_of(BLOCK_BYTES)];
         aligned[..self.block.len()].copy_from_slice(&self.block);
         aligned[self.block.len()..length].copy_from_slice(bytes);
-        self.file.write_all_at(aligned, self.block_offset)?;
+        let unit = if self.accepts_sectors && bytes.len() < BLOCK_BYTES { SECTOR_BYTES } else { BLOCK_BYTES };
+        let start = self.block.len() - self.block.len() % unit;
+        let changed = &aligned[start..length.next_multiple_of(unit)];
+        match self.file.write_all_at(changed, self.block_offset + start as u64) {
+            Err(error) if unit == SECTOR_BYTES && error.kind() == io::ErrorKind::InvalidInput => {
+                self.accepts_sectors = false;
+                self.file.write_all_at(aligned, self.block_offset)?;
+            }
+            written => written?,
+        }
         let full_block_bytes = length - length % BLOCK_BYTES;
         self.block = aligned[full_block_bytes..length].to_vec();
         self.block_offset += full_block_bytes as u64;
@@ -208,11 +223,12 @@ pub fn get_file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> 
 /// Zeroes the segment after the last record, so the remains of a torn write cannot be misread later.
 pub fn zero_after_end(files: &SegmentFiles, number: u64, (end, size): (u64, u64)) -> io::Result<()> {
     let file = get_file(files, number)?;
-    let zeros = vec![0; usize::try_from(size - end).map_err(io::Error::other)?];
-    let mut rest = vec![0; zeros.len()];
-    file.read_exact_at(&mut rest, end)?;
-    if rest != zeros {
-        file.write_all_at(&zeros, end)?;
+    let mut is_changed = false;
+    for_each_nonzero_chunk(&*file, end..size, |offset, chunk| {
+        is_changed = true;
+        file.write_all_at(&vec![0; chunk.len()], offset)
+    })?;
+    if is_changed {
         file.sync_all()?;
     }
     Ok(())
@@ -221,9 +237,10 @@ pub fn zero_after_end(files: &SegmentFiles, number: u64, (end, size): (u64, u64)
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use crate::raft::log::filesystem::OsFilesystem;
+    use crate::raft::log::filesystem::{LogFile, OsFilesystem};
 
     const SIZE: u64 = 64 << 10;
 
@@ -295,5 +312,59 @@ mod tests {
         let other = spare.take_file(SIZE + 4096).unwrap();
         assert_eq!(std::fs::metadata(directory.path().join(other)).unwrap().len(), SIZE + 4096);
         assert!(spare.pending.is_some());
+    }
+
+    /// A file that counts written bytes and, like direct I/O, rejects misaligned writes.
+    struct AlignedFile {
+        file: SharedLogFile,
+        alignment: usize,
+        written: AtomicUsize,
+    }
+
+    impl LogFile for AlignedFile {
+        fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+            if !(bytes.len() | offset as usize | bytes.as_ptr().addr()).is_multiple_of(self.alignment) {
+                return Err(io::ErrorKind::InvalidInput.into());
+            }
+            self.written.fetch_add(bytes.len(), Ordering::Relaxed);
+            self.file.write_all_at(bytes, offset)
+        }
+
+        fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+            self.file.read_exact_at(bytes, offset)
+        }
+
+        fn length(&self) -> io::Result<u64> {
+            self.file.length()
+        }
+
+        fn sync_data(&self) -> io::Result<()> {
+            self.file.sync_data()
+        }
+
+        fn sync_all(&self) -> io::Result<()> {
+            self.file.sync_all()
+        }
+    }
+
+    #[test]
+    fn small_appends_write_the_smallest_unit_that_the_device_accepts() {
+        for alignment in [SECTOR_BYTES, BLOCK_BYTES] {
+            let directory = tempfile::tempdir().unwrap();
+            let file = OsFilesystem::new(directory.path()).create("segment").unwrap();
+            let file = Arc::new(AlignedFile { file, alignment, written: AtomicUsize::new(0) });
+            let mut writer = DirectWriter {
+                file: file.clone(),
+                block: Vec::new(),
+                block_offset: 0,
+                accepts_sectors: true,
+            };
+            let records: Vec<_> = (1..=64).map(|byte| [byte; 128]).collect();
+            for (offset, record) in (0..).step_by(128).zip(&records) {
+                writer.write(record, offset).unwrap();
+            }
+            assert_eq!(file.written.load(Ordering::Relaxed), 64 * alignment);
+            assert_eq!(std::fs::read(directory.path().join("segment")).unwrap(), records.concat());
+        }
     }
 }

@@ -198,7 +198,13 @@ pub(super) async fn propose_write(
     } else {
         None
     };
-    let result = api.store.propose(command).await;
+    let refresh_delay = command
+        .refreshed_key()
+        .map(|key| api.store.max_refresh_delay(key, head.origin.last_refresh.elapsed()));
+    let result = api.store.propose_within(command, refresh_delay.unwrap_or_default()).await;
+    if refresh_delay.is_some() {
+        head.origin.last_refresh.record();
+    }
     if let Some(audit_entry) = audit_entry {
         audit_entry.end(&result);
     }

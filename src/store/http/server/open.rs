@@ -39,12 +39,25 @@ pub async fn open(
     match (speaks_tls.ok()??, tls) {
         (false, None) => Some((
             MaybeTlsStream::Plain(stream),
-            Arc::new(ClientOrigin { address: peer, uses_tls: false, certificate: None }),
+            Arc::new(ClientOrigin {
+                address: peer,
+                uses_tls: false,
+                certificate: None,
+                last_refresh: Default::default(),
+            }),
         )),
         (true, Some(tls)) => match accept_tls(tls.clone(), stream, peer.ip(), store).await {
             Ok(stream) => {
                 let certificate = stream.certificate().filter(|_| tls.common_name_is_user()).cloned();
-                Some((stream, Arc::new(ClientOrigin { address: peer, uses_tls: true, certificate })))
+                Some((
+                    stream,
+                    Arc::new(ClientOrigin {
+                        address: peer,
+                        uses_tls: true,
+                        certificate,
+                        last_refresh: Default::default(),
+                    }),
+                ))
             }
             Err(error) => {
                 report_failed_handshake(
