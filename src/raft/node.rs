@@ -11,6 +11,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio_util::bytes::Bytes;
 
 use super::leader::read_index::UnconfirmedRead;
+use super::leader::ticker::HousekeepingTimer;
 use super::leader::timeouts::Timeouts;
 use super::log::compaction;
 use super::log::store::LogStore;
@@ -24,7 +25,7 @@ use super::peer::network::{PeerNetwork, TrafficClass};
 use super::peer::registry::PeerRegistry;
 use super::peer::round_trips::DISTANT_ROUND_TRIP;
 use super::peer::wire::{PeerRequest, PeerResponse};
-use super::revocation::{self, CertificateRevocations};
+use super::revocation::CertificateRevocations;
 use super::settings::RaftSettings;
 use super::state::machine::{ApplyObserver, Raft, StateMachine};
 use super::statistics;
@@ -52,6 +53,7 @@ pub struct RaftNode {
     revocations: CertificateRevocations,
     pub(super) election_timeout: Duration,
     pub(super) tasks: NodeTasks,
+    pub housekeeping: HousekeepingTimer,
     /// The latest term in which this node began a leadership transfer; 0 if none.
     pub(super) transfer_term: AtomicU64,
 }
@@ -123,11 +125,11 @@ impl RaftNode {
             (NodeTasks::default(), state.panic_signal().clone(), CertificateRevocations::default());
         let leader_task = statistics::track_leader_changes(raft.clone(), statistics.clone());
         tasks.spawn(&signal, "leader tracking", leader_task);
-        let holds = peers.purge_holds().clone();
-        let compacting = compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.clone());
+        let (holds, timer) = (peers.purge_holds().clone(), HousekeepingTimer::default());
+        let compacting =
+            compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.clone(), timer.clone());
         tasks.spawn(&signal, "log compaction", compacting);
-        let watcher =
-            revocation::watch_revocations(state.clone(), peers.dialer().clone(), revocations.clone());
+        let watcher = revocations.clone().track(state.clone(), peers.dialer().clone(), timer.clone());
         tasks.spawn(&signal, "revocation tracking", watcher);
         Ok(Arc::new(Self {
             identity,
@@ -142,6 +144,7 @@ impl RaftNode {
             revocations,
             election_timeout: settings.election_timeout,
             tasks,
+            housekeeping: timer,
             transfer_term: AtomicU64::new(0),
         }))
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::leader::ticker::HousekeepingTimer;
 use super::peer::dial::Dialer;
 use super::state::machine::StateMachine;
 use crate::ids::AdmissionId;
@@ -29,25 +30,7 @@ struct RevocationState {
 
 /// Shared, watchable view of the revoked certificates and trusted CAs.
 #[derive(Clone, Debug, Default)]
-pub struct CertificateRevocations(Arc<watch::Sender<Arc<RevocationState>>>);
-
-/// Keeps `revocations` in sync with the keyspace until the state machine stops. `dialer` supplies this node's own
-/// certificate.
-pub async fn watch_revocations(state: StateMachine, dialer: Dialer, revocations: CertificateRevocations) {
-    let mut applied = state.watch_applied();
-    loop {
-        let latest = Arc::new(read_revocation_state(&state, &dialer).await);
-        revocations.0.send_if_modified(|current| {
-            let changed = *current != latest;
-            *current = latest;
-            changed
-        });
-        if applied.changed().await.is_err() {
-            return;
-        }
-        tokio::time::sleep(MIN_REFRESH_INTERVAL).await;
-    }
-}
+pub struct CertificateRevocations(Arc<watch::Sender<RevocationState>>);
 
 async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> RevocationState {
     let (revoked, trusted) = {
@@ -62,13 +45,9 @@ async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> Revocat
     let trusted = trusted.and_then(|value| serde_json::from_slice::<AuthorityRecord>(&value).ok());
     let authorities =
         trusted.map(|trusted| TrustedAuthorities::from_pem(&trusted.certificates)).unwrap_or_default();
-    // If this node's own certificate is revoked, its CA is missing because the node was excluded from the rotation. The
-    // local state is then up to date.
-    let is_left_out =
-        |own: &Certificate| parse_admission_id(own).is_some_and(|admission| revoked.contains(&admission));
     let own = if authorities.is_empty() { None } else { dialer.client_certificate().await };
-    let is_behind = own.is_some_and(|own| authorities.is_from_removed_ca(&own) && !is_left_out(&own));
-    RevocationState { revoked, authorities, is_behind }
+    let latest = RevocationState { revoked, authorities, is_behind: false };
+    RevocationState { is_behind: own.is_some_and(|own| latest.predates(&own)), ..latest }
 }
 
 /// Returns the id under which the certificate and its renewals are revoked. The id is stored in the organizational unit.
@@ -77,6 +56,14 @@ fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
 }
 
 impl RevocationState {
+    /// Whether this state is older than the CA of `own`, the certificate of this node.
+    fn predates(&self, own: &Certificate) -> bool {
+        // If this node's own certificate is revoked, its CA is missing because the node was excluded from the rotation.
+        // The local state is then up to date.
+        let is_left_out = parse_admission_id(own).is_some_and(|admission| self.revoked.contains(&admission));
+        self.authorities.is_from_removed_ca(own) && !is_left_out
+    }
+
     /// Whether the cluster's CA issued `certificate` and the cluster has since revoked it.
     fn is_revoked(&self, certificate: &Certificate) -> bool {
         parse_admission_id(certificate).is_some_and(|admission| self.revoked.contains(&admission))
@@ -89,6 +76,35 @@ impl RevocationState {
 }
 
 impl CertificateRevocations {
+    /// Keeps this view in sync with the keyspace. `dialer` supplies this node's own certificate.
+    pub(super) async fn track(self, state: StateMachine, dialer: Dialer, timer: HousekeepingTimer) {
+        let mut cluster = state.signals().watch_cluster();
+        loop {
+            let latest = read_revocation_state(&state, &dialer).await;
+            self.0.send_if_modified(|current| std::mem::replace(current, latest) != *current);
+            tokio::time::sleep(MIN_REFRESH_INTERVAL).await;
+            tokio::select! {
+                // Cannot fail: `state` holds the sender.
+                _ = cluster.changed() => {}
+                () = self.wait_for_own_ca_change(&state, &dialer, &timer), if self.expects_certificates() => {}
+            }
+        }
+    }
+
+    /// Waits until a new certificate of this node changes `is_behind`. Checks the files only while entries are applied.
+    async fn wait_for_own_ca_change(&self, state: &StateMachine, dialer: &Dialer, timer: &HousekeepingTimer) {
+        let mut applied = state.watch_applied();
+        applied.mark_changed();
+        while applied.changed().await.is_ok() {
+            timer.tick().await;
+            let own = dialer.client_certificate().await;
+            let current = self.0.borrow();
+            if own.is_some_and(|own| current.predates(&own)) != current.is_behind {
+                return;
+            }
+        }
+    }
+
     /// Whether `certificate` is revoked or from a removed CA, according to the locally applied state.
     pub fn rejects(&self, certificate: Option<&Certificate>) -> bool {
         let Some(presented) = certificate else { return false };

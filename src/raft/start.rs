@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use super::leader::ticker::Ticker;
 use super::leader::{election, ping};
 use super::membership::{reconcile, record_bootstrap, rejection_monitor};
 use super::node::RaftNode;
@@ -21,11 +22,13 @@ impl RaftNode {
         settings: &RaftSettings,
         observer: Arc<dyn ApplyObserver>,
     ) -> io::Result<Arc<Self>> {
+        let (heartbeat_ticker, housekeeping_ticker) = (Ticker::new()?, Ticker::new()?);
         let node = Self::open(storage, settings, observer).await?;
+        node.spawn_supervised("the housekeeping timer", node.housekeeping.clone().run(housekeeping_ticker));
         node.spawn_supervised("the election timer", election::run_election_timer(node.clone()));
         node.spawn_supervised(
             "the heartbeat timer",
-            election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval),
+            election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval, heartbeat_ticker),
         );
         node.spawn_supervised("the member ping task", ping::run(node.clone()));
         node.spawn_supervised("membership reconciliation", reconcile::run(node.clone()));

@@ -3,40 +3,41 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::Store;
 use crate::keyspace::Command;
 
-/// Interval at which the leader checks for expired keys. Keys expire late by at most this interval plus the latency of
-/// one proposal.
-const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum time between two checks, so that keys that are due together share a log entry. Keys expire late by at most
+/// this interval plus the latency of one proposal.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Proposes the removal of expired keys while this node is the leader, until `stop` is cancelled. The cluster clock
-/// keeps advancing while a proposal waits for the quorum.
+/// Proposes the removal of expired keys while this node is the leader, until `stop` is cancelled.
 pub async fn run(store: Arc<Store>, stop: CancellationToken) {
-    let mut ticks = tokio::time::interval(EXPIRY_POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut proposed: Option<JoinHandle<()>> = None;
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = ticks.tick() => {}
-        }
-        if !store.node().is_leader() {
-            continue;
-        }
-        let now = store.node().advance_clock();
-        let due = store.node().state().read().keyspace.next_expiry().is_some_and(|due| due <= now);
-        if due && proposed.as_ref().is_none_or(JoinHandle::is_finished) {
-            proposed = Some(tokio::spawn(propose_expiry(store.clone())));
-        }
-    }
+    while stop.run_until_cancelled(expire_or_wait(&store)).await.is_some() {}
 }
 
-async fn propose_expiry(store: Arc<Store>) {
-    let _guard = store.node().state().panic_signal().guard("key expiry");
+/// Expires the keys that are due, or waits until some may be.
+async fn expire_or_wait(store: &Store) {
+    let node = store.node();
+    node.wait_until_leader().await;
+    let min_interval = tokio::time::sleep(MIN_CHECK_INTERVAL);
+    let mut next_expiry = node.state().signals().watch_next_expiry();
+    let due = next_expiry.borrow_and_update().unwrap_or(i64::MAX);
+    let remaining = Duration::from_nanos(due.saturating_sub(node.advance_clock()).max(0).cast_unsigned());
+    if remaining.is_zero() {
+        propose_expiry(store).await;
+    } else {
+        // The cluster clock may pause meanwhile, or jump under another leader, so the caller checks again.
+        tokio::select! {
+            _ = next_expiry.changed() => {}
+            () = node.wait_for_leader_change(Some(node.identity().member), remaining) => {}
+        }
+    }
+    min_interval.await;
+}
+
+async fn propose_expiry(store: &Store) {
     if let Err(error) = store.propose(Command::Expire).await {
         tracing::debug!(%error, "cannot propose key expiry; retrying");
     }

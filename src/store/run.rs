@@ -35,9 +35,6 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// How long open requests have to finish when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Interval at which a serving node checks whether it still has a leader.
-const PHASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
 /// State of a node that listens and has opened its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreNodePhase {
@@ -140,7 +137,7 @@ pub async fn run(
 async fn report_phases(node: &RaftNode, report: fn(StoreNodePhase)) -> ! {
     let wait_until = async |has_leader: bool| {
         while node.acting_leader().is_some() != has_leader {
-            tokio::time::sleep(PHASE_POLL_INTERVAL).await;
+            node.housekeeping.tick().await;
         }
     };
     loop {

@@ -9,8 +9,12 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
+use super::ticker::Ticker;
 use crate::raft::node::RaftNode;
 use crate::raft::types::TypeConfig;
+
+/// Longest time between two updates of the cluster clock on the leader.
+const MAX_CLOCK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 pub enum VoteRound {
@@ -62,8 +66,9 @@ pub async fn run_election_timer(node: Arc<RaftNode>) {
     }
 }
 
-/// Sends a heartbeat every `interval` while this node leads. Runs until Raft ends.
-pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration) {
+/// Sends a heartbeat every `interval` and advances the cluster clock while this node leads. Runs until Raft ends.
+pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ticker: Ticker) {
+    let ticks_per_heartbeat = interval.div_duration_f64(MAX_CLOCK_INTERVAL).ceil() as u32;
     let mut metrics = node.raft().server_metrics();
     loop {
         while !node.is_leader() {
@@ -74,7 +79,13 @@ pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration) {
         if node.raft().trigger().heartbeat().await.is_err() {
             return;
         }
-        tokio::time::sleep(interval).await;
+        for _ in 0..ticks_per_heartbeat {
+            ticker.tick(interval / ticks_per_heartbeat).await;
+            if !node.is_leader() {
+                break;
+            }
+            node.advance_clock();
+        }
     }
 }
 

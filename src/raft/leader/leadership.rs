@@ -51,6 +51,16 @@ impl RaftNode {
         self.raft().server_metrics().borrow_watched().state == ServerState::Leader
     }
 
+    /// Waits until this node leads. Never returns if Raft stops first.
+    pub async fn wait_until_leader(&self) {
+        let mut metrics = self.raft().server_metrics();
+        while !self.is_leader() {
+            if metrics.changed().await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+
     /// Waits until the leader differs from `known_leader`, for at most `timeout`.
     pub async fn wait_for_leader_change(&self, known_leader: Option<u64>, timeout: Duration) {
         let mut metrics = self.raft().server_metrics();

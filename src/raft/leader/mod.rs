@@ -9,4 +9,5 @@ pub mod election;
 mod leadership;
 pub mod ping;
 pub mod read_index;
+pub mod ticker;
 pub mod timeouts;

@@ -15,7 +15,7 @@ use crate::raft::peer::round_trips::PingResult;
 use crate::raft::peer::wire::PeerRequest;
 use crate::raft::types::Peer;
 
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member is logged as distant if its round-trip time is at least this long.
 const LOGGED_ROUND_TRIP: Duration = Duration::from_millis(50);
@@ -47,7 +47,7 @@ impl RaftNode {
         });
         let pings = join_all(failed.iter().map(|(id, peer)| ping_and_record(self, *id, peer)));
         // If the retry times out, the earlier failure remains recorded.
-        let _ = tokio::time::timeout(PING_INTERVAL, pings).await;
+        let _ = tokio::time::timeout(RETRY_TIMEOUT, pings).await;
     }
 }
 
@@ -87,7 +87,7 @@ async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
             }
             state = Some(next);
         }
-        tokio::time::sleep(PING_INTERVAL).await;
+        node.housekeeping.tick().await;
     }
 }
 

@@ -9,11 +9,10 @@ use openraft::async_runtime::WatchReceiver;
 use super::disk_budget::{CompactionPlan, DiskBudget, DiskUsage};
 use super::purge_holds::PurgeHolds;
 use super::store::LogStore;
+use crate::raft::leader::ticker::HousekeepingTimer;
 use crate::raft::settings::RaftSettings;
 use crate::raft::state::machine::{Raft, StateMachine};
 use crate::raft::state::snapshot::SnapshotSizes;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Poll interval while the log is nearly full.
 const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -21,21 +20,36 @@ const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MIN_PURGE_ENTRIES: u64 = 256;
 
 /// Compacts the log until Raft stops.
-pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHolds, settings: RaftSettings) {
+pub async fn run(
+    raft: Raft,
+    log: LogStore,
+    state: StateMachine,
+    holds: PurgeHolds,
+    settings: RaftSettings,
+    timer: HousekeepingTimer,
+) {
     let mut last_inputs = None;
-    let mut poll_interval = POLL_INTERVAL;
+    let (mut covered, mut is_urgent) = (0, false);
     loop {
-        // Also poll: a snapshot can complete, or live data can shrink, without the log growing.
+        // Also poll: a purge hold can end, or live data can shrink, without the log growing.
         tokio::select! {
             () = log.wait_for_growth() => {}
-            () = tokio::time::sleep(poll_interval) => {}
+            () = wait_for_snapshot(&raft, covered) => {}
+            () = timer.tick() => {}
+            () = tokio::time::sleep(URGENT_POLL_INTERVAL), if is_urgent => {}
         }
-        let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
+        covered = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         let purge_limit = purge_limit(&raft, &holds, covered);
         let upto = covered.saturating_sub(settings.kept_entries()).min(purge_limit);
         let is_purge_due = upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_PURGE_ENTRIES;
         if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
             return;
+        }
+        let applied = *state.watch_applied().borrow();
+        let inputs = (covered, purge_limit, applied, log.disk_limit().bytes());
+        // Snapshot files alone matter only if space is short, so an idle node does not list them.
+        if !is_urgent && last_inputs.is_some_and(|(last, _)| last == inputs) {
+            continue;
         }
         let sizes = match state.snapshot_dir().sizes() {
             Ok(sizes) => sizes,
@@ -44,24 +58,31 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHol
                 continue;
             }
         };
-        let applied = *state.watch_applied().borrow();
-        let inputs = (covered, purge_limit, applied, log.disk_limit().bytes(), sizes);
-        if last_inputs == Some(inputs) {
+        if last_inputs.replace((inputs, sizes)) == Some((inputs, sizes)) {
             continue;
         }
-        last_inputs = Some(inputs);
         let standing = disk_usage(&log, &state, covered, sizes);
         let mut verdict = DiskBudget::default().plan_compaction(&standing);
         verdict.snapshot |=
             settings.snapshot_count.is_none() && standing.justifies_snapshot(applied.saturating_sub(covered));
         tracing::trace!(?standing, ?verdict, "checked the disk budget");
-        poll_interval = if verdict.is_urgent { URGENT_POLL_INTERVAL } else { POLL_INTERVAL };
+        is_urgent = verdict.is_urgent;
         let is_full = standing.log >= verdict.limit;
         if execute_plan(&raft, &log, &state, if is_full { covered } else { purge_limit }, verdict)
             .await
             .is_err()
         {
             return;
+        }
+    }
+}
+
+/// Waits for a snapshot that ends after index `covered`.
+async fn wait_for_snapshot(raft: &Raft, covered: u64) {
+    let mut metrics = raft.metrics();
+    while metrics.borrow_watched().snapshot.is_none_or(|id| id.index <= covered) {
+        if metrics.changed().await.is_err() {
+            std::future::pending().await
         }
     }
 }

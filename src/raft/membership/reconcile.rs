@@ -13,6 +13,7 @@ use super::progress::ReplicationProgress;
 use crate::raft::node::RaftNode;
 use crate::repeats::LogThrottle;
 
+/// Interval between checks while a change waits for members to respond or catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ pub async fn run(node: Arc<RaftNode>) {
         sampled_index: node.term_and_last_index().1,
         sampled_at: Instant::now(),
     };
-    loop {
+    while wait_for_pending_change(&node).await.is_some() {
         let woken = tokio::time::timeout(POLL_INTERVAL, applied.changed()).await;
         if matches!(woken, Ok(Err(_))) || node.raft().metrics().borrow_watched().running_state.is_err() {
             return;
@@ -91,6 +92,35 @@ pub async fn run(node: Arc<RaftNode>) {
             }
         }
     }
+}
+
+/// Waits until this node leads and the Raft membership differs from the member list. Returns `None` if Raft stops.
+async fn wait_for_pending_change(node: &RaftNode) -> Option<()> {
+    let (mut metrics, mut cluster) = (node.raft().server_metrics(), node.state().signals().watch_cluster());
+    while !node.is_leader() || is_reconciled(node) {
+        tokio::select! {
+            changed = metrics.changed() => changed.ok()?,
+            changed = cluster.changed() => changed.ok()?,
+        }
+    }
+    Some(())
+}
+
+/// Whether no change would be due even if all members were running and up to date.
+fn is_reconciled(node: &RaftNode) -> bool {
+    let config = node.raft().server_metrics().borrow_watched().membership_config.clone();
+    let (nodes, voters) = (node.members(), node.voters());
+    let replica = node.state().read();
+    let view = MembershipView {
+        leader_id: node.identity().member,
+        member_list: replica.keyspace.member_list(),
+        voters,
+        joint: config.membership().get_joint_config().len() > 1,
+        running: nodes.keys().copied().collect(),
+        caught_up: nodes.keys().copied().collect(),
+        nodes,
+    };
+    plan::next_change(&view).is_none()
 }
 
 fn next_change(node: &RaftNode, max_lag: u64) -> Option<MembershipChange> {

@@ -2,17 +2,15 @@
 //! earlier bootstrap. Such a node receives no messages, so it must ask its peers. Also keeps peer addresses current.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use openraft::async_runtime::WatchReceiver;
 
+use crate::raft::leader::ticker::HOUSEKEEPING_INTERVAL;
 use crate::raft::node::RaftNode;
 use crate::raft::peer::identity::decide_rejection;
 use crate::raft::peer::network::TrafficClass;
 use crate::raft::peer::wire::PeerRequest;
-
-/// Interval between checks. Peers are queried only if the leader has been silent for at least this long.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After this many election timeouts without a leader, the node stops if even one peer reports that
 /// `--force-new-cluster` excluded it.
@@ -24,8 +22,9 @@ pub async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     let mut isolated_since: Option<Instant> = None;
     loop {
-        if matches!(tokio::time::timeout(CHECK_INTERVAL, metrics.changed()).await, Ok(Err(_))) {
-            return;
+        tokio::select! {
+            changed = metrics.changed() => if changed.is_err() { return },
+            () = node.housekeeping.tick() => {}
         }
         let members = node.members();
         if !members.is_empty() {
@@ -33,7 +32,7 @@ pub async fn run(node: Arc<RaftNode>) {
         }
         // A leader that was removed while unavailable still considers itself leader, so check its quorum.
         let has_leader_contact = node.statistics().leader_contact_age()
-            < CHECK_INTERVAL.max(node.timeouts().member_loss_timeout());
+            < HOUSEKEEPING_INTERVAL.max(node.timeouts().member_loss_timeout());
         let has_contact = if node.is_leader() { node.acting_leader().is_some() } else { has_leader_contact };
         let (registry, me) = (node.peers.registry(), node.identity().member);
         // A leader has the current peer addresses. If the leader dialed a peer and reached itself, it is running at that
@@ -48,7 +47,8 @@ pub async fn run(node: Arc<RaftNode>) {
         for (id, peer) in members.iter().filter(|(id, _)| **id != me) {
             let channel = node.peers.channel(*id, peer, TrafficClass::Control);
             // The channel records rejections. Other errors are inconclusive.
-            if channel.call(&PeerRequest::Belong, node.timeouts().extend(CHECK_INTERVAL)).await.is_ok() {
+            if channel.call(&PeerRequest::Belong, node.timeouts().extend(HOUSEKEEPING_INTERVAL)).await.is_ok()
+            {
                 registry.record_acceptance(*id);
             }
         }

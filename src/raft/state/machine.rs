@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::background;
 use super::batch_dedup::BatchDeduplicator;
+use super::signals::StateSignals;
 use super::snapshot;
 use super::snapshot::{SnapshotDir, SnapshotHeader};
 use crate::clock::{ClusterClock, Stamp};
@@ -80,6 +81,7 @@ struct Inner {
     metrics: Arc<RaftLayerMetrics>,
     observer: Arc<dyn ApplyObserver>,
     applied: watch::Sender<u64>,
+    signals: StateSignals,
     clock: Mutex<ClusterClock>,
     panic_signal: PanicSignal,
     versions: ClusterVersion,
@@ -122,6 +124,7 @@ impl StateMachine {
         };
         let SnapshotHeader { last, membership, sessions } = meta;
         let reading = keyspace.now().clock;
+        let signals = StateSignals::new(keyspace.next_expiry());
         let versions = ClusterVersion::new(keyspace.version());
         let mut replica = ReplicatedState { keyspace, applied: last, membership, sessions };
         replica.seed_member_list();
@@ -136,6 +139,7 @@ impl StateMachine {
             metrics,
             observer,
             applied,
+            signals,
             clock,
             panic_signal: alarm,
             versions,
@@ -151,6 +155,10 @@ impl StateMachine {
     /// Watches the last applied index.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.0.applied.subscribe()
+    }
+
+    pub fn signals(&self) -> &StateSignals {
+        &self.0.signals
     }
 
     pub fn cluster_version(&self) -> &ClusterVersion {
@@ -227,7 +235,10 @@ impl StateMachine {
         let auth = replica.keyspace.auth();
         let auth = (!Arc::ptr_eq(auth, &before)).then(|| auth.clone());
         let outdated = replica.keyspace.take_deferred_drops();
+        let next_expiry = replica.keyspace.next_expiry();
         drop(replica);
+        self.0.signals.set_next_expiry(next_expiry);
+        self.0.signals.notify_applied(&commands, &changes);
         if let Some(outdated) = outdated {
             background::drop_in_background(outdated);
         }
@@ -351,6 +362,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     replica.membership = RaftMembership::new(Some(log_id), membership);
                     replica.applied = Some(log_id);
                     replica.seed_member_list();
+                    self.0.signals.notify_cluster_changed();
                 }
             }
             self.0.applied.send_replace(log_id.index);
@@ -390,7 +402,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         replica.seed_member_list();
         let (auth, index) = (replica.keyspace.auth().clone(), replica.keyspace.index());
         self.0.versions.set(replica.keyspace.version());
+        let next_expiry = replica.keyspace.next_expiry();
         let old = mem::replace(&mut *self.write(), replica);
+        self.0.signals.set_next_expiry(next_expiry);
+        self.0.signals.notify_cluster_changed();
         background::drop_in_background(old);
         self.0.observer.on_state_replaced(auth, index);
         self.0.applied.send_replace(last.map_or(0, |id| id.index));

@@ -5,4 +5,5 @@ pub mod batch_dedup;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod machine;
+mod signals;
 pub mod snapshot;

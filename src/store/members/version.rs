@@ -9,19 +9,26 @@ use crate::format::max_supported_version;
 use crate::keyspace::Command;
 use crate::store::Store;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before each check. Checks repeat only while a higher version is pending.
+const CHECK_DELAY: Duration = Duration::from_millis(500);
 
-/// Checks periodically whether the cluster version can be raised and proposes the change, until `stop` is cancelled.
+/// Proposes a higher cluster version whenever the members allow one, until `stop` is cancelled.
 pub async fn run(store: Arc<Store>, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+    let mut cluster = store.node().state().signals().watch_cluster();
+    while stop.run_until_cancelled(tokio::time::sleep(CHECK_DELAY)).await.is_some() {
         #[cfg(debug_assertions)]
-        propose_test_remark(&store).await;
-        if !store.node().is_leader() {
+        if !propose_test_remark(&store).await {
             continue;
         }
         let next = store.node().state().read().keyspace.next_version();
         // Leave versions that this process does not support to a newer leader.
-        let Some(version) = next.filter(|version| *version <= max_supported_version()) else { continue };
+        let Some(version) = next.filter(|version| *version <= max_supported_version()) else {
+            stop.run_until_cancelled(cluster.changed()).await;
+            continue;
+        };
+        if !store.node().is_leader() {
+            continue;
+        }
         tracing::info!(%version, "all members are upgraded; raising the cluster version");
         if let Err(error) = store.propose(Command::RaiseVersion { version }).await {
             tracing::info!(%error, "cannot raise the cluster version; retrying");
@@ -30,9 +37,9 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
 }
 
 /// Proposes the dummy command with which upgrade tests simulate a newer Muster, once the cluster has reached that
-/// version.
+/// version. Returns `false` if the proposal failed.
 #[cfg(debug_assertions)]
-async fn propose_test_remark(store: &Store) {
+async fn propose_test_remark(store: &Store) -> bool {
     let id = store.node().identity().member;
     let has_remark = {
         let replica = store.node().state().read();
@@ -44,5 +51,7 @@ async fn propose_test_remark(store: &Store) {
         && let Err(error) = store.propose(Command::Remark { id, text }).await
     {
         tracing::info!(%error, "cannot propose the upgrade test command; retrying");
+        return false;
     }
+    true
 }

@@ -1,0 +1,105 @@
+//! Wakes background tasks when applied entries concern them, so that they neither poll nor wake for every write.
+
+use tokio::sync::watch;
+
+use crate::keyspace::{AppliedChange, Command, Key};
+use crate::model::certificate::{AUTHORITY, REVOCATIONS};
+
+pub struct StateSignals {
+    cluster: watch::Sender<()>,
+    next_expiry: watch::Sender<Option<i64>>,
+}
+
+impl StateSignals {
+    pub(super) fn new(next_expiry: Option<i64>) -> Self {
+        Self { cluster: watch::Sender::new(()), next_expiry: watch::Sender::new(next_expiry) }
+    }
+
+    /// Watches for possible changes of the members, the cluster version, the CAs and the revoked certificates.
+    pub fn watch_cluster(&self) -> watch::Receiver<()> {
+        self.cluster.subscribe()
+    }
+
+    /// Watches the cluster time of the next expiry. The value is always current, but only an earlier time notifies.
+    pub fn watch_next_expiry(&self) -> watch::Receiver<Option<i64>> {
+        self.next_expiry.subscribe()
+    }
+
+    pub(super) fn set_next_expiry(&self, next: Option<i64>) {
+        self.next_expiry.send_if_modified(|current| {
+            let previous = std::mem::replace(current, next);
+            next.unwrap_or(i64::MAX) < previous.unwrap_or(i64::MAX)
+        });
+    }
+
+    pub(super) fn notify_cluster_changed(&self) {
+        self.cluster.send_replace(());
+    }
+
+    pub(super) fn notify_applied(&self, commands: &[Command], changes: &[AppliedChange]) {
+        if !commands.iter().all(is_key_command)
+            || changes.iter().any(|change| affects_trust(change.event.key()))
+        {
+            self.notify_cluster_changed();
+        }
+    }
+}
+
+/// Whether the events of `command` describe its whole effect.
+fn is_key_command(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Set { .. }
+            | Command::Create { .. }
+            | Command::CreateInOrder { .. }
+            | Command::Update { .. }
+            | Command::CompareAndSwap { .. }
+            | Command::Delete { .. }
+            | Command::CompareAndDelete { .. }
+            | Command::Expire
+    )
+}
+
+/// Whether `key` may be the CA record, a revocation, or a directory that contains them.
+fn affects_trust(key: &Key) -> bool {
+    [AUTHORITY, REVOCATIONS]
+        .map(str::as_bytes)
+        .iter()
+        .any(|path| key.is_below(path) || path.starts_with(key.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::Stamp;
+    use crate::keyspace::{Keyspace, WriteContent};
+
+    #[test]
+    fn only_changes_of_members_or_trust_wake_the_cluster_tasks() {
+        let (signals, mut keyspace) = (StateSignals::new(None), Keyspace::new(10));
+        let mut wakes = |command: Command| {
+            let (cluster, mut changes) = (signals.watch_cluster(), Vec::new());
+            keyspace.apply(&command, Stamp::default(), &mut changes).unwrap();
+            signals.notify_applied(&[command], &changes);
+            cluster.has_changed().unwrap()
+        };
+        let key = |path: &str| Key::parse(path.as_bytes()).unwrap();
+        let set = |path: &str| Command::Set { key: key(path), dir: false, content: WriteContent::default() };
+        assert!(!wakes(set("/muster/machines/a")));
+        assert!(!wakes(Command::Expire));
+        assert!(wakes(set(AUTHORITY)));
+        assert!(wakes(set(&format!("{REVOCATIONS}/a"))));
+        assert!(wakes(Command::Delete { key: key("/muster"), dir: true, recursive: true }));
+        assert!(wakes(Command::AddMember { id: 2, peer_urls: vec!["http://b:2380".into()], replica: false }));
+    }
+
+    #[test]
+    fn only_an_earlier_expiry_wakes_the_expiry_task() {
+        let signals = StateSignals::new(None);
+        for (next, wakes) in [(Some(5), true), (Some(9), false), (Some(7), true), (None, false)] {
+            let expiry = signals.watch_next_expiry();
+            signals.set_next_expiry(next);
+            assert_eq!((*expiry.borrow(), expiry.has_changed().unwrap()), (next, wakes));
+        }
+    }
+}
