@@ -324,6 +324,20 @@ impl Node {
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
     }
 
+    /// Returns how often the threads called `name` have gone to sleep.
+    pub fn voluntary_switches(&self, name: &str) -> u64 {
+        let pid = self.child.as_ref().expect("the node runs").id();
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a process").flatten();
+        let statuses =
+            threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+        let count = |status: String| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:\t")?.parse::<u64>().ok())
+        };
+        statuses.filter(|status| status.starts_with(&format!("Name:\t{name}\n"))).filter_map(count).sum()
+    }
+
     /// How long it has kept processors busy.
     pub fn cpu_time(&self) -> Duration {
         let pid = self.child.as_ref().expect("the node runs").id();

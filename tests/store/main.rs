@@ -19,6 +19,7 @@ mod doors;
 mod durability;
 mod etcdctl;
 mod formats;
+mod idle;
 mod interruption;
 mod limits;
 mod listings;

@@ -52,7 +52,7 @@ declare_store_settings! {
             "Token that distinguishes clusters with the same URLs", etcd: Text;
 
         #[arg(value_name = "N")]
-        snapshot_count: u64 = "10000", "Log entries between snapshots", etcd: Number;
+        snapshot_count: u64, "Log entries between snapshots [default: 10000 or more, by data size]", etcd: Number;
 
         #[arg(value_name = "MS")]
         heartbeat_interval: MillisDuration = "100",

@@ -32,7 +32,7 @@ pub struct StoreSettings {
     pub wait_for_all_members: bool,
     /// Distinguishes clusters that use the same URLs.
     pub cluster_token: String,
-    /// Log entries between snapshots.
+    /// Log entries between snapshots; `None` lets the size of the data decide.
     pub snapshot_count: Option<u64>,
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,

@@ -165,11 +165,18 @@ mod tests {
 
     type Source = mpsc::UnboundedSender<AppendRequest>;
 
+    struct Fixture {
+        source: Source,
+        readers: FollowerReads,
+        requests: stream::BoxStream<'static, AppendRequest>,
+    }
+
     fn sender() -> Fixture {
         let (source, mut requests) = mpsc::unbounded_channel();
         let readers = FollowerReads::default();
         let requests = stream::poll_fn(move |context| requests.poll_recv(context));
-        (source, readers.clone(), coalesce_with_delay(LONG, requests, TARGET, readers).boxed())
+        let requests = coalesce_with_delay(LONG, requests, TARGET, readers.clone()).boxed();
+        Fixture { source, readers, requests }
     }
 
     /// Whether the commit notification is delayed after two consecutive entries from `node`.

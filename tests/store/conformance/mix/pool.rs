@@ -197,6 +197,13 @@ impl Listener {
         let (Some(our_head), Some(their_head)) = (&ours.head, &theirs.head) else {
             return differ("one has sent no headers".into());
         };
+        // Refreshes take no place in Muster's history, so it may reach further back than etcd's.
+        if let Some(their_oldest) = oldest_index(&their_head.text())
+            && (our_head.status == 200
+                || oldest_index(&our_head.text()).is_some_and(|ours| ours < their_oldest))
+        {
+            return Ok(true);
+        }
         if let Some(why) = difference(our_head, their_head) {
             return differ(why);
         }
@@ -220,6 +227,11 @@ impl Listener {
         self.compared = ours.events.len();
         Ok(ours.ended)
     }
+}
+
+/// Returns the start of the history if `body` is error 401.
+fn oldest_index(body: &str) -> Option<u64> {
+    body.split_once("history has been cleared [")?.1.split_once('/')?.0.parse().ok()
 }
 
 /// Gives late events the time to come.
