@@ -212,3 +212,12 @@ fn with_entries() -> Fixture {
     log.append(0..30);
     log
 }
+
+#[test]
+fn the_size_of_a_range_is_the_sum_of_its_records_across_segments() {
+    let f = Fixture::new();
+    f.durable(|wal, done| wal.append((0..100).map(|index| (index, vec![1; 100])).collect(), done));
+    for (indexes, count) in [(0..u64::MAX, 100), (7..8, 1), (10..90, 80), (50..50, 0), (100..200, 0)] {
+        assert_eq!(f.wal().bytes_in(indexes), count * record::record_bytes(100) as u64);
+    }
+}
