@@ -1,5 +1,5 @@
-# shellcheck shell=bash disable=SC2034 # what is set here is for whoever reads this file
-# What all packages share: the version, the time that is written everywhere, and the files, laid below a folder.
+# shellcheck shell=bash disable=SC2034 # the variables are used by the scripts that source this file
+# Shared by the packaging scripts: argument parsing, version, timestamp and file staging.
 
 checkout=$(dirname "$(dirname "$(realpath "${BASH_SOURCE[0]}")")")
 maker=${0##*/}
@@ -9,7 +9,7 @@ wrong() {
     exit 64
 }
 
-# The programs that a package is made with: need PACKAGE-OF-DEBIAN PROGRAM...
+# Exits if a required program is missing: need DEBIAN-PACKAGE PROGRAM...
 need() {
     local package=$1 program
     shift
@@ -18,7 +18,7 @@ need() {
     done
 }
 
-# Reads the command line: BINARY [FOLDER], with options that the caller names: arguments "--uncompressed ..." "$@"
+# Parses BINARY [DIR] and the options that the caller allows: arguments "--uncompressed ..." "$@"
 # Sets binary, folder, version, and option_NAME=yes.
 arguments() {
     local known=" $1 " words=()
@@ -33,19 +33,19 @@ arguments() {
                 shift
                 ;;
             --*)
-                [[ $known == *" $1 "* ]] || wrong "there is no option $1"
+                [[ $known == *" $1 "* ]] || wrong "unknown option $1"
                 declare -g "option_${1#--}=yes"
                 ;;
             *) words+=("$1") ;;
         esac
         shift
     done
-    [ ${#words[@]} = 1 ] || [ ${#words[@]} = 2 ] || wrong "a binary and at most one folder are expected"
+    [ ${#words[@]} = 1 ] || [ ${#words[@]} = 2 ] || wrong "expected a binary and at most one directory"
     binary=$(realpath "${words[0]}")
-    if [ ! -f "$binary" ] || [ ! -x "$binary" ]; then wrong "$binary is no program"; fi
+    if [ ! -f "$binary" ] || [ ! -x "$binary" ]; then wrong "$binary is not an executable file"; fi
     folder=$(realpath -m "${words[1]:-.}")
     mkdir -p "$folder"
-    # The time that is written everywhere: that of the sources, not of the making.
+    # Use the sources' timestamp instead of the build time, for reproducibility.
     SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$checkout" log -1 --format=%ct 2>/dev/null || stat -c %Y "$checkout/CHANGELOG.md")}
     export SOURCE_DATE_EPOCH
     umask 022
@@ -57,7 +57,7 @@ arguments() {
 # Converts a semantic version for dpkg and rpm, which sort "~" before the release and read "-" as the start of a package revision.
 package_version() { sed -E 's/^([0-9.]+)-/\1~/; s/-/./g' <<<"$1"; }
 
-# Lays everything that Muster installs below a folder: lay ROOT
+# Stages all of Muster's files in a directory: lay ROOT
 lay() {
     local root=$1 source place mode name
     while read -r source place mode; do
@@ -76,7 +76,7 @@ lay() {
     for name in "$pages"/muster*; do
         lay_page "$root" "${name##*/}"
     done
-    # Where each shell looks; zsh of Debian and of others in different places.
+    # zsh's completion directory differs between Debian and other systems.
     lay_completion "$root" bash usr/share/bash-completion/completions/muster
     lay_completion "$root" fish usr/share/fish/vendor_completions.d/muster.fish
     lay_completion "$root" zsh "${zsh_completions:-usr/share/zsh/site-functions}/_muster"
@@ -95,10 +95,10 @@ lay_page() {
     chmod 0644 "$1/usr/share/man/man$section/$2.gz"
 }
 
-# The packages of links.
+# Prints the names of the compatibility packages.
 link_packages() { grep -v '^#' "$checkout/packaging/links" | cut -d' ' -f1 | uniq; }
 
-# Lays the links of a package with their pages: lay_links ROOT PACKAGE; "lay" was called before.
+# Stages a package's links and their manual pages: lay_links ROOT PACKAGE. Call "lay" first.
 lay_links() {
     local package link
     mkdir -p "$1/usr/bin"
@@ -109,5 +109,5 @@ lay_links() {
     done <"$checkout/packaging/links"
 }
 
-# Everything below a folder has the time of the sources.
+# Sets all timestamps in a directory to SOURCE_DATE_EPOCH.
 settle() { find "$1" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +; }

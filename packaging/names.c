@@ -1,5 +1,5 @@
-/* Part of programs that are linked statically: names are looked up in files and in the DNS alone. What else stands in nsswitch.conf(5) are
- * libraries for the system's own C library, in which another one crashes. */
+/* Linked into static binaries to restrict name lookups to files and DNS. Other services in nsswitch.conf(5) are shared
+ * libraries built for the system's C library, and loading them would crash a static binary. */
 int __nss_configure_lookup(const char *database, const char *services);
 
 __attribute__((constructor)) static void look_up_names_without_libraries(void)

@@ -1,6 +1,6 @@
 #cloud-config
 # Installs Muster's package on Debian at the first boot and joins a cluster.
-# Put in: where the package lies and its SHA-256, and the token of "muster token create --machines N --ttl 1day".
+# Fill in the URL and SHA-256 of the package, and a token from "muster token create --machines N --ttl 1day".
 write_files:
   - path: /etc/muster/token
     permissions: "0600"

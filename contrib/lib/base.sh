@@ -1,16 +1,16 @@
 # shellcheck shell=bash
-# Names, places and words that all parts of the lab share.
+# Paths and helper functions shared by the lab's scripts.
 
 MUSTER_LAB=${MUSTER_LAB:-lab}
 MUSTER_LAB_DIR=${MUSTER_LAB_DIR:-/var/lib/muster-lab}
 [[ $MUSTER_LAB_DIR == /* ]] || MUSTER_LAB_DIR=$(realpath -m "$MUSTER_LAB_DIR")
 
-# Programs that were put aside for the lab: see image_nspawn.
+# The lab's private copies of programs; see image_nspawn.
 PATH=$PATH:$MUSTER_LAB_DIR/tools/bin
 
-# Everything of this lab that lies on the disk.
+# Directory with all files of this lab.
 lab_dir=$MUSTER_LAB_DIR/labs/$MUSTER_LAB
-# The first three numbers of the machines' addresses; each lab has a network namespace, so all use the same.
+# First three octets of the machines' addresses. Each lab has its own network namespace, so all labs can use them.
 subnet=10.77.0
 
 say() { printf 'lab: %s\n' "$*" >&2; }
@@ -25,7 +25,7 @@ wrong() {
     exit 64
 }
 
-# Runs a function while no other lab's locked function runs: it may build the image or remove a lab.
+# Runs a function under the lock shared by all labs, for example to build an image or remove a lab.
 locked() {
     mkdir -p "$MUSTER_LAB_DIR"
     exec 8>"$MUSTER_LAB_DIR/lock"
@@ -44,11 +44,11 @@ wait_until() {
     done
 }
 
-# A process id with its start time, which tells it from a later process of the same id.
+# Prints a process ID and its start time, which together are safe against PID reuse.
 process_mark() {
     local stat
     stat=$(cat "/proc/$1/stat" 2>/dev/null) || return 1
-    # The command's name may hold spaces and brackets: count the fields after the last bracket.
+    # The command name may contain spaces and parentheses, so count fields from the last parenthesis.
     # shellcheck disable=SC2086
     set -- "$1" ${stat##*) }
     printf '%s %s\n' "$1" "${21}"
@@ -58,7 +58,7 @@ machine_dir() { printf '%s/m%s' "$lab_dir" "$1"; }
 
 machine_address() { printf '%s.%s' "$subnet" "$(($1 + 10))"; }
 
-# The numbers of all machines of this lab.
+# Prints the numbers of this lab's machines.
 machine_numbers() {
     local dir
     for dir in "$lab_dir"/m[0-9]*; do

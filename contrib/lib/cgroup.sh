@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Every process of a lab lives below the cgroup muster-lab/NAME: nothing is ever looked for by name or by a
-# process id that may have been reused, and one write ends or freezes a whole machine.
+# All processes of a lab run below the cgroup muster-lab/NAME. One write kills or freezes a whole machine, with no
+# lookup by process name or by a PID that may have been reused.
 #
 #   muster-lab/NAME/mI/keeper   the loop that boots machine I again after a reboot
 #   muster-lab/NAME/mI/box      systemd-nspawn and the machine
@@ -37,7 +37,7 @@ cgroup_create_lab() {
 }
 
 # Moves this shell (not its parent) into a group of every hierarchy: cgroup_join BELOW
-# A machine whose systemd shared a hierarchy's root with another would fight over it.
+# Machines need separate groups, because two systemd instances cannot manage the same one.
 cgroup_join() {
     local hierarchy
     mkdir -p "${hierarchies[@]/%//muster-lab/$MUSTER_LAB/$1}"
@@ -47,19 +47,19 @@ cgroup_join() {
     done
 }
 
-# Makes a group and what is above it, so that it can hold processes and controllers: cgroup_make HIERARCHY GROUP
+# Creates a group and its ancestors, and enables their controllers: cgroup_make HIERARCHY GROUP
 cgroup_make() {
     local at=$1 part controller file value
     for part in ${2//\// }; do
         if [ -e "$at/cgroup.subtree_control" ]; then
             for controller in cpu io memory pids; do
                 [[ " $(<"$at/cgroup.controllers") " == *" $controller "* ]] || continue
-                # A controller that is bound to something else here is not needed to boot.
+                # The controller may be in use elsewhere; machines boot without it.
                 echo "+$controller" 2>/dev/null >"$at/cgroup.subtree_control" || true
             done
         fi
         [ -d "$at/$part" ] || mkdir -p "$at/$part"
-        # A version 1 cpuset takes no process before it has processors and memory.
+        # A version 1 cpuset accepts processes only once it has CPUs and memory nodes.
         if [ -e "$at/cpuset.cpus" ] && [ ! -e "$at/cgroup.controllers" ]; then
             for file in cpuset.cpus cpuset.mems; do
                 read -r value <"$at/$file"
@@ -83,7 +83,7 @@ cgroup_kill() {
     [ -d "$group" ] || return 0
     echo 0 >"$group/cgroup.freeze"
     echo 1 >"$group/cgroup.kill"
-    wait_until 20 cgroup_empty "${1:-}" || die "processes in $group do not end"
+    wait_until 20 cgroup_empty "${1:-}" || die "processes in $group did not exit"
 }
 
 # Removes the empty groups of a lab or of one machine: cgroup_remove [BELOW]

@@ -1,18 +1,18 @@
 # shellcheck shell=bash
-# Questions that `muster dns` answers on one processor, beside NSD with the same names.
+# Compares the query throughput of `muster dns` and NSD, with the same names on one CPU.
 
-# So many services, each on a machine of its own.
+# Number of services, each on its own machine.
 dns_services=1000
-# So long each run takes, in seconds, and so many there are of each.
+# Duration of a run in seconds, and number of runs per server.
 dns_seconds=10
 dns_runs=3
 
 dns_port() { perl -MIO::Socket::INET -e 'print IO::Socket::INET->new(Listen => 1, LocalAddr => "127.0.0.1")->sockport'; }
 
-# Writes what a machine's agent would, for all machines: dns_fill URL
+# Writes the machine and heartbeat records that agents would write: dns_fill URL
 dns_fill() {
     local url=$1 i id keys
-    # shellcheck disable=SC2016 # for the other shell
+    # shellcheck disable=SC2016 # expanded by the inner shell
     for ((i = 1; i <= dns_services; i++)); do
         id=$(printf '%032x' "$i")
         keys=$url/v2/keys/muster/machines/$id
@@ -21,7 +21,7 @@ dns_fill() {
     done | xargs -0 -n 2 -P 8 sh -c 'curl --silent --show-error --fail --output /dev/null -X PUT "$1" --data-urlencode "$2"' put
 }
 
-# How many questions a second are answered: dns_ask PORT
+# Prints queries per second and the number of lost queries: dns_ask PORT
 dns_ask() {
     taskset -c 1 dnsperf -s 127.0.0.1 -p "$1" -d "$dns_folder/questions" -l "$dns_seconds" -T 1 -c 16 -q 200 2>/dev/null |
         awk '/Queries lost/ { lost = $3 } /Queries per second/ { printf "%.0f %s\n", $4, lost }'
@@ -34,7 +34,7 @@ measure_dns() {
         apt_install dnsperf nsd bind9-dnsutils
     fi
     dns_folder=$(mktemp -d)
-    # All that was started here goes with it.
+    # Stop all background jobs on exit.
     trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$dns_folder"' EXIT
     store=$(dns_port) peer=$(dns_port) ours=$(dns_port) theirs=$(dns_port)
     "$program" store --data-dir "$dns_folder/data" --listen-client-urls "http://127.0.0.1:$store" --advertise-client-urls "http://127.0.0.1:$store" \
@@ -44,7 +44,7 @@ measure_dns() {
     dns_fill "http://127.0.0.1:$store"
     taskset -c 0 "$program" --endpoints "http://127.0.0.1:$store" dns --listen "127.0.0.1:$ours" 2>"$dns_folder/dns.log" &
 
-    # shellcheck disable=SC2016 # that is the zone's own word
+    # shellcheck disable=SC2016 # zone file directives
     printf '$ORIGIN muster.\n$TTL 0\n@ SOA ns hostmaster 1 3600 600 86400 1\n@ NS ns\nns A 127.0.0.1\n' >"$dns_folder/zone"
     for ((i = 1; i <= dns_services; i++)); do
         echo "s$i.service A 10.1.$((i / 250)).$((i % 250 + 1))" >>"$dns_folder/zone"
@@ -74,6 +74,6 @@ TEXT
     for ((run = 1; run <= dns_runs; run++)); do
         read -r us lost < <(dns_ask "$ours")
         read -r them _ < <(dns_ask "$theirs")
-        echo "run $run: muster dns answers $us questions a second on one processor ($lost lost), NSD $them: $(awk "BEGIN { printf \"%.2f\", $us / $them }") : 1"
+        echo "run $run: muster dns answers $us queries per second on one CPU ($lost lost), NSD $them: $(awk "BEGIN { printf \"%.2f\", $us / $them }") : 1"
     done
 }

@@ -1,25 +1,25 @@
 # shellcheck shell=bash
-# The machines' root file systems, one for each Debian release, made once with mmdebstrap and kept, and the tools of the lab.
+# Installs the lab's tools, and builds and caches one root file system per Debian release with mmdebstrap.
 
-# What the machines have beyond a minimal Debian: systemd itself, and a few things for people who look around.
+# Packages added to a minimal Debian: systemd and a few debugging tools.
 image_packages=systemd,systemd-sysv,dbus,polkitd,iproute2,iputils-ping,procps,curl,less
-# What cannot work in a container, or would wake up by itself in the middle of a test.
+# Units that cannot work in a container or could start in the middle of a test.
 image_masked="apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service
     fstrim.timer systemd-tmpfiles-clean.timer console-getty.service systemd-timesyncd.service proc-sys-fs-binfmt_misc.automount"
 
-# Installs what the lab needs and this computer lacks: image_tools IMAGE
+# Installs missing tools on the host: image_tools IMAGE
 image_tools() {
     local missing=()
     command -v ip >/dev/null || missing+=(iproute2)
     command -v nsenter >/dev/null || missing+=(util-linux)
     command -v strip >/dev/null || missing+=(binutils)
     [ -d "$1" ] || command -v mmdebstrap >/dev/null || missing+=(mmdebstrap)
-    [ ${#missing[@]} = 0 ] || apt_install "${missing[@]}" || die "this is needed"
-    command -v systemd-nspawn >/dev/null || image_nspawn || die "there is no systemd-nspawn; install systemd-container"
+    [ ${#missing[@]} = 0 ] || apt_install "${missing[@]}" || die "cannot install the required packages"
+    command -v systemd-nspawn >/dev/null || image_nspawn || die "cannot find systemd-nspawn; install systemd-container"
 }
 
-# Gets systemd-nspawn. Its package wants systemd of its own version: where that is another one, it is put aside, with the library that it needs,
-# and this computer's systemd stays.
+# Installs systemd-nspawn. Its package requires the same version of systemd. If that would upgrade the host's systemd,
+# unpacks a private copy with its library instead.
 image_nspawn() {
     local aside=$MUSTER_LAB_DIR/tools library
     command -v apt-get >/dev/null || return 1
@@ -43,7 +43,7 @@ image_nspawn() {
     systemd-nspawn --version >/dev/null
 }
 
-# The releases of the machines, which take them in turns.
+# Prints the Debian releases, which are assigned to machines round-robin.
 image_suites() {
     if [ -n "${MUSTER_LAB_SUITE:-}" ]; then
         echo "$MUSTER_LAB_SUITE"
@@ -55,10 +55,10 @@ image_suites() {
     fi
 }
 
-# Makes sure that the images are there; their folders are then in "images". The caller holds the lock of all labs.
+# Builds missing images and sets "images" to all image directories. The caller holds the lock of all labs.
 image_ensure() {
     local suite recipe image
-    # Another recipe is another image: an old one is never half-updated.
+    # The image name includes a checksum of the recipe, so a changed recipe builds a new image.
     recipe=$({ declare -f image_build && echo "$image_packages $image_masked"; } | cksum | cut -d' ' -f1)
     images=()
     for suite in $(image_suites); do
@@ -66,14 +66,14 @@ image_ensure() {
         images+=("$image")
         image_tools "$image"
         [ ! -d "$image" ] || continue
-        rm -rf "$MUSTER_LAB_DIR"/image-*.new # what a broken build left
+        rm -rf "$MUSTER_LAB_DIR"/image-*.new # left over from a failed build
         image_build "$suite" "$image.new"
         mv "$image.new" "$image"
     done
     [ ${#images[@]} -gt 0 ] || wrong "MUSTER_LAB_SUITE names no Debian release"
 }
 
-# The image of one machine: image_of I
+# Prints the image directory of a machine: image_of I
 image_of() { printf '%s' "${images[($1 - 1) % ${#images[@]}]}"; }
 
 image_build() {
@@ -86,7 +86,7 @@ image_build() {
     for unit in $image_masked; do
         ln -sf /dev/null "$root/etc/systemd/system/$unit"
     done
-    # The tests boot some 200 machines and reload systemd more often still; none of these has anything to do there.
+    # The tests boot about 200 machines and reload systemd even more often, so mask unneeded units and generators.
     for unit in dev-hugepages.mount sys-fs-fuse-connections.mount systemd-{network-generator,remount-fs,update-utmp,update-utmp-runlevel}.service; do
         ln -sf /dev/null "$root/etc/systemd/system/$unit"
     done
@@ -100,8 +100,8 @@ image_build() {
         printf '[Service]\nSystemCallFilter=\n' >"$root/etc/systemd/system/$unit.d/lab.conf"
     done
     systemctl --quiet --root="$root" enable systemd-networkd.service
-    # A journal on the disk outlives the machine: a killed one can still be asked what happened.
+    # A persistent journal can still be read after the machine was killed.
     mkdir -p "$root/var/log/journal"
-    # Each machine brings its own.
+    # These files must not be shared between machines.
     rm -f "$root/etc/hostname" "$root/etc/resolv.conf" "$root/etc/machine-id"
 }

@@ -1,15 +1,15 @@
 # shellcheck shell=bash
-# A whole lab: up, down, status.
+# Commands on a whole lab: up, down, status.
 
 instance_exists() { [ -e "$lab_dir/m1/layers" ]; }
 
-instance_expect() { instance_exists || die "there is no lab named \"$MUSTER_LAB\"; \"contrib/lab up\" makes one"; }
+instance_expect() { instance_exists || die "there is no lab named \"$MUSTER_LAB\"; \"contrib/lab up\" creates one"; }
 
-# Boots machines with nothing of Muster, with its package, or as one cluster: instance_up COUNT nothing|package|cluster
+# Boots machines without Muster, with its package, or as a cluster: instance_up COUNT nothing|package|cluster
 instance_up() {
     local count=$1 with=$2 i began=$SECONDS owner=
     if [ -n "${MUSTER_LAB_OWNER:-}" ]; then
-        owner=$(process_mark "$MUSTER_LAB_OWNER") || die "there is no process $MUSTER_LAB_OWNER, which MUSTER_LAB_OWNER names"
+        owner=$(process_mark "$MUSTER_LAB_OWNER") || die "MUSTER_LAB_OWNER: process $MUSTER_LAB_OWNER not found"
     fi
     locked image_ensure
     locked instance_reap
@@ -33,14 +33,14 @@ instance_up() {
     [ "$with" != cluster ] || instance_join "$count"
     local lab=contrib/lab
     [ "$MUSTER_LAB" = lab ] || lab="MUSTER_LAB=$MUSTER_LAB $lab"
-    say "up after $((SECONDS - began)) s; \"$lab shell 1\" gets in, \"$lab down\" ends it"
+    say "up after $((SECONDS - began)) s; \"$lab shell 1\" opens a shell, \"$lab down\" removes the lab"
 }
 
-# Waits for the end of a machine's boot and says how it went.
+# Waits for a machine to finish booting and prints its state.
 instance_await() {
     local i=$1 state
     wait_until 120 machine_await_boot "$i" ||
-        { instance_explain "$i"; die "m$i has not finished booting after 120 s (it says: $(machine_state "$i"))"; }
+        { instance_explain "$i"; die "m$i has not finished booting after 120 s (state: $(machine_state "$i"))"; }
     state=$(machine_state "$i")
     say "m$i  $(machine_address "$i")  $state"
     if [ "$state" = degraded ]; then
@@ -48,17 +48,17 @@ instance_await() {
     fi
 }
 
-# What a machine that does not get ready is doing, for whoever must find out why.
+# Prints a machine's pending jobs and recent warnings, for diagnosis.
 instance_explain() {
     { (machine_shell "$1" systemctl list-jobs --no-pager) && (machine_shell "$1" journalctl -b -p warning -n 30 --no-pager); } >&2 || true
 }
 
-# Makes the machines one cluster as a person does: "muster init" on the first, "muster join" on the others.
+# Forms a cluster as a user would: "muster init" on the first machine, "muster join" on the others.
 instance_join() {
     local count=$1 i line log=$lab_dir/join.log
-    say "making them one cluster"
+    say "forming the cluster"
     line=$( (machine_shell 1 muster init) 2>"$log") || instance_apart 1 "$log"
-    # The line that init prints lets in two.
+    # The token that init prints admits only two machines.
     if [ "$count" -gt 3 ]; then
         line=$( (machine_shell 1 muster token create --machines "$((count - 1))") 2>>"$log") || instance_apart 1 "$log"
     fi
@@ -67,14 +67,14 @@ instance_join() {
     done
 }
 
-# Gives up with what the machines said: instance_apart I LOG
+# Prints the join log and diagnostics, then exits: instance_apart I LOG
 instance_apart() {
     cat "$2" >&2
     instance_explain "$1"
-    die "m$1 does not get into the cluster"
+    die "m$1 failed to join the cluster"
 }
 
-# Lets a muster on this computer find the cluster and speak as root of its first machine, unless it is told otherwise.
+# Exports the cluster's endpoints and m1's root certificate for muster on the host, unless MUSTER_ENDPOINTS is set.
 instance_access() {
     local tls i urls=
     tls=$(machine_dir 1)/upper/etc/muster/tls
@@ -87,29 +87,29 @@ instance_access() {
 
 instance_down() {
     instance_clean
-    say "lab \"$MUSTER_LAB\" is gone; its images stay in $MUSTER_LAB_DIR"
+    say "lab \"$MUSTER_LAB\" was removed; its images stay in $MUSTER_LAB_DIR"
 }
 
-# Removes what there is of this lab, running or broken.
+# Removes this lab, whatever its state.
 instance_clean() {
     cgroup_kill
     cgroup_remove
     network_down
-    # Mounts are in the supervisors' namespaces, which ended with them: nothing is mounted below.
+    # Nothing is mounted here any more: the mounts ended with the supervisors' namespaces.
     rm -rf "$lab_dir"
 }
 
-# Removes labs whose owner has gone without a word, such as a test that was killed.
+# Removes labs whose owner process has exited, such as a killed test.
 instance_reap() {
     local owner name pid mark
     for owner in "$MUSTER_LAB_DIR"/labs/*/owner; do
-        # It may be about to be written, or to go with its lab.
+        # Another process may be writing or removing this file.
         mark=$(cat "$owner" 2>/dev/null) || continue
         [ -n "$mark" ] || continue
         pid=${mark% *}
         [ "$(process_mark "$pid")" != "$mark" ] || continue
         name=$(basename "$(dirname "$owner")")
-        say "removing lab \"$name\": its owner, process $pid, is gone"
+        say "removing lab \"$name\": its owner, process $pid, has exited"
         MUSTER_LAB=$name "$here/lab" down
     done
 }

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # One machine: its files, its boot, its supervisor, and commands inside it.
 
-# Lays down what is this machine's own: machine_prepare I
+# Creates the machine's directories, host name, machine ID and network configuration: machine_prepare I
 machine_prepare() {
     local i=$1 dir etc image
     dir=$(machine_dir "$i")
@@ -23,26 +23,26 @@ IPv6AcceptRA=no
 TEXT
 }
 
-# Boots a machine: its supervisor runs in the background, in a cgroup and a mount namespace of its own, so that its
-# mounts go with it however it ends.
+# Boots a machine. Its supervisor runs in the background in its own cgroup and mount namespace, so that its mounts
+# disappear even if it is killed.
 machine_start() {
     local i=$1 dir
-    machine_booted "$i" && die "m$i runs already"
-    # It may still be on its way down.
-    wait_until 20 cgroup_empty "m$i" || die "m$i runs already"
+    machine_booted "$i" && die "m$i is already running"
+    # The machine may still be shutting down.
+    wait_until 20 cgroup_empty "m$i" || die "m$i is already running"
     dir=$(machine_dir "$i")
     setsid unshare --mount --propagation private \
         env MUSTER_LAB="$MUSTER_LAB" MUSTER_LAB_DIR="$MUSTER_LAB_DIR" "$here/lab" supervise "$i" "$(readlink /proc/self/ns/mnt)" \
         </dev/null >>"$dir/supervisor.log" 2>&1 &
-    wait_until 10 cgroup_populated "m$i" || die "m$i does not start; see $dir/supervisor.log"
+    wait_until 10 cgroup_populated "m$i" || die "m$i failed to start; see $dir/supervisor.log"
 }
 
-# The supervisor: boots the machine, and again after each reboot, until it is powered off or killed. It is given the mount
-# namespace that it must have left.
+# Boots the machine, and again after each reboot, until it is powered off or killed. The second argument is the
+# caller's mount namespace, which must differ from the supervisor's.
 machine_supervise() {
     local i=$1 dir code options
     case ${2:-} in
-        '' | "$(readlink /proc/self/ns/mnt)") wrong "supervise is what the lab itself runs; boot a machine with \"contrib/lab start $i\"" ;;
+        '' | "$(readlink /proc/self/ns/mnt)") wrong "supervise is an internal command; boot a machine with \"contrib/lab start $i\"" ;;
     esac
     dir=$(machine_dir "$i")
     cgroup_join "m$i/keeper"
@@ -59,8 +59,8 @@ machine_supervise() {
     while :; do
         code=0
         machine_boot "$i" || code=$?
-        echo "$(date +%T) systemd-nspawn ended with status $code"
-        # 133 is how systemd-nspawn hands on a reboot when it is not its own service manager.
+        echo "$(date +%T) systemd-nspawn exited with status $code"
+        # systemd-nspawn exits with 133 to request a reboot.
         [ "$code" = 133 ] || break
         wait_until 20 cgroup_empty "m$i/box"
     done
@@ -69,7 +69,7 @@ machine_supervise() {
 machine_boot() (
     local dir
     dir=$(machine_dir "$1")
-    # From 256 on systemd does without version 1 of cgroups, which this computer may have beside version 2.
+    # systemd 256 and later do not use cgroup version 1, which the host may mount alongside version 2.
     # shellcheck disable=SC2016 # for dpkg-query
     if dpkg --compare-versions "$(dpkg-query --admindir="$dir/root/var/lib/dpkg" --show --showformat='${Version}' systemd)" ge 256; then
         export SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1
@@ -82,14 +82,13 @@ machine_boot() (
         --link-journal=no --resolv-conf=off --timezone=off --console=read-only </dev/null >>"$dir/console.log" 2>&1
 )
 
-# Sets "leader" to the process id, as seen here, of the machine's process 1, and "scope" to its cgroup; fails while it
-# has none.
+# Sets "leader" to the host PID of the machine's PID 1, and "scope" to its cgroup. Fails if there is no PID 1.
 machine_find_leader() {
     local pids field
     for scope in "$lab_cgroup/m$1/box"/{payload/,}init.scope; do
         mapfile -t pids 2>/dev/null <"$scope/cgroup.procs" || continue
         for leader in "${pids[@]}"; do
-            # Others may be in its cgroup: what was started from outside, or a child that is just being born.
+            # The cgroup may also contain commands started from the host, or a newly forked child.
             process_field "$leader" NSpid && [[ $field == *$'\t'1 ]] && return 0
         done
     done
@@ -116,13 +115,13 @@ machine_shell() {
     local i=$1 leader scope hierarchy group field excess bit dropped=-sys_time
     shift
     { machine_find_leader "$i" && process_field "$leader" CapBnd; } || die "m$i is not running"
-    # The command gets no capability that the machine's process 1 lacks: clock and kernel are this computer's.
+    # Drop the capabilities that the machine's PID 1 lacks, because the clock and kernel are the host's.
     excess=$((~16#$field))
     process_field self CapBnd
     for ((excess &= 16#$field, bit = 0; excess >> bit; bit++)); do
         ((excess >> bit & 1)) && dropped+=,-cap_$bit
     done
-    # Beside the machine's process 1, so that freezing and killing the machine takes this along.
+    # Join the cgroup of PID 1, so that freezing or killing the machine includes this command.
     for hierarchy in "${hierarchies[@]}"; do
         group=$hierarchy${scope#"$unified"}
         [ -d "$group" ] || group=$hierarchy/muster-lab/$MUSTER_LAB/m$i/box
@@ -132,8 +131,8 @@ machine_shell() {
         0) set -- bash --login ;;
         1) set -- bash -c "$1" ;;
     esac
-    # A bash inside starts the command and waits for it, not nsenter: when systemd stops all processes at shutdown, nsenter
-    # stops as well, never collects the command's remains, and the machine never ends. The command dies with that bash, which keeps its own words on the command's end to itself.
+    # A bash inside the machine waits for the command. If nsenter did, it would stop along with its child at shutdown,
+    # never reap it, and block the shutdown. The command dies with that bash, whose own messages are discarded.
     exec nsenter --target="$leader" --all --no-fork env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin \
         HOME=/root USER=root SHELL=/bin/bash LANG=C.UTF-8 TERM="${TERM:-dumb}" \
         bash -c 'exec 3>&2 2>/dev/null; setpriv --pdeathsig KILL "$@" 2>&3 3>&-; exit' \
@@ -144,7 +143,7 @@ machine_console() { cat "$(machine_dir "$1")/console.log"; }
 
 machine_kill() {
     cgroup_kill "m$1"
-    # It boots in new groups: Linux goes on killing some of what systemd starts from a group that was killed once (seen with 6.18).
+    # The next boot needs new cgroups: Linux keeps killing some processes started from a killed cgroup (seen with 6.18).
     cgroup_remove "m$1"
 }
 
@@ -155,20 +154,20 @@ machine_resume() { machine_freeze "$1" 0; }
 machine_freeze() {
     cgroup_populated "m$1" || die "m$1 is not running"
     echo "$2" >"$lab_cgroup/m$1/box/cgroup.freeze"
-    wait_until 10 grep -qx "frozen $2" "$lab_cgroup/m$1/box/cgroup.events" || die "m$1 does not freeze or thaw"
+    wait_until 10 grep -qx "frozen $2" "$lab_cgroup/m$1/box/cgroup.events" || die "timed out freezing or thawing m$1"
 }
 
-# Prints "running" or another word of systemctl, "off" or "paused".
+# Prints "off", "paused", "booting" or the output of "systemctl is-system-running".
 machine_state() {
     cgroup_populated "m$1" || { echo off; return; }
     grep -qx 'frozen 1' "$lab_cgroup/m$1/box/cgroup.events" 2>/dev/null && { echo paused; return; }
     local said
-    # Its exit status is not zero for every word but one; no word at all means that nobody listens yet.
+    # systemctl fails for every state except "running". Empty output means that systemd is not listening yet.
     said=$( (machine_shell "$1" systemctl is-system-running) 2>/dev/null) || true
     echo "${said:-booting}"
 }
 
-# True when the machine's boot has come to an end, good or bad.
+# Succeeds once the machine has finished booting, even if it is degraded.
 machine_booted() {
     local state
     state=$(machine_state "$1")

@@ -1,8 +1,7 @@
 # shellcheck shell=bash
-# A lab's network: a namespace with the bridge "sw", which is this computer's 10.77.0.1, and for each machine
-# a bridge of its own "p1" that hangs on it by the cable "sw-1"/"up-1". The machine's own link ends in p1 and comes and
-# goes with its reboots; cutting the cable behind it lasts, and looks to the machine like a far failure, not
-# like a pulled plug.
+# A lab's network is a namespace with the bridge "sw", on which the host is 10.77.0.1. Each machine has its own bridge
+# ("p1"), connected to "sw" by a veth pair ("sw-1"/"up-1"). The machine's link attaches to p1 and is recreated at each
+# boot. "cut" takes the veth pair down, so a partition survives reboots and the machine's own link stays up.
 
 netns=muster-$MUSTER_LAB
 
@@ -31,8 +30,8 @@ network_down() {
     return 0
 }
 
-# Runs a command of this computer inside the lab's network.
-# (Not "ip netns exec": it mounts /sys anew and hides the cgroups from systemd-nspawn.)
+# Runs a host command inside the lab's network.
+# "ip netns exec" would remount /sys and hide the cgroups from systemd-nspawn.
 network_exec() { exec nsenter --net="/run/netns/$netns" "$@"; }
 
 machine_cut() { ip -netns "$netns" link set "sw-$1" down; }

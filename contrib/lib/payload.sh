@@ -1,10 +1,10 @@
 # shellcheck shell=bash
-# What is laid over an image in every machine of a lab: Muster, installed from its package.
+# The payload is the overlay layer that adds Muster's installed package to an image.
 
-# Where that is: payload_dir IMAGE
+# Prints the payload directory of an image: payload_dir IMAGE
 payload_dir() { printf '%s/payload/%s' "$lab_dir" "${1##*/}"; }
 
-# Files that all machines of a release share, as a read-only layer for each image: payload_make COUNT WITH
+# Creates one read-only layer per image, shared by its machines: payload_make COUNT WITH
 payload_make() {
     local count=$1 with=$2 binary image payload
     [ "$with" = nothing ] || binary=$(payload_binary) || exit 1
@@ -59,7 +59,7 @@ payload_hosts() {
     done
 }
 
-# The program for the machines: what MUSTER_BIN names, else the newest that was built for the demo or for release.
+# Prints the binary to install: MUSTER_BIN, or else the newer of the demo and release builds.
 payload_binary() {
     local binary=${MUSTER_BIN:-} profile
     if [ -z "$binary" ]; then
@@ -69,21 +69,21 @@ payload_binary() {
             fi
         done
     fi
-    [ -n "$binary" ] || die "there is no target/demo/muster or target/release/muster; build one with \"cargo build --profile demo\", or name one in MUSTER_BIN"
-    [ -x "$binary" ] || die "$binary is no program"
+    [ -n "$binary" ] || die "cannot find target/demo/muster or target/release/muster; build one with \"cargo build --profile demo\", or name one in MUSTER_BIN"
+    [ -x "$binary" ] || die "$binary is not an executable file"
     echo "$binary"
 }
 
-# Installs the package, as apt would, in an image with the payload on top, where all stays that it changes:
+# Installs the package into an overlay of the image, so that all changes end up in the payload:
 # payload_install PACKAGE IMAGE PAYLOAD
 payload_install() {
     mkdir -p "$lab_dir/install"/{root,work}
-    # The mount goes with the shell that needs it.
-    # shellcheck disable=SC2016 # these are for that shell
+    # The mount disappears when the inner shell exits.
+    # shellcheck disable=SC2016 # expanded by the inner shell
     unshare --mount --propagation private bash -euc '
         mount -t overlay overlay -o "lowerdir=$1,upperdir=$2,workdir=$3/work" "$3/root"
         dpkg --root="$3/root" --force-unsafe-io --install "$4"
     ' install "$2" "$3" "$lab_dir/install" "$1" >"$lab_dir/install.log" 2>&1 ||
-        { cat "$lab_dir/install.log" >&2; die "the package cannot be installed"; }
+        { cat "$lab_dir/install.log" >&2; die "cannot install the package"; }
     rm -rf "$lab_dir/install"
 }

@@ -1,11 +1,11 @@
 # shellcheck shell=bash
-# What contrib/demo needs before it boots machines: the binary and the machines' image, made side by side.
+# Builds the binary and the machine image in parallel for contrib/demo.
 
-# Process groups that are at work; whoever ends early ends them: prepare_end
+# Process groups of the running builds. prepare_end terminates them on an early exit.
 preparing=()
 
-# Starts a command in a process group of its own, with its words in a file: prepare_start FILE COMMAND...
-# Its process id is then in $started.
+# Starts a command in its own process group, with its output in a file: prepare_start FILE COMMAND...
+# Sets "started" to its process ID.
 prepare_start() {
     local log=$1
     shift
@@ -25,10 +25,10 @@ prepare_end() {
     preparing=()
 }
 
-# Gives up with the last words of what failed: prepare_failed WHAT FILE
+# Prints the end of a failed step's log and exits: prepare_failed STEP FILE
 prepare_failed() {
     prepare_end
-    printf '\n%s failed; its last words:\n' "$1" >&2
+    printf '\n%s failed; last lines of output:\n' "$1" >&2
     tr '\r' '\n' <"$2" | grep -vE '^ *Building \[' | tail -n 40 >&2
     exit 1
 }
@@ -38,13 +38,13 @@ prepare() {
     local build='' image='' end_of_build=-
     if [ "$1" = yes ]; then
         prepare_tools
-        say "Building Muster and the machines' image, side by side"
-        # Its progress is read from its words, which are not on a terminal.
+        say "Building Muster and the machine image in parallel"
+        # Force cargo's progress bar into the log, where prepare_crates reads it.
         prepare_start "$work/build.log" env CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=120 \
             cargo build --profile demo --locked --bin muster --no-default-features --features ring
         build=$started
     else
-        say "Building the machines' image"
+        say "Building the machine image"
     fi
     prepare_start "$work/image.log" contrib/lab image
     image=$started
@@ -58,7 +58,7 @@ prepare() {
             wait "$image" || prepare_failed "building the image" "$work/image.log"
             image=''
         fi
-        # On a terminal one line that changes; elsewhere a line now and then.
+        # Update one line on a terminal; otherwise print a line every 15 s.
         if [ -t 1 ]; then
             printf '\r\e[K%s' "$(prepare_progress)"
         elif [ $((SECONDS - said)) -ge 15 ] || [ -z "$build$image" ]; then
@@ -71,7 +71,7 @@ prepare() {
     preparing=()
 }
 
-# One line on how far both are. Reads what "prepare" knows.
+# Prints the progress of both builds on one line. Reads the local variables of "prepare".
 prepare_progress() {
     local words="  $SECONDS s"
     if [ -n "$build" ]; then
@@ -87,7 +87,7 @@ prepare_progress() {
     printf '%s\n' "$words"
 }
 
-# How many crates are built of how many, or what cargo does before it knows.
+# Prints the number of built and total crates, or "fetching crates" before the build starts.
 prepare_crates() {
     local last
     last=$(tr '\r' '\n' <"$work/build.log" | grep -oE '[0-9]+/[0-9]+: ' | tail -n 1) || true
@@ -98,7 +98,7 @@ prepare_crates() {
     fi
 }
 
-# The last thing that the image's making said, short.
+# Prints the image build's latest message, shortened.
 prepare_step() {
     local last
     last=$(tr '\r' '\n' <"$work/image.log" | grep -E '^(lab|I): ' | tail -n 1) || true
@@ -106,10 +106,10 @@ prepare_step() {
     echo "${last:-waiting}" | cut -c 1-50
 }
 
-# The Rust toolchain is there, a linker may not be.
+# Checks for cargo and installs a linker if there is none.
 prepare_tools() {
     export PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
-    command -v cargo >/dev/null || { echo "demo: there is no cargo; install Rust, see https://rustup.rs" >&2; exit 1; }
+    command -v cargo >/dev/null || { echo "demo: cannot find cargo; install Rust, see https://rustup.rs" >&2; exit 1; }
     if ! command -v cc >/dev/null; then
         say "Installing a linker with apt-get"
         apt_install gcc libc6-dev

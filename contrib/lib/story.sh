@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# The steps of contrib/demo: each shows the real output of a command and checks what it tells.
+# The steps of contrib/demo. Each shows the real output of commands and checks the result.
 
 checks=0
 
-# Colours are for people.
+# Use colours only on a terminal.
 bold='' red='' green='' plain=''
 [ ! -t 1 ] || { bold=$'\e[1m' red=$'\e[31m' green=$'\e[32m' plain=$'\e[0m'; }
 
@@ -38,7 +38,7 @@ lab() {
 check() {
     local what=$1
     shift
-    "$@" || { printf '  %s✗ not true: %s%s\n' "$red" "$what" "$plain"; exit 1; }
+    "$@" || { printf '  %s✗ failed: %s%s\n' "$red" "$what" "$plain"; exit 1; }
     checks=$((checks + 1))
     printf '  %s✓%s %s\n' "$green" "$plain" "$what"
 }
@@ -76,28 +76,28 @@ all_main_processes() { every_machine main_processes; }
 
 boot_id() { on "$1" cat /proc/sys/kernel/random/boot_id 2>/dev/null; }
 
-# The whole cluster on one screen, whether all is well in it or not.
+# Prints the cluster's status, ignoring the exit status of a degraded cluster.
 status() { on "$1" muster status 2>/dev/null || true; }
 
 leader() { status "$1" | awk '$3 == "leader" { print $1 }'; }
 
-# The store's index on every node is the same and not empty.
+# Succeeds if all three nodes are healthy and have the same index.
 indexes_agree() {
     local indexes
     indexes=$(status 1 | awk '$4 == "healthy" { print $5 }')
     [ "$(wc -w <<<"$indexes")" = 3 ] && [ "$(sort -u <<<"$indexes" | wc -l)" = 1 ]
 }
 
-# Puts a unit file into /root/units of machine 2: unit_file NAME, its text from standard input
+# Writes standard input to /root/units/NAME on machine 2: unit_file NAME
 unit_file() { on 2 sh -c "mkdir -p /root/units && cat >/root/units/$1"; }
 
-# ---- a writer that never rests
+# ---- background writer
 
-# Writes one key after the other, from this computer, and notes each acknowledged one and when that was.
+# Writes keys from the host in a loop, and records each acknowledged write with its time.
 writer_begin() {
     rm -f "$work/acknowledged"
     (
-        # It ends with the demo, however that ends.
+        # Exit with the demo, even if it is killed.
         for ((n = 1; ; n++)); do
             kill -0 $$ 2>/dev/null || exit
             contrib/lab exec "$MUSTER_BIN" kv set "/demo/$1/$n" "$n" >/dev/null 2>&1 || continue
@@ -116,14 +116,14 @@ writer_end() {
 
 longest_gap() { awk 'NR > 1 && $2 - last > gap { gap = $2 - last } { last = $2 } END { print gap + 0 }' "$work/acknowledged"; }
 
-# Every acknowledged write of a run is in the store: nothing_lost RUN
+# Succeeds if every acknowledged write of a run is in the store: nothing_lost RUN
 nothing_lost() {
     on 1 muster kv ls "/demo/$1" | sed 's,.*/,,' | sort >"$work/stored"
     cut -d' ' -f1 "$work/acknowledged" | sort >"$work/wanted"
     [ -s "$work/wanted" ] && [ -z "$(comm -23 "$work/wanted" "$work/stored")" ]
 }
 
-# ---- the story
+# ---- demo steps
 
 same_leader() {
     local machine first
@@ -135,7 +135,7 @@ same_leader() {
 }
 
 one_cluster() {
-    say "a. Three machines that know nothing of each other become one cluster, over TLS and with access control."
+    say "a. Three fresh machines form a cluster with TLS and access control."
     local token machine began=$SECONDS
     printf '\nm1# muster init\n'
     token=$(on 1 muster init)
@@ -145,12 +145,12 @@ one_cluster() {
         on "$machine" muster join - <<<"$token"
     done
     echo "  that took $((SECONDS - began)) s"
-    check "each machine names the same leader" eventually 20 same_leader
+    check "all machines report the same leader" eventually 20 same_leader
     check "all three nodes have the same index" eventually 20 indexes_agree
-    show 1 muster status || true # 1: something is not well yet
-    check "its members speak TLS alone" members_speak_tls
+    show 1 muster status || true # exits with 1 while the cluster is degraded
+    check "all members use only TLS" members_speak_tls
     show 1 curl --silent --cacert /etc/muster/tls/ca.crt https://m2:2379/v2/keys/
-    check "whoever has no certificate is told nothing" strangers_are_refused
+    check "anonymous clients cannot read keys" strangers_are_refused
 }
 
 members_speak_tls() { [ "$(status 1 | grep -c 'https://.*https://')" = 3 ] && ! status 1 | grep -q http://; }
@@ -160,7 +160,7 @@ strangers_are_refused() {
 }
 
 one_unit_each() {
-    say "b. Units find their places: three of a template that tolerates no other of its kind on its machine, and three that go anywhere."
+    say "b. The scheduler places six units: three that must not share a machine, and three without constraints."
     unit_file web@.service <<'TEXT'
 [Unit]
 Description=Web server %i
@@ -182,14 +182,14 @@ TEXT
     show 2 muster unit start web@1.service web@2.service web@3.service
     show 2 muster unit start roam@1.service roam@2.service roam@3.service
     show 2 muster unit ls
-    check "systemd of each machine runs one web@" every_machine has_one 'web@*'
-    check "systemd of each machine runs one roam@" every_machine has_one 'roam@*'
+    check "each machine runs one web@" every_machine has_one 'web@*'
+    check "each machine runs one roam@" every_machine has_one 'roam@*'
 }
 
 has_one() { [ "$(active_count "$1" "$2")" = 1 ]; }
 
 lose_a_machine() {
-    say "c. Machine 3 loses its power, while a writer keeps writing."
+    say "c. Machine 3 loses power while a client keeps writing."
     web_of_3=$(on 3 systemctl list-units --plain --no-legend 'web@*' | cut -d' ' -f1)
     roam_of_3=$(on 3 systemctl list-units --plain --no-legend 'roam@*' | cut -d' ' -f1)
     kept=$(main_processes 1; main_processes 2)
@@ -198,13 +198,13 @@ lose_a_machine() {
     eventually 10 test -s "$work/acknowledged"
     began=$(milliseconds)
     lab kill 3
-    # Presence lasts 10 s; two more to decide and to start.
+    # The presence TTL is 10 s; allow 2 s more to place and start the unit.
     check "$roam_of_3 runs elsewhere within 12 s" eventually 13 runs_on_1_or_2 "$roam_of_3"
     local took=$(($(milliseconds) - began))
-    check "that was after $took ms" test "$took" -le 12000
+    check "failover took $took ms" test "$took" -le 12000
     writer_end
     show 1 muster unit ls
-    check "$web_of_3 waits, and the reason is said" cannot_be_placed "$web_of_3"
+    check "$web_of_3 is pending, and the reason is shown" cannot_be_placed "$web_of_3"
     echo "  the longest gap between two successful writes: $(longest_gap) ms, in $(wc -l <"$work/acknowledged") writes"
     check "no acknowledged write is lost" nothing_lost loss
 }
@@ -216,13 +216,13 @@ cannot_be_placed() { on 1 muster unit ls | grep "^$1 " | grep -q conflicts; }
 the_machine_returns() {
     say "d. Machine 3 comes back."
     lab start 3
-    check "its store has caught up: the same index on all three" eventually 60 indexes_agree
+    check "its store node has caught up: all three have the same index" eventually 60 indexes_agree
     check "$web_of_3 runs again" eventually 30 is_active "$web_of_3" 3
     show 3 muster unit ls
-    check "nothing that ran meanwhile was stopped" still_there "$kept"
+    check "the units on the other machines kept running" still_there "$kept"
 }
 
-# Each unit of a list still has the same main process: still_there LIST
+# Succeeds if each listed unit still has the same main process: still_there LIST
 still_there() {
     local missing
     missing=$(comm -23 <(sort <<<"$1") <(all_main_processes | sort))
@@ -230,7 +230,7 @@ still_there() {
 }
 
 reboot_in_turn() {
-    say "e. All three ask for a reboot at once; the lock lets one go at a time."
+    say "e. All three machines request a reboot; the lock lets them reboot one at a time."
     local before=() machine
     for machine in 1 2 3; do
         before[machine]=$(boot_id "$machine")
@@ -242,15 +242,15 @@ reboot_in_turn() {
     echo
     watch_reboots
     writer_end
-    check "never two machines were away, and never did two hold the lock" true
-    check "all three are in a new boot" all_rebooted
+    check "at most one machine at a time was down or held the lock" true
+    check "all three machines have rebooted" all_rebooted
     show 1 muster reboot status
     check "the lock is free" lock_is_free
     echo "  the longest gap between two successful writes: $(longest_gap) ms, in $(wc -l <"$work/acknowledged") writes"
     check "no acknowledged write is lost" nothing_lost reboots
 }
 
-# Watches until all have rebooted and the lock is free, and tells who holds it and how far that machine is.
+# Prints the lock holder and its phase until all machines have rebooted and the lock is free.
 watch_reboots() {
     local end=$((SECONDS + 180)) away machine held line last=
     until all_rebooted && lock_is_free; do
@@ -259,9 +259,9 @@ watch_reboots() {
         for machine in 1 2 3; do
             [ -n "$(boot_id "$machine")" ] || away+=("m$machine")
         done
-        [ ${#away[@]} -le 1 ] || check "never two machines are away (now: ${away[*]})" false
+        [ ${#away[@]} -le 1 ] || check "at most one machine is down (now: ${away[*]})" false
         mapfile -t held < <(holders)
-        [ ${#held[@]} -le 1 ] || check "never two hold the lock (now: ${held[*]})" false
+        [ ${#held[@]} -le 1 ] || check "at most one machine holds the lock (now: ${held[*]})" false
         [ ${#held[@]} = 1 ] || continue
         line="${held[0]%%/*} holds the lock: ${held[0]#* }"
         [ "$line" = "$last" ] || echo "  $line"
@@ -272,7 +272,7 @@ watch_reboots() {
 # Each machine that holds the lock, with its phase.
 holders() { on_any muster reboot status | awk '$2 == "held" { print $1, $3 }'; }
 
-# Each machine has another boot id than in the caller's "before".
+# Succeeds if every machine's boot ID differs from the one in the caller's array "before".
 all_rebooted() {
     local machine now
     for machine in 1 2 3; do
@@ -284,10 +284,10 @@ all_rebooted() {
 lock_is_free() { on_any muster reboot status | grep -q '^Available: 1'; }
 
 a_heartbeat_stops() {
-    say "f. A service hangs: systemd still calls it active, but it stops beating."
+    say "f. A service hangs: systemd still reports it as active, but its heartbeats stop."
     unit_file beater.service <<'TEXT'
 [Unit]
-Description=A service that beats for itself
+Description=Service that sends its own heartbeats
 
 [Service]
 ExecStart=/bin/sh -c 'while :; do muster heartbeat beat beater --ttl 5s && touch /run/beaten; sleep 1; done'
@@ -300,20 +300,20 @@ TEXT
     watcher=$((home % 3 + 1))
     on "$watcher" systemd-run --quiet --unit=watcher muster heartbeat watch \
         --exec "echo \"\$MUSTER_HEARTBEAT_NAME: \$MUSTER_HEARTBEAT_EVENT\" >>/root/events" beater
-    check "it beats" eventually 10 heartbeat_is_alive "$watcher"
+    check "the service sends heartbeats" eventually 10 heartbeat_is_alive "$watcher"
     show "$watcher" muster heartbeat ls
-    # Right after a beat, so that none is on its way.
+    # Stop the service right after a heartbeat, so that none is in flight.
     beaten=$(changed_at "$home" /run/beaten)
     eventually 10 has_changed "$home" /run/beaten "$beaten"
     show "$home" systemctl kill --signal=STOP beater.service
-    check "the hook on machine $watcher tells that it is lost" eventually 10 hook_said "$watcher" lost
+    check "the hook on machine $watcher reports the lost heartbeat" eventually 10 hook_said "$watcher" lost
     beaten=$(changed_at "$home" /run/beaten) lost=$(changed_at "$watcher" /root/events)
     took=$((lost - beaten))
     # The file is touched a moment after the beat has arrived.
-    check "that was $took ms after the last beat" test "$took" -ge 4900 -a "$took" -le 6000
-    check "systemd still calls it active" is_active beater.service "$home"
+    check "the loss was reported $took ms after the last heartbeat" test "$took" -ge 4900 -a "$took" -le 6000
+    check "systemd still reports the service as active" is_active beater.service "$home"
     show "$home" systemctl kill --signal=CONT beater.service
-    check "awake again, it is back" eventually 10 hook_said "$watcher" back
+    check "the heartbeat is back after the service resumes" eventually 10 hook_said "$watcher" back
     show "$watcher" cat /root/events
     show "$watcher" muster heartbeat ls
 }
@@ -328,7 +328,7 @@ heartbeat_is_alive() { on "$1" muster heartbeat ls | grep -q '^beater.*alive'; }
 hook_said() { on "$1" grep -qs "beater: $2" /root/events; }
 
 the_store_is_away() {
-    say "g. Every node of the store is stopped for 20 s, twice as long as a machine that is gone would be waited for. Units are systemd's: they go on."
+    say "g. All store nodes stop for 20 s, twice the presence TTL. systemd keeps the units running."
     local before machine
     before=$(all_main_processes)
     for machine in 1 2 3; do
@@ -341,9 +341,9 @@ the_store_is_away() {
         on "$machine" systemctl start --no-block muster-store.service
     done
     check "the store serves again" eventually 60 indexes_agree
-    # As long as a machine that did not come back would be given: nobody may be declared dead by mistake.
+    # No machine may be declared dead because of the outage.
     check "every machine is registered again" eventually 30 three_machines
-    show 1 muster status || true # 1: something is not well yet
+    show 1 muster status || true # exits with 1 while the cluster is degraded
     check "every unit has kept its main process" still_there "$before"
 }
 

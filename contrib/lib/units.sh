@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# What contrib/bench units measures: how much longer units take through Muster than through systemd alone, on machines of the lab.
+# "contrib/bench units": measures Muster's overhead over plain systemd on lab machines.
 
 on() { contrib/lab shell "$@"; }
 
-# Runs on a machine; prints "NAME VALUE", times in microseconds.
+# Prints a script to run on a machine. The script prints "NAME VALUE" lines, with times in microseconds.
 on_one_machine() {
     cat <<'SCRIPT'
 set -euo pipefail
@@ -70,7 +70,7 @@ measure_units() {
     local times=21 many=100 idle=300 figures began index cpu writes seconds machine address
     contrib/lab up 3 >&2
     trap 'contrib/lab down >&2' EXIT
-    # The other machines must not get any of them.
+    # Keep all units on m1.
     on 1 muster machine cordon m2 >&2
     on 1 muster machine cordon m3 >&2
     figures=$(on_one_machine | on 1 bash -s "$times" "$many")
@@ -93,7 +93,7 @@ measure_units() {
     row "idle, $idle units on 3 machines: an agent's share of a core" "$(awk -v cpu="$cpu" -v s="$seconds" 'BEGIN { printf "%.2f %%", cpu / s / 3 }')" "0.3 %"
     row "idle, $idle units on 3 machines: writes a second for each machine" "$(awk -v n="$writes" -v s="$seconds" 'BEGIN { printf "%.2f", n / s / 3 }')" 1
 
-    # Not the one that the commands run on.
+    # Pick a unit on m3, because the commands run on m1.
     address=$(on 1 muster unit ls 'idle@*' | awk '$2 ~ /^m3/ { print $1; exit }')
     began=${EPOCHREALTIME/./}
     contrib/lab kill 3

@@ -1,4 +1,4 @@
-//! One of the doors of Muster under libFuzzer: the one that `MUSTER_FUZZ` names, see `contrib/fuzz/run`.
+//! Runs the fuzz target named by `MUSTER_FUZZ` under libFuzzer; see `contrib/fuzz/run`.
 
 #![no_main]
 
@@ -9,7 +9,7 @@ use muster::fuzzing::{DOORS, Door};
 static DOOR: LazyLock<Door> = LazyLock::new(|| {
     let name = std::env::var("MUSTER_FUZZ").unwrap_or_default();
     let known = DOORS.iter().find(|(known, ..)| *known == name);
-    known.map(|(_, door, _)| *door).unwrap_or_else(|| panic!("MUSTER_FUZZ={name}: there is no such door"))
+    known.map(|(_, door, _)| *door).unwrap_or_else(|| panic!("MUSTER_FUZZ={name}: unknown fuzz target"))
 });
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| DOOR(input));
