@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use clap::Subcommand;
 use serde_json::json;
 
+use super::braces::expand_all_braces;
 use super::terminal::machines::MachineLookup;
 use super::terminal::table;
-use super::unit::expand_all_braces;
 use super::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::clock::wall_time;

@@ -13,6 +13,7 @@ mod terminal;
 mod agent;
 mod audit_format;
 mod backup;
+mod braces;
 mod budget;
 mod cert;
 mod cluster;

@@ -10,7 +10,8 @@ use super::lists::is_global;
 use super::wait::{StateWaiter, wait_active};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use crate::cli::Failure;
-use crate::cli::unit::{expand_all_braces, unit_name, verify_unit_texts};
+use crate::cli::braces::expand_all_braces;
+use crate::cli::unit::{unit_name, verify_unit_texts};
 use crate::ids::UnitName;
 use crate::model::unitfile;
 

@@ -7,6 +7,7 @@ use jiff::tz::TimeZone;
 use super::names;
 use super::source;
 use super::view::{ClusterView, LiveClusterView};
+use crate::cli::braces::expand_all_braces;
 use crate::cli::journal::{
     FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, parse_time, read_history,
 };
@@ -75,7 +76,7 @@ pub(super) async fn print_logs(
     format: Format,
 ) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
-    let named = names::resolve_units(client, &names::expand_all_braces(&args.units)?).await?;
+    let named = names::resolve_units(client, &expand_all_braces(&args.units)?).await?;
     let query = build_query(args, with_instances(&view, &named))?;
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;

@@ -22,7 +22,6 @@ mod wait;
 
 pub(in crate::cli) use drain::{drain, set_leaving};
 pub(in crate::cli) use list::{COLUMNS, UnitRow, row_cells, simple_table as table, unit_rows};
-pub(in crate::cli) use names::expand_all_braces;
 pub(in crate::cli) use preview::DryRunArgs;
 pub(in crate::cli) use temp_dir::PrivateTempDir;
 pub(in crate::cli) use verify::verify_unit_texts;
@@ -33,6 +32,7 @@ use std::time::Duration;
 use clap::Subcommand;
 
 use super::{Context, Failure, block_on};
+use crate::cli::braces::expand_all_braces;
 use crate::client::Client;
 use crate::ids::{UNIT_SUFFIXES, UnitName};
 use crate::model::nearest::nearest;
@@ -176,7 +176,7 @@ struct WaitArgs {
 
 impl UnitActionArgs {
     fn names(&self) -> Result<Vec<String>, Failure> {
-        names::expand_all_braces(&self.units)
+        expand_all_braces(&self.units)
     }
 }
 
@@ -229,11 +229,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     block_on(async {
         match args.command {
             Command::Submit(args) => {
-                change::submit(&client, &names::expand_all_braces(&args.units)?, args.replace).await
+                change::submit(&client, &expand_all_braces(&args.units)?, args.replace).await
             }
             Command::Start(args) => {
                 let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
-                let units = names::expand_all_braces(&args.units)?;
+                let units = expand_all_braces(&args.units)?;
                 if args.caution != DryRunArgs::default() {
                     let starts = preview::planned_starts(&client, &units, args.replace).await?;
                     if !args.caution.confirm_start(&client, &starts).await? {
@@ -260,26 +260,21 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             Command::Destroy(args) => change::destroy(&client, &args.names()?, args.how).await,
             Command::Ls(args) => {
-                let filter = list::UnitFilter::new(&names::expand_all_braces(&args.units)?, args.all)?;
+                let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, args.all)?;
                 list::list_units(&client, &filter, args.watch, context.output).await
             }
             Command::Drift(args) => {
-                let filter = list::UnitFilter::new(&names::expand_all_braces(&args.units)?, true)?;
+                let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, true)?;
                 drift::list_drift(&client, &filter, context.output).await
             }
             Command::Rebalance(args) => {
                 let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
                 rebalance::rebalance(&client, &args.caution, wait_args).await
             }
-            Command::Cat(args) => show::cat(&client, &names::expand_all_braces(&args.units)?).await,
+            Command::Cat(args) => show::cat(&client, &expand_all_braces(&args.units)?).await,
             Command::Status(args) => {
-                show::print_unit_status(
-                    &client,
-                    &settings,
-                    &names::expand_all_braces(&args.units)?,
-                    context.output,
-                )
-                .await
+                show::print_unit_status(&client, &settings, &expand_all_braces(&args.units)?, context.output)
+                    .await
             }
             Command::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
         }

@@ -1,0 +1,76 @@
+//! Shell-style brace expansion of unit arguments.
+
+use super::Failure;
+
+const MAX_EXPANDED_NAMES: usize = 10_000;
+
+/// Expands braces like a shell: `web@{1..3}`, `{web,db}.service`.
+///
+/// # Errors
+/// The expansion yields too many names.
+pub(super) fn expand_all_braces(arguments: &[String]) -> Result<Vec<String>, Failure> {
+    let mut all = Vec::new();
+    for argument in arguments {
+        expand_braces(argument, &mut all)?;
+    }
+    Ok(all)
+}
+
+fn expand_braces(text: &str, output: &mut Vec<String>) -> Result<(), Failure> {
+    let braces = text.find('{').and_then(|open| Some((open, open + text[open..].find('}')?)));
+    let choices = braces.and_then(|(open, close)| brace_alternatives(&text[open + 1..close]));
+    let (Some((open, close)), Some(choices)) = (braces, choices) else {
+        output.push(text.into());
+        return Ok(());
+    };
+    if output.len() + choices.len() > MAX_EXPANDED_NAMES {
+        return Err(Failure::usage(format!("\"{text}\" expands to more than {MAX_EXPANDED_NAMES} names")));
+    }
+    let (before, after) = (&text[..open], &text[close + 1..]);
+    choices.iter().try_for_each(|choice| expand_braces(&format!("{before}{choice}{after}"), output))
+}
+
+/// Expands the text between braces: a comma-separated list or a numeric range. A leading zero pads the numbers to equal
+/// width.
+fn brace_alternatives(inner: &str) -> Option<Vec<String>> {
+    if inner.contains(',') {
+        return Some(inner.split(',').map(str::to_string).collect());
+    }
+    let (first, last) = inner.split_once("..")?;
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_number(first) || !is_number(last) {
+        return None;
+    }
+    let padded = [first, last].iter().any(|text| text.len() > 1 && text.starts_with('0'));
+    let width = if padded { first.len().max(last.len()) } else { 0 };
+    let (from, to): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
+    let format_number = |number: u32| format!("{number:0width$}");
+    // One name beyond the limit is enough for the caller to report the error.
+    let limit = MAX_EXPANDED_NAMES + 1;
+    Some(if from <= to {
+        (from..=to).take(limit).map(format_number).collect()
+    } else {
+        (to..=from).rev().take(limit).map(format_number).collect()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expanded(text: &str) -> Vec<String> {
+        expand_all_braces(&[text.to_string()]).unwrap()
+    }
+
+    #[test]
+    fn braces_expand_as_in_a_shell() {
+        assert_eq!(expanded("web@{1..3}"), ["web@1", "web@2", "web@3"]);
+        assert_eq!(expanded("web@{3..1}.service"), ["web@3.service", "web@2.service", "web@1.service"]);
+        assert_eq!(expanded("{web,db}@{08..10}").len(), 6);
+        assert_eq!(expanded("a@{08..10}"), ["a@08", "a@09", "a@10"]);
+        for plain in ["web", "web@{", "web@{a..c}", "web@{1}", "}{"] {
+            assert_eq!(expanded(plain), [plain]);
+        }
+        assert!(expand_all_braces(&["a@{1..4000000000}".to_string()]).is_err());
+    }
+}
