@@ -12,13 +12,13 @@ use crate::store;
 use crate::trust;
 
 /// A fuzz target.
-pub type Door = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// Declares the fuzz targets and a corpus test for each.
-macro_rules! doors {
-    ($($name:ident: $door:path, $words:literal;)*) => {
+macro_rules! targets {
+    ($($name:ident: $target:path, $words:literal;)*) => {
         /// Name, function and description of every fuzz target.
-        pub const DOORS: &[(&str, Door, &str)] = &[$((stringify!($name), $door, $words)),*];
+        pub const TARGETS: &[(&str, FuzzTarget, &str)] = &[$((stringify!($name), $target, $words)),*];
 
         #[cfg(test)]
         mod known_inputs_and_mutations_of_them_do_no_harm {
@@ -27,14 +27,14 @@ macro_rules! doors {
             $(
                 #[test]
                 fn $name() {
-                    tests::try_known_inputs(stringify!($name), $door);
+                    tests::try_known_inputs(stringify!($name), $target);
                 }
             )*
         }
     };
 }
 
-doors! {
+targets! {
     backup: keyspace::fuzz_test::backup, "backups";
     certificate: trust::fuzz_test::certificate, "what a caller's certificate says, and whether it is let in";
     command: keyspace::fuzz_test::command, "commands in the log, and what they do to the keys";

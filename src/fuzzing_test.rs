@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{Door, pieces};
+use super::{FuzzTarget, pieces};
 
 /// Maximum mutations per target. A debug build runs a few thousand per second.
 const MUTATIONS: usize = 5000;
@@ -30,7 +30,7 @@ type Change = fn(&mut Vec<u8>, &mut Chance, &[Vec<u8>]);
 const TELLING: &[u8] = &[0, 1, 0x7f, 0x80, 0xff, b'\n', b' ', b'"', b'%', b'/', b'=', b'[', b'{', b'\\'];
 
 /// Runs a fuzz target on its corpus, then on mutations of the corpus.
-pub fn try_known_inputs(name: &str, door: Door) {
+pub fn try_known_inputs(name: &str, target: FuzzTarget) {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data/fuzz").join(name);
     let files =
         std::fs::read_dir(&directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
@@ -42,7 +42,7 @@ pub fn try_known_inputs(name: &str, door: Door) {
         let began = Instant::now();
         // If the target panics, this guard adds the failing input to the test output.
         let harm = Told(what, input);
-        door(input);
+        target(input);
         std::mem::forget(harm);
         assert!(began.elapsed() < LONGEST, "{} took {:?}", what(), began.elapsed());
     };

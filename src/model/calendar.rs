@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use jiff::Timestamp;
-use jiff::civil::{Date, DateTime};
+use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{AmbiguousOffset, TimeZone};
 
 /// Latest year that systemd accepts.
@@ -153,11 +153,11 @@ impl CalendarSpec {
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         let begin = self.zone.to_datetime(after);
         let mut date = begin.date();
-        let mut from = (begin.hour(), begin.minute(), begin.second());
+        let mut from = Time::constant(begin.hour(), begin.minute(), begin.second(), 0);
         while date.year() <= LAST_YEAR {
             if self.matches_date(date) {
-                let found = self.times_of_day(from).find_map(|(hour, minute, second)| {
-                    let local_time = date.at(hour, minute, second, 0);
+                let found = self.times_of_day(from).find_map(|time| {
+                    let local_time = date.to_datetime(time);
                     self.resolve_local_time(local_time).filter(|at| *at > after)
                 });
                 if found.is_some() {
@@ -165,7 +165,7 @@ impl CalendarSpec {
                 }
             }
             date = date.tomorrow().ok()?;
-            from = (0, 0, 0);
+            from = Time::midnight();
         }
         None
     }
@@ -201,11 +201,13 @@ impl CalendarSpec {
     }
 
     /// Returns the matching times of day at or after `from`, in order.
-    fn times_of_day(&self, from: (i8, i8, i8)) -> impl Iterator<Item = (i8, i8, i8)> {
-        let hours = set_bits(self.hours).filter(move |hour| *hour >= from.0);
+    fn times_of_day(&self, from: Time) -> impl Iterator<Item = Time> {
+        let hours = set_bits(self.hours).filter(move |hour| *hour >= from.hour());
         let all = hours.flat_map(move |hour| {
             let minutes = set_bits(self.minutes);
-            minutes.flat_map(move |minute| set_bits(self.seconds).map(move |second| (hour, minute, second)))
+            minutes.flat_map(move |minute| {
+                set_bits(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
+            })
         });
         all.filter(move |time| *time >= from)
     }
@@ -256,19 +258,28 @@ fn parse_words(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpe
         [date, time] if time.contains(':') => (Some(*date), Some(*time)),
         _ => return None,
     };
-    let (years, months, days, from_end) = match date {
-        Some(date) => parse_date(date)?,
-        None => (YearSet::All, bit_range(1, 12), bit_range(1, 31), false),
-    };
-    let (hours, minutes, seconds) = match time {
-        Some(time) => parse_time(time)?,
-        None => (1, 1, 1),
-    };
+    let DateSets { years, months, days, from_end } = parse_date(date.unwrap_or("*-*-*"))?;
+    let TimeSets { hours, minutes, seconds } = parse_time(time.unwrap_or("00:00"))?;
     let text = text.into();
     Some(CalendarSpec { text, weekdays, years, months, days, from_end, hours, minutes, seconds, zone })
 }
 
-fn parse_date(text: &str) -> Option<(YearSet, u64, u64, bool)> {
+/// The date fields of a [`CalendarSpec`].
+struct DateSets {
+    years: YearSet,
+    months: u64,
+    days: u64,
+    from_end: bool,
+}
+
+/// The time fields of a [`CalendarSpec`].
+struct TimeSets {
+    hours: u64,
+    minutes: u64,
+    seconds: u64,
+}
+
+fn parse_date(text: &str) -> Option<DateSets> {
     let (before, day, from_end) = match text.split_once('~') {
         Some((before, day)) => (before, day, true),
         None => {
@@ -280,10 +291,15 @@ fn parse_date(text: &str) -> Option<(YearSet, u64, u64, bool)> {
     let years =
         if year == "*" { YearSet::All } else { YearSet::Listed(CalendarField::Year.parse_list(year)?) };
     let days = if from_end { CalendarField::DayFromEnd } else { CalendarField::Day };
-    Some((years, CalendarField::Month.parse_bit_set(month)?, days.parse_bit_set(day)?, from_end))
+    Some(DateSets {
+        years,
+        months: CalendarField::Month.parse_bit_set(month)?,
+        days: days.parse_bit_set(day)?,
+        from_end,
+    })
 }
 
-fn parse_time(text: &str) -> Option<(u64, u64, u64)> {
+fn parse_time(text: &str) -> Option<TimeSets> {
     let mut parts = text.split(':');
     let (hours, minutes) = (
         CalendarField::Hour.parse_bit_set(parts.next()?)?,
@@ -291,11 +307,7 @@ fn parse_time(text: &str) -> Option<(u64, u64, u64)> {
     );
     let seconds =
         parts.next().map_or(Some(1), |seconds| CalendarField::Microsecond.parse_bit_set(seconds))?;
-    parts.next().is_none().then_some((hours, minutes, seconds))
-}
-
-fn bit_range(first: i16, last: i16) -> u64 {
-    (first..=last).fold(0, |set, value| set | 1 << value)
+    parts.next().is_none().then_some(TimeSets { hours, minutes, seconds })
 }
 
 impl CalendarField {

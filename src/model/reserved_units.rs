@@ -151,7 +151,7 @@ pub fn reserved_reason(unit: &UnitName) -> Option<String> {
         _ => false,
     };
     (is_essential || has_prefix(&RESERVED_PREFIXES, name))
-        .then(|| "the name is reserved for an essential system unit".into())
+        .then(|| "it belongs to an essential system unit".into())
 }
 
 #[cfg(test)]

@@ -235,7 +235,7 @@ fn a_unit_whose_name_the_host_has_or_needs_is_refused_with_a_reason_and_the_host
                 "a local unit with the same name is loaded (/usr/lib/systemd/system/host.service)",
             ),
             // Whoever writes keys by hand is told by the machine.
-            ("dbus.service", "the name is reserved for an essential system unit"),
+            ("dbus.service", "it belongs to an essential system unit"),
         ] {
             launch(&client, unit, PLAIN).await;
             until("the refusal", async || {

@@ -4,12 +4,12 @@
 
 use std::sync::LazyLock;
 
-use muster::fuzzing::{DOORS, Door};
+use muster::fuzzing::{TARGETS, FuzzTarget};
 
-static DOOR: LazyLock<Door> = LazyLock::new(|| {
+static TARGET: LazyLock<FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var("MUSTER_FUZZ").unwrap_or_default();
-    let known = DOORS.iter().find(|(known, ..)| *known == name);
-    known.map(|(_, door, _)| *door).unwrap_or_else(|| panic!("MUSTER_FUZZ={name}: unknown fuzz target"))
+    let known = TARGETS.iter().find(|(known, ..)| *known == name);
+    known.map(|(_, target, _)| *target).unwrap_or_else(|| panic!("MUSTER_FUZZ={name}: unknown fuzz target"))
 });
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| DOOR(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| TARGET(input));
