@@ -81,7 +81,8 @@ struct LeaseClient {
 impl LeaseClient {
     /// Waits until the lease is acquired.
     async fn acquire(&mut self) -> HeldLease {
-        let mut backoff = Backoff::default();
+        // Scheduling resumes at most half a TTL after the store returns.
+        let mut backoff = Backoff::up_to(self.ttl / 2);
         loop {
             match self.try_acquire().await {
                 Ok(Some(acquired)) => return acquired,
