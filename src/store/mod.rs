@@ -243,7 +243,14 @@ impl Store {
         if client_pause < refresh_pacing::MIN_CLIENT_PAUSE || key.is_root() {
             return Duration::ZERO;
         }
-        let deadline = self.node.state().read().keyspace.find(key).ok().and_then(|node| node.deadline);
+        let deadline = self
+            .node
+            .state()
+            .read()
+            .keyspace
+            .find(key)
+            .ok()
+            .and_then(|node| node.deadline.as_deref().copied());
         let remaining = deadline.map_or(0, |deadline| deadline.clock.saturating_sub(self.node.read_clock()));
         refresh_pacing::max_delay(client_pause, Duration::from_nanos(remaining.max(0).cast_unsigned()))
     }

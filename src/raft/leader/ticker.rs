@@ -26,6 +26,10 @@ impl Ticker {
     pub fn new() -> io::Result<Self> {
         let timer =
             TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
+        #[allow(
+            deprecated,
+            reason = "its successor is unsafe; this is sound for an `OwnedFd` that is never replaced"
+        )]
         let expired = AsyncFd::with_interest(timer.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
         Ok(Self { timer, expired })
     }
