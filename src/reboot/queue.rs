@@ -101,7 +101,12 @@ impl QueuePosition {
         self.free_slots = usize::try_from(semaphore.free_slots()).unwrap_or(0);
         self.lock_index = lock_index;
         if let Some((key, _)) = self.ahead.iter().rfind(|((_, id), _)| semaphore.is_held_by(id)).cloned() {
-            self.advance_past(key, now);
+            if self.last_served.as_ref() == Some(&key) {
+                // Each listing brings back a holder whose record still says that it waits. That is no progress.
+                self.ahead.retain(|((_, id), _)| !semaphore.is_held_by(id));
+            } else {
+                self.advance_past(key, now);
+            }
         }
         self.free_since = self.has_free_slot().then(|| self.free_since.unwrap_or(now));
     }
@@ -247,5 +252,18 @@ mod tests {
         position.load(&records, &key(21), &[QueueState::Queued]);
         position.observe_lock(&RebootSemaphore::default(), LOCK_INDEX, Duration::ZERO);
         assert_eq!(position.turn_at(), Some(QUEUE_PRIORITY_TIMEOUT));
+    }
+
+    #[test]
+    fn a_dead_holder_with_a_queued_record_does_not_renew_the_reservation_of_another_slot() {
+        let records = queued(3);
+        let (mut position, mut semaphore) = (position(&records, 2, 2), RebootSemaphore::default());
+        semaphore.set_max(2).unwrap();
+        semaphore.acquire(&key(0).1).unwrap();
+        position.observe_lock(&semaphore, LOCK_INDEX, Duration::ZERO);
+        let turn_at = position.turn_at().unwrap();
+        position.load(&records, &key(2), &[QueueState::Queued]);
+        position.observe_lock(&semaphore, LOCK_INDEX, turn_at);
+        assert!(position.is_turn(turn_at));
     }
 }
