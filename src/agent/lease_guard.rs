@@ -17,6 +17,8 @@ use crate::model::partition::{LEASE_TTL, REFRESH_INTERVAL, WATCHDOG_TIMEOUT};
 use crate::systemd::notify;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout at one endpoint. It ends before `REFRESH_TIMEOUT`, because a cancelled request causes no failover.
+const ATTEMPT_TIMEOUT: Duration = REFRESH_TIMEOUT.saturating_sub(Duration::from_millis(100));
 
 /// Longest retry delay while units depend on the key. It is short, because it counts against `WATCHDOG_TIMEOUT`.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -41,6 +43,7 @@ pub async fn run(
     boot_id: &str,
     stop: CancellationToken,
 ) -> Result<(), LeaseGuardExpired> {
+    let client = &client.clone().with_attempt_timeout(ATTEMPT_TIMEOUT);
     let mut confirmed: Option<Instant> = None;
     let mut backoff = Backoff::for_ttl(WATCHDOG_TIMEOUT);
     loop {
@@ -93,4 +96,24 @@ async fn refresh_key(
         ..PutOptions::default()
     };
     client.put(&model::lease_guard_key(me), &put).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ClientFragment, ClientSettings};
+
+    #[tokio::test]
+    async fn a_starting_guard_leaves_a_member_that_does_not_respond() {
+        let listen = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (frozen, other) = (listen().await, listen().await);
+        let urls = [&frozen, &other].map(|listener| format!("http://{}", listener.local_addr().unwrap()));
+        let fragment = ClientFragment { endpoints: Some(urls.into()), ..ClientFragment::default() };
+        let client = Client::new(&ClientSettings::try_from(fragment).unwrap()).unwrap();
+        let machine: MachineId = "m1".parse().unwrap();
+        tokio::select! {
+            ended = run(&client, &machine, "boot", CancellationToken::new()) => panic!("{ended:?}"),
+            accepted = timeout(20 * REFRESH_TIMEOUT, other.accept()) => assert!(accepted.is_ok()),
+        }
+    }
 }
