@@ -240,7 +240,7 @@ impl WatchSpec {
                     outcome = &mut events => return outcome,
                     // Another request failed at this endpoint, so it may never deliver the event.
                     _ = failures.changed() => return Err(RequestFailure::poll_ended().into()),
-                    () = sleep(interval + jitter(interval / 4)) => {}
+                    () = sleep(renewal_delay(interval)) => {}
                 }
                 let next_index = after.max(accepted_at);
                 let renewed = tokio::select! {
@@ -329,6 +329,11 @@ impl WatchSpec {
     }
 }
 
+/// Returns the time after which the client replaces a poll that the server has not ended after `interval`.
+fn renewal_delay(interval: Duration) -> Duration {
+    interval + jitter(interval / 8)
+}
+
 /// Builds etcd's "history cleared" error for other cases in which events are lost.
 fn history_cleared_error(cause: String, index: u64) -> PollError {
     let message = "The event in requested index is outdated and cleared".into();
@@ -346,4 +351,15 @@ async fn read_events(response: Response, endpoint: &Url) -> Result<VecDeque<Watc
         return Err(RequestFailure::poll_ended().into());
     }
     Ok(events.into_iter().map(|event| WatchEvent { index, ..event }).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_poll_is_replaced_before_a_proxy_closes_it() {
+        let allowed = POLL_RENEWAL_INTERVAL..Duration::from_secs(60);
+        assert!((0..100).all(|_| allowed.contains(&renewal_delay(POLL_RENEWAL_INTERVAL))));
+    }
 }
