@@ -25,6 +25,15 @@ impl HeartbeatMirror {
         }
     }
 
+    /// Waits until both directories have loaded. Unlike [`Self::changed`], it opens no change feed.
+    pub async fn wait_until_loaded(&self) {
+        for mut mirror in [self.heartbeats.clone(), self.machines.clone()] {
+            while mirror.read(|_| ()).is_none() {
+                mirror.changed().await;
+            }
+        }
+    }
+
     /// Waits for a possible change of a heartbeat or a machine's info. Ignores unit states. Cancel-safe.
     pub async fn changed(&mut self) {
         let feed = self.machine_changes.get_or_insert_with(|| self.machines.change_feed());

@@ -73,9 +73,7 @@ impl<'a> LiveStatus<'a> {
                 mirror.changed().await;
             }
         }
-        while self.heartbeats.read(|_, _| ()).is_none() {
-            self.heartbeats.changed().await;
-        }
+        self.heartbeats.wait_until_loaded().await;
     }
 
     pub async fn report(&mut self) -> StatusReport {
