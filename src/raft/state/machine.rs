@@ -176,7 +176,11 @@ impl StateMachine {
     }
 
     fn observe_stamp(&self, stamp: i64) {
-        self.clock().observe(stamp, Instant::now());
+        let mut clock = self.clock();
+        if stamp > clock.reading() {
+            clock.observe(stamp, Instant::now());
+            self.0.signals.notify_clock_jumped();
+        }
     }
 
     /// Returns the signal raised by a panic while applying entries or installing a snapshot. The state may then be
@@ -480,6 +484,21 @@ mod tests {
             assert!(error.contains(reason), "{error}");
             let replica = state.read();
             assert_eq!((replica.keyspace.index(), replica.keyspace.len(), replica.applied), (0, 0, None));
+        }
+    }
+
+    #[test]
+    fn only_a_stamp_ahead_of_the_clock_wakes_the_expiry_task() {
+        let root = tempfile::tempdir().unwrap();
+        let snapshot_dir = SnapshotDir::open(root.path().to_path_buf()).unwrap();
+        let metrics = RaftLayerMetrics::new().unwrap();
+        let state =
+            StateMachine::open(snapshot_dir, HistoryLimits::from(10), Arc::new(NoopObserver), metrics)
+                .unwrap();
+        for (stamp, wakes) in [(50, true), (50, false), (40, false)] {
+            let expiry = state.signals().watch_next_expiry();
+            state.observe_stamp(stamp);
+            assert_eq!(expiry.has_changed().unwrap(), wakes, "{stamp}");
         }
     }
 

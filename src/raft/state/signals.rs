@@ -20,7 +20,8 @@ impl StateSignals {
         self.cluster.subscribe()
     }
 
-    /// Watches the cluster time of the next expiry. The value is always current, but only an earlier time notifies.
+    /// Watches the cluster time of the next expiry. The value is always current, but only an earlier time or a jump of
+    /// the clock notifies.
     pub fn watch_next_expiry(&self) -> watch::Receiver<Option<i64>> {
         self.next_expiry.subscribe()
     }
@@ -30,6 +31,11 @@ impl StateSignals {
             let previous = std::mem::replace(current, next);
             next.unwrap_or(i64::MAX) < previous.unwrap_or(i64::MAX)
         });
+    }
+
+    /// Reports that the next expiry came closer, as when a restarted leader applies the end of its log.
+    pub(super) fn notify_clock_jumped(&self) {
+        self.next_expiry.send_modify(|_| ());
     }
 
     pub(super) fn notify_cluster_changed(&self) {
