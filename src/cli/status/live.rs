@@ -15,7 +15,10 @@ use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::heartbeat::mirror::HeartbeatMirror;
 use crate::ids::MachineId;
+use crate::model::builtin_roles::STORE_USER_PREFIX;
+use crate::model::certificate::AdmissionRecord;
 use crate::model::reboot::RebootGroup;
+use crate::model::tree::DirectoryTree;
 use crate::model::{CERTIFICATES, MACHINE_SETTINGS, REBOOT, REFUSED_MACHINES};
 use crate::reboot::overview::RebootGroupStatus;
 use crate::schedule::UnitMirrors;
@@ -37,6 +40,8 @@ pub(super) struct LiveStatus<'a> {
     heartbeats: HeartbeatMirror,
     /// The machines that were present in the previous report.
     present: BTreeSet<MachineId>,
+    /// The machines in `present` whose agents were running.
+    online: BTreeSet<MachineId>,
     /// Modified index of the reboot semaphore in the previous report. Viewers may not watch its directory.
     semaphore_index: Option<u64>,
     enrolled: CachedPart<EnrolledMachines>,
@@ -56,6 +61,7 @@ impl<'a> LiveStatus<'a> {
             refused: open(REFUSED_MACHINES),
             heartbeats: HeartbeatMirror::open(client),
             present: BTreeSet::new(),
+            online: BTreeSet::new(),
             semaphore_index: None,
             enrolled: CachedPart::new(certificates.clone()),
             authority: CachedPart::new(certificates),
@@ -92,10 +98,10 @@ impl<'a> LiveStatus<'a> {
         }
         if !view.machines.keys().eq(&self.present) {
             self.present = view.machines.keys().cloned().collect();
-            // The reboot status and the progress of a CA rotation name absent machines.
+            // The reboot status names absent machines.
             self.reboot.value = None;
-            self.authority.value.take_if(|(warnings, _)| !warnings.is_empty());
         }
+        self.invalidate_ca_warnings(&view);
         let cluster = async {
             view.add_missing_machines(&self.enrolled.get(EnrolledMachines::load(client)).await?, &refused);
             Ok::<_, Failure>(MachinesAndUnits::new(view))
@@ -105,6 +111,30 @@ impl<'a> LiveStatus<'a> {
         fetch::build_report(client, cluster, reboot, current_heartbeats(client, &self.heartbeats), authority)
             .await
     }
+
+    /// Drops the cached CA warnings if an agent that started or stopped may change them. Any machine can change the
+    /// progress of a rotation, but only a store member can cause a first warning.
+    fn invalidate_ca_warnings(&mut self, view: &ClusterView) {
+        let running = view.machines.iter().filter(|(_, info)| !info.agent_stopped);
+        let online: BTreeSet<MachineId> = running.map(|(id, _)| id.clone()).collect();
+        if online == self.online {
+            return;
+        }
+        let started = &online - &self.online;
+        let has_member_started = self.authority.source.read(|tree| includes_store_member(tree, &started));
+        self.authority
+            .value
+            .take_if(|(warnings, _)| !warnings.is_empty() || has_member_started == Some(true));
+        self.online = online;
+    }
+}
+
+fn includes_store_member(certificates: &DirectoryTree, machines: &BTreeSet<MachineId>) -> bool {
+    let files = certificates.files.values();
+    files.filter_map(|file| serde_json::from_str::<AdmissionRecord>(&file.value).ok()).any(|record| {
+        record.machine.as_ref().is_some_and(|id| machines.contains(id))
+            && record.names.iter().any(|name| name.starts_with(STORE_USER_PREFIX))
+    })
 }
 
 async fn current_heartbeats(
@@ -140,5 +170,24 @@ impl<T: Clone> CachedPart<T> {
             Some((value, read_at)) if read_at.elapsed() < MAX_CACHE_AGE => Ok(value.clone()),
             _ => Ok(self.value.insert((read.await?, Instant::now())).0.clone()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::certificate::ADMISSIONS;
+    use crate::model::tree::VersionedValue;
+
+    #[test]
+    fn store_members_are_recognized_by_their_admissions() {
+        let (mut tree, time) = (DirectoryTree::default(), "2026-01-31T12:00:00Z");
+        for (id, name) in [("m1", "store:m1"), ("m2", "machine:m2")] {
+            let record = serde_json::json!({"names": [name], "machine": id, "since": time, "until": time});
+            let file = VersionedValue { value: record.to_string(), modified_index: 1 };
+            tree.files.insert(format!("{ADMISSIONS}/{id}"), file);
+        }
+        let is_member = |id: &str| includes_store_member(&tree, &BTreeSet::from([id.parse().unwrap()]));
+        assert_eq!(["m1", "m2", "m3"].map(is_member), [true, false, false]);
     }
 }
