@@ -104,7 +104,12 @@ impl MachineRebootStatus {
 impl RebootGroupStatus {
     /// Reads a group's status. Fails with `NoGroup` if the group does not exist.
     pub async fn read(client: &Client, group: &RebootGroup) -> Result<Self, RebootError> {
-        let records = RebootRecords::new(client.clone(), group.clone());
+        Self::read_from(client, &RebootRecords::new(client.clone(), group.clone())).await
+    }
+
+    /// Like [`Self::read`], but uses the snapshot of `records` if there is one. The lock is always read from the store.
+    pub async fn read_from(client: &Client, records: &RebootRecords) -> Result<Self, RebootError> {
+        let group = records.group();
         let lock = RebootLock::new(client.clone(), group);
         lock.require_exists().await?;
         let (snapshot, reboots, requests, handled, present, paused, infos, share, pauses) = tokio::try_join!(
@@ -112,7 +117,7 @@ impl RebootGroupStatus {
             records.list_reboots(),
             records.list_requests(),
             records.all_handled_triggers(),
-            present_machines(client),
+            present_machines(client, records),
             records.group_pause(),
             records.list_rebootd_infos(),
             records.read_percentage_limit(),
@@ -202,7 +207,7 @@ impl RebootGroupStatus {
 }
 
 /// Returns whether a machine waits only for a slot.
-fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, Indexed<RebootRecord>>) -> bool {
+pub fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, Indexed<RebootRecord>>) -> bool {
     let record = reboots.get(&status.machine);
     !status.holds
         && record.is_some_and(|(record, _)| record.phase == RebootPhase::WaitingForLock && record.ready)
@@ -229,7 +234,13 @@ fn explain_queue<'a>(queue: impl Iterator<Item = &'a mut MachineRebootStatus>, s
 }
 
 /// Returns the machines whose agents are registered.
-async fn present_machines(client: &Client) -> Result<BTreeSet<MachineId>, RebootError> {
+async fn present_machines(
+    client: &Client,
+    records: &RebootRecords,
+) -> Result<BTreeSet<MachineId>, RebootError> {
+    if let Some(snapshot) = records.snapshot() {
+        return Ok(snapshot.machines.keys().cloned().collect());
+    }
     match client.get(MACHINES, &GetOptions::linearizable()).await {
         Ok(response) => {
             let names = response.node.nodes.iter().filter(|node| node.dir && node.ttl.is_some());

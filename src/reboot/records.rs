@@ -1,33 +1,67 @@
 //! Reads and writes a group's reboot records, requests, pauses and `RebootdInfo` records.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
 use super::RebootError;
 use crate::client::{Client, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions};
 use crate::ids::MachineId;
-use crate::model::REBOOT;
 use crate::model::budget::MaxUnavailable;
 use crate::model::reboot::{
     HandledTriggers, RebootGroup, RebootPause, RebootRecord, RebootRequest, RebootdInfo, group_of,
     parse_rebootd_info_key,
 };
-use crate::model::tree::VersionedValue;
+use crate::model::tree::{DirectoryTree, VersionedValue};
+use crate::model::{MACHINES, REBOOT, machine_info_key};
 
 /// A record and the index of its last change.
 pub type Indexed<T> = (T, u64);
+
+/// Possibly stale copy of the reboot records and the registered machines. Use it only for display.
+#[derive(Debug)]
+pub struct RecordSnapshot {
+    reboots: Arc<DirectoryTree>,
+    /// The unparsed `MachineInfo` of each registered machine.
+    pub machines: BTreeMap<MachineId, String>,
+}
+
+impl RecordSnapshot {
+    pub fn new(reboots: Arc<DirectoryTree>, machines: &DirectoryTree) -> Self {
+        Self { reboots, machines: raw_machine_infos(machines) }
+    }
+}
+
+/// Returns the unparsed `MachineInfo` of each machine in a copy of the machines directory.
+pub fn raw_machine_infos(machines: &DirectoryTree) -> BTreeMap<MachineId, String> {
+    let infos = machines.files.iter().filter_map(|(key, file)| {
+        let id: MachineId = key.strip_prefix(MACHINES)?.split('/').nth(1)?.parse().ok()?;
+        (*key == machine_info_key(&id)).then(|| (id, file.value.clone()))
+    });
+    infos.collect()
+}
 
 /// A group's records; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RebootRecords {
     client: Client,
     group: RebootGroup,
+    snapshot: Option<Arc<RecordSnapshot>>,
 }
 
 impl RebootRecords {
     pub fn new(client: Client, group: RebootGroup) -> Self {
-        Self { client, group }
+        Self { client, group, snapshot: None }
+    }
+
+    /// Serves per-machine listings from `snapshot`, if given. Single keys are still read from the store.
+    pub fn with_snapshot(self, snapshot: Option<RecordSnapshot>) -> Self {
+        Self { snapshot: snapshot.map(Arc::new), ..self }
+    }
+
+    pub fn snapshot(&self) -> Option<&RecordSnapshot> {
+        self.snapshot.as_deref()
     }
 
     pub fn group(&self) -> &RebootGroup {
@@ -303,16 +337,27 @@ impl RebootRecords {
         directory: &str,
         parse: impl Fn(&str) -> Result<T, serde_json::Error>,
     ) -> Result<BTreeMap<MachineId, Indexed<T>>, RebootError> {
-        let (response, _) = self.read(directory, "list the reboot records").await?;
+        let files: Vec<(String, String, u64)> = if let Some(snapshot) = &self.snapshot {
+            let prefix = format!("{directory}/");
+            let files = snapshot.reboots.files.iter();
+            files
+                .filter(|(key, _)| key.strip_prefix(prefix.as_str()).is_some_and(|name| !name.contains('/')))
+                .map(|(key, file)| (key.clone(), file.value.clone(), file.modified_index))
+                .collect()
+        } else {
+            let (response, _) = self.read(directory, "list the reboot records").await?;
+            let nodes = response.into_iter().flat_map(|response| response.node.nodes);
+            nodes.map(|node| (node.key, node.value.unwrap_or_default(), node.modified_index)).collect()
+        };
         let mut records = BTreeMap::new();
-        for node in response.into_iter().flat_map(|response| response.node.nodes) {
-            let name = node.key.rsplit('/').next().unwrap_or_default();
+        for (key, value, index) in files {
+            let name = key.rsplit('/').next().unwrap_or_default();
             // Skip keys that are not machine ids.
             let Ok(id) = name.parse() else { continue };
             // One machine's malformed record must not block the others.
-            match parse(value_or_empty(&node.value)) {
-                Ok(record) => drop(records.insert(id, (record, node.modified_index))),
-                Err(error) => tracing::warn!(key = %node.key, %error, "ignoring an unreadable reboot record"),
+            match parse(&value) {
+                Ok(record) => drop(records.insert(id, (record, index))),
+                Err(error) => tracing::warn!(%key, %error, "ignoring an unreadable reboot record"),
             }
         }
         Ok(records)

@@ -6,27 +6,24 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::forecast::RebootForecast;
+use super::live::{LiveRecords, QueueFilter, store_index};
 use super::progress::{FORECAST_INTERVAL, ProgressReporter};
+use super::retry::{RETRY_DELAY, with_retries};
 use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, Format};
-use crate::client::{Backoff, Client, ClientError, GetOptions, KeyWatch, WatchEvent};
+use crate::client::{Client, ClientError, KeyWatch, WatchEvent};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::REBOOT;
 use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
-use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus, is_queued};
 use crate::reboot::records::RebootRecords;
-use crate::repeats::LogThrottle;
 
 /// Exit status if a machine stays unhealthy after its reboot.
 const ROLLOUT_STOPPED_STATUS: u8 = 2;
 /// How far ahead to forecast the end of a roll-out.
 const FORECAST_HORIZON: Duration = Duration::from_secs(31 * 86_400);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of access-denied errors after which the command stops waiting. Retrying forever would not help, because
-/// missing permissions do not fix themselves.
-pub(super) const MAX_REFUSALS: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RebootOutcome {
@@ -112,6 +109,8 @@ pub(super) struct RebootWatch {
     records: RebootRecords,
     trackers: BTreeMap<MachineId, RebootTracker>,
     watch: KeyWatch,
+    live: LiveRecords,
+    queue_filter: QueueFilter,
     output: Format,
     /// Stop waiting as soon as a machine stays unhealthy after its reboot.
     stop_on_failure: bool,
@@ -134,6 +133,8 @@ impl RebootWatch {
             records,
             trackers: reboots.into_keys().map(tracker).collect(),
             watch: client.watch(REBOOT, true, Some(index)),
+            live: LiveRecords::load(client).await?,
+            queue_filter: QueueFilter::default(),
             output,
             stop_on_failure: false,
         })
@@ -170,27 +171,11 @@ impl RebootWatch {
             // Index 0 means a local trigger instead of a request.
             (tracker.request_index, tracker.requested) = (*index, *index > 0);
         }
+        // Reload, so that the first status includes the new requests.
+        self.live = with_retries(async || LiveRecords::load(&self.client).await).await?;
         let mut progress = ProgressReporter::default();
         loop {
-            let overview =
-                with_retries(async || RebootGroupStatus::read(&self.client, &self.group).await).await?;
-            for (id, tracker) in &mut self.trackers {
-                let status = overview.machines.iter().find(|status| status.machine == *id);
-                let Some(state) = tracker.status_text(status) else { continue };
-                let state = lookup.with_host_names(&state);
-                if tracker.last_printed != state {
-                    match self.output {
-                        Format::Json => jsonln!(serde_json::json!({"machine": id, "state": state})),
-                        Format::Simple | Format::Extended
-                            if tracker.outcome == Some(RebootOutcome::Unknown) =>
-                        {
-                            outln!("{} no longer pending; outcome unknown", lookup.display_name(id))
-                        }
-                        Format::Simple | Format::Extended => outln!("{} {state}", lookup.display_name(id)),
-                    }
-                    tracker.last_printed = state;
-                }
-            }
+            let overview = self.print_changes(lookup).await?;
             // Any stuck machine ends the wait, even one that is not followed.
             if let Some(status) = overview.machines.iter().find(|status| status.stuck && self.stop_on_failure)
             {
@@ -236,6 +221,40 @@ impl RebootWatch {
         }
     }
 
+    /// Prints the machines whose state has changed, and returns the group's status.
+    async fn print_changes(&mut self, lookup: &MachineLookup) -> Result<RebootGroupStatus, Failure> {
+        let (client, group) = (&self.client, &self.group);
+        let records = self.live.records(client, group);
+        let mut overview =
+            with_retries(async || RebootGroupStatus::read_from(client, &records).await).await?;
+        // The command never ends on the evidence of the local copy.
+        let has_stopped = self.stop_on_failure && overview.machines.iter().any(|status| status.stuck);
+        if has_stopped || self.trackers.values().all(|tracker| tracker.outcome.is_some()) {
+            overview = with_retries(async || RebootGroupStatus::read(client, group).await).await?;
+        }
+        let reboots = with_retries(async || records.list_reboots().await).await?;
+        let is_open = |id: &MachineId| self.trackers.get(id).is_some_and(|it| it.outcome.is_none());
+        let queue = overview.machines.iter().filter(|it| is_open(&it.machine) && is_queued(it, &reboots));
+        let queue: Vec<MachineId> = queue.map(|it| it.machine.clone()).collect();
+        let suppressed = self.queue_filter.suppressed(queue);
+        let statuses: BTreeMap<_, _> = overview.machines.iter().map(|it| (&it.machine, it)).collect();
+        for (id, tracker) in self.trackers.iter_mut().filter(|(id, _)| !suppressed.contains(*id)) {
+            let Some(state) = tracker.status_text(statuses.get(id).copied()) else { continue };
+            let state = lookup.with_host_names(&state);
+            if tracker.last_printed != state {
+                match self.output {
+                    Format::Json => jsonln!(serde_json::json!({"machine": id, "state": state})),
+                    Format::Simple | Format::Extended if tracker.outcome == Some(RebootOutcome::Unknown) => {
+                        outln!("{} no longer pending; outcome unknown", lookup.display_name(id))
+                    }
+                    Format::Simple | Format::Extended => outln!("{} {state}", lookup.display_name(id)),
+                }
+                tracker.last_printed = state;
+            }
+        }
+        Ok(overview)
+    }
+
     async fn report_progress(
         &self,
         progress: &mut ProgressReporter,
@@ -258,8 +277,9 @@ impl RebootWatch {
         let mut statuses = overview.machines.iter().filter(|status| remaining.contains(&status.machine));
         if progress.is_due(remaining.len()) && !statuses.any(is_unchecked) {
             let horizon = now.checked_add(FORECAST_HORIZON)?;
+            let records = self.live.records(&self.client, &self.group);
             let forecast =
-                with_retries(async || RebootForecast::read(&self.client, &self.group, false, horizon).await)
+                with_retries(async || RebootForecast::read(&self.client, &records, false, horizon).await)
                     .await?;
             progress.report(&forecast, &remaining, self.trackers.len(), lookup, self.output)?;
         }
@@ -267,8 +287,9 @@ impl RebootWatch {
     }
 
     fn apply_event(&mut self, event: &WatchEvent) {
-        let Self { group, trackers, .. } = self;
+        let Self { group, trackers, live, .. } = self;
         let exists = !matches!(event.action.as_str(), "delete" | "compareAndDelete" | "expire");
+        live.apply(event, exists);
         for (id, tracker) in trackers {
             if event.node.key == group.request_key(id) {
                 tracker.apply_request(event.node.modified_index, exists);
@@ -294,29 +315,10 @@ impl RebootWatch {
             tracker.requested = requests.contains_key(id);
             tracker.apply_record(reboots.get(id).map(|(record, _)| record));
         }
+        self.live = with_retries(async || LiveRecords::load(&self.client).await).await?;
         self.watch = self.client.watch(REBOOT, true, Some(index));
         Ok(())
     }
-}
-
-/// Retries `operation` without a time limit, because the store's leader may be rebooting. Fails for an unknown group or after
-/// repeated access-denied errors.
-pub(super) async fn with_retries<T>(
-    operation: impl AsyncFn() -> Result<T, RebootError>,
-) -> Result<T, Failure> {
-    let (mut refusals, error_log) = (0, LogThrottle::until_reset());
-    let on_error = |error: RebootError| {
-        refusals += usize::from(matches!(&error, RebootError::Store { cause, .. } if cause.is_denied()));
-        if refusals == MAX_REFUSALS || matches!(error, RebootError::NoGroup(_)) {
-            return Err(Failure::new(error));
-        }
-        let message = error.to_string();
-        if error_log.should_log(&message).is_some() {
-            errln!("muster: {message}; still waiting");
-        }
-        Ok(())
-    };
-    Backoff::new(RETRY_DELAY, 2 * RETRY_DELAY).retry(operation, on_error).await
 }
 
 /// Succeeds only if all machines have rebooted.
@@ -341,14 +343,6 @@ fn final_result(
         errors.push(format!("reboot outcome unknown because the store no longer has the events: {unknown}"));
     }
     if errors.is_empty() { Ok(()) } else { Err(Failure::new(errors.join("; "))) }
-}
-
-async fn store_index(client: &Client) -> Result<u64, RebootError> {
-    match client.get(REBOOT, &GetOptions::linearizable()).await {
-        Ok(response) => Ok(response.index),
-        Err(error) if error.is_not_found() => Ok(error.etcd_error().map_or(0, |api| api.index)),
-        Err(cause) => Err(RebootError::store("read the reboot records")(cause)),
-    }
 }
 
 #[cfg(test)]

@@ -10,14 +10,14 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::machine::MachineInfo;
-use crate::model::reboot::{RebootGroup, RebootPhase, RebootdInfo};
-use crate::model::{self, MACHINES, RecordTime};
+use crate::model::reboot::{RebootPhase, RebootdInfo};
+use crate::model::{MACHINES, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
 use crate::reboot::health;
 use crate::reboot::member_probe::{members_at, probe_members};
 use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::{Indexed, RebootRecords};
+use crate::reboot::records::{Indexed, RebootRecords, raw_machine_infos};
 
 /// Duration assumed for a machine without a recorded reboot.
 const DEFAULT_REBOOT_DURATION: Duration = Duration::from_secs(120);
@@ -37,12 +37,11 @@ impl RebootForecast {
     /// Forecasts reboots up to `until`. With `all`, assumes that every machine is requested to reboot now.
     pub(super) async fn read(
         client: &Client,
-        group: &RebootGroup,
+        records: &RebootRecords,
         all: bool,
         until: Timestamp,
     ) -> Result<Self, RebootError> {
-        let overview = RebootGroupStatus::read(client, group).await?;
-        let records = RebootRecords::new(client.clone(), group.clone());
+        let overview = RebootGroupStatus::read_from(client, records).await?;
         let rebootd_infos = records.list_rebootd_infos().await?;
         let now = wall_time();
         let mut candidates = reboot_candidates(&overview, &rebootd_infos, all, now, until);
@@ -59,7 +58,7 @@ impl RebootForecast {
                 || overview.pauses_until.contains_key(&it.id)
         });
         let StoreTopology { max_members_down, store_members, absent } =
-            read_topology(client, &mut candidates).await?;
+            read_topology(client, records, &mut candidates).await?;
         let holders = records.list_reboots().await?;
         let mut down = absent.clone();
         // Without an agent, the only evidence that a machine is down is its own record of the shutdown.
@@ -157,19 +156,24 @@ async fn quorum_blockers(
 /// Finds out which candidates run a store member and which are absent. Also sets `runs_store_member` on each candidate.
 async fn read_topology(
     client: &Client,
+    records: &RebootRecords,
     candidates: &mut [RebootCandidate],
 ) -> Result<StoreTopology, RebootError> {
     let (mut store_members, mut absent) = (BTreeMap::new(), BTreeSet::new());
     let members = client.members().await.map_err(RebootError::store("list the store members"))?;
-    let machines =
-        client.read_tree(MACHINES).await.map_err(RebootError::store("read the machine addresses"))?;
+    let machines = match records.snapshot() {
+        Some(snapshot) => snapshot.machines.clone(),
+        None => raw_machine_infos(
+            &client.read_tree(MACHINES).await.map_err(RebootError::store("read the machine addresses"))?,
+        ),
+    };
     for candidate in candidates {
-        let info = machines.files.get(&model::machine_info_key(&candidate.id));
+        let info = machines.get(&candidate.id);
         // In a cluster without agents no machine is ever present.
-        if info.is_none() && !machines.files.is_empty() {
+        if info.is_none() && !machines.is_empty() {
             absent.insert(candidate.id.clone());
         }
-        let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
+        let info = info.and_then(|text| serde_json::from_str::<MachineInfo>(text).ok());
         let addresses = info.iter().flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok());
         let member_ids = members_at(&members, &addresses.collect()).await;
         candidate.runs_store_member = !member_ids.is_empty();

@@ -3,12 +3,14 @@
 mod blockers;
 mod follow;
 mod forecast;
+mod live;
 mod outdated;
 mod pause;
 mod plan;
 mod progress;
 mod render;
 mod request;
+mod retry;
 
 pub(super) use render::{format_machine_table as table, format_notices, request_command};
 

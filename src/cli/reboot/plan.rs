@@ -15,6 +15,7 @@ use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::reboot::RebootGroup;
 use crate::reboot::forecast::PlannedReboot;
+use crate::reboot::records::RebootRecords;
 use crate::schedule::{ClusterState, PlacementAction, budget, plan};
 
 /// Forecast when each machine will reboot and where its units will move.
@@ -39,7 +40,8 @@ pub(super) async fn print_plan(
 ) -> Result<(), Failure> {
     let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
     let RebootForecast { overview, rebootd_infos, reboots, blocked, absent } =
-        RebootForecast::read(&client, &group, args.all, until).await?;
+        RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
+            .await?;
     let mut cluster = budget::read_cluster(&client).await?;
     cluster.may_declare_dead = true;
     let moves: Vec<_> = reboots.iter().map(|reboot| simulate_drain(&mut cluster, reboot)).collect();

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::SelectedMachines;
-use super::follow::{MAX_REFUSALS, RebootWatch, with_retries};
+use super::follow::RebootWatch;
+use super::retry::{MAX_REFUSALS, with_retries};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
