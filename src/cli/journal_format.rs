@@ -71,9 +71,9 @@ mod tests {
         let lines =
             layer().event_format(JournalLogFormat).with_writer(move || writer.clone()).with_ansi(false);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
-            tracing::warn!(from = %"10.0.0.1", why = "two\nlines", "client refused");
+            tracing::warn!(from = %"10.0.0.1", reason = "two\nlines", "client refused");
         });
         let said = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
-        assert_eq!(said, "<4>client refused from=10.0.0.1 why=\"two\\nlines\"\n");
+        assert_eq!(said, "<4>client refused from=10.0.0.1 reason=\"two\\nlines\"\n");
     }
 }

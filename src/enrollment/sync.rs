@@ -26,7 +26,7 @@ pub async fn sync_certificates(
     for local in LocalCertificate::load_all(directory)? {
         if let Some(why) = local.renewal_reason(now, addresses) {
             renew(directory, &local, endpoints, hostname, addresses, now).await?;
-            tracing::info!(file = %directory.path(local.file).display(), ?why, "local certificate renewed");
+            tracing::info!(file = %directory.path(local.file).display(), reason = ?why, "local certificate renewed");
         }
     }
     let trusted = trusted?;

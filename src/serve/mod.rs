@@ -196,7 +196,7 @@ impl AcceptedConnection {
                 }
                 Err(error) => {
                     let why = trust::describe_tls_error(&error).unwrap_or_else(|| error.to_string());
-                    tracing::warn!(%from, why, "client refused: TLS handshake with this daemon failed");
+                    tracing::warn!(%from, reason = why, "client refused: TLS handshake with this daemon failed");
                 }
             },
         }

@@ -204,7 +204,7 @@ fn a_reader_that_takes_nothing_is_closed_with_a_reason_and_delays_nobody() {
     let log = std::fs::read_to_string(cluster.folder().join("n0.log")).expect("a log");
     let line = log.lines().find(|line| line.contains("watch closed")).expect("a line in the log");
     let peer = lazy.local_addr().expect("an address").to_string();
-    assert!(line.contains(&peer) && line.contains("key=/s") && line.contains("why="), "{line}");
+    assert!(line.contains(&peer) && line.contains("key=/s") && line.contains("reason="), "{line}");
     // The body has no end, so that the client knows that something is missing.
     let mut rest = Vec::new();
     let ended = lazy.read_to_end(&mut rest);

@@ -22,7 +22,7 @@ use crate::reboot::records::RebootRecords;
 
 /// Exit status if a machine stays unhealthy after its reboot.
 const ROLLOUT_STOPPED_STATUS: u8 = 2;
-/// How far ahead to forecast the end of a roll-out.
+/// How far ahead to forecast the end of a rollout.
 const FORECAST_HORIZON: Duration = Duration::from_secs(31 * 86_400);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ impl RebootWatch {
         })
     }
 
-    /// Like [`RebootWatch::wait_for`] for all pending reboots, but fails as soon as the roll-out stops.
+    /// Like [`RebootWatch::wait_for`] for all pending reboots, but fails as soon as the rollout stops.
     pub(super) async fn wait_for_all(mut self, lookup: &MachineLookup) -> Result<(), Failure> {
         // Read the reboot records before the requests. rebootd deletes them in the opposite order, so a reboot that
         // finishes between the two reads is not mistaken for a cancelled one.

@@ -63,7 +63,7 @@ enum Command {
     Status,
     /// Show progress until all pending reboots are done and the machines are healthy
     ///
-    /// Exit status: 0 done, 1 a request was cancelled, 2 the roll-out stopped at an unhealthy machine. Waits while the
+    /// Exit status: 0 done, 1 a request was cancelled, 2 the rollout stopped at an unhealthy machine. Waits while the
     /// store is unavailable.
     Watch,
     /// Forecast when each machine will reboot and where its units will move

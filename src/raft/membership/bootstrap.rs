@@ -440,9 +440,9 @@ impl BootstrapDriver {
         });
     }
 
-    fn log_throttled(&self, message: String) {
-        if self.log_throttle.should_log(&message).is_some() {
-            tracing::info!("{message}");
+    fn log_throttled(&self, reason: String) {
+        if self.log_throttle.should_log(&reason).is_some() {
+            tracing::info!(%reason, "member startup is pending");
         }
     }
 }

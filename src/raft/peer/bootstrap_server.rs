@@ -82,7 +82,7 @@ impl BootstrapServer {
                         Ok(permit) => permit,
                         Err(limit_error) => {
                             if let Some(before) = self.callers.should_log(from.ip(), &limit_error) {
-                                tracing::warn!(from = %from.ip(), why = %limit_error, before, "peer refused during bootstrap: too many connections");
+                                tracing::warn!(from = %from.ip(), reason = %limit_error, before, "peer refused during bootstrap: too many connections");
                             }
                             continue;
                         }
@@ -100,7 +100,7 @@ impl BootstrapServer {
                         if error.kind() == io::ErrorKind::InvalidData
                             && let Some(before) = server.callers.should_log(from.ip(), &error)
                         {
-                            tracing::warn!(from = %from.ip(), why = %error, before, "peer refused during bootstrap: invalid handshake");
+                            tracing::warn!(from = %from.ip(), reason = %error, before, "peer refused during bootstrap: invalid handshake");
                         }
                     });
                 }

@@ -146,11 +146,11 @@ impl PeerRegistry {
 
     /// Logs a rejection, at most once a minute for each member and reason.
     pub fn log_rejection(&self, member: u64, refusal: RejectionReason, message: &str) {
-        let Some(often) = self.log_throttle.should_log(&(member, refusal)) else { return };
+        let Some(repeats) = self.log_throttle.should_log(&(member, refusal)) else { return };
         let member = format!("{member:x}");
-        match often {
-            0 => tracing::warn!(member, why = %refusal, "{message}"),
-            often => tracing::warn!(member, why = %refusal, often, "{message} (repeated)"),
+        match repeats {
+            0 => tracing::warn!(member, reason = %refusal, "{message}"),
+            repeats => tracing::warn!(member, reason = %refusal, repeats, "{message} (repeated)"),
         }
     }
 

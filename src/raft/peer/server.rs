@@ -103,7 +103,7 @@ async fn accept_connections(
 fn log_refusal(node: &RaftNode, from: IpAddr, member: Option<u64>, why: &dyn std::fmt::Display) {
     if let Some(before) = node.connections.should_log(from, why) {
         let member = member.map(|id| format!("{id:x}"));
-        tracing::warn!(%from, member, %why, before, "peer refused");
+        tracing::warn!(%from, member, reason = %why, before, "peer refused");
     }
 }
 

@@ -100,6 +100,6 @@ fn report_failed_handshake(store: &Store, peer: SocketAddr, why: String) {
     store.metrics().http.handshakes_failed.inc();
     let kind = (peer.ip(), why);
     if let Some(before) = HANDSHAKE_LOG_THROTTLE.should_log(&kind) {
-        tracing::warn!(%peer, why = kind.1, before, "store client refused at the TLS handshake");
+        tracing::warn!(%peer, reason = kind.1, before, "store client refused at the TLS handshake");
     }
 }

@@ -186,7 +186,7 @@ fn log_abort(failure: &SendBodyError, peer: SocketAddr, response: &LargeResponse
     };
     store.metrics().http.slow_readers.inc();
     let key = format!("/{}", String::from_utf8_lossy(response.key().as_bytes()).trim_start_matches('/'));
-    tracing::warn!(%peer, key, why, "large response aborted; resetting the connection");
+    tracing::warn!(%peer, key, reason = why, "large response aborted; resetting the connection");
 }
 
 #[cfg(test)]

@@ -225,7 +225,7 @@ fn log_history_cleared(store: &Store, peer: SocketAddr, subscription: &Subscript
         false => "the client reads too slowly",
     };
     store.metrics().watches_cleared.inc();
-    tracing::warn!(%peer, key = %watched_key(subscription), why, "watch closed: its events are no longer in the history");
+    tracing::warn!(%peer, key = %watched_key(subscription), reason = why, "watch closed: its events are no longer in the history");
 }
 
 fn handle_write_error(
@@ -240,7 +240,7 @@ fn handle_write_error(
         return;
     }
     store.metrics().watches_stalled.inc();
-    tracing::warn!(%peer, key = %watched_key(subscription), why = "the client stopped reading", "watch closed: client stalled");
+    tracing::warn!(%peer, key = %watched_key(subscription), reason = "the client stopped reading", "watch closed: client stalled");
     // Reset the connection to free the kernel's send buffer.
     if let Err(error) = stream.socket().set_zero_linger() {
         tracing::debug!(%peer, %error, "cannot reset the connection of a stalled watch");
