@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use muster::agent::facts::{machine_id, routable_addresses};
 use serde_json::{Deserializer, Value};
 
 use crate::common::http::Answer;
@@ -23,6 +24,14 @@ const ENUM_FIELDS: &[&str] = &[
     "source",
     "state",
 ];
+
+/// Returns false for fields that may be empty because this computer has no network address or no machine ID.
+pub fn is_observable(fact: &str) -> bool {
+    if fact.contains(".address") || fact.contains(".primaryIP") {
+        return !routable_addresses().is_empty();
+    }
+    !fact.ends_with(".machine: string") || machine_id().is_ok()
+}
 
 /// Returns the path and type of every field in the JSON documents at the start of `text`.
 pub fn of_json(text: &str) -> Facts {

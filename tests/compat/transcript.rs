@@ -13,7 +13,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::facts::Facts;
+use crate::facts::{Facts, is_observable};
 use crate::sandbox::Sandbox;
 
 const INDENT: &str = "    ";
@@ -46,8 +46,8 @@ pub fn replay(sandbox: &mut Sandbox, transcript: &str) -> Vec<String> {
     let mut failures = Vec::new();
     let lines: Vec<&str> = transcript.lines().collect();
     for (index, line) in lines.iter().enumerate().filter(|(_, line)| is_step(line)) {
-        let expected: Facts =
-            lines[index + 1..].iter().map_while(|line| line.strip_prefix(INDENT)).map(String::from).collect();
+        let recorded = lines[index + 1..].iter().map_while(|line| line.strip_prefix(INDENT));
+        let expected: Facts = recorded.filter(|fact| is_observable(fact)).map(String::from).collect();
         assert!(!expected.is_empty() || line.starts_with('&'), "step was never recorded: {line}");
         let step = line.trim_start_matches("? ");
         // Once the test has failed, further full timeouts would only delay the report.
