@@ -188,7 +188,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         while started_at.elapsed() < COORDINATOR_TIMEOUT {
             let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
             let is_cancellable = |record: &RebootRecord| {
-                record.fleetlock && record.boot_id == boot_id && record.phase <= RebootPhase::Leaving
+                // A cancelled reboot still holds its slot at the start of `Releasing`.
+                let is_cleaning_up = record.phase == RebootPhase::Releasing && record.left.is_none();
+                record.fleetlock
+                    && record.boot_id == boot_id
+                    && (record.phase <= RebootPhase::Leaving || is_cleaning_up)
             };
             if !record.is_some_and(|(record, _)| is_cancellable(&record)) {
                 return Ok(());
