@@ -1,153 +1,171 @@
-//! Measures how units are run on many machines, and how that grows: see contrib/scale.
+//! Measures how Muster's costs grow with the number of machines; see contrib/doc/scale.md.
+//!
+//! Each scenario runs in a child process with its own namespaces. The network namespace makes the kernel count only the
+//! scenario's traffic. The PID namespace ends all of the scenario's processes when the child exits.
 
-#[path = "../bench/client.rs"]
+#[path = "../common/certs.rs"]
 #[allow(dead_code)]
-mod client;
+mod certs;
+mod counters;
+mod machines;
 mod plan;
-#[path = "../common/ports.rs"]
-mod ports;
-mod scenario;
-mod site;
+mod probes;
+mod progress;
+mod scenarios;
+mod scheduler;
 mod store;
+mod workload;
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clap::{Parser, ValueEnum};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use scenario::{Figures, Size, Usage};
-use site::Site;
-use store::Store;
+/// The allocator of the `muster` binary.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Machine 0, whose agent decides, as a process of its own: it ends when dropped.
-struct Engine(Child);
+const EX_USAGE: u8 = 64;
+/// Lines of the store's and commands' log that are shown after a failure.
+const LOG_TAIL_LINES: usize = 3;
 
-impl Engine {
-    fn start(urls: &[String]) -> Self {
-        let own = std::env::current_exe().expect("this program");
-        let child = Command::new(own).arg("--engine").args(urls).stdin(Stdio::piped()).spawn();
-        Self(child.expect("it starts"))
-    }
-
-    /// Processor time (proc(5), `stat`) and resident memory (`statm`).
-    fn usage(&self) -> (Duration, u64) {
-        let read =
-            |file: &str| std::fs::read_to_string(format!("/proc/{}/{file}", self.0.id())).unwrap_or_default();
-        let stat = read("stat");
-        let fields: Vec<u64> = stat
-            .rsplit(')')
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-            .map(|field| field.parse().unwrap_or_default())
-            .collect();
-        let ticks = fields.get(11).zip(fields.get(12)).map_or(0, |(user, system)| user + system);
-        let pages: u64 =
-            read("statm").split(' ').nth(1).and_then(|field| field.parse().ok()).unwrap_or_default();
-        (Duration::from_millis(ticks * 10), pages * 4096)
-    }
+/// The help text is in contrib/scale, which prints it without a build.
+#[derive(Parser)]
+#[command(bin_name = "contrib/scale")]
+struct Args {
+    #[arg(default_values_t = [10, 100, 1000], value_parser = clap::value_parser!(u16).range(3..=5000))]
+    machines: Vec<u16>,
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<Scenario>,
+    #[arg(long, default_value = "300", value_parser = parse_seconds)]
+    outage: Duration,
+    #[arg(long, default_value = "120", value_parser = parse_seconds)]
+    idle: Duration,
+    #[arg(long, default_value = "120", value_parser = parse_seconds)]
+    timeout: Duration,
+    #[arg(long, default_value_t = 8)]
+    memory: u32,
+    #[arg(long)]
+    no_tls: bool,
+    /// Set for the child process that runs one scenario.
+    #[arg(long, hide = true, requires = "child_size")]
+    child: Option<Scenario>,
+    #[arg(long, hide = true)]
+    child_size: Option<usize>,
+    /// Set for the process that runs the scheduling agent.
+    #[arg(long, hide = true)]
+    scheduler: bool,
 }
 
-impl Drop for Engine {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum Scenario {
+    Plan,
+    Node,
+    Units,
+    Reboots,
+    Heartbeats,
+    Dns,
+    Viewers,
+    Idle,
+    Outage,
 }
 
-fn main() {
-    let mut words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
-    if words.first().is_some_and(|word| word == "--engine") {
-        let _site = Site::start(&words.split_off(1), 0..1, true);
-        // Until whoever has started it ends.
+fn parse_seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
+    Ok(Duration::from_secs(text.parse::<std::num::NonZeroU32>()?.get().into()))
+}
+
+fn main() -> ExitCode {
+    let args = match Args::try_parse_from(std::env::args().filter(|arg| arg != "--bench")) {
+        Ok(args) => args,
+        Err(error) => {
+            eprint!("{error}");
+            return EX_USAGE.into();
+        }
+    };
+    store::USES_TLS.store(!args.no_tls, Ordering::Relaxed);
+    if args.scheduler {
+        machines::runtime().block_on(scheduler::run());
+    } else if let Some((scenario, size)) = args.child.zip(args.child_size) {
+        run_scenario(scenario, size, &args);
+    } else if !run_all(&args) {
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+/// Returns whether all scenarios finished.
+fn run_all(args: &Args) -> bool {
+    let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE).expect("read the open-file limit");
+    setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files).expect("raise the open-file limit");
+    let mut all_finished = true;
+    for &scenario in if args.only.is_empty() { Scenario::value_variants() } else { &args.only } {
+        let sizes = if scenario == Scenario::Node { &[0] } else { args.machines.as_slice() };
+        for &size in sizes {
+            all_finished &= run_in_namespaces(scenario, size.into());
+        }
+    }
+    all_finished
+}
+
+/// Returns whether the scenario finished.
+fn run_in_namespaces(scenario: Scenario, size: usize) -> bool {
+    let name = format!("{scenario:?}").to_lowercase();
+    println!("{name}: {size} machines, {} units", size * workload::UNITS_PER_MACHINE);
+    // /tmp may be in memory, and the store must write to a disk.
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create a directory");
+    // All machines share one address, so they need more source ports than one machine does.
+    let setup = format!(
+        "ip link set lo up; ip address add {}/32 dev lo; mount -t tmpfs tmpfs /dev/shm
+         echo 10000 65000 >/proc/sys/net/ipv4/ip_local_port_range; echo 1 >/proc/sys/net/ipv4/tcp_tw_reuse
+         exec \"$0\" \"$@\"",
+        store::ADDRESS
+    );
+    let mut child = Command::new("unshare")
+        .args(["--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", &setup])
+        .arg(std::env::current_exe().expect("find this program"))
+        .args(["--child", &name, "--child-size", &size.to_string()])
+        .args(std::env::args().skip(1))
+        .current_dir(&directory)
+        .stdin(Stdio::piped())
+        .spawn()
+        .expect("run unshare");
+    // The child exits when this pipe closes. As PID 1 it does not receive Ctrl-C.
+    let _pipe = child.stdin.take();
+    let has_finished = child.wait().expect("wait for the scenario").success();
+    if !has_finished && let Ok(log) = std::fs::read_to_string(directory.path().join("muster.log")) {
+        log.lines()
+            .skip(log.lines().count().saturating_sub(LOG_TAIL_LINES))
+            .for_each(|line| eprintln!("  log: {line}"));
+    }
+    has_finished
+}
+
+fn run_scenario(scenario: Scenario, size: usize, args: &Args) {
+    // A panic in any simulated machine invalidates the results.
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("  {panic}");
+        std::process::exit(1);
+    }));
+    std::thread::spawn(|| {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        return;
-    }
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("it may be raised so far");
-    let sizes: Vec<usize> = match words.as_slice() {
-        [] => vec![10, 100, 1000],
-        words => words.iter().map(|word| word.parse().expect("a number of machines")).collect(),
-    };
-    sizes.iter().for_each(|machines| plan::measure(*machines));
-    println!("{}", HEAD.join("  "));
-    for machines in sizes {
-        let size = Size {
-            machines,
-            units: machines * 10,
-            lost: (machines / 10).max(1),
-            idle: Duration::from_secs(30),
-        };
-        let (figures, listed) = measure(size);
-        println!("{}  {:>19}", row(size, &figures), format!("{:.2} s", listed.as_secs_f64()));
-    }
-}
-
-/// What it costs, and how long `fleetctl list-units` takes with all of it.
-fn measure(size: Size) -> (Figures, Duration) {
-    let store = Store::start();
-    let urls = store.urls();
-    let engine = Engine::start(&urls);
-    let usage = || {
-        let (processor, memory) = engine.usage();
-        let (writes, log_bytes) = store.usage();
-        Usage { writes, log_bytes, processor, memory }
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let play = scenario::play(&urls, size, |numbers| Site::start(&urls, numbers, false), usage);
-    let figures = runtime.block_on(play);
-    (figures, list(&urls, size.units))
-}
-
-fn list(urls: &[String], units: usize) -> Duration {
-    let folder = tempfile::tempdir().expect("a folder");
-    let link = folder.path().join("fleetctl");
-    std::os::unix::fs::symlink(store::binary(), &link).expect("a link");
-    let mut command = Command::new(link);
-    command.args(["--driver=etcd", "--endpoint", &urls.join(","), "list-units", "--no-legend"]);
-    let began = std::time::Instant::now();
-    let output = command.output().expect("it runs");
-    let took = began.elapsed();
-    let lines = output.stdout.iter().filter(|byte| **byte == b'\n').count();
-    // Those of machines that were lost are listed where they were until these would be back.
-    assert!(lines >= units, "{lines} lines: {}", String::from_utf8_lossy(&output.stderr));
-    took
-}
-
-const HEAD: [&str; 14] = [
-    "machines",
-    " units",
-    "registered",
-    "all placed",
-    "idle writes/s",
-    " log kB/s",
-    "engine CPU",
-    "engine MB",
-    "lost",
-    "placed again",
-    "storm writes/s",
-    "log kB/s",
-    "engine CPU",
-    "fleetctl list-units",
-];
-
-fn row(size: Size, figures: &Figures) -> String {
-    let Figures { registered, placed, idle, replaced, storm } = figures;
-    let cells = [
-        size.machines.to_string(),
-        size.units.to_string(),
-        format!("{:.1} s", registered.as_secs_f64()),
-        format!("{:.1} s", placed.as_secs_f64()),
-        format!("{:.0}", idle.writes_per_second),
-        format!("{:.0}", idle.log_bytes_per_second / 1000.0),
-        format!("{:.1} %", idle.processor * 100.0),
-        format!("{:.0}", idle.memory as f64 / 1e6),
-        size.lost.to_string(),
-        format!("{:.1} s", replaced.as_secs_f64()),
-        format!("{:.0}", storm.writes_per_second),
-        format!("{:.0}", storm.log_bytes_per_second / 1000.0),
-        format!("{:.0} %", storm.processor * 100.0),
-    ];
-    let padded = cells.iter().zip(HEAD).map(|(cell, head)| format!("{cell:>width$}", width = head.len()));
-    padded.collect::<Vec<_>>().join("  ")
+        std::process::exit(1);
+    });
+    let (timeout, memory) = (args.timeout, args.memory);
+    progress::begin_step("set up");
+    std::thread::spawn(move || progress::enforce_limits(timeout, memory));
+    machines::runtime().block_on(async {
+        match scenario {
+            Scenario::Plan => plan::measure(size),
+            Scenario::Node => scenarios::node().await,
+            Scenario::Units => scenarios::units(size).await,
+            Scenario::Reboots => scenarios::reboots(size).await,
+            Scenario::Heartbeats => scenarios::heartbeats(size).await,
+            Scenario::Dns => scenarios::dns(size).await,
+            Scenario::Viewers => scenarios::viewers(size).await,
+            Scenario::Idle => scenarios::idle(size, args.idle).await,
+            Scenario::Outage => scenarios::outage(size, args.outage).await,
+        }
+    });
 }

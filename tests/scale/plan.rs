@@ -1,37 +1,84 @@
-//! How long the engine takes to find out what is to be done, without a store.
+//! CPU time of the scheduler's pure planning functions, without a store.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use muster::ids::{MachineId, UnitName};
 use muster::model;
 use muster::model::tree::VersionedValue;
 use muster::model::unit::ScheduleRecord;
+use muster::schedule::balance::next_move;
 use muster::schedule::cluster::ClusterEntries;
 use muster::schedule::incremental::IncrementalPlanner;
 use muster::schedule::{ClusterState, MachineState, PlacementAction, plan};
 
-use super::scenario::{record, unit};
+use crate::counters::thread_cpu_time;
+use crate::machines::{hostname, machine_id};
+use crate::progress::{begin_step, milliseconds, report};
+use crate::workload::{UNITS_PER_MACHINE, UNPLACEABLE, unit_name, unit_record};
 
-fn id(number: usize) -> MachineId {
-    super::site::name(number).parse().expect("an id")
-}
+const MAX_RUNS: usize = 9;
+/// CPU time after which a case is not repeated.
+const MAX_REPEAT_TIME: Duration = Duration::from_millis(500);
 
-/// Machines and units, none of which is placed.
-fn empty(machines: usize) -> ClusterState {
+pub fn measure(size: usize) {
     let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
-    for number in 0..machines {
-        let machine = MachineState { hostname: super::site::name(number), ..MachineState::default() };
-        cluster.machines.insert(id(number), machine);
-    }
-    for number in 0..machines * 10 {
-        cluster.units.insert(unit(number), record(&unit(number), "h"));
-    }
-    cluster
+    add_machines(&mut cluster, size);
+    add_units(&mut cluster, size * UNITS_PER_MACHINE, "");
+    report_median("from scratch", || assert_eq!(plan(&cluster).len(), cluster.units.len()));
+    let actions = plan(&cluster);
+    apply(&mut cluster, actions);
+    measure_one_more_unit(&cluster);
+
+    let mut shrunk = cluster.clone();
+    shrunk.machines.retain(|id, _| *id >= machine_id(size.div_ceil(10)));
+    report_median("a tenth of the machines lost", || assert!(!plan(&shrunk).is_empty()));
+
+    let mut blocked = cluster.clone();
+    add_units(&mut blocked, size, UNPLACEABLE);
+    report_median("a tenth more units that fit nowhere", || assert_eq!(plan(&blocked).len(), size));
+
+    let mut conflicting = cluster.clone();
+    add_units(&mut conflicting, size, "[X-Fleet]\nConflicts=web@*\n");
+    report_median("a tenth more units that conflict everywhere", || {
+        assert_eq!(plan(&conflicting).len(), size)
+    });
+
+    let mut grown = cluster.clone();
+    add_machines(&mut grown, size.div_ceil(10));
+    report_median("rebalance an uneven cluster: one move", || assert!(next_move(&grown).is_some()));
+    report_median("rebalance an even cluster", || assert!(next_move(&cluster).is_none()));
 }
 
-/// Does what a plan says, and has it run.
-fn carry_out(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
+fn report_median(name: &'static str, mut work: impl FnMut()) {
+    begin_step(name);
+    let mut times = Vec::new();
+    while times.len() < MAX_RUNS && times.iter().sum::<Duration>() < MAX_REPEAT_TIME {
+        let started = thread_cpu_time();
+        work();
+        times.push(thread_cpu_time() - started);
+    }
+    times.sort();
+    report(name, milliseconds(times[times.len() / 2]));
+}
+
+fn add_machines(cluster: &mut ClusterState, count: usize) {
+    for number in (cluster.machines.len()..).take(count) {
+        cluster.machines.insert(
+            machine_id(number),
+            MachineState { hostname: hostname(number), ..MachineState::default() },
+        );
+    }
+}
+
+fn add_units(cluster: &mut ClusterState, count: usize, options: &str) {
+    for number in (cluster.units.len()..).take(count) {
+        cluster.units.insert(unit_name(number), unit_record(number, options));
+    }
+}
+
+/// Records the planned placements and marks their units as running.
+fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
     for action in actions {
         let PlacementAction::Place { unit, machine, reason } = action else { continue };
         let record = ScheduleRecord {
@@ -48,26 +95,11 @@ fn carry_out(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
     }
 }
 
-/// The median of some tries.
-fn median(mut work: impl FnMut() -> Duration) -> Duration {
-    let mut times: Vec<Duration> = (0..9).map(|_| work()).collect();
-    times.sort();
-    times[times.len() / 2]
-}
-
-fn time(cluster: &ClusterState) -> Duration {
-    median(|| {
-        let began = Instant::now();
-        std::hint::black_box(plan(cluster));
-        began.elapsed()
-    })
-}
-
-/// What the store would have of this cluster, by folder: units, schedule and machines.
-fn files(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] {
+/// Returns the keys of the units, schedule and machines directories.
+fn stored_keys(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] {
     let file = |value: String| VersionedValue { value, modified_index: 1 };
     fn text(record: &impl serde::Serialize) -> String {
-        serde_json::to_string(record).expect("a record")
+        serde_json::to_string(record).expect("encode the record")
     }
     let units = cluster.units.iter().map(|(unit, record)| (model::unit_record_key(unit), file(text(record))));
     let schedule =
@@ -85,63 +117,30 @@ fn files(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] {
     [units.collect(), schedule.collect(), machines.collect()]
 }
 
-/// How long it takes to read what has changed and to find out what follows, when somebody wants a unit more.
-fn one_more(cluster: &ClusterState) -> Duration {
-    let [mut units, schedule, machines] = files(cluster);
-    let nothing = BTreeMap::new();
+/// Measures the incremental path: parsing one new unit record and placing the unit.
+fn measure_one_more_unit(cluster: &ClusterState) {
+    let [mut units, schedule, machines] = stored_keys(cluster);
+    let empty = BTreeMap::new();
     fn trees<'a>(
         all: [&'a BTreeMap<String, VersionedValue>; 3],
-        nothing: &'a BTreeMap<String, VersionedValue>,
+        empty: &'a BTreeMap<String, VersionedValue>,
     ) -> ClusterEntries<'a> {
         let [units, schedule, machines] = all;
-        ClusterEntries {
-            units,
-            schedule,
-            machines,
-            settings: nothing,
-            assignments: nothing,
-            reboots: nothing,
-        }
+        ClusterEntries { units, schedule, machines, settings: empty, assignments: empty, reboots: empty }
     }
-    let (mut kept, mut complaints) = ClusterState::read(&trees([&units, &schedule, &machines], &nothing));
-    kept.may_declare_dead = true;
-    let mut calm = IncrementalPlanner::new(&kept).expect("it is at rest");
-    let mut number = cluster.units.len();
-    median(|| {
-        number += 1;
-        let new = unit(number);
-        let value = serde_json::to_string(&record(&new, "h")).expect("a record");
-        units.insert(model::unit_record_key(&new), VersionedValue { value, modified_index: 2 });
-        let began = Instant::now();
-        kept.reread_units(
-            &trees([&units, &schedule, &machines], &nothing),
-            &[(new.clone(), BTreeSet::new())].into(),
-            &mut complaints,
+    let (mut cached, mut errors) = ClusterState::read(&trees([&units, &schedule, &machines], &empty));
+    cached.may_declare_dead = true;
+    let mut planner = IncrementalPlanner::new(&cached).expect("no action is pending");
+    report_median("one more unit", || {
+        let unit = unit_name(units.len());
+        let value = serde_json::to_string(&unit_record(units.len(), "")).expect("encode the record");
+        units.insert(model::unit_record_key(&unit), VersionedValue { value, modified_index: 2 });
+        cached.reread_units(
+            &trees([&units, &schedule, &machines], &empty),
+            &[(unit.clone(), BTreeSet::new())].into(),
+            &mut errors,
         );
-        let actions = calm.plan_changes(&kept, [&new].into_iter()).expect("nothing more follows");
-        let time = began.elapsed();
+        let actions = planner.plan_changes(&cached, [&unit].into_iter()).expect("no full plan is needed");
         assert!(matches!(actions.as_slice(), [PlacementAction::Place { .. }]), "{actions:?}");
-        time
-    })
-}
-
-/// Prints a line for this many machines with ten units each.
-pub fn measure(machines: usize) {
-    let mut cluster = empty(machines);
-    let scratch = time(&cluster);
-    let actions = plan(&cluster);
-    carry_out(&mut cluster, actions);
-    let one = one_more(&cluster);
-    let mut torn = cluster.clone();
-    for number in machines - (machines / 10).max(1)..machines {
-        torn.machines.remove(&id(number));
-    }
-    let loss = time(&torn);
-    println!(
-        "plan, {machines} machines, {} units: from scratch {:.1} ms, after one change {:.2} ms, a tenth of the machines lost {:.1} ms",
-        machines * 10,
-        scratch.as_secs_f64() * 1e3,
-        one.as_secs_f64() * 1e3,
-        loss.as_secs_f64() * 1e3,
-    );
+    });
 }

@@ -1,92 +1,185 @@
-//! A store of three nodes on this machine.
+//! A store of three members. Its files are in the working directory.
 
+use std::fs::File;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use tempfile::TempDir;
+use muster::client::Client;
+use muster::config::{ClientFragment, ClientSettings, KeyPairFiles};
+use url::Url;
 
-use super::client::Connection;
-use super::ports::free_ports;
+use crate::certs::Authority;
+use crate::progress::begin_step;
+use crate::workload::POLL_INTERVAL;
 
-/// How long it may take to serve.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Address of all members inside the network namespace. With a loopback address, every rebootd would take the members
+/// for its own and refuse to reboot.
+pub const ADDRESS: &str = "10.0.0.1";
+pub const MEMBERS: [usize; 3] = [0, 1, 2];
 
-/// The nodes; they end, with their data, when dropped.
-pub struct Store {
-    nodes: Vec<(Child, u16)>,
-    _folder: TempDir,
+const CA_FILE: &str = "ca.pem";
+const CERT_FILE: &str = "cert.pem";
+const KEY_FILE: &str = "key.pem";
+
+/// Request timeout of the measuring clients, which must outlast an overloaded store.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Whether clients use TLS with certificates. Set once, at startup.
+pub static USES_TLS: AtomicBool = AtomicBool::new(true);
+
+pub fn client_url(member: usize) -> Url {
+    let scheme = if USES_TLS.load(Ordering::Relaxed) { "https" } else { "http" };
+    format!("{scheme}://{ADDRESS}:{}", 2370 + member).parse().expect("valid URL")
 }
 
-impl Store {
-    pub fn start() -> Self {
-        let folder = TempDir::with_prefix("muster-scale-").expect("a folder");
-        let ports = free_ports(6);
-        let url = |place: usize| format!("http://127.0.0.1:{}", ports[place]);
-        let members: Vec<String> = (0..3).map(|place| format!("n{place}={}", url(place + 3))).collect();
-        let start = |place: usize| {
-            let log = std::fs::File::create(folder.path().join(format!("n{place}.log"))).expect("a log file");
-            let child = Command::new(binary())
-                .args(["store", "--name", &format!("n{place}"), "--data-dir"])
-                .arg(folder.path().join(place.to_string()))
-                .args(["--listen-client-urls", &url(place), "--advertise-client-urls", &url(place)])
-                .args([
-                    "--listen-peer-urls",
-                    &url(place + 3),
-                    "--initial-advertise-peer-urls",
-                    &url(place + 3),
-                ])
-                .args(["--initial-cluster", &members.join(",")])
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(log)
-                .spawn()
-                .expect("the store starts");
-            (child, ports[place])
-        };
-        let store = Self { nodes: (0..3).map(start).collect(), _folder: folder };
-        let until = Instant::now() + LIMIT;
-        while !store.nodes.iter().all(|(_, port)| page(*port, "/health").contains("\"true\"")) {
-            assert!(Instant::now() < until, "the store does not serve");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        store
-    }
-
-    pub fn urls(&self) -> Vec<String> {
-        self.nodes.iter().map(|(_, port)| format!("http://127.0.0.1:{port}")).collect()
-    }
-
-    /// Writes of keys that were applied, and bytes that went into the log of a node.
-    pub fn usage(&self) -> (f64, f64) {
-        let figures = page(self.nodes[0].1, "/metrics");
-        let sum = |name: &str| -> f64 {
-            let own = figures.lines().filter(|line| line.starts_with(name));
-            own.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
-        };
-        (sum("etcd_debugging_store_writes_total"), sum("etcd_disk_wal_write_bytes_total"))
-    }
+fn peer_url(member: usize) -> String {
+    format!("http://127.0.0.1:{}", 2380 + member)
 }
 
-/// The program that is measured.
-pub fn binary() -> String {
+/// Returns the settings of every machine. All list the members in the same order, as after `muster join`.
+pub fn client_settings() -> ClientSettings {
+    let endpoints = Some(MEMBERS.map(|member| client_url(member).to_string()).into());
+    let mut settings = ClientSettings::try_from(ClientFragment { endpoints, ..ClientFragment::default() })
+        .expect("valid client settings");
+    settings.tls.trusted_ca_file = Some(CA_FILE.into());
+    settings.tls.identity = Some(KeyPairFiles { cert: CERT_FILE.into(), key: KEY_FILE.into() });
+    settings
+}
+
+/// Returns a measuring client for one member.
+pub fn member_client(member: usize) -> Client {
+    let settings = ClientSettings {
+        endpoints: vec![client_url(member)],
+        request_timeout: REQUEST_TIMEOUT,
+        ..client_settings()
+    };
+    Client::new(&settings).expect("create a client").with_attempt_timeout(REQUEST_TIMEOUT)
+}
+
+fn binary() -> String {
     std::env::var("MUSTER_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_muster").into())
 }
 
-impl Drop for Store {
-    fn drop(&mut self) {
-        for (child, _) in &mut self.nodes {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+/// Returns a command that ignores this computer's configuration and logs to `muster.log`.
+fn isolated_command(program: &str, config: &str) -> Command {
+    let log = File::options().create(true).append(true).open("muster.log").expect("open the log");
+    let mut command = Command::new(program);
+    command.env_clear().env("MUSTER_CONFIG", config).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+    command
+}
+
+/// Returns a `muster` command that is configured as a client of the store.
+pub fn client_command(args: &[&str]) -> Command {
+    let mut command = isolated_command(&binary(), "client.toml");
+    command.args(args);
+    command
+}
+
+/// A child process that is killed when dropped.
+pub struct Process(pub Child);
+
+impl Process {
+    pub fn spawn(command: &mut Command) -> Self {
+        Self(command.spawn().expect("start a process"))
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.0.id()
     }
 }
 
-/// The body of a page; nothing if it cannot be had.
-fn page(port: u16, path: &str) -> String {
-    let ask = || {
-        let mut connection = Connection::open(port).ok()?;
-        let answer = connection.ask(format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes()).ok()?;
-        Some(String::from_utf8_lossy(answer.body).into_owned())
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+pub struct Store {
+    pub members: Vec<Process>,
+    pub client: Client,
+}
+
+impl Store {
+    pub async fn start() -> Self {
+        begin_step("start the store");
+        let pair = Authority::new(Path::new("."), "ca").issue("root", &[ADDRESS]);
+        std::fs::rename(pair.cert, CERT_FILE).expect("rename the certificate");
+        std::fs::rename(pair.key, KEY_FILE).expect("rename the key");
+        let endpoints = MEMBERS.map(|member| client_url(member).to_string());
+        let config = format!(
+            "[client]\nendpoints = {endpoints:?}\n\
+             [client.tls]\ntrusted_ca_file = {CA_FILE:?}\ncert_file = {CERT_FILE:?}\nkey_file = {KEY_FILE:?}\n"
+        );
+        std::fs::write("client.toml", config).expect("write the client configuration");
+        std::fs::write("store.toml", "").expect("write the store configuration");
+        let mut store = Self { members: Vec::new(), client: member_client(0) };
+        store.start_members().await;
+        store
+    }
+
+    pub fn kill_members(&mut self) {
+        self.members.clear();
+    }
+
+    /// Starts all members and waits until they are healthy.
+    pub async fn start_members(&mut self) {
+        self.members = MEMBERS.map(start_member).into();
+        for url in MEMBERS.map(client_url) {
+            while !self.client.get_raw(&url, "/health").await.is_ok_and(|(status, _)| status == 200) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    pub async fn metrics(&self, member: usize) -> Metrics {
+        Metrics(self.client.get_raw(&client_url(member), "/metrics").await.expect("read the metrics").1)
+    }
+
+    /// Returns the number of key writes so far, including refreshes.
+    pub async fn writes(&self) -> f64 {
+        self.metrics(0).await.sum("etcd_debugging_store_writes_total")
+    }
+}
+
+fn start_member(member: usize) -> Process {
+    let (name, client, peer) =
+        (format!("n{member}"), client_url(member).origin().ascii_serialization(), peer_url(member));
+    let cluster = MEMBERS.map(|member| format!("n{member}={}", peer_url(member))).join(",");
+    let security: &[&str] = match USES_TLS.load(Ordering::Relaxed) {
+        true => &[
+            "--cert-file",
+            CERT_FILE,
+            "--key-file",
+            KEY_FILE,
+            "--trusted-ca-file",
+            CA_FILE,
+            "--client-cert-auth",
+        ],
+        false => &[],
     };
-    ask().unwrap_or_default()
+    // A session has its own share of the processors (autogroups in sched(7)). Otherwise the simulated machines would
+    // starve the member's low-priority threads, which perform the TLS handshakes.
+    Process::spawn(
+        isolated_command("setsid", "store.toml")
+            .arg(binary())
+            .args(["store", "--name", &name, "--data-dir", &name, "--initial-cluster", &cluster])
+            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
+            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+            .args(security),
+    )
+}
+
+/// A member's metrics in Prometheus text format.
+pub struct Metrics(pub String);
+
+impl Metrics {
+    /// Sums a metric over all its labels.
+    pub fn sum(&self, name: &str) -> f64 {
+        let series = self.0.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+        let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        values.reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("metric {name} is missing"))
+    }
 }

@@ -1,35 +1,57 @@
-//! A small site: the engine and agents as they are, the loss of some machines, and all units run again. `contrib/scale` has large ones.
+//! Runs real agents of 20 simulated machines against a store. `contrib/scale` measures larger clusters.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use muster::client::Client;
+use muster::config::{ClientFragment, ClientSettings};
+use tokio::time::{sleep, timeout};
 
 use crate::common::http;
 use crate::common::store::Cluster;
 
-#[path = "../scale/scenario.rs"]
-mod scenario;
-#[path = "../scale/site.rs"]
-mod site;
+#[path = "../scale/machines.rs"]
+#[allow(dead_code)]
+mod machines;
+#[path = "../scale/workload.rs"]
+#[allow(dead_code)]
+mod workload;
 
-use scenario::{Size, Usage};
-use site::Site;
+use machines::{Machines, Services};
+use workload::{submit_units, wait_for_machines, wait_for_units};
+
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
-fn units_of_lost_machines_run_again_and_a_site_at_rest_writes_its_presence_alone() {
+fn an_idle_cluster_writes_only_refreshes_and_units_of_lost_machines_restart() {
     let cluster = Cluster::start(3, &[]);
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url()).collect();
-    let size = Size { machines: 20, units: 200, lost: 4, idle: Duration::from_secs(10) };
-    let writes = || {
-        let figures = http::request(&urls[0], "GET", "/metrics", None).expect("figures").text();
-        let own = figures.lines().filter(|line| line.starts_with("etcd_debugging_store_writes_total"));
-        let writes = own.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum();
-        Usage { writes, ..Usage::default() }
+    let writes = || -> f64 {
+        let metrics = http::request(&urls[0], "GET", "/metrics", None).expect("read the metrics").text();
+        let series = metrics.lines().filter(|line| line.starts_with("etcd_debugging_store_writes_total"));
+        series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
     };
-    let _engine = Site::start(&urls, 0..1, true);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let start = |numbers| Site::start(&urls, numbers, false);
-    let figures = runtime.block_on(scenario::play(&urls, size, start, writes));
-    println!("{figures:?}");
-    // Each machine refreshes its presence three times in 10 s, and the engine its lease six times.
-    let most = (20.0 * 3.0 + 6.0) / 10.0 * 1.5;
-    assert!(figures.idle.writes_per_second < most, "{figures:?}");
+    let fragment = ClientFragment { endpoints: Some(urls.clone()), ..ClientFragment::default() };
+    let settings = ClientSettings::try_from(fragment).expect("valid client settings");
+    let mut machines = Machines::new();
+    machines.start(&settings, 0..1, Services::Agent);
+    machines.start(&settings, 1..20, Services::Agent);
+    machines::runtime().block_on(async {
+        let client = Client::new(&settings).expect("create a client");
+        timeout(STEP_TIMEOUT, wait_for_machines(&client, 20)).await.expect("all machines register");
+        submit_units(&client, 0..200, "").await;
+        timeout(STEP_TIMEOUT, wait_for_units(&client, 200)).await.expect("all units start");
+
+        // Let the writes that follow the last starts finish.
+        sleep(Duration::from_secs(5)).await;
+        let (started, before) = (Instant::now(), writes());
+        sleep(Duration::from_secs(10)).await;
+        let rate = (writes() - before) / started.elapsed().as_secs_f64();
+        // In 10 s, each machine refreshes its presence three times and the scheduler renews its lease six times.
+        let expected = (20.0 * 3.0 + 6.0) / 10.0;
+        assert!(rate < expected * 1.5, "{rate} writes per second");
+
+        machines.power_off(4);
+        timeout(STEP_TIMEOUT, wait_for_machines(&client, 16)).await.expect("the lost machines expire");
+        timeout(STEP_TIMEOUT, wait_for_units(&client, 200)).await.expect("their units restart");
+    });
 }

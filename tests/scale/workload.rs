@@ -1,0 +1,101 @@
+//! Submits units and waits for their effects. The caller limits the time of each wait.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use muster::client::{Client, Mirror, PutOptions, WriteOp};
+use muster::ids::UnitName;
+use muster::model::options::UnitOptions;
+use muster::model::tree::DirectoryTree;
+use muster::model::unit::{DesiredUnitState, UnitRecord};
+use muster::model::{self, MACHINES, unitfile};
+
+pub const UNITS_PER_MACHINE: usize = 10;
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const WRITES_PER_REQUEST: usize = 500;
+
+/// Unit options that no machine satisfies.
+pub const UNPLACEABLE: &str = "[X-Fleet]\nMachineMetadata=rack=none\n";
+
+/// Instances start at 1, so that `%i` is a valid port.
+pub fn unit_name(number: usize) -> UnitName {
+    format!("web@{}.service", number + 1).parse().expect("valid unit name")
+}
+
+fn unit_file(options: &str) -> String {
+    format!("[Service]\nExecStart=/bin/sleep infinity\n{options}")
+}
+
+/// Returns the record of a launched unit. `options` are additional sections of its file.
+pub fn unit_record(number: usize, options: &str) -> UnitRecord {
+    let text = unit_file(options);
+    UnitRecord {
+        hash: unitfile::hash(&text),
+        options: UnitOptions::parse(&unit_name(number), &text).expect("valid unit options"),
+        desired: DesiredUnitState::Launched,
+        generation: 1,
+        partition: Default::default(),
+        stop_within: None,
+        verb: Default::default(),
+        template: None,
+        scale: None,
+    }
+}
+
+pub fn put_value(value: impl Into<String>) -> PutOptions {
+    PutOptions { value: Some(value.into()), ..PutOptions::default() }
+}
+
+pub async fn submit_units(client: &Client, numbers: Range<usize>, options: &str) {
+    let text = unit_file(options);
+    client
+        .put(&model::unit_file_key(&unitfile::hash(&text)), &put_value(text))
+        .await
+        .expect("write the unit file");
+    let write = |number| {
+        let record = serde_json::to_string(&unit_record(number, options)).expect("encode the record");
+        WriteOp::Put(model::unit_record_key(&unit_name(number)), put_value(record))
+    };
+    let writes: Vec<WriteOp> = numbers.map(write).collect();
+    for batch in writes.chunks(WRITES_PER_REQUEST) {
+        for result in client.write_all(batch).await {
+            result.expect("write the unit record");
+        }
+    }
+}
+
+pub async fn wait_for(client: &Client, directory: &str, condition: impl Fn(&DirectoryTree) -> bool) {
+    wait_for_mirror(&mut Mirror::open(client, directory), condition).await;
+}
+
+pub async fn wait_for_mirror(mirror: &mut Mirror, condition: impl Fn(&DirectoryTree) -> bool) {
+    loop {
+        let started = Instant::now();
+        if mirror.read(&condition) == Some(true) {
+            return;
+        }
+        // Leave most of the processor to the cluster.
+        tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() * 4)).await;
+        mirror.changed().await;
+    }
+}
+
+/// Waits until exactly `count` machines are present.
+pub async fn wait_for_machines(client: &Client, count: usize) {
+    wait_for(client, MACHINES, |tree| {
+        tree.files.keys().filter(|key| key.ends_with("/info")).count() == count
+    })
+    .await;
+}
+
+/// Waits until exactly `count` distinct units are active.
+pub async fn wait_for_units(client: &Client, count: usize) {
+    wait_for(client, MACHINES, |tree| active_units(tree) == count).await;
+}
+
+pub fn active_units(machines: &DirectoryTree) -> usize {
+    let active = machines.files.iter().filter(|(_, file)| file.value.contains(r#""active":"active""#));
+    let names: BTreeSet<_> = active.filter_map(|(key, _)| Some(key.split_once("/units/")?.1)).collect();
+    names.len()
+}
