@@ -17,7 +17,7 @@ mod tests {
     struct Outer(&'static str, #[source] std::io::Error);
 
     #[test]
-    fn causes_stand_behind_what_was_tried() {
+    fn causes_follow_the_outer_error() {
         let error = Outer("/etc/machine-id", std::io::Error::other("no disk"));
         assert_eq!(format_error_chain(&error), "cannot read /etc/machine-id: no disk");
     }

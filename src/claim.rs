@@ -17,7 +17,7 @@ use crate::repeats::LogThrottle;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// TTL of the record that reports a duplicate machine id. It is long enough for an operator to find the record.
-const REFUSAL_TTL_SECONDS: u64 = 24 * 60 * 60;
+const DUPLICATE_RECORD_TTL_SECONDS: u64 = 24 * 60 * 60;
 
 /// Error returned when another running machine has the same machine id. The local machine has made no changes at that
 /// point.
@@ -34,17 +34,17 @@ pub struct DuplicateMachineId {
     pub boot_id: String,
 }
 
-/// A machine's presence directory as read from the store.
+/// The store directory in which a machine registers itself, as returned by one read.
 #[derive(Clone, Debug)]
-pub struct FoundPresence {
+pub struct StoredRegistration {
     pub owner: PresenceOwner,
-    /// The presence directory; includes unit states only if they were requested.
+    /// The machine's directory in the store. It includes the unit states only if the read asked for them.
     pub dir: KeyNode,
     /// Modified index of the `info` key; `None` if the key is missing.
     pub info_index: Option<u64>,
 }
 
-impl FoundPresence {
+impl StoredRegistration {
     fn new(dir: KeyNode, boot_id: &str) -> Self {
         let file = dir.nodes.iter().find(|node| node.key.ends_with("/info"));
         let info_index = file.map(|file| file.modified_index);
@@ -65,16 +65,16 @@ impl FoundPresence {
 /// Tracks whether this machine currently owns its id. Check it before each action: another machine may take the id
 /// during a network partition.
 #[derive(Clone, Debug)]
-pub struct IdClaim(watch::Receiver<Option<watch::Receiver<Instant>>>);
+pub struct MachineIdClaim(watch::Receiver<Option<watch::Receiver<Instant>>>);
 
-impl IdClaim {
-    /// Creates a claim that follows the machine's registration in the store. `registrations` holds the time until which
-    /// the current registration is valid, or `None` while the machine is unregistered.
+impl MachineIdClaim {
+    /// Creates a handle that tracks whether this machine owns its id. `registrations` yields the expiry time of the
+    /// machine's current registration, or `None` while the machine is not registered.
     pub fn new(registrations: watch::Receiver<Option<watch::Receiver<Instant>>>) -> Self {
         Self(registrations)
     }
 
-    /// Whether the machine is registered and the registration cannot have expired yet.
+    /// Returns whether the machine is registered and its registration is certainly still valid.
     pub fn is_valid(&self) -> bool {
         self.0.borrow().as_ref().is_some_and(|until| *until.borrow() > Instant::now())
     }
@@ -99,10 +99,10 @@ pub async fn find_presence(
     id: &MachineId,
     boot_id: &str,
     with_units: bool,
-) -> Result<Option<FoundPresence>, ClientError> {
+) -> Result<Option<StoredRegistration>, ClientError> {
     let options = GetOptions { recursive: with_units, ..GetOptions::linearizable() };
     match client.get(&model::machine_dir(id), &options).await {
-        Ok(answer) => Ok(Some(FoundPresence::new(answer.node, boot_id))),
+        Ok(answer) => Ok(Some(StoredRegistration::new(answer.node, boot_id))),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     }
@@ -120,7 +120,7 @@ pub async fn resolve_ownership(
     id: &MachineId,
     boot_id: &str,
     with_units: bool,
-) -> Result<Option<FoundPresence>, DuplicateMachineId> {
+) -> Result<Option<StoredRegistration>, DuplicateMachineId> {
     let epoch = Instant::now();
     let mut detector = DuplicateIdDetector::default();
     let mut backoff = Backoff::up_to(MAX_RETRY_DELAY);
@@ -131,12 +131,15 @@ pub async fn resolve_ownership(
             Ok(Some(found)) => match &found.owner {
                 PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
                 PresenceOwner::OtherBoot(other) => {
-                    if detector.is_confirmed_by(&found.to_observation(&other.boot_id), began, epoch.elapsed())
-                    {
+                    if detector.confirms_duplicate(
+                        &found.to_observation(&other.boot_id),
+                        began,
+                        epoch.elapsed(),
+                    ) {
                         let (other, boot_id) = (other.hostname.clone(), other.boot_id.clone());
                         return Err(DuplicateMachineId { id: id.clone(), other, boot_id });
                     }
-                    if wait_log.allows() {
+                    if wait_log.should_log_now() {
                         tracing::info!(
                             boot_id = other.boot_id,
                             hostname = %other.hostname, "machine id is registered by another boot; waiting for that registration to expire"
@@ -157,9 +160,10 @@ pub async fn resolve_ownership(
 }
 
 /// Records for operators that this machine was refused because `id` is in use. Best effort.
-pub async fn record_refusal(client: &Client, id: &MachineId, record: &RefusedMachineRecord) {
+pub async fn record_duplicate_id(client: &Client, id: &MachineId, record: &RefusedMachineRecord) {
     let value = serde_json::to_string(record).unwrap_or_default();
-    let put = PutOptions { value: Some(value), ttl: Some(REFUSAL_TTL_SECONDS), ..Default::default() };
+    let put =
+        PutOptions { value: Some(value), ttl: Some(DUPLICATE_RECORD_TTL_SECONDS), ..Default::default() };
     if let Err(error) = client.put(&model::refused_machine_key(id, &record.boot_id), &put).await {
         tracing::warn!(%error, "cannot record the duplicate machine id in the store");
     }

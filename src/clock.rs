@@ -11,7 +11,7 @@ pub const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// Timestamp of a log entry. It holds the replicated cluster clock, which decides when keys expire, and the leader's
 /// wall clock, which is only displayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct LogTimestamp {
     /// Nanoseconds on the cluster clock, which starts at zero with the cluster and never goes back.
     pub clock: i64,
     /// Nanoseconds since 1970 on the wall clock of the leader that stamped the entry.
@@ -31,30 +31,30 @@ pub fn wall_time() -> Timestamp {
     Timestamp::now()
 }
 
-/// Maximum advance of the cluster clock between two readings. A longer suspension of the process is not counted, because
-/// clients could not refresh their keys during it.
+/// Maximum amount by which the cluster clock advances in one step. If the process was suspended for longer, the excess
+/// does not count against TTLs, because clients could not refresh their keys in that time.
 pub const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
 
-/// A node's copy of the cluster clock. The leader advances it with its monotonic clock. A follower adopts the leader's
-/// readings and continues from them if it is elected.
+/// A node's copy of the cluster clock, against which TTLs are measured. The leader advances the clock with its monotonic
+/// clock. A follower copies the leader's value, and continues from that value if it is elected.
 ///
-/// A follower must not be ahead of the leader, or keys would expire early after an election. A deposed leader therefore
-/// resets to its successor's reading. Elections and outages do not count against TTLs.
+/// A follower must never be ahead of the leader, or keys would expire early after an election. A former leader therefore
+/// resets its clock to the new leader's value. Time spent in elections and outages does not count against TTLs.
 #[derive(Debug)]
 pub struct ClusterClock {
     reading: i64,
     read_at: Instant,
-    /// Term of the leader whose reading was last adopted.
+    /// Raft term of the leader from which the clock value was last copied.
     term: u64,
 }
 
 impl ClusterClock {
-    /// Starts the clock at `reading`, the newest stamp known to this node.
+    /// Creates the clock with the value `reading`, which is the newest log timestamp that this node knows.
     pub fn new(reading: i64, now: Instant) -> Self {
         Self { reading, read_at: now, term: 0 }
     }
 
-    /// Moves the clock forward to a stamp from the log; ignores older stamps.
+    /// Moves the clock forward to `stamp`, the timestamp of a log entry. Does nothing if the clock is already past it.
     pub fn observe(&mut self, stamp: i64, now: Instant) {
         if stamp > self.reading {
             self.reading = stamp;
@@ -70,7 +70,8 @@ impl ClusterClock {
         self.reading
     }
 
-    /// Pauses the clock for the time between its last update and `now`, and returns the unchanged reading.
+    /// Discards the time that has passed between the last update and `now`, as if the clock had been paused. Returns the
+    /// unchanged clock value.
     pub fn skip_to(&mut self, now: Instant) -> i64 {
         self.read_at = self.read_at.max(now);
         self.reading
@@ -81,8 +82,9 @@ impl ClusterClock {
         self.reading
     }
 
-    /// Adopts the reading of the leader of `term`. A new term can move the clock backwards.
-    pub fn adopt(&mut self, term: u64, reading: i64, now: Instant) {
+    /// Sets the clock to `reading`, the value received from the leader of Raft term `term`. The clock can move backwards
+    /// if the term is new.
+    pub fn sync_to_leader(&mut self, term: u64, reading: i64, now: Instant) {
         // Messages may arrive out of order, so keep the highest reading within a term.
         if term == self.term && reading < self.reading {
             return;
@@ -105,7 +107,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_driven_clock_follows_the_monotonic_clock() {
+    fn advance_follows_the_monotonic_clock() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(5, start);
         assert_eq!(clock.advance(start + SECOND / 4), 5 + NANOS_PER_SECOND / 4);
@@ -122,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn no_time_passes_while_a_clock_is_held() {
+    fn skipped_time_is_not_counted() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(5, start);
         assert_eq!(clock.skip_to(start + 60 * SECOND), 5);
@@ -131,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_stamps_are_taken_over() {
+    fn only_newer_stamps_are_adopted() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(0, start);
         clock.observe(7 * NANOS_PER_SECOND, start + SECOND / 4);
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_cut_off_goes_back_to_the_reading_of_the_one_that_followed_it() {
+    fn deposed_leader_adopts_the_clock_of_the_new_leader() {
         let start = Instant::now();
         let (mut old, mut new) = (ClusterClock::new(0, start), ClusterClock::new(0, start));
         for step in 1..=30 {
@@ -148,11 +150,11 @@ mod tests {
         }
         // The new leader takes over after 2 s of silence. A key that it gives a 4 s TTL must last 4 s.
         let stamped = new.advance(start + SECOND * 2);
-        let told = new.advance(start + SECOND * 3);
-        assert!(old.peek(start + SECOND * 3) > told);
-        old.adopt(2, told, start + SECOND * 3);
+        let leader_time = new.advance(start + SECOND * 3);
+        assert!(old.peek(start + SECOND * 3) > leader_time);
+        old.sync_to_leader(2, leader_time, start + SECOND * 3);
         assert!(old.advance(start + SECOND * 3) <= stamped + NANOS_PER_SECOND);
-        old.adopt(2, stamped, start + SECOND * 3);
-        assert_eq!(old.peek(start + SECOND * 3), told, "a message that was overtaken");
+        old.sync_to_leader(2, stamped, start + SECOND * 3);
+        assert_eq!(old.peek(start + SECOND * 3), leader_time, "a stale message is ignored");
     }
 }

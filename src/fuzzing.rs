@@ -11,7 +11,6 @@ use crate::schedule;
 use crate::store;
 use crate::trust;
 
-/// A fuzz target.
 pub type FuzzTarget = fn(&[u8]);
 
 /// Declares the fuzz targets and a corpus test for each.
@@ -53,7 +52,8 @@ targets! {
     unit_file: model::fuzz_test::unit_file, "unit files";
 }
 
-/// Splits `input` into chunks, each prefixed by a length byte. A length of 255, or one past the end, takes the rest.
+/// Splits `input` into chunks, each of which is preceded by a length byte. If the length is 255 or exceeds the remaining
+/// input, the chunk is all of the remaining input.
 pub fn pieces(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = input;
     std::iter::from_fn(move || {

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use super::{FuzzTarget, pieces};
 
 /// Maximum mutations per target. A debug build runs a few thousand per second.
-const MUTATIONS: usize = 5000;
+const MAX_MUTATIONS: usize = 5000;
 
 /// Time limit for the mutations of one target.
-const TIME: Duration = Duration::from_secs(2);
+const MUTATION_TIME_LIMIT: Duration = Duration::from_secs(2);
 
 /// Time limit for one input, sized for a debug build on a busy machine.
-const LONGEST: Duration = Duration::from_secs(10);
+const INPUT_TIME_LIMIT: Duration = Duration::from_secs(10);
 
-const CHANGES: [Change; 6] = [
+const MUTATORS: [Mutator; 6] = [
     |input, chance, _| flip(input, chance),
     |input, chance, _| replace(input, chance),
     |input, chance, _| drop(input.drain(chance.range(input.len()))),
@@ -24,10 +24,11 @@ const CHANGES: [Change; 6] = [
 ];
 
 /// Mutates an input. The last argument is the corpus.
-type Change = fn(&mut Vec<u8>, &mut Chance, &[Vec<u8>]);
+type Mutator = fn(&mut Vec<u8>, &mut SplitMix64, &[Vec<u8>]);
 
 /// Boundary values and delimiters that parsers treat specially.
-const TELLING: &[u8] = &[0, 1, 0x7f, 0x80, 0xff, b'\n', b' ', b'"', b'%', b'/', b'=', b'[', b'{', b'\\'];
+const SPECIAL_BYTES: &[u8] =
+    &[0, 1, 0x7f, 0x80, 0xff, b'\n', b' ', b'"', b'%', b'/', b'=', b'[', b'{', b'\\'];
 
 /// Runs a fuzz target on its corpus, then on mutations of the corpus.
 pub fn try_known_inputs(name: &str, target: FuzzTarget) {
@@ -38,44 +39,44 @@ pub fn try_known_inputs(name: &str, target: FuzzTarget) {
     files.sort();
     let inputs: Vec<Vec<u8>> = files.iter().map(|file| std::fs::read(file).unwrap()).collect();
     assert!(!inputs.is_empty(), "{} is empty", directory.display());
-    let hand_in = |input: &[u8], what: &dyn Fn() -> String| {
+    let run_input = |input: &[u8], describe: &dyn Fn() -> String| {
         let began = Instant::now();
         // If the target panics, this guard adds the failing input to the test output.
-        let harm = Told(what, input);
+        let guard = FailingInputGuard(describe, input);
         target(input);
-        std::mem::forget(harm);
-        assert!(began.elapsed() < LONGEST, "{} took {:?}", what(), began.elapsed());
+        std::mem::forget(guard);
+        assert!(began.elapsed() < INPUT_TIME_LIMIT, "{} took {:?}", describe(), began.elapsed());
     };
     for (file, input) in files.iter().zip(&inputs) {
-        hand_in(input, &|| file.display().to_string());
+        run_input(input, &|| file.display().to_string());
     }
-    let (mut chance, began) = (Chance(0x6d75_7374_6572), Instant::now());
-    for number in 0..MUTATIONS {
-        if began.elapsed() > TIME {
+    let (mut rng, began) = (SplitMix64(0x6d75_7374_6572), Instant::now());
+    for number in 0..MAX_MUTATIONS {
+        if began.elapsed() > MUTATION_TIME_LIMIT {
             break;
         }
         let mut input = inputs[number % inputs.len()].clone();
-        for _ in 0..=chance.below(3) {
-            CHANGES[chance.below(CHANGES.len())](&mut input, &mut chance, &inputs);
+        for _ in 0..=rng.below(3) {
+            MUTATORS[rng.below(MUTATORS.len())](&mut input, &mut rng, &inputs);
         }
-        hand_in(&input, &|| format!("mutation {number}"));
+        run_input(&input, &|| format!("mutation {number}"));
     }
 }
 
 /// Prints the failing input when dropped during a panic.
-struct Told<'a>(&'a dyn Fn() -> String, &'a [u8]);
+struct FailingInputGuard<'a>(&'a dyn Fn() -> String, &'a [u8]);
 
-impl Drop for Told<'_> {
+impl Drop for FailingInputGuard<'_> {
     fn drop(&mut self) {
-        let Self(what, input) = self;
-        eprintln!("that was {}: {}", what(), input.escape_ascii());
+        let Self(describe, input) = self;
+        eprintln!("that was {}: {}", describe(), input.escape_ascii());
     }
 }
 
 /// Deterministic pseudo-random generator (splitmix64).
-struct Chance(u64);
+struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -89,35 +90,35 @@ impl Chance {
     }
 }
 
-fn flip(input: &mut [u8], chance: &mut Chance) {
-    let (place, bit) = (chance.below(input.len()), chance.below(8));
-    input.get_mut(place).into_iter().for_each(|byte| *byte ^= 1 << bit);
+fn flip(input: &mut [u8], rng: &mut SplitMix64) {
+    let (position, bit) = (rng.below(input.len()), rng.below(8));
+    input.get_mut(position).into_iter().for_each(|byte| *byte ^= 1 << bit);
 }
 
-fn replace(input: &mut [u8], chance: &mut Chance) {
-    let (place, byte) = (chance.below(input.len()), TELLING[chance.below(TELLING.len())]);
-    input.get_mut(place).into_iter().for_each(|there| *there = byte);
+fn replace(input: &mut [u8], rng: &mut SplitMix64) {
+    let (position, byte) = (rng.below(input.len()), SPECIAL_BYTES[rng.below(SPECIAL_BYTES.len())]);
+    input.get_mut(position).into_iter().for_each(|there| *there = byte);
 }
 
-fn repeat(input: &mut Vec<u8>, chance: &mut Chance) {
-    let range = chance.range(input.len());
-    let (place, copy) = (range.end, input[range].to_vec());
-    input.splice(place..place, copy.repeat(1 + chance.below(8)));
+fn repeat(input: &mut Vec<u8>, rng: &mut SplitMix64) {
+    let range = rng.range(input.len());
+    let (position, copy) = (range.end, input[range].to_vec());
+    input.splice(position..position, copy.repeat(1 + rng.below(8)));
 }
 
-fn insert(input: &mut Vec<u8>, chance: &mut Chance) {
-    let (place, byte) = (chance.below(input.len() + 1), TELLING[chance.below(TELLING.len())]);
-    input.insert(place, byte);
+fn insert(input: &mut Vec<u8>, rng: &mut SplitMix64) {
+    let (position, byte) = (rng.below(input.len() + 1), SPECIAL_BYTES[rng.below(SPECIAL_BYTES.len())]);
+    input.insert(position, byte);
 }
 
-fn splice(input: &mut Vec<u8>, chance: &mut Chance, inputs: &[Vec<u8>]) {
-    let other = &inputs[chance.below(inputs.len())];
-    let part = other[chance.range(other.len())].to_vec();
-    input.splice(chance.range(input.len()), part);
+fn splice(input: &mut Vec<u8>, rng: &mut SplitMix64, inputs: &[Vec<u8>]) {
+    let other = &inputs[rng.below(inputs.len())];
+    let part = other[rng.range(other.len())].to_vec();
+    input.splice(rng.range(input.len()), part);
 }
 
 #[test]
-fn pieces_are_cut_where_their_lengths_say_and_none_is_longer_than_what_is_there() {
+fn input_is_split_by_length_prefixes() {
     let cut = |input: &'static [u8]| pieces(input).collect::<Vec<_>>();
     assert_eq!(cut(b"\x01a\x00\x02bc"), [&b"a"[..], b"", b"bc"]);
     assert_eq!(cut(b"\x05abc"), [b"abc"]);

@@ -249,16 +249,16 @@ mod tests {
     #[test]
     fn bad_unit_names_are_refused() {
         for bad in ["", "web", "web.", ".service", "@x.service", "a/b.service", "a b.service", "web.exe"] {
-            assert!(bad.parse::<UnitName>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<UnitName>().is_err(), "{bad:?} was accepted");
         }
         assert!(format!("{}.service", "x".repeat(300)).parse::<UnitName>().is_err());
     }
 
     #[test]
-    fn admissions_have_sixteen_digits() {
+    fn admission_id_has_sixteen_hex_digits() {
         assert_eq!("00000000000000ff".parse(), Ok(AdmissionId::new(255)));
         for bad in ["", "ff", "00000000000000FF", "00000000000000ff0", "../0000000000000"] {
-            assert!(bad.parse::<AdmissionId>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<AdmissionId>().is_err(), "{bad:?} was accepted");
         }
     }
 
@@ -266,7 +266,7 @@ mod tests {
     fn machine_ids_keep_out_path_separators() {
         assert!("0123456789abcdef0123456789abcdef".parse::<MachineId>().is_ok());
         for bad in ["", "a/b", "a b", "ä"] {
-            assert!(bad.parse::<MachineId>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<MachineId>().is_err(), "{bad:?} was accepted");
         }
     }
 }

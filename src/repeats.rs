@@ -9,7 +9,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of message kinds that are throttled separately. Further kinds share one entry, so a client cannot
 /// flood the log by varying the message.
-const MAX_KINDS: usize = 64;
+const MAX_MESSAGE_KINDS: usize = 64;
 
 /// Limits a log message to once per interval for each key of type `K`.
 #[derive(Debug)]
@@ -18,23 +18,24 @@ pub struct LogThrottle<K = ()>(Mutex<LogThrottleState<K>>);
 #[derive(Debug)]
 struct LogThrottleState<K> {
     interval: Duration,
-    kinds: BTreeMap<K, LastLogged>,
-    /// Shared entry for the kinds beyond [`MAX_KINDS`].
-    others: Option<LastLogged>,
+    kinds: BTreeMap<K, ThrottleEntry>,
+    /// Shared entry for the kinds beyond [`MAX_MESSAGE_KINDS`].
+    others: Option<ThrottleEntry>,
 }
 
 #[derive(Debug)]
-struct LastLogged {
+struct ThrottleEntry {
     at: Instant,
     suppressed: u64,
 }
 
-impl LastLogged {
+impl ThrottleEntry {
     fn is_recent(&self, now: Instant, interval: Duration) -> bool {
         now.saturating_duration_since(self.at) < interval
     }
 
-    /// Counts an occurrence. Returns the number suppressed if it is time to log again.
+    /// Records one occurrence of a message. If the message should be logged again, returns the number of suppressed
+    /// occurrences.
     fn should_log_again(&mut self, now: Instant, interval: Duration) -> Option<u64> {
         if self.is_recent(now, interval) {
             self.suppressed += 1;
@@ -46,12 +47,13 @@ impl LastLogged {
 }
 
 impl<K> LogThrottle<K> {
-    /// Logs each kind once a minute.
+    /// Creates a throttle that allows each kind of message once a minute.
     pub const fn new() -> Self {
         Self::with_interval(LOG_INTERVAL)
     }
 
-    /// Logs each kind once until [`Self::reset`], for example once per outage.
+    /// Creates a throttle that allows each kind of message only once until [`Self::reset`] is called, for example once
+    /// per outage.
     pub const fn until_reset() -> Self {
         Self::with_interval(Duration::MAX)
     }
@@ -73,8 +75,9 @@ impl<K> LogThrottle<K> {
 }
 
 impl LogThrottle {
-    /// Like [`Self::should_log`], for a single message whose repeats need no count.
-    pub fn allows(&self) -> bool {
+    /// Returns whether the message should be logged now. Unlike [`Self::should_log`], it does not return the number of
+    /// suppressed messages.
+    pub fn should_log_now(&self) -> bool {
         self.should_log(&()).is_some()
     }
 }
@@ -98,7 +101,7 @@ impl<K: Ord + Clone> LogThrottle<K> {
         if let Some(entry) = kinds.get_mut(kind) {
             return entry.should_log_again(now, *interval);
         }
-        if kinds.len() >= MAX_KINDS {
+        if kinds.len() >= MAX_MESSAGE_KINDS {
             // Evict expired kinds and move their suppressed counts to the shared entry.
             let mut suppressed = 0;
             kinds.retain(|_, entry| {
@@ -107,11 +110,11 @@ impl<K: Ord + Clone> LogThrottle<K> {
                 keep
             });
             if suppressed > 0 {
-                others.get_or_insert(LastLogged { at: now, suppressed: 0 }).suppressed += suppressed;
+                others.get_or_insert(ThrottleEntry { at: now, suppressed: 0 }).suppressed += suppressed;
             }
         }
-        let first = LastLogged { at: now, suppressed: 0 };
-        if kinds.len() < MAX_KINDS {
+        let first = ThrottleEntry { at: now, suppressed: 0 };
+        if kinds.len() < MAX_MESSAGE_KINDS {
             kinds.insert(kind.clone(), first);
             return Some(0);
         }
@@ -130,38 +133,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_once_and_then_how_often() {
+    fn repeats_are_suppressed_and_counted() {
         let (repeats, start) = (LogThrottle::new(), Instant::now());
         let second = Duration::from_secs(1);
         let entry: Vec<_> = (0..180).map(|n| repeats.should_log_at(&"a", start + second * n)).collect();
         assert_eq!(entry.iter().flatten().collect::<Vec<_>>(), [&0, &59, &59]);
-        assert_eq!(repeats.should_log_at(&"b", start), Some(0), "another kind is said at once");
+        assert_eq!(repeats.should_log_at(&"b", start), Some(0), "another kind is logged immediately");
     }
 
     #[test]
-    fn kinds_that_others_choose_take_no_more_room_than_there_is_and_do_not_fill_the_log() {
+    fn many_distinct_kinds_use_bounded_memory_and_log_lines() {
         let (repeats, start) = (LogThrottle::new(), Instant::now());
         let mut entry = 0;
-        let mut told = 0;
+        let mut reported = 0;
         for kind in 0..30_000_u64 {
             let now = start + Duration::from_millis(4 * kind);
             if let Some(suppressed) = repeats.should_log_at(&kind, now) {
                 entry += 1;
-                told += suppressed;
+                reported += suppressed;
             }
         }
         // Each of the two minutes logs one message per tracked kind and one for all others.
-        assert_eq!(entry, 2 * (MAX_KINDS + 1));
+        assert_eq!(entry, 2 * (MAX_MESSAGE_KINDS + 1));
         let state = repeats.0.lock().unwrap();
-        assert_eq!(state.kinds.len(), MAX_KINDS);
+        assert_eq!(state.kinds.len(), MAX_MESSAGE_KINDS);
         let suppressed = state.others.as_ref().map_or(0, |others| others.suppressed);
-        assert_eq!(entry as u64 + told + suppressed, 30_000, "none is forgotten");
+        assert_eq!(entry as u64 + reported + suppressed, 30_000, "none is forgotten");
     }
 
     #[test]
-    fn what_was_kept_back_of_a_kind_that_makes_room_is_told_with_the_others() {
+    fn evicted_counts_move_to_the_overflow_counter() {
         let (repeats, start) = (LogThrottle::new(), Instant::now());
-        for kind in 0..MAX_KINDS {
+        for kind in 0..MAX_MESSAGE_KINDS {
             assert_eq!(
                 (repeats.should_log_at(&kind, start), repeats.should_log_at(&kind, start)),
                 (Some(0), None)
@@ -170,17 +173,17 @@ mod tests {
         assert_eq!(repeats.should_log_at(&1000, start), Some(0));
         let later = start + LOG_INTERVAL;
         assert_eq!(repeats.should_log_at(&1001, later), Some(0), "there is room again");
-        for kind in 0..MAX_KINDS - 1 {
+        for kind in 0..MAX_MESSAGE_KINDS - 1 {
             assert_eq!(repeats.should_log_at(&kind, later), Some(0));
         }
-        assert_eq!(repeats.should_log_at(&1002, later), Some(MAX_KINDS as u64));
+        assert_eq!(repeats.should_log_at(&1002, later), Some(MAX_MESSAGE_KINDS as u64));
     }
 
     #[test]
     fn an_outage_is_logged_once_however_long_it_lasts() {
         let outage = LogThrottle::until_reset();
-        assert!(!outage.reset() && outage.allows());
+        assert!(!outage.reset() && outage.should_log_now());
         assert_eq!(outage.should_log_at(&(), Instant::now() + 1000 * LOG_INTERVAL), None);
-        assert!(outage.reset() && outage.allows());
+        assert!(outage.reset() && outage.should_log_now());
     }
 }

@@ -1,7 +1,7 @@
-//! The layout guards itself: these tests read the sources, without comments, strings and tests in them.
+//! Checks the source layout and dependency rules. Most checks ignore comments, strings and test modules.
 
-#[path = "layout/circles.rs"]
-mod circles;
+#[path = "layout/cycles.rs"]
+mod cycles;
 #[path = "layout/links.rs"]
 mod links;
 
@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Rooms whose files decide and never act: paths below `src` begin like this.
-const PURE: [&str; 29] = [
+/// Path prefixes below `src` of the modules that must be deterministic and free of I/O.
+const PURE_MODULES: [&str; 29] = [
     "format/",
     "keyspace/",
     "model/",
@@ -42,8 +42,8 @@ const PURE: [&str; 29] = [
     "session/queue",
 ];
 
-/// What no pure room may name: runtimes, disks, buses, clocks, chance, hash order, files, sockets.
-const IMPURE: [&str; 13] = [
+/// Names that pure modules must not use: runtimes, I/O, clocks, randomness and hash ordering.
+const IMPURE_NAMES: [&str; 13] = [
     "crate::random",
     "tokio",
     "sled",
@@ -59,8 +59,8 @@ const IMPURE: [&str; 13] = [
     "std::net",
 ];
 
-/// What reads the wall clock, in the standard library and in crates that are at hand.
-const WALL_CLOCK: [&str; 7] = [
+/// APIs of the standard library and of dependencies that read the wall clock.
+const WALL_CLOCK_APIS: [&str; 7] = [
     "SystemTime::now",
     "UNIX_EPOCH",
     "Timestamp::now",
@@ -70,8 +70,8 @@ const WALL_CLOCK: [&str; 7] = [
     "CLOCK_REALTIME",
 ];
 
-/// Crates of the outside world, each with the only room that may name it.
-const OUTSIDE: [(&str, &str); 14] = [
+/// External crates, each with the only path prefix below `src` that may use it.
+const CONFINED_CRATES: [(&str, &str); 14] = [
     ("openraft", "raft/"),
     ("sled", "raft/"),
     ("warp", "store/http/"),
@@ -88,8 +88,8 @@ const OUTSIDE: [(&str, &str); 14] = [
     ("dns_lookup", "trust/"),
 ];
 
-/// Every module with the modules that it may use: dependencies point downwards.
-const BELOW: [(&str, &[&str]); 23] = [
+/// Each top-level module with the modules that it may depend on.
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
     (
         "cli",
         &[
@@ -145,14 +145,14 @@ const BELOW: [(&str, &[&str]); 23] = [
     ("enrollment", &["client", "config", "ids", "model", "trust"]),
     ("heartbeat", &["client", "clock", "ids", "model", "repeats", "serve", "systemd"]),
     ("session", &["client", "ids", "model", "repeats"]),
-    // A node that has no data yet finds its cluster as a client of others.
+    // The store depends on `client` because a node without data discovers its cluster as a client.
     (
         "store",
         &["client", "clock", "config", "format", "ids", "keyspace", "model", "raft", "repeats", "trust"],
     ),
     ("raft", &["clock", "format", "ids", "keyspace", "model", "repeats", "trust"]),
     ("keyspace", &["clock", "format"]),
-    // It is there for tests alone.
+    // Only tests use this module.
     ("fuzzing", &["client", "config", "keyspace", "model", "raft", "schedule", "store", "trust"]),
     ("client", &["config", "ids", "model", "repeats", "trust"]),
     ("systemd", &["ids"]),
@@ -165,8 +165,8 @@ const BELOW: [(&str, &[&str]); 23] = [
     ("repeats", &[]),
 ];
 
-/// Doc comments that leave the reader where he was.
-const RIDDLES: [&str; 14] = [
+/// Doc comments that are rejected because they carry no information.
+const VAGUE_COMMENTS: [&str; 14] = [
     "Anything.",
     "How.",
     "It did.",
@@ -183,46 +183,47 @@ const RIDDLES: [&str; 14] = [
     "Why.",
 ];
 
-/// The longest a source file may be without its tests, in lines.
-const LONGEST: usize = 500;
+/// Maximum length of a source file, excluding its tests.
+const MAX_FILE_LINES: usize = 500;
 
-/// The longest a function may be, in lines.
-const LONGEST_FUNCTION: usize = 70;
+const MAX_FUNCTION_LINES: usize = 70;
 
 #[test]
-fn pure_rooms_stay_pure() {
+fn pure_modules_use_no_io_clock_or_randomness() {
     let mut seen = BTreeSet::new();
     for source in sources() {
-        let Some(room) = PURE.iter().find(|room| source.path.starts_with(**room)) else { continue };
-        seen.insert(room);
-        for word in IMPURE {
-            assert!(!names(&source.code, word), "src/{} must not name {word}", source.path);
+        let Some(prefix) = PURE_MODULES.iter().find(|prefix| source.path.starts_with(**prefix)) else {
+            continue;
+        };
+        seen.insert(prefix);
+        for word in IMPURE_NAMES {
+            assert!(!contains_word(&source.code, word), "src/{} must not name {word}", source.path);
         }
     }
-    assert_eq!(seen.len(), PURE.len(), "a pure room has moved: only these are there: {seen:?}");
+    assert_eq!(seen.len(), PURE_MODULES.len(), "a pure module has moved; found only: {seen:?}");
 }
 
 #[test]
-fn every_crate_of_the_outside_world_has_one_room() {
+fn external_crates_are_confined_to_one_module() {
     for source in sources() {
-        for (name, room) in OUTSIDE {
-            let allowed = source.path.starts_with(room);
+        for (name, prefix) in CONFINED_CRATES {
+            let allowed = source.path.starts_with(prefix);
             assert!(
-                allowed || !names(&source.code, name),
-                "src/{} names {name}: see src/{room}",
+                allowed || !contains_word(&source.code, name),
+                "src/{} names {name}: see src/{prefix}",
                 source.path
             );
         }
     }
 }
 
-/// Whoever meets a lock whose holder has panicked must not go on with what may be half changed.
+/// Data behind a poisoned lock may be partly updated, so no code may recover it.
 #[test]
-fn no_poisoned_lock_is_passed_over() {
+fn lock_poisoning_is_never_ignored() {
     for source in sources() {
         for word in ["PoisonError", "clear_poison"] {
             assert!(
-                !names(&source.code, word),
+                !contains_word(&source.code, word),
                 "src/{} names {word}: use expect(\"… poisoned\")",
                 source.path
             );
@@ -255,14 +256,18 @@ fn all_output_passes_the_control_character_filter() {
         let path = source.path.as_str();
         for (number, line) in (1..).zip(source.code.lines()) {
             let is_query = line.contains("is_terminal()") || line.contains("tcgetwinsize(");
-            let opens =
-                ["stdout()", "stderr()", "io::stdout", "io::stderr"].iter().any(|word| names(line, word));
-            let prints =
-                ["print!", "println!", "eprint!", "eprintln!", "dbg!"].iter().any(|word| names(line, word));
+            let opens = ["stdout()", "stderr()", "io::stdout", "io::stderr"]
+                .iter()
+                .any(|word| contains_word(line, word));
+            let prints = ["print!", "println!", "eprint!", "eprintln!", "dbg!"]
+                .iter()
+                .any(|word| contains_word(line, word));
             let is_unfiltered = prints
                 || opens && !is_query && !OUTPUT_WRITERS.contains(&path)
-                || (names(line, "verbatim") || names(line, "say::data")) && !VERBATIM_WRITERS.contains(&path);
-            let filters_json = names(line, "outln!") && (names(line, "serde_json") || names(line, "json!"));
+                || (contains_word(line, "verbatim") || contains_word(line, "say::data"))
+                    && !VERBATIM_WRITERS.contains(&path);
+            let filters_json = contains_word(line, "outln!")
+                && (contains_word(line, "serde_json") || contains_word(line, "json!"));
             if is_unfiltered || filters_json {
                 violations.push(format!("src/{path}:{number}"));
             }
@@ -283,14 +288,15 @@ fn modules_depend_downwards_only() {
             assert!(!source.code.contains("crate::"), "src/{} must use no module", source.path);
             continue;
         }
-        let (_, below) = BELOW.iter().find(|(name, _)| *name == module).unwrap_or_else(|| {
-            panic!("src/{}: say in this test which modules {module} may use", source.path)
-        });
+        let (_, allowed) =
+            ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == module).unwrap_or_else(|| {
+                panic!("src/{}: say in this test which modules {module} may use", source.path)
+            });
         for (position, start) in source.code.match_indices("crate::") {
             let rest = &source.code[position + start.len()..];
             let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
             assert!(
-                used == module || used == "random" || below.contains(&used),
+                used == module || used == "random" || allowed.contains(&used),
                 "src/{}: {module} must not use {used}",
                 source.path
             );
@@ -299,23 +305,19 @@ fn modules_depend_downwards_only() {
 }
 
 #[test]
-fn no_files_use_each_other_in_a_circle() {
+fn files_have_no_dependency_cycles() {
     let files = sources();
     let files =
-        circles::Sources::read(files.iter().map(|source| (source.path.as_str(), source.code.as_str())));
-    let circles = files.circles();
-    assert!(circles.is_empty(), "these files use each other in a circle: {circles:#?}");
+        cycles::Sources::read(files.iter().map(|source| (source.path.as_str(), source.code.as_str())));
+    let circles = files.cycles();
+    assert!(circles.is_empty(), "these files form a dependency cycle: {circles:#?}");
 }
 
 #[test]
 fn one_file_reads_the_wall_clock() {
     for source in sources().iter().filter(|source| source.path != "clock.rs") {
-        for reading in WALL_CLOCK {
-            assert!(
-                !source.code.contains(reading),
-                "src/{} reads the wall clock: ask src/clock.rs",
-                source.path
-            );
+        for api in WALL_CLOCK_APIS {
+            assert!(!source.code.contains(api), "src/{} reads the wall clock: ask src/clock.rs", source.path);
         }
     }
 }
@@ -324,17 +326,21 @@ fn one_file_reads_the_wall_clock() {
 fn no_source_file_is_too_long_without_its_tests() {
     for source in sources() {
         let lines = source.text.lines().count();
-        assert!(lines <= LONGEST, "src/{} has {lines} lines, at most {LONGEST} are wanted", source.path);
+        assert!(
+            lines <= MAX_FILE_LINES,
+            "src/{} has {lines} lines, at most {MAX_FILE_LINES} are wanted",
+            source.path
+        );
     }
 }
 
 #[test]
 fn no_function_is_too_long() {
     for source in sources() {
-        for (name, lines) in functions(&source.code) {
+        for (name, lines) in function_lengths(&source.code) {
             assert!(
-                lines <= LONGEST_FUNCTION,
-                "src/{}: {name} has {lines} lines, at most {LONGEST_FUNCTION} are wanted",
+                lines <= MAX_FUNCTION_LINES,
+                "src/{}: {name} has {lines} lines, at most {MAX_FUNCTION_LINES} are wanted",
                 source.path
             );
         }
@@ -344,7 +350,7 @@ fn no_function_is_too_long() {
 #[test]
 fn every_file_starts_with_a_module_comment() {
     for source in sources() {
-        assert!(source.text.starts_with("//! "), "src/{} does not say what it is for", source.path);
+        assert!(source.text.starts_with("//! "), "src/{} has no module comment", source.path);
     }
 }
 
@@ -352,7 +358,7 @@ fn every_file_starts_with_a_module_comment() {
 fn log_message(arguments: &str) -> Option<&str> {
     let (mut rest, mut depth, mut previous) = (arguments, 0_usize, ',');
     loop {
-        let (next, literal) = (rest.chars().next()?, string(rest));
+        let (next, literal) = (rest.chars().next()?, string_literal_length(rest));
         match (next, literal) {
             (_, Some(length)) if depth == 0 && previous == ',' => return Some(&rest[..length]),
             ('(', _) => depth += 1,
@@ -383,16 +389,16 @@ fn log_messages_are_unique() {
 }
 
 #[test]
-fn no_doc_comment_is_a_riddle() {
+fn no_doc_comment_is_a_bare_pronoun() {
     for source in sources() {
         let lines: Vec<&str> = source.text.lines().map(str::trim).collect();
         for (at, line) in lines.iter().enumerate() {
             let is_alone =
                 |at: Option<usize>| !at.and_then(|at| lines.get(at)).is_some_and(|l| l.starts_with("///"));
-            let said =
+            let doc =
                 line.strip_prefix("/// ").filter(|_| is_alone(at.checked_sub(1)) && is_alone(Some(at + 1)));
             assert!(
-                !said.is_some_and(|said| RIDDLES.contains(&said)),
+                !doc.is_some_and(|doc| VAGUE_COMMENTS.contains(&doc)),
                 "src/{}:{}: \"{line}\" does not say what the thing is",
                 source.path,
                 at + 1
@@ -408,9 +414,13 @@ fn the_benchmark_harness_does_not_use_the_library() {
     let shared = read(&directory.join("common.rs"));
     let included = shared.lines().filter_map(|line| line.strip_prefix("#[path = \"")?.strip_suffix("\"]"));
     let mut files: Vec<PathBuf> = included.map(|path| directory.join(path)).collect();
-    collect(&directory, &mut files);
+    collect_source_files(&directory, &mut files);
     for file in files {
-        assert!(!code_of(&read(&file)).contains("muster::"), "{} uses the library", file.display());
+        assert!(
+            !strip_comments_and_literals(&read(&file)).contains("muster::"),
+            "{} uses the library",
+            file.display()
+        );
     }
 }
 
@@ -424,13 +434,13 @@ fn every_daemon_has_its_unit() {
     ] {
         let text = read(&root().join("units").join(unit));
         assert!(text.contains(&format!("ExecStart=/usr/bin/{command}")), "{unit} does not run `{command}`");
-        // Wrong use or configuration does not heal by itself, so systemd must not try for ever.
-        assert!(text.contains("RestartPreventExitStatus=64"), "{unit} is restarted after wrong use");
+        // Usage and configuration errors are permanent, so systemd must not restart after them.
+        assert!(text.contains("RestartPreventExitStatus=64"), "{unit} is restarted after a usage error");
     }
 }
 
 #[test]
-fn the_top_level_holds_what_a_reader_expects_there() {
+fn repository_root_has_only_expected_entries() {
     const EXPECTED: [&str; 11] = [
         "Cargo.toml",
         "Cargo.lock",
@@ -442,7 +452,7 @@ fn the_top_level_holds_what_a_reader_expects_there() {
         "contrib",
         "tests",
         "packaging",
-        // What cargo builds.
+        // Cargo's build directory.
         "target",
     ];
     for entry in fs::read_dir(root()).expect("the checkout") {
@@ -452,67 +462,68 @@ fn the_top_level_holds_what_a_reader_expects_there() {
 }
 
 #[test]
-fn the_reader_of_sources_leaves_out_comments_strings_and_tests() {
+fn source_scanner_strips_comments_strings_and_tests() {
     let text = "//! tokio\nfn a<'x>(b: &'x str) -> char { /* sled /* zbus */ */ '\"' } // warp\nconst S: &str = \"sled \\\" zbus\";\nconst R: &str = r#\"a \"tokio\" b\"#;\nuse std::fs;\n#[cfg(test)]\nmod tests {\n    use tokio;\n}\n";
-    let code = code_of(without_tests(text));
+    let code = strip_comments_and_literals(without_tests(text));
     for word in ["tokio", "sled", "zbus", "warp"] {
         assert!(!code.contains(word), "{word} is left in {code}");
     }
     assert!(code.contains("use std::fs;") && code.contains("fn a<'x>(b: &'x str) -> char {"), "{code}");
-    assert!(names("use sled::Db;", "sled") && !names("fn settled() {}", "sled"));
-    assert_eq!(functions("fn a() {\n  {\n  }\n}\nfn b() {}\n"), [("a".into(), 4), ("b".into(), 1)]);
+    assert!(contains_word("use sled::Db;", "sled") && !contains_word("fn settled() {}", "sled"));
+    assert_eq!(function_lengths("fn a() {\n  {\n  }\n}\nfn b() {}\n"), [("a".into(), 4), ("b".into(), 1)]);
 }
 
-/// A source file.
 struct Source {
-    /// Below `src`.
+    /// Path relative to `src`.
     path: String,
-    /// Without its tests.
+    /// File contents without the test module.
     text: String,
-    /// Without comments and strings, too.
+    /// `text` without comments and string literals.
     code: String,
 }
 
-/// Every file below `src` that is no test.
+/// Reads every non-test file below `src`.
 fn sources() -> Vec<Source> {
     let src = root().join("src");
     let mut files = Vec::new();
-    collect(&src, &mut files);
+    collect_source_files(&src, &mut files);
     assert!(files.len() > 50, "only {} files below {}", files.len(), src.display());
     let source = |file: PathBuf| {
         let path = file.strip_prefix(&src).expect("below src").to_string_lossy().into_owned();
         let text = without_tests(&read(&file)).to_string();
-        let code = code_of(&text);
-        // Or the reader has taken code for a string.
+        let code = strip_comments_and_literals(&text);
+        // Unbalanced braces mean that the scanner mistook code for a string.
         assert_eq!(code.matches('{').count(), code.matches('}').count(), "{}: braces", file.display());
         Source { path, text, code }
     };
     files.into_iter().map(source).collect()
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).expect("a folder") {
+fn collect_source_files(directory: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(directory).expect("access the directory") {
         let path = entry.expect("an entry").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() {
-            collect(&path, files);
+            collect_source_files(&path, files);
         } else if name.ends_with(".rs") && name != "tests.rs" && !name.ends_with("_test.rs") {
             files.push(path);
         }
     }
 }
 
-/// Tests stand last in a file, in a module of their own.
+/// Strips the test module, which must come last in the file.
 fn without_tests(text: &str) -> &str {
     text.split_once("\n#[cfg(test)]\nmod tests {").map_or(text, |(before, _)| before)
 }
 
-/// Replaces comments and the contents of strings by nothing; lines stay where they are.
-fn code_of(text: &str) -> String {
+/// Removes comments and string and character literals, preserving line numbers.
+fn strip_comments_and_literals(text: &str) -> String {
     let mut code = String::new();
     let mut rest = text;
     while let Some(c) = rest.chars().next() {
-        let skipped = comment(rest).or_else(|| string(rest)).or_else(|| character(rest));
+        let skipped = comment_length(rest)
+            .or_else(|| string_literal_length(rest))
+            .or_else(|| char_literal_length(rest));
         match skipped {
             Some(length) => {
                 code.extend(rest[..length].chars().filter(|c| *c == '\n'));
@@ -527,8 +538,8 @@ fn code_of(text: &str) -> String {
     code
 }
 
-/// The length of the comment that `text` begins with.
-fn comment(text: &str) -> Option<usize> {
+/// Returns the length of the comment at the start of `text`.
+fn comment_length(text: &str) -> Option<usize> {
     if text.starts_with("//") {
         return Some(text.find('\n').unwrap_or(text.len()));
     }
@@ -548,8 +559,8 @@ fn comment(text: &str) -> Option<usize> {
     (at >= 2 && text.starts_with("/*")).then_some(at)
 }
 
-/// The length of the string that `text` begins with.
-fn string(text: &str) -> Option<usize> {
+/// Returns the length of the string literal at the start of `text`.
+fn string_literal_length(text: &str) -> Option<usize> {
     let raw = text.strip_prefix('r').map(|rest| rest.len() - rest.trim_start_matches('#').len());
     if let Some(hashes) = raw.filter(|hashes| text[1 + hashes..].starts_with('"')) {
         let begin = 2 + hashes;
@@ -566,8 +577,8 @@ fn string(text: &str) -> Option<usize> {
     Some(end.map_or(text.len(), |(at, _)| at + 2))
 }
 
-/// The length of the character that `text` begins with; a lifetime is none.
-fn character(text: &str) -> Option<usize> {
+/// Returns the length of the character literal at the start of `text`, or `None` for a lifetime.
+fn char_literal_length(text: &str) -> Option<usize> {
     let inside = text.strip_prefix('\'')?;
     if let Some(escaped) = inside.strip_prefix('\\') {
         return escaped.char_indices().skip(1).find(|(_, c)| *c == '\'').map(|(at, _)| at + 3);
@@ -576,8 +587,8 @@ fn character(text: &str) -> Option<usize> {
     inside[first.len_utf8()..].starts_with('\'').then_some(first.len_utf8() + 2)
 }
 
-/// Whether `code` names `word`, and not only as a part of a longer word.
-fn names(code: &str, word: &str) -> bool {
+/// Returns whether `code` contains `word` as a whole word.
+fn contains_word(code: &str, word: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || c == '_';
     code.match_indices(word).any(|(at, found)| {
         let before = code[..at].chars().next_back();
@@ -586,8 +597,8 @@ fn names(code: &str, word: &str) -> bool {
     })
 }
 
-/// Every function with how many lines it has.
-fn functions(code: &str) -> Vec<(String, usize)> {
+/// Returns the name and line count of each function.
+fn function_lengths(code: &str) -> Vec<(String, usize)> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices("fn ").filter(|(at, _)| *at == 0 || " \n".contains(&code[at - 1..*at]))
     {

@@ -15,7 +15,8 @@ use super::steps::{UnitAssignment, UnitRequest};
 pub struct MachineAssignments {
     /// Desired state of each unit. A unit without an entry is not wanted on this machine.
     pub units: BTreeMap<UnitName, UnitAssignment>,
-    /// Units now placed on another machine. They stop here once they run there.
+    /// Units that are moving to another machine. Each unit keeps running on this machine until it has started on the new
+    /// machine.
     pub moved_away: BTreeMap<UnitName, UnitMove>,
 }
 
@@ -77,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_is_told_of_belongs_here() {
+    fn loaded_and_launched_units_are_assigned() {
         for (state, launched) in [("launched", true), ("loaded", false)] {
             let record = format!(r#"{{"hash":"h","desired":"{state}","generation":7,"request":3}}"#);
             let unit_request = UnitRequest { generation: 7, request: 3, launched, verb: UnitJobType::Start };
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_another_machine_has_is_handed_over_if_it_is_here() {
+    fn moved_unit_is_handed_over_only_if_managed_here() {
         let moved = r#"{"hash":"h","desired":"launched","generation":8,"request":3,"moved_to":"m2"}"#;
         let handover = UnitMove { to: "m2".parse().unwrap(), generation: 8 };
         let desired = read_one(moved, true);
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_called_unwanted_is_unwanted() {
+    fn only_an_explicit_inactive_assignment_removes_a_unit() {
         let gone = r#"{"hash":"h","desired":"inactive","generation":8,"request":3}"#;
         assert_eq!(read_one(gone, true), MachineAssignments::default());
         let left = BTreeMap::from([(unit(), UnitAssignment::Unchanged)]);

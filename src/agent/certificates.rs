@@ -14,7 +14,7 @@ use crate::clock::wall_time;
 use crate::enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, sync_certificates,
 };
-use crate::model::certificate::AUTHORITY;
+use crate::model::certificate::CA_RECORD_KEY;
 use crate::repeats::LogThrottle;
 use crate::systemd::Bus;
 use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
@@ -25,9 +25,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// First delay after a failed certificate check. The delay doubles after each failure, up to [`CHECK_INTERVAL`].
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Command that fetches the CA key on a store member. It runs outside the agent, which cannot access the host key and
-/// the TPM.
-const KEY_COMMAND: [&str; 3] = ["/usr/bin/muster", "cert", "key"];
+/// Command that fetches the CA's private key on a store member. The command runs outside the agent, because the agent
+/// cannot access the TPM or host key that encrypts the CA key.
+const FETCH_CA_KEY_COMMAND: [&str; 3] = ["/usr/bin/muster", "cert", "key"];
 
 /// Time after which the CA key is fetched again even if the CA is unchanged. The store node may have restarted without
 /// its key.
@@ -61,8 +61,8 @@ pub async fn renew_until_stopped(client: Client, hostname: String, stop: Cancell
 }
 
 /// Starts a watch on the CA record. Returns `None` on failure; the next periodic check then finds any change.
-pub async fn watch_authority(client: &Client) -> Option<KeyWatch> {
-    let mut ca_watch = client.watch(AUTHORITY, false, None);
+pub async fn watch_ca_record(client: &Client) -> Option<KeyWatch> {
+    let mut ca_watch = client.watch(CA_RECORD_KEY, false, None);
     match ca_watch.start().await {
         Ok(()) => Some(ca_watch),
         Err(error) => {
@@ -82,7 +82,7 @@ impl CertificateRenewer {
             return tokio::time::sleep(CHECK_INTERVAL).await;
         }
         // Start the watch before the check, so that no change is missed.
-        let ca_watch = watch_authority(&self.client).await;
+        let ca_watch = watch_ca_record(&self.client).await;
         let delay = match self.update_certificates().await {
             Ok(()) => {
                 self.error_log.reset();
@@ -124,7 +124,8 @@ impl CertificateRenewer {
         }
     }
 
-    /// Ensures that this store member has exactly the keys of the CAs in `trusted` (PEM).
+    /// Ensures that this store member has the private key of each CA in `trusted` (PEM certificates), and no other CA
+    /// keys.
     async fn fetch_ca_keys(&mut self, trusted: String) -> Result<(), EnrollmentError> {
         let is_known =
             |(known, since): &(String, Instant)| *known == trusted && since.elapsed() < CA_KEY_FETCH_INTERVAL;
@@ -133,7 +134,7 @@ impl CertificateRenewer {
         }
         let command = TransientCommand {
             purpose: "certificates",
-            argv: KEY_COMMAND.map(str::to_string).to_vec(),
+            argv: FETCH_CA_KEY_COMMAND.map(str::to_string).to_vec(),
             environment: BTreeMap::new(),
             user: None,
             working_dir: None,

@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 use crate::chain::format_error_chain;
 use crate::client::{Client, GetOptions};
 use crate::ids::UnitName;
-use crate::model::ENGINE_LEASE;
+use crate::model::SCHEDULER_LEASE_KEY;
 use crate::systemd::{Systemd, UnitStatus, notify};
 
 /// The service that runs the cluster watchdog.
-pub const SERVICE: &str = "muster-watchdog.service";
+pub const WATCHDOG_SERVICE: &str = "muster-watchdog.service";
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,8 +41,8 @@ pub enum ClusterWatchdogError {
 const START_CHECK_DELAY: Duration = Duration::from_secs(5);
 
 /// Starts or stops the watchdog service. Failures are only logged.
-pub async fn apply_setting(systemd: &Systemd, enabled: bool) {
-    let unit: UnitName = SERVICE.parse().expect("constant is a valid unit name");
+pub async fn set_watchdog_enabled(systemd: &Systemd, enabled: bool) {
+    let unit: UnitName = WATCHDOG_SERVICE.parse().expect("constant is a valid unit name");
     let result = match enabled {
         true => systemd.start(&unit, &|| {}).await.map(drop),
         false => match systemd.status(std::slice::from_ref(&unit)).await {
@@ -80,8 +80,9 @@ pub async fn run(
     let mut device_file = None;
     let mut was_reachable = false;
     loop {
-        let probe =
-            async { timeout(PROBE_TIMEOUT, client.get(ENGINE_LEASE, &GetOptions::linearizable())).await };
+        let probe = async {
+            timeout(PROBE_TIMEOUT, client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable())).await
+        };
         let Some(response) = stop.run_until_cancelled(probe).await else { break };
         // Even an error response, such as access denied, proves that the store is reachable.
         let is_reachable =
@@ -97,7 +98,7 @@ pub async fn run(
             }
         }
         if is_reachable || device_file.is_none() {
-            notify::watchdog();
+            notify::ping_watchdog();
         }
         match (was_reachable, is_reachable) {
             (true, false) => {

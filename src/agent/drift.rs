@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use crate::ids::UnitName;
 use crate::systemd::UnitStatus;
 
-use super::files::{AgentFiles, DROP_IN};
+use super::files::{AgentFiles, DROP_IN_FILE_NAME};
 
-/// Describes local changes to `unit`: a mask, a unit file that does not match `hash`, drop-ins, and host files of the
-/// same name in `directories`. Ignores drop-ins for a whole unit type, such as `service.d`.
+/// Describes how `unit` was modified locally on this machine. Reports a mask, drop-ins, a unit file that no longer
+/// matches `hash`, and other files of the same name in `directories`. Ignores drop-ins for a whole unit type, such as
+/// `service.d`.
 pub(super) fn detect_drift(
     files: &AgentFiles,
     directories: &[PathBuf],
@@ -33,7 +34,7 @@ pub(super) fn detect_drift(
         let path = Path::new(path);
         let directory = path.parent().and_then(Path::file_name);
         directory.is_some_and(|directory| *directory != *type_wide_dir)
-            && path.file_name().is_some_and(|name| name != DROP_IN)
+            && path.file_name().is_some_and(|name| name != DROP_IN_FILE_NAME)
     };
     drift.extend(status.drop_ins.iter().filter(is_unit_specific).map(|path| format!("drop-in {path}")));
     drift
@@ -45,7 +46,7 @@ mod tests {
     use crate::model::unitfile;
 
     #[test]
-    fn whatever_the_cluster_has_not_given_is_told() {
+    fn local_changes_are_reported_as_drift() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         let files = AgentFiles::open(&path("run"), &path("etc")).unwrap();
@@ -59,20 +60,22 @@ mod tests {
             ..UnitStatus::not_found(unit.clone())
         };
         let directories = [path("lib")];
-        let told = |status: UnitStatus| detect_drift(&files, &directories, &unit, &hash, &status).join("; ");
+        let drift_text =
+            |status: UnitStatus| detect_drift(&files, &directories, &unit, &hash, &status).join("; ");
         let [link, place] = files.fragment_paths(&unit);
         let usual =
             ["/run/systemd/system/web.service.d/50-muster.conf", "/etc/systemd/system/service.d/all.conf"];
-        assert_eq!(told(status("loaded", &link, &usual)), "");
-        assert_eq!(told(status("masked", "/etc/systemd/system/web.service", &[])), "masked");
-        let added = told(status("loaded", &place, &["/etc/systemd/system/web.service.d/override.conf"]));
+        assert_eq!(drift_text(status("loaded", &link, &usual)), "");
+        assert_eq!(drift_text(status("masked", "/etc/systemd/system/web.service", &[])), "masked");
+        let added =
+            drift_text(status("loaded", &place, &["/etc/systemd/system/web.service.d/override.conf"]));
         assert_eq!(added, "drop-in /etc/systemd/system/web.service.d/override.conf");
-        let other = told(status("loaded", "/etc/systemd/system/web.service", &[]));
+        let other = drift_text(status("loaded", "/etc/systemd/system/web.service", &[]));
         assert_eq!(other, "unit file overridden by /etc/systemd/system/web.service");
         std::fs::create_dir(path("lib")).unwrap();
         std::fs::write(path("lib/web.service"), "").unwrap();
-        assert!(told(status("loaded", &link, &[])).ends_with("lib/web.service, which was added later"));
+        assert!(drift_text(status("loaded", &link, &[])).ends_with("lib/web.service, which was added later"));
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
-        assert!(told(status("loaded", &link, &[])).contains("web.service was edited"));
+        assert!(drift_text(status("loaded", &link, &[])).contains("web.service was edited"));
     }
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::driver::DriverContext;
 use crate::chain::format_error_chain;
-use crate::claim::IdClaim;
+use crate::claim::MachineIdClaim;
 use crate::client::{Backoff, Client, DeleteOptions, GetOptions, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
@@ -32,7 +32,7 @@ const PROGRAM_SEARCH_PATH: [&str; 6] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// Directories that muster-agent.service cannot see (`ProtectHome=`, `PrivateTmp=`).
-const HIDDEN_DIRS: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
+const SANDBOX_HIDDEN_DIRS: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
 
 /// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
 const EXIT_EXEC: i32 = 203;
@@ -42,12 +42,11 @@ const MAX_LOGGED_COMMAND_CHARS: usize = 200;
 pub(super) struct RunExecutor {
     client: Client,
     me: MachineId,
-    /// The kernel's boot id.
     boot_id: String,
     /// Mirror of this machine's assignments, both of units and of `muster run` commands.
     assignments: Mirror,
-    /// This machine's claim on its machine id. Commands start only while the claim is valid.
-    id_claim: IdClaim,
+    /// Tells whether this machine still owns its machine id in the store. Commands start only while it does.
+    id_claim: MachineIdClaim,
 }
 
 struct ActiveExecution {
@@ -67,7 +66,8 @@ impl RunExecutor {
         }
     }
 
-    /// Executes assigned runs until `stop`. Commands keep running afterwards.
+    /// Executes the `muster run` commands that are assigned to this machine, until `stop` is cancelled. Commands that
+    /// have started keep running afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut executions: BTreeMap<RunId, ActiveExecution> = BTreeMap::new();
         let mut tasks = JoinSet::new();
@@ -132,8 +132,8 @@ struct RunExecution {
     run: RunId,
 }
 
-/// Result of trying to create the execution record, which grants the right to start the command. `Start` and `Resume`
-/// hold the record and its modified index.
+/// Result of trying to create the store record that says that this machine executes a command. Only the task that
+/// creates the record may start the command. `Start` and `Resume` hold the record and its modified index.
 enum ExecutionClaim {
     /// This task created the record and must start the command.
     Start(ExecutionRecord, u64),
@@ -145,7 +145,8 @@ enum ExecutionClaim {
 
 impl RunExecution {
     async fn execute(self, mut stop: watch::Receiver<bool>) {
-        // Any machine can write an assignment, so the run itself must name this machine.
+        // Do not trust the assignment alone, because any machine can write one. The run's own record must list this
+        // machine.
         let Some(RunProgress { run, .. }) = self.read_progress().await.filter(|it| it.has_work_for(&self.me))
         else {
             // The task is spawned again while the assignment exists.
@@ -161,8 +162,9 @@ impl RunExecution {
             ExecutionClaim::Start(execution, index) => (execution, index, true),
             ExecutionClaim::Resume(execution, index) => (execution, index, false),
         };
-        // Read the run again after writing the claim, because that write cannot be conditional on other keys. This read
-        // reveals any stop or failure before the claim. For a later one, this machine already counts as running.
+        // Read the run again, because it may have been stopped or may have failed before the claim was written. The
+        // store cannot make that write conditional on other keys. A later stop or failure already sees this machine as
+        // running.
         if is_new_claim && !self.read_progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
             return self.withdraw_claim(index).await;
         }
@@ -278,7 +280,8 @@ impl RunExecution {
         }
     }
 
-    /// Deletes the claim written at `index`, so that this machine counts as not started.
+    /// Deletes the execution record that was written at store index `index`. The command then counts as not started on
+    /// this machine.
     async fn withdraw_claim(&self, index: u64) {
         let options = DeleteOptions { prev_index: Some(index), ..Default::default() };
         let mut backoff = STORE_BACKOFF;
@@ -294,7 +297,7 @@ impl RunExecution {
     /// Starts the command as a transient unit.
     ///
     /// # Errors
-    /// Only if the command definitely did not start.
+    /// Fails only if it is certain that the command did not start.
     async fn start_command(&self, bus: &Bus, run: &RunRecord) -> Result<(), String> {
         let mut argv = run.command.clone();
         let program = argv.first_mut().ok_or("the command is empty")?;
@@ -349,8 +352,8 @@ impl RunExecution {
         }
     }
 
-    /// Stores the outcome, retrying until that succeeds or the run is removed. The write is conditional on
-    /// `claim_index`, so that a delayed request cannot overwrite a later execution.
+    /// Writes the command's outcome to the store, retrying until the write succeeds or the run is removed. The record
+    /// must still have the index `claim_index`, so that a delayed write cannot overwrite a later execution.
     async fn write_outcome(&self, execution: ExecutionRecord, claim_index: u64) {
         let put = PutOptions {
             value: serde_json::to_string(&execution).ok(),
@@ -377,10 +380,11 @@ impl RunExecution {
     }
 }
 
-/// Resolves a program name to a path. Paths that the agent cannot see are accepted unchecked.
+/// Resolves a program name to a path. A path in a directory that the agent's sandbox hides is accepted without checking
+/// that it exists.
 fn find_program(program: &str) -> Option<String> {
     if program.contains('/') {
-        let is_hidden = HIDDEN_DIRS.iter().any(|directory| program.starts_with(directory));
+        let is_hidden = SANDBOX_HIDDEN_DIRS.iter().any(|directory| program.starts_with(directory));
         return (is_hidden || Path::new(program).is_file()).then(|| program.into());
     }
     let paths = PROGRAM_SEARCH_PATH.iter().map(|directory| Path::new(directory).join(program));

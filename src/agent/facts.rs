@@ -83,10 +83,10 @@ pub fn routable_addresses() -> Vec<String> {
     all.iter().map(IpAddr::to_string).collect()
 }
 
-/// Returns the URL at which other machines reach `listen`, or `None` for a loopback address.
+/// Returns the URL at which other machines reach the listener `listen`, or `None` if it listens on loopback.
 ///
-/// A wildcard is replaced by the source address of the route to the store, because other addresses, such as a container
-/// bridge's, may be local only.
+/// A wildcard address is replaced by the local address that this machine uses to reach the store. Other local addresses,
+/// such as that of a container bridge, may be unreachable from outside.
 pub async fn advertised_url(listen: &Url, store: &[Url], addresses: &[String]) -> Option<String> {
     let mut url = listen.clone();
     let host: Option<IpAddr> = url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
@@ -157,13 +157,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_told_in_bytes() {
+    fn total_memory_is_parsed_as_bytes() {
         assert_eq!(total_memory_bytes("MemTotal:       16384 kB\nMemFree: 1 kB"), Some(16_777_216));
         assert_eq!(total_memory_bytes("nothing"), None);
     }
 
     #[tokio::test]
-    async fn others_are_told_an_address_that_they_can_reach() {
+    async fn advertised_url_is_reachable_from_other_machines() {
         let at = async |listen: &str, store: &str, addresses: &[&str]| {
             let addresses: Vec<String> = addresses.iter().map(|address| address.to_string()).collect();
             advertised_url(&listen.parse().unwrap(), &[store.parse().unwrap()], &addresses).await
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_one_link_are_left_out() {
+    fn loopback_and_link_local_addresses_are_not_routable() {
         for (address, public) in [
             ("127.0.0.1", false),
             ("::1", false),

@@ -18,15 +18,15 @@ use crate::model::{partition, start_check, trigger, unitfile};
 use super::steps::UnitRequest;
 
 /// File name of the drop-in that the agent adds to every unit.
-pub(super) const DROP_IN: &str = "50-muster.conf";
-/// Starts the drop-in's first line, which holds the placement generation.
+pub(super) const DROP_IN_FILE_NAME: &str = "50-muster.conf";
+/// Prefix of the first line of the agent's drop-in. The generation number of the unit's placement follows it.
 const GENERATION_PREFIX: &str = "# placement generation ";
-/// Starts the drop-in's second line, which holds the unit file's hash.
+/// Prefix of the second line of the agent's drop-in. The hash of the unit file follows it.
 const HASH_PREFIX: &str = "# text ";
-/// Starts the drop-in's third line, which holds the stop timeout in seconds. Only `OnPartition=stop` units have it.
+/// Prefix of the third line of the agent's drop-in. The stop timeout in seconds follows it. Only `OnPartition=stop`
+/// units have this line.
 const STOP_TIMEOUT_PREFIX: &str = "# stops within ";
 
-/// A file could not be read or written.
 #[derive(Debug, thiserror::Error)]
 #[error("{what} {}", path.display())]
 pub struct AgentFileError {
@@ -69,7 +69,7 @@ pub struct CompletedRequest {
 #[derive(Clone, Debug)]
 pub struct AgentFiles {
     units: PathBuf,
-    completed_path: PathBuf,
+    completed_request_path: PathBuf,
     run_history: PathBuf,
     drop_ins: PathBuf,
     /// `Environment=` line that is added to each drop-in.
@@ -82,12 +82,12 @@ impl AgentFiles {
         let [units, completed_path, run_history] = ["units", "acted", "beats"].map(|name| run_dir.join(name));
         let files = Self {
             units,
-            completed_path,
+            completed_request_path: completed_path,
             run_history,
             drop_ins: systemd_dir.into(),
             environment: String::new(),
         };
-        for path in [&files.units, &files.completed_path, &files.run_history] {
+        for path in [&files.units, &files.completed_request_path, &files.run_history] {
             std::fs::create_dir_all(path).map_err(file_error("cannot create", path))?;
         }
         Ok(files)
@@ -120,7 +120,7 @@ impl AgentFiles {
             // Prefer the recorded hash, because the file may have been edited locally.
             let hash = line(1, HASH_PREFIX).map_or_else(|| unitfile::hash(&text), Into::into);
             let stop_within = line(2, STOP_TIMEOUT_PREFIX).and_then(|seconds| seconds.parse().ok());
-            let completed = std::fs::read_to_string(self.completed_path(&unit)).ok();
+            let completed = std::fs::read_to_string(self.completed_request_path(&unit)).ok();
             let completed = completed.and_then(|text| serde_json::from_str(&text).ok());
             found.insert(unit, ManagedUnit { hash, generation, completed, stop_within });
         }
@@ -131,12 +131,12 @@ impl AgentFiles {
         self.units.join(unit.as_str())
     }
 
-    fn completed_path(&self, unit: &UnitName) -> PathBuf {
-        self.completed_path.join(unit.as_str())
+    fn completed_request_path(&self, unit: &UnitName) -> PathBuf {
+        self.completed_request_path.join(unit.as_str())
     }
 
     fn drop_in_path(&self, unit: &UnitName) -> PathBuf {
-        self.drop_ins.join(format!("{unit}.d")).join(DROP_IN)
+        self.drop_ins.join(format!("{unit}.d")).join(DROP_IN_FILE_NAME)
     }
 
     /// Returns the files in `directories` named after the unit or its template, except the agent's own links.
@@ -171,10 +171,10 @@ impl AgentFiles {
         write_atomically(&self.unit_path(unit), text)
     }
 
-    /// Writes the drop-in with the generation and hash. If `stop_within` (seconds) is set, binds the unit to the lease
-    /// guard.
+    /// Writes the unit's drop-in, which records the placement generation and the unit file's hash. If `stop_within`
+    /// (seconds) is set, the drop-in also makes systemd stop the unit when this machine loses its lease.
     ///
-    /// Call this after linking the unit file: the drop-in marks the installation as complete.
+    /// Call this after linking the unit file, because the drop-in marks the installation as complete.
     pub fn write_drop_in(
         &self,
         unit: &UnitName,
@@ -201,7 +201,7 @@ impl AgentFiles {
         let file = self.unit_path(unit);
         let source = || std::fs::read_to_string(&file).map_err(file_error("cannot read", &file));
         if unit.suffix() == "timer" {
-            text.push_str(&trigger::first_tick_directives(&source()?));
+            text.push_str(&trigger::initial_timer_directives(&source()?));
         }
         if stop_within.is_some() {
             // The store must confirm every start, even one by a timer or an operator. If the unit file cannot be parsed,
@@ -215,18 +215,18 @@ impl AgentFiles {
         write_atomically(&path, &text)
     }
 
-    pub fn write_completed(
+    pub fn write_completed_request(
         &self,
         unit: &UnitName,
         completed: &CompletedRequest,
     ) -> Result<(), AgentFileError> {
         let text = serde_json::to_string(completed).unwrap_or_default();
-        write_atomically(&self.completed_path(unit), &text)
+        write_atomically(&self.completed_request_path(unit), &text)
     }
 
     /// Removes the record of the completed request, so that the request is applied again.
-    pub fn remove_completed(&self, unit: &UnitName) -> Result<(), AgentFileError> {
-        remove_if_exists(&self.completed_path(unit))
+    pub fn remove_completed_request(&self, unit: &UnitName) -> Result<(), AgentFileError> {
+        remove_if_exists(&self.completed_request_path(unit))
     }
 
     /// Returns the unit's saved heartbeat history, or an empty string.
@@ -241,14 +241,14 @@ impl AgentFiles {
     /// Removes all files of a unit.
     pub fn remove_unit(&self, unit: &UnitName) -> Result<(), AgentFileError> {
         let drop_in = self.drop_in_path(unit);
-        // systemd leaves the link in place if it treats the file as a mask.
+        // Remove the link explicitly. systemd leaves it in place if it treats the unit file as a mask.
         let link = self.drop_ins.join(unit.as_str());
         if self.is_own_link(&link) {
             remove_if_exists(&link)?;
         }
         for path in [
             &drop_in,
-            &self.completed_path(unit),
+            &self.completed_request_path(unit),
             &self.run_history.join(unit.as_str()),
             &self.unit_path(unit),
         ] {
@@ -272,7 +272,6 @@ fn remove_if_exists(path: &Path) -> Result<(), AgentFileError> {
     }
 }
 
-/// Replaces a file atomically.
 fn write_atomically(path: &Path, text: &str) -> Result<(), AgentFileError> {
     // A counter keeps temporary names unique among concurrent writes. A suffix on the unit name could exceed the length
     // limit.
@@ -298,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_the_host_are_told_from_the_agents_own() {
+    fn host_files_exclude_agent_files() {
         let directory = tempfile::tempdir().unwrap();
         let (run, etc, lib) =
             (directory.path().join("run"), directory.path().join("etc"), directory.path().join("lib"));
@@ -324,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_found_again_and_gone_after_removal() {
+    fn unit_files_are_written_scanned_and_removed() {
         let directory = tempfile::tempdir().unwrap();
         let (run, systemd) = (directory.path().join("run"), directory.path().join("systemd"));
         let endpoints = ["https://10.0.0.1:2379/", "https://m2:2379"].map(|url| url.parse().unwrap());
@@ -338,7 +337,7 @@ mod tests {
         files.write_drop_in(&unit, &half.hash, 42, Some(20)).unwrap();
         let ticket = UnitRequest { generation: 42, request: 1, launched: true, verb: Default::default() };
         let completed = CompletedRequest { ticket, problem: "p".into(), failed: true, refused: false };
-        files.write_completed(&unit, &completed).unwrap();
+        files.write_completed_request(&unit, &completed).unwrap();
         files.write_run_history(&unit, "well").unwrap();
         assert_eq!(files.run_history(&unit), "well");
         let whole = ManagedUnit {
@@ -352,9 +351,9 @@ mod tests {
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
         assert!(files.scan_units().unwrap()[&unit].hash == half.hash && files.is_edited(&unit, &half.hash));
         let drop_in = std::fs::read_to_string(systemd.join("a@1.service.d/50-muster.conf")).unwrap();
-        let told = "[Service]\nEnvironment=MUSTER_GENERATION=42\n\
+        let expected = "[Service]\nEnvironment=MUSTER_GENERATION=42\n\
             Environment=MUSTER_MACHINE=m1 MUSTER_ENDPOINTS=https://10.0.0.1:2379,https://m2:2379\n";
-        assert!(drop_in.contains(told), "{drop_in}");
+        assert!(drop_in.contains(expected), "{drop_in}");
 
         std::os::unix::fs::symlink(files.unit_path(&unit), systemd.join("a@1.service")).unwrap();
         files.remove_unit(&unit).unwrap();

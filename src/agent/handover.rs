@@ -29,7 +29,8 @@ impl PendingMoves {
         Self { client, in_progress: BTreeMap::new(), complete: BTreeMap::new(), waits: JoinSet::new() }
     }
 
-    /// Sets the moves to track. Returns the units that are not active on their new machine yet.
+    /// Replaces the set of tracked unit moves with `wanted`. Returns the units that are not active on their new machine
+    /// yet.
     pub fn update(&mut self, wanted: &BTreeMap<UnitName, UnitMove>) -> Vec<UnitName> {
         self.complete.retain(|unit, handover| wanted.get(unit) == Some(handover));
         self.in_progress.retain(|unit, (handover, wait)| {

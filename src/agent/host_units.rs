@@ -5,11 +5,11 @@ use crate::ids::UnitName;
 use crate::model::reserved_units::reserved_reason;
 use crate::systemd::UnitOrigin;
 
-/// Returns an error message if one of the host's own units already has the name `unit`.
+/// Returns an error message if a local, non-cluster unit already has the name `unit`.
 ///
-/// `files` are the host's files for the unit or its template. `agent_paths` are the paths at which the agent installs the unit;
-/// systemd may still report them after the file is gone. The message advises a daemon-reload, because that makes the
-/// agent check again.
+/// `files` are the local unit files with that name or its template's name. `agent_paths` are the paths at which the
+/// agent installs the unit; systemd may still report them after the file is gone. The message suggests a daemon-reload,
+/// because a reload makes the agent repeat this check.
 pub fn host_conflict(
     unit: &UnitName,
     origin: &UnitOrigin,
@@ -52,20 +52,20 @@ mod tests {
         UnitOrigin { id: id.into(), load: load.into(), fragment: fragment.into(), active: active.into() }
     }
 
-    fn judged(name: &str, origin: &UnitOrigin, files: &[&str]) -> Option<String> {
+    fn conflict_for(name: &str, origin: &UnitOrigin, files: &[&str]) -> Option<String> {
         let files: Vec<String> = files.iter().map(ToString::to_string).collect();
         host_conflict(&name.parse().unwrap(), origin, &files, &["/run/systemd/system/a.service".into()])
     }
 
     #[test]
-    fn a_name_that_nobody_has_is_free() {
-        assert_eq!(judged("a.service", &origin("a.service", "not-found", "", "inactive"), &[]), None);
+    fn unused_name_has_no_conflict() {
+        assert_eq!(conflict_for("a.service", &origin("a.service", "not-found", "", "inactive"), &[]), None);
         // State left by a removed unit.
-        assert_eq!(judged("a.service", &origin("a.service", "not-found", "", "failed"), &[]), None);
+        assert_eq!(conflict_for("a.service", &origin("a.service", "not-found", "", "failed"), &[]), None);
     }
 
     #[test]
-    fn a_name_that_the_machine_has_is_kept_and_the_reason_says_where_it_comes_from() {
+    fn conflict_names_the_origin_of_the_host_unit() {
         let unknown = origin("a.service", "not-found", "", "inactive");
         for (origin, files, reason) in [
             (&unknown, &["/usr/lib/systemd/system/a.service"][..], "/usr/lib/systemd/system/a.service"),
@@ -75,25 +75,25 @@ mod tests {
             (&origin("a.service", "masked", "", "inactive"), &[], "masked"),
             (&origin("a.service", "not-found", "", "active"), &[], "the same name is active"),
         ] {
-            let said = judged("a.service", origin, files).unwrap();
-            assert!(said.starts_with("a.service is refused: ") && said.contains(reason), "{said}");
+            let message = conflict_for("a.service", origin, files).unwrap();
+            assert!(message.starts_with("a.service is refused: ") && message.contains(reason), "{message}");
             assert!(
-                said.ends_with("; destroy the cluster unit, or free the name and run `systemctl daemon-reload` on the machine"),
-                "{said}"
+                message.ends_with("; destroy the cluster unit, or free the name and run `systemctl daemon-reload` on the machine"),
+                "{message}"
             );
         }
     }
 
     #[test]
-    fn a_unit_that_systemd_knows_from_the_agent_is_no_host_unit_unless_the_host_has_a_file_as_well() {
+    fn managed_unit_conflicts_only_if_a_host_file_exists() {
         let agent_paths = origin("a.service", "loaded", "/run/systemd/system/a.service", "active");
-        assert_eq!(judged("a.service", &agent_paths, &[]), None);
-        assert!(judged("a.service", &agent_paths, &["/etc/systemd/system/a.service"]).is_some());
+        assert_eq!(conflict_for("a.service", &agent_paths, &[]), None);
+        assert!(conflict_for("a.service", &agent_paths, &["/etc/systemd/system/a.service"]).is_some());
     }
 
     #[test]
-    fn a_vital_name_is_kept_though_nothing_of_it_is_there() {
+    fn reserved_name_always_conflicts() {
         let origin = origin("dbus.service", "not-found", "", "inactive");
-        assert!(judged("dbus.service", &origin, &[]).unwrap().contains("an essential system unit"));
+        assert!(conflict_for("dbus.service", &origin, &[]).unwrap().contains("an essential system unit"));
     }
 }

@@ -20,7 +20,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout at one endpoint. It ends before `REFRESH_TIMEOUT`, because a cancelled request causes no failover.
 const ATTEMPT_TIMEOUT: Duration = REFRESH_TIMEOUT.saturating_sub(Duration::from_millis(100));
 
-/// Longest retry delay while units depend on the key. It is short, because it counts against `WATCHDOG_TIMEOUT`.
+/// Maximum delay before a failed lease refresh is retried. The delay is short, because units are stopped if no refresh
+/// succeeds within `WATCHDOG_TIMEOUT`.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The lease guard could not refresh its key in the store in time.
@@ -32,11 +33,11 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 )]
 pub struct LeaseGuardExpired;
 
-/// Refreshes the guard key until `stop`. Calls [`notify::ready`] after the first successful write, for which there is no
-/// timeout.
+/// Keeps refreshing this machine's lease key until `stop` is cancelled. Waits without a timeout for the first successful
+/// write, and then calls [`notify::ready`].
 ///
 /// # Errors
-/// A later refresh did not succeed in time.
+/// Fails if a later refresh does not succeed in time.
 pub async fn run(
     client: &Client,
     me: &MachineId,
@@ -62,7 +63,7 @@ pub async fn run(
                     tracing::info!("lease guard is active; OnPartition=stop units can start");
                     notify::ready();
                 }
-                notify::watchdog();
+                notify::ping_watchdog();
                 backoff = Backoff::up_to(MAX_RETRY_DELAY);
                 sent + REFRESH_INTERVAL
             }
@@ -79,8 +80,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Creates or refreshes the lease guard's key. An expired key is not created again, because the scheduler measures the
-/// units' stop timeouts from the moment of expiry.
+/// Creates or refreshes this machine's lease key. A key that has expired is not created again, because the scheduler has
+/// already started its countdown for moving the machine's units.
 async fn refresh_key(
     client: &Client,
     me: &MachineId,

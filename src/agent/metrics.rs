@@ -1,4 +1,4 @@
-//! Prometheus metrics of the agent and its engine.
+//! Prometheus metrics of the agent and the scheduler.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ const ACTIVE_STATES: [&str; 7] =
 #[derive(Debug)]
 pub struct AgentMetrics {
     registry: Registry,
-    pub engine: Arc<schedule::EngineMetrics>,
-    registered: IntGauge,
-    units: IntGaugeVec,
+    pub engine: Arc<schedule::SchedulerMetrics>,
+    set_registered: IntGauge,
+    update_unit_gauges: IntGaugeVec,
     drifted: IntGauge,
     jobs: HistogramVec,
 }
@@ -34,12 +34,12 @@ impl AgentMetrics {
             "Duration of systemd jobs in seconds, by job type and result.",
         );
         let this = Self {
-            engine: schedule::EngineMetrics::new(&registry)?,
-            registered: IntGauge::new(
+            engine: schedule::SchedulerMetrics::new(&registry)?,
+            set_registered: IntGauge::new(
                 "muster_agent_registered",
                 "1 if this machine is registered in the cluster.",
             )?,
-            units: IntGaugeVec::new(
+            update_unit_gauges: IntGaugeVec::new(
                 Opts::new("muster_agent_units", "Number of cluster units on this machine, by systemd state."),
                 &["state"],
             )?,
@@ -50,26 +50,26 @@ impl AgentMetrics {
             jobs: HistogramVec::new(jobs.buckets(exponential_buckets(0.001, 2.0, 18)?), &["job", "result"])?,
             registry,
         };
-        for gauge in [&this.registered, &this.drifted] {
+        for gauge in [&this.set_registered, &this.drifted] {
             this.registry.register(Box::new(gauge.clone()))?;
         }
-        this.registry.register(Box::new(this.units.clone()))?;
+        this.registry.register(Box::new(this.update_unit_gauges.clone()))?;
         this.registry.register(Box::new(this.jobs.clone()))?;
-        this.units(&UnitStates::new());
+        this.update_unit_gauges(&UnitStates::new());
         Ok(Arc::new(this))
     }
 
-    pub(super) fn registered(&self, is_registered: bool) {
-        self.registered.set(is_registered.into());
+    pub(super) fn set_registered(&self, is_registered: bool) {
+        self.set_registered.set(is_registered.into());
     }
 
-    pub(super) fn units(&self, states: &UnitStates) {
+    pub(super) fn update_unit_gauges(&self, states: &UnitStates) {
         let mut counts: BTreeMap<&str, i64> = ACTIVE_STATES.iter().map(|state| (*state, 0)).collect();
         for state in states.values() {
             *counts.entry(&state.active).or_default() += 1;
         }
         for (state, count) in counts {
-            self.units.with_label_values(&[state]).set(count);
+            self.update_unit_gauges.with_label_values(&[state]).set(count);
         }
         let drifted = states.values().filter(|state| !state.drift.is_empty()).count();
         self.drifted.set(i64::try_from(drifted).unwrap_or(i64::MAX));
@@ -92,10 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_state_is_told_of() {
+    fn unit_and_job_metrics_are_exported() {
         let metrics = AgentMetrics::new().unwrap();
         let state = r#"{"load":"loaded","active":"failed","sub":"failed","generation":1,"drift":["x"]}"#;
-        metrics.units(&[("a.service".parse().unwrap(), serde_json::from_str(state).unwrap())].into());
+        metrics.update_unit_gauges(
+            &[("a.service".parse().unwrap(), serde_json::from_str(state).unwrap())].into(),
+        );
         metrics.record_job("start", "failed", Duration::from_millis(3));
         let text = metrics.encode_text().unwrap();
         for line in [

@@ -40,12 +40,12 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::claim::{DuplicateMachineId, IdClaim};
+use crate::claim::{DuplicateMachineId, MachineIdClaim};
 use crate::client::{Client, Mirror};
 use crate::config::AgentSettings;
 use crate::model;
 use crate::model::machine::MachineInfo;
-use crate::schedule::{Engine, StoreReachability};
+use crate::schedule::{Scheduler, StoreReachability};
 use crate::systemd::{Systemd, notify};
 
 use driver::{DriverContext, LostHeartbeats, UnitDriver};
@@ -86,7 +86,7 @@ pub async fn run(
     let assignments = Mirror::open(&client, &model::assignments_dir(&info.id));
     let (states, published) = watch::channel(UnitStates::new());
     let (registered, registrations) = watch::channel(None);
-    let mut id_claim = IdClaim::new(registrations);
+    let mut id_claim = MachineIdClaim::new(registrations);
     let saved =
         saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
     let (saved_sender, saved_updates) = watch::channel(saved.clone());
@@ -114,7 +114,7 @@ pub async fn run(
     notify::ready();
     notify::status("registering this machine");
     let shutdown = stop.child_token();
-    let engine = settings.engine.then(|| Engine {
+    let engine = settings.engine.then(|| Scheduler {
         client,
         me,
         lease_ttl: settings.lease_ttl,
@@ -148,12 +148,12 @@ fn report_registered() {
     tracing::info!("this machine is registered");
 }
 
-/// Waits until this machine is registered, because another machine with the same id could be running the same units. If
-/// the store is still unreachable after [`OFFLINE_START_DELAY`], starts the units saved before the boot. Returns false
+/// Waits until this machine is registered in the store, which proves that no other machine uses the same id. If the
+/// store is still unreachable after [`OFFLINE_START_DELAY`], starts the units that ran before the reboot. Returns false
 /// if the agent is shutting down.
 async fn wait_for_registration(
     driver: &mut UnitDriver,
-    id_claim: &mut IdClaim,
+    id_claim: &mut MachineIdClaim,
     saved: &SavedUnits,
     reachability: &Mutex<StoreReachability>,
 ) -> bool {

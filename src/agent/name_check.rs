@@ -24,10 +24,11 @@ pub(super) struct UnitNameChecker {
 }
 
 impl UnitNameChecker {
-    /// Checks the units in `desired` that are not `managed` yet, once per request.
+    /// Checks whether newly assigned units have the same name as a local unit. Skips units that the agent has already
+    /// installed (`managed`), and checks each request only once.
     ///
     /// # Errors
-    /// The units that could not be checked, and the cause.
+    /// Returns the units that could not be checked, and the cause.
     pub async fn check_names(
         &mut self,
         desired: &BTreeMap<UnitName, UnitAssignment>,
@@ -72,7 +73,8 @@ impl UnitNameChecker {
         Ok(())
     }
 
-    /// Returns whether the name of an unmanaged unit is taken by the host or still unchecked.
+    /// Returns whether the agent must not install `unit`, because a local unit has the same name or the name has not
+    /// been checked yet.
     pub fn is_blocked(&self, unit: &UnitName) -> bool {
         !self.free.contains(unit)
     }
@@ -83,7 +85,8 @@ impl UnitNameChecker {
         self.refused.clear();
     }
 
-    /// Returns the states to publish for refused units. They reveal nothing of the host unit's state.
+    /// Returns the states to publish for cluster units that were refused because a local unit has the same name. The
+    /// states contain no information about the local unit's own state.
     pub fn refused_states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
         self.refused.iter().map(|(unit, (unit_request, reason))| {
             let (generation, request) = (unit_request.generation, unit_request.request);

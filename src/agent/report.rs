@@ -32,7 +32,8 @@ pub fn unit_state(
     }
 }
 
-/// Returns the state of a unit that the agent has not installed, ignoring any host unit of that name.
+/// Returns the state to report for a cluster unit that the agent has not installed. The state does not reflect any local
+/// unit of the same name.
 pub fn not_installed_state(problem: &str) -> UnitState {
     UnitState {
         load: "not-found".into(),

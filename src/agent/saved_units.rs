@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_recalled_on_the_machine_that_it_is_of_and_on_no_other() {
+    fn saved_units_load_only_on_the_same_machine() {
         let directory = tempfile::tempdir().unwrap();
         let told = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
         let unit = SavedUnit { told: serde_json::from_str(told).unwrap(), text: "[Service]".into() };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::claim::IdClaim;
+use crate::claim::MachineIdClaim;
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, Mirror, PutOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
@@ -11,7 +11,7 @@ use crate::model::unit::{AssignmentRecord, DesiredUnitState, UnitState};
 use super::files::AgentFiles;
 use super::report;
 
-const MARKER_CLEANUP_INTERVAL: Duration = Duration::from_secs(3);
+const PLACEHOLDER_CLEANUP_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Checks that `unit` is assigned to run on `me` with this placement generation.
 ///
@@ -48,11 +48,12 @@ async fn check_assignment(
     if is_allowed { Ok(()) } else { Err("the unit is no longer assigned to run on this machine".into()) }
 }
 
-/// Asks the store whether an `OnPartition=stop` unit may start here. systemd runs this check before every start.
+/// Asks the store whether an `OnPartition=stop` unit may start on this machine. systemd runs this check before every
+/// start.
 ///
-/// The order matters. The lease guard's key already exists; this function then writes a unit state and finally reads the
-/// assignment. The scheduler first changes the assignment and then reads those two keys. So at least one side sees the
-/// other's write.
+/// The order of operations prevents a race with a scheduler that is moving the unit. This machine writes its lease key
+/// and a unit state, and then reads the assignment. The scheduler changes the assignment, and then reads the lease key
+/// and the unit state. So at least one side sees the other's write.
 ///
 /// # Errors
 /// The state cannot be written, or the assignment does not allow the start.
@@ -71,7 +72,7 @@ pub async fn request_start(
     // start.
     check_assignment(client, me, unit, generation, may_start).await?;
     let put = PutOptions {
-        value: serde_json::to_string(&start_marker()).ok(),
+        value: serde_json::to_string(&placeholder_state()).ok(),
         prev_exist: Some(false),
         ..PutOptions::default()
     };
@@ -85,38 +86,39 @@ pub async fn request_start(
 }
 
 /// Returns the placeholder state that [`request_start`] writes if the agent has not published a state for the unit.
-fn start_marker() -> UnitState {
+fn placeholder_state() -> UnitState {
     UnitState { active: "activating".into(), ..report::not_installed_state("") }
 }
 
-/// Periodically deletes the placeholder states ([`start_marker`]) of units that were removed from this machine.
+/// Periodically deletes leftover placeholder states ([`placeholder_state`]) of units that were removed from this machine.
 ///
-/// [`request_start`] can write a placeholder after the agent has deleted the unit's state. While it exists, the
-/// scheduler keeps an `inactive` assignment here and cannot start the unit on another machine.
-pub(super) async fn clean_up_markers(
+/// [`request_start`] can write a placeholder after the agent has deleted the unit's state. The scheduler then assumes
+/// that the unit may still run here, and does not start it on another machine.
+pub(super) async fn clean_up_placeholders(
     client: Client,
     me: MachineId,
     assignments: Mirror,
     files: AgentFiles,
-    id_claim: IdClaim,
+    id_claim: MachineIdClaim,
 ) {
     let is_revoked = |text: &str| {
         serde_json::from_str::<AssignmentRecord>(text)
             .is_ok_and(|it| it.desired == DesiredUnitState::Inactive)
     };
     loop {
-        tokio::time::sleep(MARKER_CLEANUP_INTERVAL).await;
+        tokio::time::sleep(PLACEHOLDER_CLEANUP_INTERVAL).await;
         let revoked = assignments.read(|tree| {
             let revoked = tree.files.iter().filter(|(_, file)| is_revoked(&file.value));
             revoked.filter_map(|(key, _)| model::parse_assignment_key(key)).collect::<Vec<_>>()
         });
         for (_, unit) in revoked.unwrap_or_default() {
-            // The unit file exists from before a start until after the stop.
+            // A missing unit file proves that the unit is not running, because the file is removed only after the unit
+            // has stopped.
             let is_removed =
                 || id_claim.is_valid() && matches!(files.unit_path(&unit).try_exists(), Ok(false));
             if is_removed()
                 && let Err(error) =
-                    delete_marker(&client, &model::unit_state_key(&me, &unit), is_removed).await
+                    delete_placeholder(&client, &model::unit_state_key(&me, &unit), is_removed).await
                 && !error.is_not_found()
             {
                 tracing::debug!(%unit, %error, "cannot delete the state of a removed unit; retrying");
@@ -125,11 +127,15 @@ pub(super) async fn clean_up_markers(
     }
 }
 
-async fn delete_marker(client: &Client, key: &str, is_removed: impl Fn() -> bool) -> Result<(), ClientError> {
+async fn delete_placeholder(
+    client: &Client,
+    key: &str,
+    is_removed: impl Fn() -> bool,
+) -> Result<(), ClientError> {
     let node = client.get(key, &GetOptions::linearizable()).await?.node;
     let state = node.value.and_then(|text| serde_json::from_str::<UnitState>(&text).ok());
     // The unit may have been installed again during the read.
-    if state == Some(start_marker()) && is_removed() {
+    if state == Some(placeholder_state()) && is_removed() {
         let if_unchanged =
             DeleteOptions { prev_index: Some(node.modified_index), ..DeleteOptions::default() };
         client.delete(key, &if_unchanged).await?;

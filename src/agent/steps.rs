@@ -17,9 +17,9 @@ use crate::model::unit::UnitJobType;
 /// manually afterwards stays stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitRequest {
-    /// The placement's generation.
+    /// Generation number of the unit's placement. It increases each time the scheduler places the unit.
     pub generation: u64,
-    /// The generation of the unit's record.
+    /// Generation number of the unit's record. It increases with each user request, such as a start or a restart.
     pub request: u64,
     /// Whether the unit should run.
     pub launched: bool,
@@ -67,8 +67,8 @@ pub struct ObservedUnit {
     pub recovery: Option<RecoveryAction>,
 }
 
-/// Action that the agent takes for a unit that has lost its heartbeat. The scheduler asks for it by raising the
-/// placement generation while the request stays the same.
+/// Action that the agent takes for a unit that has lost its heartbeat. The scheduler triggers the action by placing the
+/// unit again without a new user request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
     Restart,
@@ -106,7 +106,8 @@ pub enum UnitStep {
     },
     Stop {
         unit: UnitName,
-        /// The request that the stop completes; `None` if the stop only prepares another step.
+        /// The user request that this stop fulfils. It is `None` if the unit is stopped only to prepare another step,
+        /// such as replacing its file.
         request: Option<UnitRequest>,
     },
     RunRecoveryProgram {
@@ -147,17 +148,18 @@ pub fn plan_steps(
                 } else if actual.file_hash.as_ref() == Some(hash)
                     && actual.generation == Some(request.generation)
                 {
-                    jobs.extend(request_step(unit, request, running, actual.completed));
+                    jobs.extend(step_for_request(unit, request, running, actual.completed));
                 } else if actual.file_hash.as_ref().is_some_and(|file| file != hash) && running {
                     // Stop the unit before replacing its file.
                     jobs.push(UnitStep::Stop { unit, request: None });
                 } else if texts.contains(hash) {
                     let (hash, generation, stop_within) = (hash.clone(), request.generation, *stop_within);
                     files.push(UnitStep::Write { unit: unit.clone(), hash, generation, stop_within });
-                    // Without a reload, systemd does not look up a trigger's target again.
+                    // Timers, paths, sockets and automounts always need a daemon-reload. Otherwise systemd does not look
+                    // up the unit that they activate again.
                     reload |=
                         actual.loaded || matches!(unit.suffix(), "automount" | "path" | "socket" | "timer");
-                    jobs.extend(request_step(unit, request, running, actual.completed));
+                    jobs.extend(step_for_request(unit, request, running, actual.completed));
                 } else {
                     files.push(UnitStep::Fetch { unit, hash: hash.clone() });
                 }
@@ -192,7 +194,7 @@ pub fn plan_steps(
     files
 }
 
-/// Returns a stop that replaces a running start job, if that start is no longer wanted.
+/// Returns a stop step that cancels the unit's running start job, if the start is no longer wanted.
 fn cancel_start(
     unit: &UnitName,
     assignment: Option<&UnitAssignment>,
@@ -232,7 +234,7 @@ fn recovery_step(
 }
 
 /// Returns the step that fulfils a request, or `None` if the request is already completed.
-fn request_step(
+fn step_for_request(
     unit: UnitName,
     request: &UnitRequest,
     running: bool,
@@ -242,7 +244,8 @@ fn request_step(
     if completed == Some(request) {
         return None;
     }
-    // Restart or reload only if an earlier request was completed here; otherwise adopt the running unit.
+    // Restart or reload a running unit only if this machine has handled an earlier request for it. Otherwise leave the
+    // unit running.
     let needs_job =
         !request.verb.is_start() && completed.is_some_and(|completed| completed.request < request.request);
     Some(match (request.launched, running) {
@@ -261,46 +264,46 @@ mod tests {
         name.parse().unwrap()
     }
 
-    fn ticket(generation: u64, request: u64, launched: bool) -> UnitRequest {
+    fn unit_request(generation: u64, request: u64, launched: bool) -> UnitRequest {
         UnitRequest { generation, request, launched, verb: UnitJobType::Start }
     }
 
     /// Plans the steps for `a.service`, with the unit file `new` already fetched.
-    fn one(desired: Option<UnitAssignment>, actual: ObservedUnit) -> Vec<UnitStep> {
+    fn plan_one(desired: Option<UnitAssignment>, actual: ObservedUnit) -> Vec<UnitStep> {
         let desired = desired.map(|desired| (unit("a.service"), desired)).into_iter().collect();
         let observed = BTreeMap::from([(unit("a.service"), actual)]);
         plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]))
     }
 
     #[test]
-    fn a_unit_whose_heartbeat_is_lost_is_helped_once_it_is_asked_for_anew() {
-        let (old, new) = (ticket(7, 1, true), ticket(8, 1, true));
-        let lost = |remedy, running, completed| ObservedUnit {
-            recovery: Some(remedy),
-            ..has(Some("new"), running, Some(completed))
+    fn heartbeat_recovery_waits_for_a_new_generation() {
+        let (old, new) = (unit_request(7, 1, true), unit_request(8, 1, true));
+        let lost = |action, running, completed| ObservedUnit {
+            recovery: Some(action),
+            ..observed_unit(Some("new"), running, Some(completed))
         };
         let stop = UnitStep::Stop { unit: unit("a.service"), request: None };
         assert_eq!(
-            one(here(old), lost(RecoveryAction::Restart, true, old)),
+            plan_one(assigned_here(old), lost(RecoveryAction::Restart, true, old)),
             [],
             "the engine has yet to decide"
         );
-        assert_eq!(one(here(new), lost(RecoveryAction::Restart, true, old)), [stop]);
+        assert_eq!(plan_one(assigned_here(new), lost(RecoveryAction::Restart, true, old)), [stop]);
         let call = UnitStep::RunRecoveryProgram { unit: unit("a.service"), request: new };
-        assert_eq!(one(here(new), lost(RecoveryAction::RunProgram, true, old)), [call]);
-        let by_hand = ticket(8, 2, true);
+        assert_eq!(plan_one(assigned_here(new), lost(RecoveryAction::RunProgram, true, old)), [call]);
+        let by_hand = unit_request(8, 2, true);
         let note = UnitStep::MarkCompleted { unit: unit("a.service"), request: by_hand };
         assert!(
-            one(here(by_hand), lost(RecoveryAction::RunProgram, true, old)).contains(&note),
-            "somebody else has asked"
+            plan_one(assigned_here(by_hand), lost(RecoveryAction::RunProgram, true, old)).contains(&note),
+            "a new request replaces the recovery"
         );
     }
 
-    fn here(request: UnitRequest) -> Option<UnitAssignment> {
+    fn assigned_here(request: UnitRequest) -> Option<UnitAssignment> {
         Some(UnitAssignment::Assigned { hash: "new".into(), request, stop_within: None })
     }
 
-    fn has(file: Option<&str>, running: bool, completed: Option<UnitRequest>) -> ObservedUnit {
+    fn observed_unit(file: Option<&str>, running: bool, completed: Option<UnitRequest>) -> ObservedUnit {
         let generation = file.map(|_| 7);
         let loaded = file.is_some() || running;
         let file = file.map(str::to_string);
@@ -316,30 +319,37 @@ mod tests {
 
     #[test]
     fn a_new_unit_is_written_then_started() {
-        let t = ticket(7, 1, true);
+        let t = unit_request(7, 1, true);
         let write =
             UnitStep::Write { unit: unit("a.service"), hash: "new".into(), generation: 7, stop_within: None };
         let start = UnitStep::Start { unit: unit("a.service"), request: t };
-        assert_eq!(one(here(t), has(None, false, None)), [write.clone(), start.clone()]);
+        assert_eq!(
+            plan_one(assigned_here(t), observed_unit(None, false, None)),
+            [write.clone(), start.clone()]
+        );
         // systemd has read a file of that name, such as one that the distribution ships.
-        let known = ObservedUnit { loaded: true, ..has(None, false, None) };
-        assert_eq!(one(here(t), known), [write, UnitStep::Reload, start]);
+        let known = ObservedUnit { loaded: true, ..observed_unit(None, false, None) };
+        assert_eq!(plan_one(assigned_here(t), known), [write, UnitStep::Reload, start]);
     }
 
     #[test]
-    fn what_could_not_be_made_known_to_the_end_goes_as_well() {
-        let half = ObservedUnit { is_partial: true, ..has(None, false, None) };
-        assert_eq!(one(None, half.clone()), [UnitStep::Remove { unit: unit("a.service") }]);
-        assert_eq!(one(None, ObservedUnit { is_partial: false, ..half }), []);
+    fn partially_installed_unit_is_removed() {
+        let half = ObservedUnit { is_partial: true, ..observed_unit(None, false, None) };
+        assert_eq!(plan_one(None, half.clone()), [UnitStep::Remove { unit: unit("a.service") }]);
+        assert_eq!(plan_one(None, ObservedUnit { is_partial: false, ..half }), []);
     }
 
     #[test]
     fn one_reload_serves_all_files_and_comes_before_the_first_start() {
         let names = ["a.service", "b.service", "c.service"];
-        let desired =
-            UnitAssignment::Assigned { hash: "new".into(), request: ticket(7, 1, true), stop_within: None };
+        let desired = UnitAssignment::Assigned {
+            hash: "new".into(),
+            request: unit_request(7, 1, true),
+            stop_within: None,
+        };
         let desired = names.iter().map(|name| (unit(name), desired.clone())).collect();
-        let observed = names.iter().map(|name| (unit(name), has(Some("old"), false, None))).collect();
+        let observed =
+            names.iter().map(|name| (unit(name), observed_unit(Some("old"), false, None))).collect();
         let steps = plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
         let reload = steps.iter().position(|step| *step == UnitStep::Reload).unwrap();
         assert!(steps[..reload].iter().all(|step| matches!(step, UnitStep::Write { .. })));
@@ -348,29 +358,29 @@ mod tests {
     }
 
     #[test]
-    fn files_that_systemd_has_not_read_are_read_before_anything_is_started() {
-        let t = ticket(7, 1, true);
-        let unread = ObservedUnit { needs_reload: true, ..has(Some("new"), false, None) };
+    fn pending_reload_precedes_any_start() {
+        let t = unit_request(7, 1, true);
+        let unread = ObservedUnit { needs_reload: true, ..observed_unit(Some("new"), false, None) };
         let start = UnitStep::Start { unit: unit("a.service"), request: t };
-        assert_eq!(one(here(t), unread.clone()), [UnitStep::Reload, start]);
+        assert_eq!(plan_one(assigned_here(t), unread.clone()), [UnitStep::Reload, start]);
         // A removed unit also needs a reload, but not while it awaits a retry.
         let gone = ObservedUnit { needs_reload: true, ..ObservedUnit::default() };
-        assert_eq!(one(None, gone.clone()), [UnitStep::Reload]);
-        assert_eq!(one(None, ObservedUnit { busy: true, ..gone }), []);
+        assert_eq!(plan_one(None, gone.clone()), [UnitStep::Reload]);
+        assert_eq!(plan_one(None, ObservedUnit { busy: true, ..gone }), []);
     }
 
     #[test]
     fn a_service_waits_for_its_socket() {
         let here = || UnitAssignment::Assigned {
             hash: "new".into(),
-            request: ticket(7, 1, true),
+            request: unit_request(7, 1, true),
             stop_within: None,
         };
         let names = ["a.service", "a.socket"];
         let desired = names.iter().map(|name| (unit(name), here())).collect();
-        let start = |name: &str| UnitStep::Start { unit: unit(name), request: ticket(7, 1, true) };
+        let start = |name: &str| UnitStep::Start { unit: unit(name), request: unit_request(7, 1, true) };
         let mut observed: BTreeMap<UnitName, ObservedUnit> =
-            names.iter().map(|name| (unit(name), has(Some("new"), false, None))).collect();
+            names.iter().map(|name| (unit(name), observed_unit(Some("new"), false, None))).collect();
         assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), [start("a.socket")]);
         let socket = observed.get_mut(&unit("a.socket")).unwrap();
         // The socket is being fetched or started.
@@ -379,18 +389,19 @@ mod tests {
         // The socket cannot be started now.
         observed.get_mut(&unit("a.socket")).unwrap().has_job = false;
         assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), [start("a.service")]);
-        *observed.get_mut(&unit("a.socket")).unwrap() = has(Some("new"), true, Some(ticket(7, 1, true)));
+        *observed.get_mut(&unit("a.socket")).unwrap() =
+            observed_unit(Some("new"), true, Some(unit_request(7, 1, true)));
         assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), [start("a.service")]);
     }
 
     #[test]
-    fn a_missing_text_is_fetched_and_holds_up_nobody_else() {
+    fn fetching_a_unit_file_does_not_block_other_units() {
         let desired = BTreeMap::from([
             (
                 unit("a.service"),
                 UnitAssignment::Assigned {
                     hash: "other".into(),
-                    request: ticket(7, 1, true),
+                    request: unit_request(7, 1, true),
                     stop_within: None,
                 },
             ),
@@ -398,79 +409,85 @@ mod tests {
                 unit("b.service"),
                 UnitAssignment::Assigned {
                     hash: "new".into(),
-                    request: ticket(7, 1, true),
+                    request: unit_request(7, 1, true),
                     stop_within: None,
                 },
             ),
         ]);
-        let observed = desired.keys().map(|unit| (unit.clone(), has(None, false, None))).collect();
+        let observed = desired.keys().map(|unit| (unit.clone(), observed_unit(None, false, None))).collect();
         let steps = plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
         assert_eq!(steps[0], UnitStep::Fetch { unit: unit("a.service"), hash: "other".into() });
-        assert_eq!(steps[2], UnitStep::Start { unit: unit("b.service"), request: ticket(7, 1, true) });
+        assert_eq!(steps[2], UnitStep::Start { unit: unit("b.service"), request: unit_request(7, 1, true) });
     }
 
     #[test]
-    fn what_runs_already_is_adopted() {
-        let t = ticket(7, 1, true);
+    fn running_unit_is_adopted() {
+        let t = unit_request(7, 1, true);
         let note = UnitStep::MarkCompleted { unit: unit("a.service"), request: t };
-        assert_eq!(one(here(t), has(Some("new"), true, None)), std::slice::from_ref(&note));
+        assert_eq!(
+            plan_one(assigned_here(t), observed_unit(Some("new"), true, None)),
+            std::slice::from_ref(&note)
+        );
         // The files in /run were lost: they are written again and the unit keeps running.
-        let all = one(here(t), has(None, true, None));
+        let all = plan_one(assigned_here(t), observed_unit(None, true, None));
         assert_eq!(all.last(), Some(&note));
         assert!(!all.iter().any(|step| matches!(step, UnitStep::Stop { .. } | UnitStep::Start { .. })));
     }
 
     #[test]
-    fn what_was_stopped_by_hand_stays_so_until_somebody_asks_again() {
-        let t = ticket(7, 1, true);
-        assert_eq!(one(here(t), has(Some("new"), false, Some(t))), []);
-        let needs_job = ticket(7, 2, true);
+    fn manually_stopped_unit_stays_stopped_until_a_new_request() {
+        let t = unit_request(7, 1, true);
+        assert_eq!(plan_one(assigned_here(t), observed_unit(Some("new"), false, Some(t))), []);
+        let needs_job = unit_request(7, 2, true);
         assert_eq!(
-            one(here(needs_job), has(Some("new"), false, Some(t))),
+            plan_one(assigned_here(needs_job), observed_unit(Some("new"), false, Some(t))),
             [UnitStep::Start { unit: unit("a.service"), request: needs_job }]
         );
     }
 
     #[test]
-    fn a_start_that_nobody_wants_any_more_is_replaced_by_a_stop() {
+    fn obsolete_start_is_replaced_by_a_stop() {
         let starting =
-            |file: &str| ObservedUnit { busy: true, starting: true, ..has(Some(file), true, None) };
+            |file: &str| ObservedUnit { busy: true, starting: true, ..observed_unit(Some(file), true, None) };
         let stop = |ticket| UnitStep::Stop { unit: unit("a.service"), request: ticket };
-        assert_eq!(one(None, starting("new")), [stop(None)]);
-        let halt = ticket(7, 2, false);
-        assert_eq!(one(here(halt), starting("new")), [stop(Some(halt))]);
-        assert_eq!(one(here(ticket(7, 2, true)), starting("old")), [stop(None)]);
-        assert_eq!(one(here(ticket(7, 2, true)), starting("new")), []);
-        assert_eq!(one(Some(UnitAssignment::Unchanged), starting("new")), []);
+        assert_eq!(plan_one(None, starting("new")), [stop(None)]);
+        let halt = unit_request(7, 2, false);
+        assert_eq!(plan_one(assigned_here(halt), starting("new")), [stop(Some(halt))]);
+        assert_eq!(plan_one(assigned_here(unit_request(7, 2, true)), starting("old")), [stop(None)]);
+        assert_eq!(plan_one(assigned_here(unit_request(7, 2, true)), starting("new")), []);
+        assert_eq!(plan_one(Some(UnitAssignment::Unchanged), starting("new")), []);
     }
 
     #[test]
     fn a_restart_is_done_once_and_only_where_the_unit_was_started_before() {
-        let needs_job = UnitRequest { verb: UnitJobType::Restart, ..ticket(7, 2, true) };
+        let needs_job = UnitRequest { verb: UnitJobType::Restart, ..unit_request(7, 2, true) };
         let start = UnitStep::Start { unit: unit("a.service"), request: needs_job };
-        let before = Some(ticket(7, 1, true));
-        assert_eq!(one(here(needs_job), has(Some("new"), true, before)), std::slice::from_ref(&start));
-        assert_eq!(one(here(needs_job), has(Some("new"), false, before)), [start]);
-        assert_eq!(one(here(needs_job), has(Some("new"), true, Some(needs_job))), []);
-        let found = one(here(needs_job), has(Some("new"), true, None));
+        let before = Some(unit_request(7, 1, true));
+        assert_eq!(
+            plan_one(assigned_here(needs_job), observed_unit(Some("new"), true, before)),
+            std::slice::from_ref(&start)
+        );
+        assert_eq!(plan_one(assigned_here(needs_job), observed_unit(Some("new"), false, before)), [start]);
+        assert_eq!(plan_one(assigned_here(needs_job), observed_unit(Some("new"), true, Some(needs_job))), []);
+        let found = plan_one(assigned_here(needs_job), observed_unit(Some("new"), true, None));
         assert_eq!(found, [UnitStep::MarkCompleted { unit: unit("a.service"), request: needs_job }]);
     }
 
     #[test]
-    fn loaded_means_there_but_not_running() {
-        let t = ticket(7, 2, false);
+    fn loaded_state_stops_a_running_unit_once() {
+        let t = unit_request(7, 2, false);
         assert_eq!(
-            one(here(t), has(Some("new"), true, Some(ticket(7, 1, true)))),
+            plan_one(assigned_here(t), observed_unit(Some("new"), true, Some(unit_request(7, 1, true)))),
             [UnitStep::Stop { unit: unit("a.service"), request: Some(t) }]
         );
-        assert_eq!(one(here(t), has(Some("new"), true, Some(t))), []);
+        assert_eq!(plan_one(assigned_here(t), observed_unit(Some("new"), true, Some(t))), []);
     }
 
     #[test]
-    fn a_new_placement_on_the_same_machine_tells_the_new_token_and_leaves_the_unit_running() {
-        let t = ticket(9, 1, true);
+    fn new_generation_is_written_without_a_restart() {
+        let t = unit_request(9, 1, true);
         assert_eq!(
-            one(here(t), has(Some("new"), true, Some(ticket(7, 1, true)))),
+            plan_one(assigned_here(t), observed_unit(Some("new"), true, Some(unit_request(7, 1, true)))),
             [
                 UnitStep::Write {
                     unit: unit("a.service"),
@@ -485,29 +502,39 @@ mod tests {
     }
 
     #[test]
-    fn a_new_text_stops_the_old_processes_before_it_is_written() {
-        let t = ticket(7, 2, true);
+    fn unit_is_stopped_before_its_file_is_replaced() {
+        let t = unit_request(7, 2, true);
         let stop = UnitStep::Stop { unit: unit("a.service"), request: None };
-        assert_eq!(one(here(t), has(Some("old"), true, Some(ticket(7, 1, true)))), [stop]);
-        let after = one(here(t), has(Some("old"), false, Some(ticket(7, 1, true))));
+        assert_eq!(
+            plan_one(assigned_here(t), observed_unit(Some("old"), true, Some(unit_request(7, 1, true)))),
+            [stop]
+        );
+        let after =
+            plan_one(assigned_here(t), observed_unit(Some("old"), false, Some(unit_request(7, 1, true))));
         assert!(matches!(after[..], [UnitStep::Write { .. }, UnitStep::Reload, UnitStep::Start { .. }]));
     }
 
     #[test]
-    fn what_is_not_wanted_is_stopped_and_only_then_removed() {
+    fn unassigned_unit_is_stopped_then_removed() {
         assert_eq!(
-            one(None, has(Some("old"), true, None)),
+            plan_one(None, observed_unit(Some("old"), true, None)),
             [UnitStep::Stop { unit: unit("a.service"), request: None }]
         );
-        assert_eq!(one(None, has(Some("old"), false, None)), [UnitStep::Remove { unit: unit("a.service") }]);
+        assert_eq!(
+            plan_one(None, observed_unit(Some("old"), false, None)),
+            [UnitStep::Remove { unit: unit("a.service") }]
+        );
         // A host unit is left alone.
-        assert_eq!(one(None, has(None, true, None)), []);
+        assert_eq!(plan_one(None, observed_unit(None, true, None)), []);
     }
 
     #[test]
-    fn what_is_uncertain_busy_or_not_asked_about_is_left_alone() {
-        assert_eq!(one(Some(UnitAssignment::Unchanged), has(Some("old"), true, None)), []);
-        assert_eq!(one(None, ObservedUnit { busy: true, ..has(Some("old"), true, None) }), []);
-        assert_eq!(one(None, ObservedUnit { is_running: None, ..has(Some("old"), true, None) }), []);
+    fn unchanged_busy_or_unknown_units_get_no_steps() {
+        assert_eq!(plan_one(Some(UnitAssignment::Unchanged), observed_unit(Some("old"), true, None)), []);
+        assert_eq!(plan_one(None, ObservedUnit { busy: true, ..observed_unit(Some("old"), true, None) }), []);
+        assert_eq!(
+            plan_one(None, ObservedUnit { is_running: None, ..observed_unit(Some("old"), true, None) }),
+            []
+        );
     }
 }

@@ -19,37 +19,38 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An invocation of a unit whose lease guard has ended.
+/// One systemd invocation of an `OnPartition=stop` unit that must end, because the service that holds this machine's
+/// lease has exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct UnguardedRun {
+struct InvocationToStop {
     invocation: String,
     group: String,
     /// Time at which the processes are killed, on systemd's monotonic clock.
     deadline_us: u64,
 }
 
-impl UnguardedRun {
+impl InvocationToStop {
     fn time_left(&self) -> Duration {
         Duration::from_micros(self.deadline_us.saturating_sub(systemctl::monotonic_us()))
     }
 }
 
-/// Kills the units that still run when their stop timeout has passed since the lease guard ended. Returns once all
-/// affected units have stopped.
+/// Kills `OnPartition=stop` units that do not stop in time after this machine has lost its lease. Each unit's stop
+/// timeout counts from the exit of the lease guard service. Returns once all affected units have stopped.
 ///
 /// # Errors
 /// The agent's directories cannot be read.
 pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
-    let mut orphans: BTreeMap<UnitName, UnguardedRun> = BTreeMap::new();
+    let mut orphans: BTreeMap<UnitName, InvocationToStop> = BTreeMap::new();
     loop {
         // A slow systemd must not delay a kill.
         let timeout = orphans
             .values()
-            .map(UnguardedRun::time_left)
+            .map(InvocationToStop::time_left)
             .min()
             .unwrap_or(SYSTEMCTL_TIMEOUT)
             .min(SYSTEMCTL_TIMEOUT);
-        let query_succeeded = !timeout.is_zero() && find_unguarded(files, timeout, &mut orphans).await?;
+        let query_succeeded = !timeout.is_zero() && find_units_to_stop(files, timeout, &mut orphans).await?;
         orphans.retain(|unit, orphan| {
             // If the unit was started again, a new lease guard protects it.
             systemctl::invocation_id(unit).is_none_or(|invocation| invocation == orphan.invocation)
@@ -62,16 +63,17 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
             tracing::warn!(%unit, "stop deadline exceeded after the lease guard ended; killing the unit");
             systemctl::kill_cgroup(&orphan.group);
         }
-        let next = orphans.values().map(UnguardedRun::time_left).min().unwrap_or(POLL_INTERVAL);
+        let next = orphans.values().map(InvocationToStop::time_left).min().unwrap_or(POLL_INTERVAL);
         tokio::time::sleep(next.clamp(KILL_INTERVAL, POLL_INTERVAL)).await;
     }
 }
 
-/// Adds the units that have outlived their lease guard to `orphans`. Returns false if systemd does not respond.
-async fn find_unguarded(
+/// Finds the `OnPartition=stop` units that still run although the lease guard service has exited, and adds them to
+/// `orphans`. Returns false if systemd does not respond.
+async fn find_units_to_stop(
     files: &AgentFiles,
     timeout: Duration,
-    orphans: &mut BTreeMap<UnitName, UnguardedRun>,
+    orphans: &mut BTreeMap<UnitName, InvocationToStop>,
 ) -> Result<bool, AgentFileError> {
     let stop_timeouts =
         files.scan_units()?.into_iter().filter_map(|(unit, installed)| Some((unit, installed.stop_within?)));
@@ -79,7 +81,7 @@ async fn find_unguarded(
     let mut units: Vec<UnitName> = stop_timeouts.keys().cloned().collect();
     units.extend(partition::LEASE_GUARD_SERVICE.parse());
     let Some(invocations) = systemctl::show_invocations(&units, timeout).await else { return Ok(false) };
-    for (unit, orphan) in unguarded_runs(&invocations, &stop_timeouts) {
+    for (unit, orphan) in invocations_to_stop(&invocations, &stop_timeouts) {
         // An invocation keeps its deadline, even if another guard has started and ended since.
         if orphans.get(&unit).is_none_or(|known| known.invocation != orphan.invocation) {
             orphans.insert(unit, orphan);
@@ -88,11 +90,12 @@ async fn find_unguarded(
     Ok(true)
 }
 
-/// Returns the invocations that began before the guard last ended. `stop_timeouts` has each unit's stop timeout in seconds.
-fn unguarded_runs(
+/// Returns the unit invocations that started before the lease guard service last exited, and that must therefore end.
+/// `stop_timeouts` has each unit's stop timeout in seconds.
+fn invocations_to_stop(
     invocations: &[UnitInvocation],
     stop_timeouts: &BTreeMap<UnitName, u64>,
-) -> Vec<(UnitName, UnguardedRun)> {
+) -> Vec<(UnitName, InvocationToStop)> {
     let guard = invocations
         .iter()
         .find(|unit| unit.name == partition::LEASE_GUARD_SERVICE)
@@ -103,7 +106,7 @@ fn unguarded_runs(
         let deadline_us = guard.saturating_add(u64::try_from(stop_timeout.as_micros()).unwrap_or(u64::MAX));
         let (invocation, group) = (unit.invocation.clone(), unit.cgroup.clone());
         (unit.began_us < guard && !group.is_empty())
-            .then_some((name, UnguardedRun { invocation, group, deadline_us }))
+            .then_some((name, InvocationToStop { invocation, group, deadline_us }))
     };
     invocations.iter().filter_map(orphan).collect()
 }
@@ -113,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_began_before_the_guards_end_has_to_go_and_that_in_its_time() {
+    fn only_units_started_before_the_guard_ended_get_a_deadline() {
         let unit = |name: &str, began_us: u64, ended_us: u64| UnitInvocation {
             name: name.into(),
             invocation: "1f".into(),
@@ -125,11 +128,11 @@ mod tests {
         let guard = |ended_us: u64| unit(partition::LEASE_GUARD_SERVICE, 1, ended_us);
         let invocations =
             [unit("old.service", 5, 0), unit("new.service", 11, 0), unit("other.service", 5, 0)];
-        let found = unguarded_runs(&[&invocations[..], &[guard(10)]].concat(), &stop_timeouts);
+        let found = invocations_to_stop(&[&invocations[..], &[guard(10)]].concat(), &stop_timeouts);
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!((found[0].0.as_str(), found[0].1.deadline_us), ("old.service", 4_000_010));
         assert_eq!(
-            unguarded_runs(&[&invocations[..], &[guard(0)]].concat(), &stop_timeouts),
+            invocations_to_stop(&[&invocations[..], &[guard(0)]].concat(), &stop_timeouts),
             [],
             "it has never ended"
         );

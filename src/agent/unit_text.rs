@@ -5,8 +5,8 @@ use crate::ids::UnitName;
 use crate::model::unit::UnitRecord;
 use crate::model::{self, replicas, unitfile};
 
-/// Fetches the unit file with `hash` and verifies it against the unit record. Any machine can write assignments, so only
-/// the record, which users write, is trusted.
+/// Fetches the unit file with the given `hash` from the store, and verifies it against the unit's record. The hash in an
+/// assignment cannot be trusted, because any machine can write assignments. Only users can write unit records.
 pub(super) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str) -> Result<String, String> {
     let (text, record) =
         tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));

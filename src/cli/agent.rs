@@ -31,7 +31,7 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     logging::init()?;
     let id = settings.machine_id.clone().map_or_else(facts::machine_id, Ok).map_err(failure_with_causes)?;
     machine_id::require_matching_certificate(&id, &client_settings)?;
-    instance::lock_identity("muster-agent", &id, &client_settings)?;
+    instance::ensure_single_instance("muster-agent", &id, &client_settings)?;
     instance::lock_directory("muster-agent", &settings.run_directory)?;
     let metrics = AgentMetrics::new().map_err(failure_with_causes)?;
     // A failure to start the API is not fatal: the machine's units matter more.
@@ -61,7 +61,7 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
         // Runs in the background, because systemd starts the watchdog unit after the store's unit, which can be slow.
         let (manager, is_enabled) = (systemd.clone(), settings.machine_watchdog);
         let watchdog_setup =
-            tokio::spawn(async move { cluster_watchdog::apply_setting(&manager, is_enabled).await });
+            tokio::spawn(async move { cluster_watchdog::set_watchdog_enabled(&manager, is_enabled).await });
         let _watchdog_setup = AbortOnDropHandle::new(watchdog_setup);
         let renewal = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
         let renewal = tokio::spawn(renewal);

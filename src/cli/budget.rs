@@ -12,7 +12,7 @@ use super::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::model::RecordTime;
-use crate::model::budget::{self, BUDGETS, Budget, BudgetSlot, DisruptionCause, MaxUnavailable};
+use crate::model::budget::{self, BUDGETS_DIR, Budget, BudgetSlot, DisruptionCause, MaxUnavailable};
 use crate::model::options::UnitPatterns;
 use crate::schedule::budget as budget_store;
 
@@ -24,13 +24,13 @@ use crate::schedule::budget as budget_store;
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
     #[command(subcommand)]
-    command: Command,
+    command: BudgetSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum BudgetSubcommand {
     /// Create or update a budget; a unit can also join it with Budget= in [X-Muster]
-    Set(Set),
+    Set(SetBudgetArgs),
     /// List budgets, their unavailable members and the causes
     #[command(visible_alias = "list")]
     Ls,
@@ -44,7 +44,7 @@ enum Command {
 }
 
 #[derive(clap::Args, Debug)]
-struct Set {
+struct SetBudgetArgs {
     /// Budget name: letters, digits, - and _
     name: String,
 
@@ -65,15 +65,15 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     block_on(async {
         match args.command {
-            Command::Set(args) => set_budget(&client, args).await,
-            Command::Ls => list_budgets(&client, context.output).await,
-            Command::Rm { names } => remove_budgets(&client, &names).await,
+            BudgetSubcommand::Set(args) => set_budget(&client, args).await,
+            BudgetSubcommand::Ls => list_budgets(&client, context.output).await,
+            BudgetSubcommand::Rm { names } => remove_budgets(&client, &names).await,
         }
     })
 }
 
-async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
-    let Set { name, units, machines, max_unavailable } = args;
+async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure> {
+    let SetBudgetArgs { name, units, machines, max_unavailable } = args;
     if !budget::is_name(&name) {
         return Err(Failure::usage(format!(
             "invalid budget name \"{name}\": expected letters, digits, - and _"
@@ -122,7 +122,7 @@ async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
             after.holders = before.holders;
         }
         let cluster = budget_store::read_cluster(client).await?;
-        after.known.extend(budget_store::uncounted_machines(&cluster, &after));
+        after.known.extend(budget_store::newly_covered_machines(&cluster, &after));
         let index = found.map(|node| node.modified_index);
         let put = PutOptions {
             value: Some(serde_json::to_string(&after)?),
@@ -149,7 +149,7 @@ async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
 }
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
-    let all = client.read_tree(BUDGETS).await?;
+    let all = client.read_tree(BUDGETS_DIR).await?;
     let cluster = budget_store::read_cluster(client).await?;
     let machines = MachineLookup::load(client, []).await?;
     let (mut rows, mut documents) = (Vec::new(), Vec::new());

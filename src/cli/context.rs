@@ -180,8 +180,8 @@ impl Context {
         self.client_settings_as(|tls| tls)
     }
 
-    /// Adds a hint to a failure's message. For an invalid setting, the hint names the file or variable that set it. For
-    /// an unreachable store, it says if no cluster is configured.
+    /// Adds a hint to a failure's message. If a setting is invalid, the hint names the file or variable that set it. If
+    /// the store is unreachable and no cluster is configured, the hint says so.
     pub fn with_hint(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
             Some(hint) if failure.message.contains(UNAVAILABLE_PREFIX) && !failure.message.contains(hint) => {
@@ -274,7 +274,7 @@ mod tests {
     use crate::client::ClientError;
 
     #[test]
-    fn the_clients_words_are_known() {
+    fn unavailable_prefix_matches_the_client_error() {
         assert!(
             ClientError::Unavailable { attempts: Vec::new() }.to_string().starts_with(UNAVAILABLE_PREFIX)
         );

@@ -13,7 +13,6 @@ pub const EX_USAGE: u8 = 64;
 /// A command's failure: one line for standard error and the exit status.
 #[derive(Debug)]
 pub struct Failure {
-    /// The process's exit status.
     pub code: u8,
     /// Error message with the action to take. If empty, nothing is printed.
     pub message: String,

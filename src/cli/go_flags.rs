@@ -30,8 +30,8 @@ pub(super) struct GoFlag<'a, D> {
     pub value: &'a str,
 }
 
-/// Removes the first flag from `arguments` and returns it. Returns `None` at the end of the flags, and removes a `--`
-/// there. `find` returns the definition of a flag by name, and `is_boolean` tells whether that flag is boolean.
+/// Removes the first flag from `arguments` and returns it. Returns `None` if no flags remain, and then also removes a
+/// leading `--`. `find` looks up a flag's definition by name, and `is_boolean` tells whether the flag is boolean.
 pub(super) fn take_flag<'a, D>(
     arguments: &mut &'a [String],
     find: impl Fn(&'a str) -> Option<D>,

@@ -49,7 +49,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return block_on(check);
     }
     logging::init()?;
-    instance::lock_identity("muster-guard", &machine_id, &store)?;
+    instance::ensure_single_instance("muster-guard", &machine_id, &store)?;
     let boot_id = facts::boot_id().map_err(to_failure)?;
     block_on(async {
         let stop = ShutdownSignals::cancellation_token()?;

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 6] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Cluster", &["init", "join", "leave", "status", "doctor", "token", "cert", "install"]),
     ("Units and machines", &["unit", "machine", "heartbeat", "run", "ssh"]),
     ("Reboots", &["reboot", "budget"]),
@@ -13,7 +13,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 pub(super) fn with_grouped_help(root: Command) -> Command {
     let mut commands = String::new();
-    for (heading, names) in GROUPS {
+    for (heading, names) in COMMAND_GROUPS {
         commands += &format!("{heading}:\n");
         for name in names {
             // clap adds `help` only when it parses the arguments.
@@ -41,7 +41,8 @@ mod tests {
         root.build();
         let mut visible: Vec<_> =
             root.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
-        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut grouped: Vec<_> =
+            COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);

@@ -23,14 +23,14 @@ use crate::config::ClientSettings;
 use crate::enrollment::DAEMON_USER;
 use crate::ids::MachineId;
 
-/// Maximum number of attempts to take the lock or identify its holder. An attempt fails while the holder is between
-/// `bind` and `listen`, or is exiting.
+/// Maximum number of attempts to take the single-instance lock, or to identify the process that holds it. The lock is a
+/// Unix socket, so an attempt can fail while the holder is between `bind` and `listen` or is exiting.
 const MAX_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Ensures that only one instance of `service` runs for this machine ID and cluster. The lock is held until the process
 /// exits.
-pub(super) fn lock_identity(
+pub(super) fn ensure_single_instance(
     service: &str,
     machine: &MachineId,
     settings: &ClientSettings,
@@ -77,8 +77,8 @@ pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Fail
     failure
 }
 
-/// Takes the lock that prevents a second instance of `service`. If another instance holds it, fails with status 1 rather
-/// than 64, so that systemd keeps retrying until a manually started instance has exited.
+/// Takes the lock that prevents a second instance of `service`. If another instance holds the lock, fails with exit
+/// status 1. systemd retries after that status, so the service starts once a manually started instance has exited.
 fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Failure> {
     let to_failure =
         |error| Failure::new(format!("cannot check whether {service} is already running: {error}"));
@@ -102,7 +102,8 @@ fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Fa
             Err(_) => std::thread::sleep(RETRY_DELAY),
         }
     }
-    // Any user can bind an abstract name, and must not be able to block a service that way.
+    // Start without the lock. Any user can bind an abstract socket name, and must not be able to block a service that
+    // way.
     tracing::warn!(
         service,
         socket = name,
@@ -116,7 +117,8 @@ fn socket_name(service: &str, key: &str) -> String {
     format!("muster/{}", digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
-/// Keeps the socket open and its backlog empty, so that later instances can connect and identify this process.
+/// Holds the single-instance lock by keeping its socket open. Keeps accepting connections, because other instances
+/// connect to find out which process holds the lock.
 fn hold_lock_socket(listener: UnixListener) -> io::Result<()> {
     let drain = move || {
         for _ in listener.incoming().filter(Result::is_err) {
@@ -161,7 +163,7 @@ mod tests {
             let endpoints = Some(endpoints.split(',').map(Into::into).collect());
             let settings =
                 ClientSettings::try_from(ClientFragment { endpoints, ..Default::default() }).unwrap();
-            lock_identity(service, &machine.parse().unwrap(), &settings)
+            ensure_single_instance(service, &machine.parse().unwrap(), &settings)
         };
         let service = unique_service();
         take(&service, "m1", "a:1,b:1").unwrap();

@@ -29,7 +29,6 @@ where
     }
 }
 
-/// Maps a log level to a syslog(3) priority.
 fn syslog_priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
@@ -51,9 +50,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<u8>>>);
+    struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Kept {
+    impl Write for CapturedOutput {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -65,15 +64,15 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_all_that_is_known() {
-        let kept = Kept::default();
-        let writer = kept.clone();
+    fn log_line_has_priority_message_and_fields() {
+        let captured = CapturedOutput::default();
+        let writer = captured.clone();
         let lines =
             layer().event_format(JournalLogFormat).with_writer(move || writer.clone()).with_ansi(false);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
             tracing::warn!(from = %"10.0.0.1", reason = "two\nlines", "client refused");
         });
-        let said = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
-        assert_eq!(said, "<4>client refused from=10.0.0.1 reason=\"two\\nlines\"\n");
+        let output = String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
+        assert_eq!(output, "<4>client refused from=10.0.0.1 reason=\"two\\nlines\"\n");
     }
 }

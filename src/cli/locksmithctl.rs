@@ -60,7 +60,7 @@ const COMMANDS: [&str; 7] = ["help", "lock", "reboot", "send-need-reboot", "set-
 const VALUE_FLAGS: [&str; 7] =
     ["endpoint", "etcd-cafile", "etcd-certfile", "etcd-keyfile", "etcd-password", "etcd-username", "group"];
 
-/// Runs this process's command line; the exit status is locksmithctl's.
+/// Entry point of the `locksmithctl` emulation. Returns the same exit statuses as locksmithctl.
 pub(super) fn main() -> ExitCode {
     let argv: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
@@ -251,8 +251,8 @@ async fn dispatch(
     }
 }
 
-/// Acquires the reboot lock and reboots this machine. After the boot, locksmithd or rebootd releases the lock. For
-/// rebootd to do so, this function also writes a reboot record.
+/// Acquires the reboot lock and reboots this machine. Also writes a reboot record, so that `muster rebootd` releases the
+/// lock after the boot, as locksmithd does.
 async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
     let to_failure = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
     if let Some(other) = records.other_group(id).await.map_err(|error| to_failure(&error))? {
@@ -296,7 +296,8 @@ fn target_machine_id(arguments: &[String]) -> Result<MachineId, Failure> {
     text.trim().parse().map_err(|error| Failure::new(format!("Cannot use machine-id: {error}")))
 }
 
-/// Acquires a slot. Like locksmith, reports a full semaphore before checking whether the machine already holds it.
+/// Acquires a slot of the reboot lock. Like locksmith, fails if all slots are taken, even if the machine itself holds
+/// one.
 async fn acquire_slot(lock: &RebootLock, id: &MachineId) -> Result<(), Failure> {
     let to_failure = |reason: &dyn std::fmt::Display| Failure::new(format!("Error locking: {reason}"));
     let semaphore = lock.read().await.map_err(|error| to_failure(&error))?.semaphore;
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_gos() {
+    fn flags_use_go_syntax() {
         let all = words("-endpoint=http://a:1 --endpoint http://b:1,http://c:1 -debug -group g lock -x");
         let (flags, rest) = parse_global_flags(&all).unwrap();
         assert_eq!(flags.all_values("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_read_for_everything_and_for_modules() {
+    fn global_and_per_module_levels_are_parsed() {
         let chosen = parse_levels("warn,muster::raft=trace").unwrap();
         assert!(chosen.would_enable("muster::raft::node", &Level::TRACE));
         assert!(chosen.would_enable("muster::store", &Level::WARN));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_that_cannot_be_read_are_wrong_use() {
+    fn invalid_level_is_a_usage_error() {
         for wrong in ["muster=loud", "a=b=c", "loud", "muster", "junk=,=", "=debug", "info,=", "muster="] {
             let failure = parse_levels(wrong).unwrap_err();
             assert_eq!(failure.code, crate::cli::EX_USAGE);
@@ -183,12 +183,12 @@ mod tests {
     }
 
     #[test]
-    fn openraft_says_less_than_the_rest_unless_all_is_asked_for() {
-        let is_heard =
+    fn openraft_is_less_verbose_except_at_trace() {
+        let is_enabled =
             |level: LevelFilter, of: Level| filter_for_level(level).would_enable("openraft::core", &of);
-        assert!(is_heard(LevelFilter::INFO, Level::ERROR) && !is_heard(LevelFilter::INFO, Level::WARN));
-        assert!(is_heard(LevelFilter::DEBUG, Level::INFO) && !is_heard(LevelFilter::DEBUG, Level::DEBUG));
-        assert!(is_heard(LevelFilter::TRACE, Level::TRACE));
+        assert!(is_enabled(LevelFilter::INFO, Level::ERROR) && !is_enabled(LevelFilter::INFO, Level::WARN));
+        assert!(is_enabled(LevelFilter::DEBUG, Level::INFO) && !is_enabled(LevelFilter::DEBUG, Level::DEBUG));
+        assert!(is_enabled(LevelFilter::TRACE, Level::TRACE));
         assert!(filter_for_level(LevelFilter::INFO).would_enable("muster::agent", &Level::INFO));
     }
 }

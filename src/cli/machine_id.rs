@@ -34,11 +34,11 @@ impl MachineIdChange {
         )
     }
 
-    pub const RECOVERY: &str = "restore the old ID and reboot; or run muster leave (on a clone: muster leave --force, which keeps the \
+    pub const RECOVERY_HINT: &str = "restore the old ID and reboot; or run muster leave (on a clone: muster leave --force, which keeps the \
                                 original in the cluster), then muster join with a new token";
 
     fn to_failure(&self) -> Failure {
-        Failure::usage(format!("{}: {}", self.description(), Self::RECOVERY))
+        Failure::usage(format!("{}: {}", self.description(), Self::RECOVERY_HINT))
     }
 }
 
@@ -47,8 +47,8 @@ pub(super) fn require_unchanged() -> Result<(), Failure> {
     MachineIdChange::detect().map_or(Ok(()), |change| Err(change.to_failure()))
 }
 
-/// Fails if the machine ID has changed to `id`, but the service would authenticate with the certificate issued for the
-/// previous ID.
+/// Fails if a service would run under the machine ID `id` with a certificate that was issued for the machine's previous
+/// ID.
 pub(super) fn require_matching_certificate(id: &MachineId, settings: &ClientSettings) -> Result<(), Failure> {
     let is_enrolled = |path: &std::path::Path| {
         EnrollmentDir::system()

@@ -207,7 +207,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
             dns::run(args, context).map_err(|failure| instance::explain_port_conflict("muster-dns", failure))
         }
         Command::Lock(args) => lock::run(args, context),
-        Command::Elect(args) => lock::elect(args, context),
+        Command::Elect(args) => lock::run_election(args, context),
         Command::Backup(args) => backup::run(args, context),
         Command::Restore(args) => restore::run(args, context),
         Command::Token(args) => token::run(args, context),

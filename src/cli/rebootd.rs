@@ -35,11 +35,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: RebootdFragment = context.section()?;
     fragment.group = args.group.or(fragment.group);
     let settings = RebootdSettings::try_from(fragment)?;
-    let id = this_machine::or_local_id(args.machine)?;
+    let id = this_machine::machine_id_or_local(args.machine)?;
     let client_settings = context.machine_settings()?;
     logging::init()?;
     machine_id::require_matching_certificate(&id, &client_settings)?;
-    instance::lock_identity("muster-rebootd", &id, &client_settings)?;
+    instance::ensure_single_instance("muster-rebootd", &id, &client_settings)?;
     block_on(async {
         let client = Client::new(&client_settings)?;
         tracing::info!(machine = %id, group = %settings.group, "reboot coordinator started");
@@ -101,8 +101,8 @@ async fn run_coordinator(
     }
 }
 
-/// Converts an error from starting the FleetLock server into a failure. A bind error gets status 1, so that systemd
-/// retries until the address exists. A certificate error needs an operator and gets status 64.
+/// Converts a startup error of the FleetLock server into a command failure. A bind error gets exit status 1, so that
+/// systemd retries until the address exists. A certificate error gets status 64, which systemd does not retry.
 fn listen_failure(error: HttpServerError) -> Failure {
     match error {
         HttpServerError::Listen { .. } => Failure::new(error),

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_cannot_have_ssh_do_something_else() {
+    fn host_cannot_inject_ssh_options() {
         for is_allowed in ["10.0.0.1", "fd00::1", "m1", "m1.example.com", "web_1"] {
             assert!(is_host(is_allowed), "{is_allowed}");
         }

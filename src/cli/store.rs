@@ -17,7 +17,8 @@ use crate::enrollment::{self, DAEMON_USER, EnrollmentDir};
 use crate::store::{self, ClientLimits, RuntimeHandles, StoreNodeError};
 use crate::systemd::{notify, watchdog};
 
-/// Limit on threads that notify watchers. They work in bursts, and with more threads the network is the bottleneck.
+/// Maximum number of threads that send events to watchers. More threads would not help, because the network becomes the
+/// bottleneck.
 const MAX_WATCHER_THREADS: usize = 4;
 
 /// Limit on threads that send large responses. More threads would not speed up a single response.
@@ -36,8 +37,9 @@ const HANDSHAKE_THREAD_NICE: i32 = 5;
 /// Exit status of a node that was removed from its cluster and should not be restarted.
 const REMOVED_STATUS: u8 = 3;
 
-/// Exit status of a node whose data directory is not the one that the cluster has on record. An operator must intervene.
-const WRONG_DATA_STATUS: u8 = 4;
+/// Exit status if the node's data directory differs from the data directory that the cluster has recorded for this
+/// member. An operator must intervene.
+const WRONG_DATA_DIR_STATUS: u8 = 4;
 
 /// Run a node of the replicated store, which serves the etcd v2 HTTP API.
 ///
@@ -60,7 +62,7 @@ pub struct Args {
 
 /// Returns the TLS settings for the request to join a cluster. Uses the node's peer certificate instead of the client
 /// certificate if the client key is unreadable, for example because root owns it.
-fn join_tls(member: ClientTls, client: ClientTls) -> ClientTls {
+fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
     let is_key_readable = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
     if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }
 }
@@ -72,7 +74,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
     let mut settings = StoreSettings::try_from(fragment)?;
     if context.has_client_tls()? {
-        settings.join_tls = join_tls(settings.join_tls, context.client_settings()?.tls);
+        settings.join_tls = tls_settings_for_join(settings.join_tls, context.client_settings()?.tls);
     }
     // Send credentials only to a cluster that the operator named, never to one found by discovery.
     if settings.join.is_some() && settings.join_credentials.is_none() {
@@ -169,7 +171,7 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
         };
         store::run(settings, limits, &threads, stop, notify_systemd).await.map_err(|error| match error {
             StoreNodeError::Removed { .. } => Failure::with_code(REMOVED_STATUS, error),
-            error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_STATUS, error),
+            error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_DIR_STATUS, error),
             error => Failure::new(error),
         })
     });

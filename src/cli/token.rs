@@ -14,7 +14,7 @@ use crate::clock::wall_time;
 use crate::enrollment::{EnrollmentDir, EnrollmentFile};
 use crate::model::RecordTime;
 use crate::model::token::{
-    self as records, JoinRole, JoinToken, MAX_TOKEN_USES, TOKEN_RETENTION_SECONDS, TOKENS,
+    self as records, JoinRole, JoinToken, MAX_TOKEN_USES, TOKEN_RETENTION_SECONDS, TOKENS_DIR,
 };
 use crate::trust::fingerprint::Fingerprint;
 use crate::trust::token::{JoinSecret, MAX_TOKEN_ADDRESSES, ParsedJoinToken, TokenAddress};
@@ -27,15 +27,15 @@ const ID_PREFIX_LEN: usize = 8;
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
     #[command(subcommand)]
-    command: Command,
+    command: TokenSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum TokenSubcommand {
     /// Create a token and print the command that joins a machine with it
     ///
     /// The token is a secret. By default it admits one machine within one hour. The cluster stores only its hash.
-    Create(Create),
+    Create(CreateTokenArgs),
     /// List the join tokens
     Ls,
     /// Revoke a token, so that no more machines can join with it
@@ -46,7 +46,7 @@ enum Command {
 }
 
 #[derive(clap::Args, Debug)]
-struct Create {
+struct CreateTokenArgs {
     /// Number of machines that may join, or `any`
     #[arg(long, value_name = "NUMBER", default_value = "1", value_parser = parse_machine_limit)]
     machines: MachineLimit,
@@ -96,7 +96,7 @@ fn parse_lifetime(text: &str) -> Result<TokenLifetime, String> {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     match args.command {
-        Command::Create(create) => {
+        TokenSubcommand::Create(create) => {
             let role = match (create.store, create.no_store) {
                 (true, _) => JoinRole::Store,
                 (_, true) => JoinRole::Helper,
@@ -114,8 +114,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Command::Ls => block_on(list_tokens(&client, context.output)),
-        Command::Revoke { token } => block_on(revoke_token(&client, &token)),
+        TokenSubcommand::Ls => block_on(list_tokens(&client, context.output)),
+        TokenSubcommand::Revoke { token } => block_on(revoke_token(&client, &token)),
     }
 }
 
@@ -268,9 +268,12 @@ async fn revoke_record(client: &Client, key: &str) -> Result<(), Failure> {
 
 /// Returns all tokens with their IDs. Skips unparsable records.
 async fn load_tokens(client: &Client) -> Result<Vec<(String, JoinToken)>, Failure> {
-    let files = read_tree(client, TOKENS).await?.files;
+    let files = read_tree(client, TOKENS_DIR).await?.files;
     let read = |key: &String, value: &str| {
-        Some((key.strip_prefix(TOKENS)?.strip_prefix('/')?.to_string(), serde_json::from_str(value).ok()?))
+        Some((
+            key.strip_prefix(TOKENS_DIR)?.strip_prefix('/')?.to_string(),
+            serde_json::from_str(value).ok()?,
+        ))
     };
     Ok(files.iter().filter_map(|(key, file)| read(key, &file.value)).collect())
 }
@@ -280,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_times_are_read_as_people_write_them() {
+    fn machine_limit_and_lifetime_are_parsed() {
         assert_eq!(parse_machine_limit("3").unwrap().0, Some(3));
         assert_eq!(parse_machine_limit("any").unwrap().0, None);
         assert_eq!(parse_lifetime("90m").unwrap().0, Some(Duration::from_secs(5400)));
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_with_tls_stand_in_a_token() {
+    fn token_addresses_must_use_https() {
         assert_eq!(parse_token_address("https://[fd00::1]:2379").unwrap().to_string(), "[fd00::1]:2379");
         assert!(
             parse_token_address("http://10.0.0.1:2379").is_none()

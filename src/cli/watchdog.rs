@@ -25,9 +25,9 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let client_settings = context.machine_settings()?;
     let client = Client::new(&client_settings)?;
     logging::init()?;
-    instance::lock_identity(
+    instance::ensure_single_instance(
         "muster-watchdog",
-        &this_machine::or_local_id(settings.machine_id.clone())?,
+        &this_machine::machine_id_or_local(settings.machine_id.clone())?,
         &client_settings,
     )?;
     block_on(async {

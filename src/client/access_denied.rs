@@ -25,7 +25,8 @@ pub(super) fn requesting_user(settings: &ClientSettings, tls: &trust::TlsClient)
     by_name.or_else(by_certificate).map(Into::into)
 }
 
-/// Converts a TLS setup error, with a dedicated variant for a non-root user that cannot read the TLS files.
+/// Converts a TLS setup error to a client error. If a non-root user lacks permission to read the TLS files, the result
+/// is `CredentialsUnreadable`.
 pub(super) fn tls_setup_error(error: trust::TrustError) -> ClientError {
     match error {
         trust::TrustError::Read { path, cause }

@@ -11,7 +11,7 @@ const KEY_EXISTS: u32 = 105;
 /// The requested watch index is older than the event history.
 pub(super) const EVENT_INDEX_CLEARED: u32 = 401;
 /// An election is in progress, so the write was not proposed.
-const DURING_ELECTION: u32 = 301;
+const LEADER_ELECTION_ERROR_CODE: u32 = 301;
 
 /// Error body of the etcd v2 API.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -31,7 +31,7 @@ pub struct EtcdError {
 impl EtcdError {
     /// Returns whether this error guarantees that the write was not applied.
     pub(super) fn is_not_applied(&self) -> bool {
-        self.code == DURING_ELECTION || self.cause.ends_with("no leader")
+        self.code == LEADER_ELECTION_ERROR_CODE || self.cause.ends_with("no leader")
     }
 }
 
@@ -82,7 +82,7 @@ pub enum ClientError {
     /// Authentication failed, or the user lacks permission.
     #[error("{text}")]
     AccessDenied {
-        /// Names the user, the operation and a fix.
+        /// Error message that names the user and the denied operation, and suggests a fix.
         text: Box<str>,
         /// The server's error: `Api` for keys, `Http` for other routes.
         refusal: Box<ClientError>,

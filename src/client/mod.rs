@@ -66,9 +66,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A connection is closed when data or probes stay unacknowledged for this long.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval of TCP keep-alive probes on watch connections. This interval and the timeout below are shorter than for
-/// other requests, so that a watch quickly leaves a partitioned node and does not miss key expirations that other
-/// clients already see. Short limits are safe because watch requests are small.
+/// Interval of TCP keep-alive probes on watch connections.
+///
+/// Watches use a shorter interval and timeout than other requests, so that they fail over quickly if their node becomes
+/// unreachable. Otherwise they would see key expirations later than other clients. The short limits are safe because
+/// watch requests are small.
 const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const WATCH_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of redirects to follow. Servers older than etcd 2.0 redirect requests to their leader.
@@ -80,7 +82,7 @@ pub struct Client {
     http: reqwest::Client,
     /// Connection pool for the long polls of watches.
     watch_http: reqwest::Client,
-    pool_factory: PoolFactory,
+    pool_factory: ConnectionPoolFactory,
     endpoints: Arc<Endpoints>,
     /// Total timeout of a request across all endpoints.
     timeout: Duration,
@@ -92,15 +94,18 @@ pub struct Client {
     denials: Arc<LogThrottle<String>>,
     /// Set once the store is known to lack the batch API.
     batch_unsupported: Arc<AtomicBool>,
-    /// Idle time after which a watch replaces its long poll. A random margin lets the server end the poll first.
+    /// Idle time after which a watch replaces its long poll with a new one. The client adds a random delay to this time,
+    /// so that the server can end the poll first.
     poll_renewal_interval: Duration,
 }
 
 /// Creates a connection pool with the given TCP keep-alive interval and user timeout.
 #[derive(Clone)]
-struct PoolFactory(Arc<dyn Fn(Duration, Duration) -> Result<reqwest::Client, ClientError> + Send + Sync>);
+struct ConnectionPoolFactory(
+    Arc<dyn Fn(Duration, Duration) -> Result<reqwest::Client, ClientError> + Send + Sync>,
+);
 
-impl std::fmt::Debug for PoolFactory {
+impl std::fmt::Debug for ConnectionPoolFactory {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("PoolFactory")
     }
@@ -149,7 +154,7 @@ impl Client {
             http,
             watch_http,
             endpoints,
-            pool_factory: PoolFactory(Arc::new(build_http)),
+            pool_factory: ConnectionPoolFactory(Arc::new(build_http)),
             user_name,
             denials: Arc::default(),
             batch_unsupported: Arc::default(),
@@ -191,7 +196,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Api`] with code 100 if the key is missing.
     pub async fn get(&self, key: &str, options: &GetOptions) -> Result<KeyResponse, ClientError> {
-        self.send_key_request(EndpointRequest::for_key(Method::GET, key, options.query(), None), true).await
+        self.send_key_request(EndpointRequest::for_key(Method::GET, key, options.query_string(), None), true)
+            .await
     }
 
     /// Writes a key if the conditions in `options` hold.
@@ -201,7 +207,8 @@ impl Client {
     /// exists). [`ClientError::UnknownOutcome`] if the response is lost, except for an idempotent refresh, which is
     /// retried.
     pub async fn put(&self, key: &str, options: &PutOptions) -> Result<KeyResponse, ClientError> {
-        let request = EndpointRequest::for_key(Method::PUT, key, options.query(), Some(options.form_body()));
+        let request =
+            EndpointRequest::for_key(Method::PUT, key, options.query_string(), Some(options.form_body()));
         self.send_key_request(request, options.is_idempotent()).await
     }
 
@@ -220,12 +227,17 @@ impl Client {
     /// # Errors
     /// As [`Client::put`]; 108 when a directory is not empty.
     pub async fn delete(&self, key: &str, options: &DeleteOptions) -> Result<KeyResponse, ClientError> {
-        self.send_key_request(EndpointRequest::for_key(Method::DELETE, key, options.query(), None), false)
-            .await
+        self.send_key_request(
+            EndpointRequest::for_key(Method::DELETE, key, options.query_string(), None),
+            false,
+        )
+        .await
     }
 
-    /// Watches a key, or its whole subtree with `recursive`. Reports the events after index `after`, or, if `None`,
-    /// those after the first call of [`KeyWatch::next`]. Pass the `index` of a [`KeyResponse`] to resume from a read.
+    /// Creates a watch on `key`, including its descendants if `recursive` is set.
+    ///
+    /// The watch reports the events after store index `after`. To continue from a read, pass the `index` of its
+    /// [`KeyResponse`]. If `after` is `None`, the watch starts at the first call of [`KeyWatch::next`].
     pub fn watch(&self, key: &str, recursive: bool, after: Option<u64>) -> KeyWatch {
         KeyWatch::new(self.clone(), key, recursive, after)
     }

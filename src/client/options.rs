@@ -17,7 +17,7 @@ impl GetOptions {
         Self { quorum: Some(true), ..Self::default() }
     }
 
-    pub(super) fn query(&self) -> String {
+    pub(super) fn query_string(&self) -> String {
         let mut query = Serializer::new(String::new());
         match self.quorum {
             // Like etcd's client, send all three parameters together.
@@ -44,8 +44,8 @@ pub struct PutOptions {
     pub ttl: Option<u64>,
     /// Makes a directory instead of a file.
     pub dir: bool,
-    /// Resets only the TTL: the value is kept and watchers are not notified. Requires `ttl`, and `prev_exist:
-    /// Some(true)` for a directory.
+    /// Whether to reset only the TTL, which keeps the value and does not notify watchers. `ttl` must be set. To refresh
+    /// a directory, `prev_exist` must also be `Some(true)`.
     pub refresh: bool,
     /// Requires that the key exists (`true`) or does not exist (`false`).
     pub prev_exist: Option<bool>,
@@ -56,7 +56,7 @@ pub struct PutOptions {
 }
 
 impl PutOptions {
-    pub(super) fn query(&self) -> String {
+    pub(super) fn query_string(&self) -> String {
         let mut query = Serializer::new(String::new());
         append_flag(&mut query, "dir", self.dir);
         append_optional(&mut query, "prevExist", self.prev_exist);
@@ -73,8 +73,9 @@ impl PutOptions {
         encode_form(value, self.ttl)
     }
 
-    /// Returns whether the write is safe to repeat despite concurrent writers. That is true only for a TTL refresh
-    /// without a `prev_index` condition; the first attempt would change the index.
+    /// Returns whether the write can safely be sent twice, even if other clients write the same key. Only TTL refreshes
+    /// qualify. A refresh with a `prev_index` condition is excluded, because the first attempt changes the index and the
+    /// second would fail.
     pub(super) fn is_idempotent(&self) -> bool {
         self.refresh && self.prev_exist != Some(false) && self.prev_index.is_none()
     }
@@ -94,7 +95,7 @@ pub struct DeleteOptions {
 }
 
 impl DeleteOptions {
-    pub(super) fn query(&self) -> String {
+    pub(super) fn query_string(&self) -> String {
         let mut query = Serializer::new(String::new());
         append_flag(&mut query, "dir", self.dir);
         append_optional(&mut query, "prevIndex", self.prev_index);
@@ -104,7 +105,6 @@ impl DeleteOptions {
     }
 }
 
-/// The form body of a write.
 pub(super) fn encode_form(value: Option<&str>, ttl: Option<u64>) -> String {
     let mut form = Serializer::new(String::new());
     append_optional(&mut form, "ttl", ttl);
@@ -138,21 +138,24 @@ mod tests {
             prev_exist: Some(true),
             ..PutOptions::default()
         };
-        assert_eq!(options.query(), "prevExist=true&prevIndex=7&prevValue=x+y");
+        assert_eq!(options.query_string(), "prevExist=true&prevIndex=7&prevValue=x+y");
         assert_eq!(options.form_body(), "ttl=5&value=a+b%26c%3Dd%C3%A4");
     }
 
     #[test]
     fn directories_and_refreshes_send_no_value_but_files_always_do() {
         let dir = PutOptions { dir: true, prev_exist: Some(false), ..PutOptions::default() };
-        assert_eq!((dir.query().as_str(), dir.form_body().as_str()), ("dir=true&prevExist=false", ""));
+        assert_eq!((dir.query_string().as_str(), dir.form_body().as_str()), ("dir=true&prevExist=false", ""));
         let refresh = PutOptions { refresh: true, ttl: Some(9), ..PutOptions::default() };
-        assert_eq!((refresh.query().as_str(), refresh.form_body().as_str()), ("refresh=true", "ttl=9"));
+        assert_eq!(
+            (refresh.query_string().as_str(), refresh.form_body().as_str()),
+            ("refresh=true", "ttl=9")
+        );
         assert_eq!(PutOptions::default().form_body(), "value=");
     }
 
     #[test]
-    fn only_refreshes_that_are_not_tied_to_an_index_may_be_repeated() {
+    fn only_refreshes_without_index_or_create_condition_are_idempotent() {
         let refresh = PutOptions { refresh: true, ttl: Some(9), ..PutOptions::default() };
         assert!(refresh.is_idempotent());
         assert!(PutOptions { prev_exist: Some(true), ..refresh.clone() }.is_idempotent());
@@ -164,9 +167,9 @@ mod tests {
 
     #[test]
     fn quorum_is_sent_only_when_it_was_asked_for() {
-        assert_eq!(GetOptions::default().query(), "");
-        assert_eq!(GetOptions::linearizable().query(), "quorum=true&recursive=false&sorted=false");
+        assert_eq!(GetOptions::default().query_string(), "");
+        assert_eq!(GetOptions::linearizable().query_string(), "quorum=true&recursive=false&sorted=false");
         let all = GetOptions { recursive: true, sorted: true, quorum: Some(false) };
-        assert_eq!(all.query(), "quorum=false&recursive=true&sorted=true");
+        assert_eq!(all.query_string(), "quorum=false&recursive=true&sorted=true");
     }
 }

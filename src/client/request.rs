@@ -62,7 +62,6 @@ impl EndpointRequest {
         builder.send().await.map_err(RequestFailure::from_http)
     }
 
-    /// Logs the request as a curl command.
     fn log_as_curl(&self, url: &Url) {
         let body = self.form.as_ref().or(self.with_json.as_ref()).filter(|body| !body.is_empty());
         // The body of a user request may contain a password.
@@ -218,7 +217,7 @@ impl HttpReply {
         }
     }
 
-    /// Builds a `Malformed` error from the description `description` and an excerpt of the body.
+    /// Builds a `Malformed` error from `description` and an excerpt of the response body.
     pub fn malformed_error(&self, endpoint: &Url, description: &str) -> ClientError {
         let problem = format!("{description}: {}", self.body_excerpt());
         ClientError::Malformed {
@@ -323,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_become_paths_with_every_odd_byte_escaped() {
+    fn key_path_is_percent_encoded() {
         assert_eq!(key_path("/a/b"), "/a/b");
         assert_eq!(key_path("a/b/"), "/a/b/");
         assert_eq!(key_path("/"), "/");
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn dots_are_resolved_as_in_file_names() {
+    fn dot_segments_are_resolved() {
         assert_eq!(key_path("/a/./b/../c"), "/a/c");
         assert_eq!(key_path("/../../x"), "/x");
     }
@@ -353,25 +352,25 @@ mod tests {
     }
 
     #[test]
-    fn refusals_keep_the_servers_words() {
+    fn etcd_error_keeps_the_server_message() {
         let body = r#"{"errorCode":100,"message":"Key not found","cause":"/x","index":7}"#;
-        let error = reply(404, body).parse::<serde_json::Value>(&endpoint()).expect_err("a refusal");
+        let error = reply(404, body).parse::<serde_json::Value>(&endpoint()).expect_err("an error response");
         assert!(error.is_not_found());
         assert_eq!(error.to_string(), "100: Key not found (/x) [7]");
     }
 
     #[test]
-    fn cleared_history_is_told_apart_and_an_absent_cause_is_empty() {
+    fn error_401_parses_as_history_cleared() {
         let body =
             r#"{"errorCode":401,"message":"The event in requested index is outdated and cleared","index":7}"#;
-        let error = reply(400, body).parse::<serde_json::Value>(&endpoint()).expect_err("a refusal");
+        let error = reply(400, body).parse::<serde_json::Value>(&endpoint()).expect_err("an error response");
         assert!(
             matches!(&error, ClientError::HistoryCleared { refusal } if refusal.cause.is_empty() && refusal.index == 7)
         );
     }
 
     #[test]
-    fn pages_of_other_servers_are_named_as_such() {
+    fn non_etcd_response_is_reported() {
         let error =
             reply(404, "<html>\n no  such page").parse::<serde_json::Value>(&endpoint()).expect_err("a page");
         assert_eq!(
@@ -381,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_a_leader_has_not_begun_a_write_but_one_that_timed_out_may_have() {
+    fn timeout_counts_as_sent_but_no_leader_does_not() {
         let timed_out = r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: request timed out","index":0}"#;
         assert!(reply(500, timed_out).to_failure().sent);
         let no_leader =

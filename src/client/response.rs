@@ -50,7 +50,8 @@ pub struct WatchEvent {
     pub node: KeyNode,
     #[serde(default)]
     pub prev_node: Option<KeyNode>,
-    /// Store index at which the server accepted the watch (`X-Etcd-Index`); 0 if the event does not come from a watch.
+    /// Store index at the time when the server accepted the watch request (`X-Etcd-Index`). It is 0 for an event that
+    /// did not come from a watch.
     #[serde(skip)]
     pub index: u64,
 }
@@ -96,11 +97,11 @@ pub struct MemberStatus {
     /// Highest version that the member supported at its last start; `None` if it has never started.
     #[serde(default)]
     pub version: Option<String>,
-    /// Result of the latest ping from the node that served this request to the member. `None` if the member is that
-    /// node.
+    /// Whether the responding node could reach this member with its latest ping. It is `None` in the responding node's
+    /// own entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reachability: Option<Reachability>,
-    /// Typical round-trip time from the node that served this request to the member, in milliseconds.
+    /// Typical round-trip time between the responding node and this member, in milliseconds.
     #[serde(default, rename = "roundTripMs", skip_serializing_if = "Option::is_none")]
     pub round_trip_ms: Option<u64>,
 }
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_with_every_member_is_read() {
+    fn event_with_all_fields_is_parsed() {
         let event: WatchEvent = serde_json::from_str(
             r#"{"action":"expire","node":{"key":"/a","modifiedIndex":9,"createdIndex":4},
                 "prevNode":{"key":"/a","value":"v","expiration":"2030-01-01T00:00:00Z","ttl":3,"modifiedIndex":4,"createdIndex":4}}"#,

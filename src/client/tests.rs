@@ -18,12 +18,12 @@ fn client(endpoints: &[&Url], timeout: Duration) -> Client {
 }
 
 /// Returns a URL with no listener.
-async fn dead() -> Url {
+async fn dead_endpoint() -> Url {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
-    Url::parse(&format!("http://{}", listener.local_addr().expect("its address"))).expect("a URL")
+    Url::parse(&format!("http://{}", listener.local_addr().expect("get the local address"))).expect("a URL")
 }
 
-fn got(value: &str) -> ScriptedReply {
+fn get_reply(value: &str) -> ScriptedReply {
     let body = format!(
         r#"{{"action":"get","node":{{"key":"/k","value":"{value}","modifiedIndex":3,"createdIndex":3}}}}"#
     );
@@ -42,124 +42,127 @@ fn no_quorum() -> ScriptedReply {
     ScriptedReply::Answer(500, 0, body.into())
 }
 
-fn refused(status: u16, code: u32) -> ScriptedReply {
+fn error_reply(status: u16, code: u32) -> ScriptedReply {
     ScriptedReply::Answer(status, 9, format!(r#"{{"errorCode":{code},"message":"m","cause":"c","index":9}}"#))
 }
 
-fn put() -> PutOptions {
+fn put_options() -> PutOptions {
     PutOptions { value: Some("v".into()), ..PutOptions::default() }
 }
 
-const LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::test]
-async fn reads_pass_over_dead_endpoints_and_those_without_a_quorum_and_remember_who_answered() {
-    let (isolated, living) =
-        (ScriptedServer::start([no_quorum()]).await, ScriptedServer::start([got("1"), got("2")]).await);
-    let client = client(&[&dead().await, &isolated.url, &living.url], LIMIT);
+async fn reads_fail_over_and_remember_the_working_endpoint() {
+    let (isolated, healthy) = (
+        ScriptedServer::start([no_quorum()]).await,
+        ScriptedServer::start([get_reply("1"), get_reply("2")]).await,
+    );
+    let client = client(&[&dead_endpoint().await, &isolated.url, &healthy.url], REQUEST_TIMEOUT);
     for expected in ["1", "2"] {
-        let response = client.get("/k", &GetOptions::linearizable()).await.expect("the living one answers");
+        let response =
+            client.get("/k", &GetOptions::linearizable()).await.expect("read from the healthy endpoint");
         assert_eq!(response.node.value.as_deref(), Some(expected));
     }
     assert_eq!(isolated.requests(), ["GET /v2/keys/k?quorum=true&recursive=false&sorted=false"]);
-    assert_eq!(living.requests().len(), 2);
+    assert_eq!(healthy.requests().len(), 2);
 }
 
 #[tokio::test]
-async fn a_silent_endpoint_costs_a_read_a_second_and_later_ones_nothing() {
-    let (silent, living) =
-        (ScriptedServer::start([]).await, ScriptedServer::start([got("1"), got("2")]).await);
-    let client = client(&[&silent.url, &living.url], LIMIT);
+async fn unresponsive_endpoint_delays_only_the_first_read() {
+    let (silent, healthy) =
+        (ScriptedServer::start([]).await, ScriptedServer::start([get_reply("1"), get_reply("2")]).await);
+    let client = client(&[&silent.url, &healthy.url], REQUEST_TIMEOUT);
     let started = Instant::now();
-    client.get("/k", &GetOptions::default()).await.expect("the living one answers");
+    client.get("/k", &GetOptions::default()).await.expect("read from the healthy endpoint");
     let first = started.elapsed();
     assert!(first >= Duration::from_millis(900) && first < Duration::from_secs(3), "{first:?}");
-    client.get("/k", &GetOptions::default()).await.expect("the living one answers");
-    assert_eq!((silent.requests().len(), living.requests().len()), (1, 2));
+    client.get("/k", &GetOptions::default()).await.expect("read from the healthy endpoint");
+    assert_eq!((silent.requests().len(), healthy.requests().len()), (1, 2));
 }
 
 #[tokio::test]
-async fn members_that_were_learnt_are_asked_when_those_that_were_given_fail() {
-    let other = ScriptedServer::start([got("1")]).await;
+async fn reads_fail_over_to_learned_endpoints() {
+    let other = ScriptedServer::start([get_reply("1")]).await;
     let url = |url: &Url| url.as_str().trim_end_matches('/').to_string();
     let members = format!(
         r#"{{"members":[{{"id":"1","name":"a","peerURLs":[],"clientURLs":["https://127.0.0.1:1","{}"]}}]}}"#,
         url(&other.url)
     );
     let given = ScriptedServer::start([ScriptedReply::Answer(200, 0, members), ScriptedReply::HangUp]).await;
-    let client = client(&[&given.url], LIMIT);
+    let client = client(&[&given.url], REQUEST_TIMEOUT);
     client.refresh_endpoints().await.expect("members");
     assert_eq!(
         client.endpoints(),
         [given.url.clone(), other.url.clone()],
-        "none without TLS beside one with, nor the reverse"
+        "http and https endpoints are not mixed"
     );
     client.get("/k", &GetOptions::default()).await.expect("the other one answers");
 }
 
 #[tokio::test]
-async fn nobody_answering_is_told_with_every_endpoint_and_its_problem() {
-    let (dead, isolated) = (dead().await, ScriptedServer::start([no_quorum(), no_quorum()]).await);
-    let client = client(&[&dead, &isolated.url], LIMIT);
-    let error = client.get("/k", &GetOptions::default()).await.expect_err("nobody can");
+async fn unavailable_error_lists_each_endpoint_failure() {
+    let (dead, isolated) = (dead_endpoint().await, ScriptedServer::start([no_quorum(), no_quorum()]).await);
+    let client = client(&[&dead, &isolated.url], REQUEST_TIMEOUT);
+    let error = client.get("/k", &GetOptions::default()).await.expect_err("all endpoints fail");
     assert!(error.is_unavailable());
     let text = error.to_string();
     assert!(text.contains("Connection refused") && text.contains("request timed out"), "{text}");
 }
 
 #[tokio::test]
-async fn writes_go_on_when_nothing_was_sent_or_the_server_had_no_leader() {
+async fn writes_fail_over_if_unsent_or_without_leader() {
     let election = ScriptedReply::Answer(
         500,
         0,
         r#"{"errorCode":301,"message":"During Leader Election","index":0}"#.into(),
     );
-    let (leaderless, living) =
-        (ScriptedServer::start([election]).await, ScriptedServer::start([got("v")]).await);
-    let client = client(&[&dead().await, &leaderless.url, &living.url], LIMIT);
-    client.put("/k", &put()).await.expect("the living one takes it");
-    assert_eq!(living.requests(), ["PUT /v2/keys/k value=v"]);
+    let (leaderless, healthy) =
+        (ScriptedServer::start([election]).await, ScriptedServer::start([get_reply("v")]).await);
+    let client = client(&[&dead_endpoint().await, &leaderless.url, &healthy.url], REQUEST_TIMEOUT);
+    client.put("/k", &put_options()).await.expect("write to the healthy endpoint");
+    assert_eq!(healthy.requests(), ["PUT /v2/keys/k value=v"]);
 }
 
 #[tokio::test]
-async fn writes_without_an_answer_are_not_repeated_and_their_outcome_is_called_unknown() {
-    for act in [ScriptedReply::HangUp, ScriptedReply::Silence, no_quorum()] {
-        let (bad, living) =
-            (ScriptedServer::start([act.clone()]).await, ScriptedServer::start([got("v")]).await);
-        let client = client(&[&bad.url, &living.url], Duration::from_millis(500));
-        let error = client.put("/k", &put()).await.expect_err("nobody knows");
-        assert!(matches!(error, ClientError::UnknownOutcome { .. }), "{act:?}: {error}");
-        assert!(living.requests().is_empty(), "{act:?} was repeated");
-        client.put("/k", &put()).await.expect("the next write goes to the other endpoint at once");
+async fn write_with_unknown_outcome_is_not_retried() {
+    for reply in [ScriptedReply::HangUp, ScriptedReply::Silence, no_quorum()] {
+        let (bad, healthy) =
+            (ScriptedServer::start([reply.clone()]).await, ScriptedServer::start([get_reply("v")]).await);
+        let client = client(&[&bad.url, &healthy.url], Duration::from_millis(500));
+        let error = client.put("/k", &put_options()).await.expect_err("the outcome is unknown");
+        assert!(matches!(error, ClientError::UnknownOutcome { .. }), "{reply:?}: {error}");
+        assert!(healthy.requests().is_empty(), "{reply:?} was repeated");
+        client.put("/k", &put_options()).await.expect("the next write goes to the other endpoint at once");
     }
 }
 
 #[tokio::test]
-async fn refreshes_are_repeated_because_twice_is_as_good_as_once() {
-    let (bad, living) =
-        (ScriptedServer::start([ScriptedReply::HangUp]).await, ScriptedServer::start([got("v")]).await);
-    let client = client(&[&bad.url, &living.url], LIMIT);
+async fn idempotent_refresh_is_retried() {
+    let (bad, healthy) =
+        (ScriptedServer::start([ScriptedReply::HangUp]).await, ScriptedServer::start([get_reply("v")]).await);
+    let client = client(&[&bad.url, &healthy.url], REQUEST_TIMEOUT);
     let refresh =
         PutOptions { refresh: true, ttl: Some(10), prev_exist: Some(true), ..PutOptions::default() };
-    client.put("/k", &refresh).await.expect("the living one takes it");
-    assert_eq!(living.requests(), ["PUT /v2/keys/k?prevExist=true&refresh=true ttl=10"]);
+    client.put("/k", &refresh).await.expect("write to the healthy endpoint");
+    assert_eq!(healthy.requests(), ["PUT /v2/keys/k?prevExist=true&refresh=true ttl=10"]);
 }
 
 #[tokio::test]
-async fn a_refusal_is_final() {
+async fn rejected_write_is_not_retried() {
     let (first, second) =
-        (ScriptedServer::start([refused(412, 101)]).await, ScriptedServer::start([got("v")]).await);
-    let client = client(&[&first.url, &second.url], LIMIT);
-    assert!(client.put("/k", &put()).await.expect_err("it said no").is_compare_failed());
+        (ScriptedServer::start([error_reply(412, 101)]).await, ScriptedServer::start([get_reply("v")]).await);
+    let client = client(&[&first.url, &second.url], REQUEST_TIMEOUT);
+    assert!(client.put("/k", &put_options()).await.expect_err("the comparison fails").is_compare_failed());
     assert!(second.requests().is_empty());
 }
 
 #[tokio::test]
 async fn redirects_to_the_leader_are_followed_with_the_body() {
-    let leader = ScriptedServer::start([got("v")]).await;
+    let leader = ScriptedServer::start([get_reply("v")]).await;
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
-    let follower =
-        Url::parse(&format!("http://{}", listener.local_addr().expect("its address"))).expect("a URL");
+    let follower = Url::parse(&format!("http://{}", listener.local_addr().expect("get the local address")))
+        .expect("a URL");
     let target = leader.url.join("/v2/keys/k").expect("a URL");
     let redirect = tokio::spawn(async move {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -168,21 +171,21 @@ async fn redirects_to_the_leader_are_followed_with_the_body() {
         let response = format!("HTTP/1.1 307 x\r\nLocation: {target}\r\nContent-Length: 0\r\n\r\n");
         stream.write_all(response.as_bytes()).await.expect("sent");
     });
-    client(&[&follower], LIMIT).put("/k", &put()).await.expect("the leader takes it");
+    client(&[&follower], REQUEST_TIMEOUT).put("/k", &put_options()).await.expect("the leader takes it");
     redirect.await.expect("the follower was asked");
     assert_eq!(leader.requests(), ["PUT /v2/keys/k value=v"]);
 }
 
 #[tokio::test]
-async fn a_watch_from_now_learns_the_index_first_so_that_a_broken_poll_skips_nothing() {
+async fn watch_without_index_skips_no_event_after_a_reconnect() {
     let server = ScriptedServer::start([
-        refused(404, 100),
+        error_reply(404, 100),
         ScriptedReply::HangUp,
         ScriptedReply::AcceptThenHangUp(9),
         event(12),
     ])
     .await;
-    let mut watch = client(&[&server.url], LIMIT).watch("/k", true, None);
+    let mut watch = client(&[&server.url], REQUEST_TIMEOUT).watch("/k", true, None);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 12);
     let poll = "GET /v2/keys/k?burst=true&idleTimeout=50&recursive=true&wait=true&waitIndex=10";
     assert_eq!(
@@ -193,12 +196,12 @@ async fn a_watch_from_now_learns_the_index_first_so_that_a_broken_poll_skips_not
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_at_another_endpoint_behind_its_last_event() {
+async fn watch_resumes_on_another_endpoint_after_its_last_event() {
     let (first, second) = (
         ScriptedServer::start([event(5), ScriptedReply::HangUp]).await,
         ScriptedServer::start([event(8)]).await,
     );
-    let mut watch = client(&[&first.url, &second.url], LIMIT).watch("/k", false, Some(4));
+    let mut watch = client(&[&first.url, &second.url], REQUEST_TIMEOUT).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 5);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 8);
     assert_eq!(
@@ -209,47 +212,47 @@ async fn a_watch_goes_on_at_another_endpoint_behind_its_last_event() {
 
 #[tokio::test]
 async fn a_waiting_watch_leaves_an_endpoint_that_fails_other_requests() {
-    let cut_off = ScriptedServer::start([ScriptedReply::Accept(4), no_quorum()]).await;
-    let living = ScriptedServer::start([got("v"), event(8)]).await;
-    let client = client(&[&cut_off.url, &living.url], LIMIT);
+    let partitioned = ScriptedServer::start([ScriptedReply::Accept(4), no_quorum()]).await;
+    let healthy = ScriptedServer::start([get_reply("v"), event(8)]).await;
+    let client = client(&[&partitioned.url, &healthy.url], REQUEST_TIMEOUT);
     let mut watch = client.watch("/k", false, Some(4));
     assert!(tokio::time::timeout(Duration::from_millis(200), watch.next()).await.is_err(), "it waits");
-    client.get("/k", &GetOptions::linearizable()).await.expect("the living one answers");
+    client.get("/k", &GetOptions::linearizable()).await.expect("read from the healthy endpoint");
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 8);
 }
 
 #[tokio::test]
-async fn a_silent_poll_is_renewed_further_on_and_the_old_one_is_kept_when_history_is_too_short() {
+async fn idle_poll_is_renewed_unless_history_is_cleared() {
     let server = ScriptedServer::start([
         ScriptedReply::Accept(50),
-        refused(400, 401),
+        error_reply(400, 401),
         ScriptedReply::Accept(90),
         ScriptedReply::AcceptThenHangUp(95),
         event(100),
     ])
     .await;
-    let mut client = client(&[&server.url], LIMIT);
+    let mut client = client(&[&server.url], REQUEST_TIMEOUT);
     client.poll_renewal_interval = Duration::from_millis(200);
     let event = client.watch("/k", false, Some(4)).next().await.expect("an event");
     assert_eq!(event.node.modified_index, 100);
-    let asked: Vec<String> = server
+    let wait_indexes: Vec<String> = server
         .requests()
         .iter()
         .filter_map(|seen| seen.rsplit_once("waitIndex="))
         .map(|(_, n)| n.into())
         .collect();
-    assert_eq!(asked, ["5", "51", "51", "91", "91"]);
+    assert_eq!(wait_indexes, ["5", "51", "51", "91", "91"]);
 }
 
 #[tokio::test]
-async fn a_watch_that_is_refused_says_so_and_one_whose_history_is_gone_too() {
+async fn watch_reports_denied_access_and_cleared_history() {
     let server = ScriptedServer::start([
-        refused(401, 110),
-        refused(400, 401),
+        error_reply(401, 110),
+        error_reply(400, 401),
         ScriptedReply::Answer(200, 1, "<html>".into()),
     ])
     .await;
-    let client = client(&[&server.url], LIMIT);
+    let client = client(&[&server.url], REQUEST_TIMEOUT);
     let mut watch = client.watch("/k", false, Some(4));
     assert!(matches!(watch.next().await, Err(error) if error.is_denied() && error.etcd_error().is_some()));
     assert!(matches!(watch.next().await, Err(ClientError::HistoryCleared { .. })));
@@ -257,12 +260,12 @@ async fn a_watch_that_is_refused_says_so_and_one_whose_history_is_gone_too() {
 }
 
 #[tokio::test]
-async fn a_copy_whose_watch_is_refused_each_time_is_read_anew_less_and_less_often() {
+async fn mirror_backs_off_if_its_watch_keeps_failing() {
     let listed = ScriptedReply::Answer(200, 7, r#"{"action":"get","node":{"key":"/d","dir":true}}"#.into());
-    let script = (0..50).flat_map(|_| [listed.clone(), refused(400, 401)]);
+    let script = (0..50).flat_map(|_| [listed.clone(), error_reply(400, 401)]);
     let server = ScriptedServer::start(script).await;
     let started = Instant::now();
-    let _mirror = crate::client::Mirror::open(&client(&[&server.url], LIMIT), "/d");
+    let _mirror = crate::client::Mirror::open(&client(&[&server.url], REQUEST_TIMEOUT), "/d");
     let watches = || server.requests().iter().filter(|seen| seen.contains("wait=true")).count();
     while watches() < 5 {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -272,22 +275,25 @@ async fn a_copy_whose_watch_is_refused_each_time_is_read_anew_less_and_less_ofte
 }
 
 #[tokio::test]
-async fn a_write_waits_a_second_for_a_connection_and_then_goes_on() {
+async fn write_fails_over_after_the_connect_timeout() {
     // With a full accept backlog, further connections hang as on a dead network.
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
     let listener = socket.listen(1).expect("a listener");
-    let address = listener.local_addr().expect("its address");
+    let address = listener.local_addr().expect("get the local address");
     let mut queued = Vec::new();
     while let Ok(Ok(stream)) =
         tokio::time::timeout(Duration::from_millis(100), tokio::net::TcpStream::connect(address)).await
     {
         queued.push(stream);
     }
-    let hole = Url::parse(&format!("http://{address}")).expect("a URL");
-    let living = ScriptedServer::start([got("v")]).await;
+    let black_hole = Url::parse(&format!("http://{address}")).expect("a URL");
+    let healthy = ScriptedServer::start([get_reply("v")]).await;
     let started = Instant::now();
-    client(&[&hole, &living.url], LIMIT).put("/k", &put()).await.expect("the living one takes it");
+    client(&[&black_hole, &healthy.url], REQUEST_TIMEOUT)
+        .put("/k", &put_options())
+        .await
+        .expect("write to the healthy endpoint");
     let elapsed = started.elapsed();
     assert!(elapsed >= Duration::from_millis(900) && elapsed < Duration::from_secs(3), "{elapsed:?}");
 }

@@ -57,11 +57,12 @@ impl ConfigSection for AgentFragment {
 /// Validated `[agent]` settings.
 #[derive(Clone, Debug)]
 pub struct AgentSettings {
-    /// Time for which a machine counts as present after its last refresh. Whole seconds.
+    /// TTL of the machine's registration in the store, in whole seconds. The machine counts as absent if the agent does
+    /// not refresh the registration in time.
     pub presence_ttl: Duration,
     /// Whether this machine may run the scheduling engine.
     pub engine: bool,
-    /// TTL of the engine's lease. Whole seconds.
+    /// TTL of the lease that makes one agent the cluster's scheduler, in whole seconds.
     pub lease_ttl: Duration,
     /// Delay between two automatic unit moves that even out the load. `None` means that units are rebalanced only on
     /// request.
@@ -72,7 +73,7 @@ pub struct AgentSettings {
     pub heartbeat_units: Vec<UnitName>,
     /// Network listener, in addition to the local Unix socket.
     pub listen: Option<ListenAddress>,
-    /// Whether the machine reboots when it has lost the cluster.
+    /// Whether the machine reboots itself after it loses contact with the cluster.
     pub machine_watchdog: bool,
     /// Hardware watchdog that resets the machine unless it is written to regularly.
     pub watchdog_device: PathBuf,
@@ -80,7 +81,7 @@ pub struct AgentSettings {
     pub hostname: Option<String>,
     /// Overrides `/etc/machine-id`.
     pub machine_id: Option<MachineId>,
-    /// Directory for unit files and agent state that last until the next boot.
+    /// Directory for unit files and agent state. Its contents do not survive a reboot.
     pub run_directory: PathBuf,
     /// Directory in which the agent records the units that run on this machine. The record is used if the machine boots
     /// while the store is unavailable.
@@ -138,8 +139,8 @@ impl TryFrom<AgentFragment> for AgentSettings {
     }
 }
 
-/// Parses `agent.listen`. The API can change units, so any listener other than plain HTTP on loopback must require
-/// client certificates.
+/// Parses `agent.listen`. The listener must either use HTTPS and require client certificates, or use plain HTTP on a
+/// loopback address. Other listeners are rejected because the API can change units.
 fn parse_secure_listener(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_those_of_the_documentation() {
+    fn defaults_match_the_documentation() {
         let settings = settings("").unwrap();
         assert_eq!(settings.presence_ttl, Duration::from_secs(10));
         assert_eq!(settings.lease_ttl, Duration::from_secs(5));
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn units_are_moved_as_often_as_it_says() {
+    fn rebalance_interval_follows_the_move_rate() {
         let pause = |text: &str| settings(text).unwrap().rebalance.map(|pause| pause.as_secs());
         assert_eq!(pause("rebalance = 'gentle'"), Some(10));
         assert_eq!(pause("rebalance = 'gentle'\nrebalance_moves = 2"), Some(30));
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_on_a_network_is_let_in_without_a_certificate() {
+    fn remote_listener_requires_client_certificates() {
         let tls = "\n[tls]\ncert_file = '/c'\nkey_file = '/k'\n";
         let authority = "trusted_ca_file = '/a'\nclient_cert_auth = true\n";
         assert!(settings("listen = '127.0.0.1:49153'").unwrap().listen.is_some());
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_the_store_cannot_hold_are_refused() {
+    fn invalid_values_are_rejected() {
         for bad in [
             "beats = 'a/b'",
             "presence_ttl = '1500ms'",
@@ -238,7 +239,7 @@ mod tests {
             "machine_id = 'a/b'",
             "run_directory = 'x'",
         ] {
-            assert!(settings(bad).is_err(), "{bad} was taken");
+            assert!(settings(bad).is_err(), "{bad} was accepted");
         }
         assert!(settings("metadata = { \"a=b\" = \"c\" }").is_err());
     }

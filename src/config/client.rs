@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_without_a_scheme_and_the_default_speak_tls_where_there_are_certificates() {
+    fn default_scheme_is_https_if_tls_is_configured() {
         let endpoints = |endpoints: Option<&str>, tls: bool, insecure| {
             let fragment = ClientFragment {
                 endpoints: endpoints.map(|url| vec![url.into()]),

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn it_answers_this_machine_alone_unless_told_otherwise() {
+    fn default_listener_is_loopback() {
         let settings = settings("").unwrap();
         assert_eq!(
             (settings.listen, settings.domain.as_str()),

@@ -9,7 +9,7 @@ use serde::forward_to_deserialize_any;
 use super::rebootd::WindowFragment;
 use super::*;
 
-const PAGE: &str = include_str!("../../contrib/doc/settings.md");
+const SETTINGS_REFERENCE: &str = include_str!("../../contrib/doc/settings.md");
 
 /// Deserializer that captures a struct's field names.
 struct Fields<'a>(&'a mut &'static [&'static str]);
@@ -45,8 +45,9 @@ fn fields<T: DeserializeOwned>() -> BTreeSet<String> {
 
 /// Returns the documented keys of `table`, each with its default if that is a literal value.
 fn documented(table: &str) -> BTreeMap<String, Option<String>> {
-    let (_, section) =
-        PAGE.split_once(&format!("\n## {table}\n")).unwrap_or_else(|| panic!("{table} has no section"));
+    let (_, section) = SETTINGS_REFERENCE
+        .split_once(&format!("\n## {table}\n"))
+        .unwrap_or_else(|| panic!("{table} has no section"));
     let section = section.split_once("\n## ").map_or(section, |(section, _)| section);
     let rows = section.lines().filter_map(|line| line.strip_prefix("| `"));
     let row = |row: &str| {
@@ -59,7 +60,7 @@ fn documented(table: &str) -> BTreeMap<String, Option<String>> {
 
 /// Asserts that the documented keys are exactly the fields of `T`, apart from the nested `tables`.
 #[track_caller]
-fn complete<T: DeserializeOwned>(table: &str, tables: &[&str]) {
+fn assert_keys_documented<T: DeserializeOwned>(table: &str, tables: &[&str]) {
     let keys: BTreeSet<String> = documented(table).into_keys().collect();
     let expected: BTreeSet<String> =
         fields::<T>().into_iter().filter(|key| !tables.contains(&key.as_str())).collect();
@@ -71,46 +72,55 @@ fn complete<T: DeserializeOwned>(table: &str, tables: &[&str]) {
 
 /// Asserts that setting a key to its documented default changes nothing.
 #[track_caller]
-fn true_defaults<T: DeserializeOwned + Default, S: std::fmt::Debug>(table: &str, settings: impl Fn(T) -> S) {
-    let usual = format!("{:?}", settings(T::default()));
+fn assert_defaults_match<T: DeserializeOwned + Default, S: std::fmt::Debug>(
+    table: &str,
+    settings: impl Fn(T) -> S,
+) {
+    let defaults = format!("{:?}", settings(T::default()));
     let mut checked = 0;
     for (key, default) in documented(table) {
         let Some(default) = default else { continue };
-        let said = toml::from_str::<T>(&format!("{key} = {default}"))
+        let explicit = toml::from_str::<T>(&format!("{key} = {default}"))
             .or_else(|_| toml::from_str::<T>(&format!("{key} = \"{default}\"")))
             .unwrap_or_else(|error| panic!("{table} {key} = {default}: {error}"));
-        assert_eq!(format!("{:?}", settings(said)), usual, "{table} {key} is not {default} by default");
+        assert_eq!(
+            format!("{:?}", settings(explicit)),
+            defaults,
+            "{table} {key} is not {default} by default"
+        );
         checked += 1;
     }
     assert!(checked > 0, "{table}: no default was looked at");
 }
 
 #[test]
-fn the_page_has_every_key_and_no_other() {
-    complete::<ClientFragment>("[client]", ClientFragment::TABLES);
-    complete::<ClientTlsFragment>("[client.tls]", &[]);
-    complete::<StoreFragment>("[store]", StoreFragment::TABLES);
-    complete::<AuthorityFragment>("[store.authority]", &[]);
-    complete::<ListenerTlsFragment>("[store.tls]", &[]);
-    complete::<AgentFragment>("[agent]", AgentFragment::TABLES);
-    complete::<RebootdFragment>("[rebootd]", RebootdFragment::TABLES);
-    complete::<WindowFragment>("[[rebootd.windows]]", &[]);
-    complete::<HeartbeatFragment>("[heartbeat]", &[]);
-    complete::<DnsFragment>("[dns]", &[]);
+fn reference_lists_exactly_the_existing_keys() {
+    assert_keys_documented::<ClientFragment>("[client]", ClientFragment::TABLES);
+    assert_keys_documented::<ClientTlsFragment>("[client.tls]", &[]);
+    assert_keys_documented::<StoreFragment>("[store]", StoreFragment::TABLES);
+    assert_keys_documented::<AuthorityFragment>("[store.authority]", &[]);
+    assert_keys_documented::<ListenerTlsFragment>("[store.tls]", &[]);
+    assert_keys_documented::<AgentFragment>("[agent]", AgentFragment::TABLES);
+    assert_keys_documented::<RebootdFragment>("[rebootd]", RebootdFragment::TABLES);
+    assert_keys_documented::<WindowFragment>("[[rebootd.windows]]", &[]);
+    assert_keys_documented::<HeartbeatFragment>("[heartbeat]", &[]);
+    assert_keys_documented::<DnsFragment>("[dns]", &[]);
 }
 
 #[test]
-fn the_pages_defaults_are_those_of_the_code() {
-    true_defaults("[client]", |fragment: ClientFragment| ClientSettings::try_from(fragment).unwrap());
-    true_defaults("[store]", |fragment: StoreFragment| StoreSettings::try_from(fragment).unwrap());
-    true_defaults("[store.authority]", |fragment: AuthorityFragment| AuthorityFiles::from(fragment));
-    true_defaults("[agent]", |fragment: AgentFragment| AgentSettings::try_from(fragment).unwrap());
-    true_defaults("[rebootd]", |fragment: RebootdFragment| RebootdSettings::try_from(fragment).unwrap());
-    true_defaults("[heartbeat]", |fragment: HeartbeatFragment| {
+fn documented_defaults_match_the_code() {
+    assert_defaults_match("[client]", |fragment: ClientFragment| ClientSettings::try_from(fragment).unwrap());
+    assert_defaults_match("[store]", |fragment: StoreFragment| StoreSettings::try_from(fragment).unwrap());
+    assert_defaults_match("[store.authority]", |fragment: AuthorityFragment| AuthorityFiles::from(fragment));
+    assert_defaults_match("[agent]", |fragment: AgentFragment| AgentSettings::try_from(fragment).unwrap());
+    assert_defaults_match("[rebootd]", |fragment: RebootdFragment| {
+        RebootdSettings::try_from(fragment).unwrap()
+    });
+    assert_defaults_match("[heartbeat]", |fragment: HeartbeatFragment| {
         HeartbeatSettings::try_from(fragment).unwrap()
     });
-    true_defaults("[dns]", |fragment: DnsFragment| DnsSettings::try_from(fragment).unwrap());
-    true_defaults("[store.tls]", |fragment: ListenerTlsFragment| {
+    assert_defaults_match("[dns]", |fragment: DnsFragment| DnsSettings::try_from(fragment).unwrap());
+    assert_defaults_match("[store.tls]", |fragment: ListenerTlsFragment| {
         // The other TLS settings apply only with a certificate.
         let shown =
             ListenerTlsFragment { cert_file: Some("/c".into()), key_file: Some("/k".into()), ..fragment };
@@ -119,16 +129,16 @@ fn the_pages_defaults_are_those_of_the_code() {
 }
 
 #[test]
-fn the_example_is_taken_as_it_is_and_with_every_line_that_it_offers() {
+fn example_config_is_valid_also_when_uncommented() {
     let example = include_str!("../../packaging/muster.toml");
-    let offered: String = example
+    let uncommented: String = example
         .lines()
         .map(|line| {
             line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line).to_string() + "\n"
         })
         .collect();
-    assert_ne!(offered, example);
-    for text in [example, &offered] {
+    assert_ne!(uncommented, example);
+    for text in [example, &uncommented] {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("muster.toml"), text).unwrap();
         let config = Config::load(&[directory.path().into()], []).unwrap();

@@ -79,7 +79,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigE
         let line = e.span().map_or(1, |span| 1 + text[..span.start.min(text.len())].matches('\n').count());
         let line_text = text.lines().nth(line - 1).unwrap_or_default().trim();
         let message = match line_text.split('=').next().map(str::trim) {
-            // Both the line and the parser's message could reveal the password.
+            // Omit the source line and the parser's message from the error, because both could reveal the password.
             Some("password" | "client.password") => "`password = …`: expected a single quoted string".into(),
             _ if line_text.contains("://") => {
                 format!("`{}`: {}", redact_userinfo(line_text), redact_userinfo(e.message()))

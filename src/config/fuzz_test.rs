@@ -13,7 +13,7 @@ use super::{
 pub fn config(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let merged = if text.starts_with("MUSTER_") || text.starts_with("ETCD_") {
-        of_variables(&text)
+        parse_variables(&text)
     } else {
         files::parse(Path::new("muster.toml"), &text).ok().map(|read| read.tables)
     };
@@ -28,7 +28,7 @@ pub fn config(input: &[u8]) {
     let _ = ClientSettings::try_from(client);
 }
 
-fn of_variables(text: &str) -> Option<Table> {
+fn parse_variables(text: &str) -> Option<Table> {
     let pairs = text.lines().filter_map(|line| line.split_once('='));
     let environment: Vec<_> = pairs.map(|(name, value)| (name.into(), value.into())).collect();
     let mut merged = Table::new();
@@ -41,5 +41,5 @@ fn of_variables(text: &str) -> Option<Table> {
 }
 
 fn section<T: ConfigSection>(config: &Config) -> T {
-    config.section().expect("what was accepted has a meaning")
+    config.section().expect("an accepted section deserializes")
 }

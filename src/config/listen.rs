@@ -10,9 +10,10 @@ use super::{ConfigError, ListenerKind, ListenerTls, ListenerTlsFragment, is_plai
 /// A listen URL and its TLS settings.
 pub type ListenAddress = (Url, Option<ListenerTls>);
 
-/// Parses a `listen` setting; an empty value counts as unset. A value without a scheme means plain HTTP and must be a
-/// loopback address, so that an omission cannot expose the listener. `suggested_port` is the port that the error suggests if the
-/// port is missing.
+/// Parses a `listen` setting. Returns `None` if the value is missing or empty.
+///
+/// A value without a scheme selects plain HTTP and must be a loopback address. This prevents a forgotten `https://` from
+/// exposing the listener. If the port is missing, the error message suggests `suggested_port`.
 pub fn parse_listen(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,

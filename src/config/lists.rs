@@ -76,14 +76,14 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_words_between_blanks_or_a_list_of_any() {
+    fn command_parses_from_string_or_list() {
         let read = |text: &str| toml::from_str::<Commands>(text).unwrap().command.unwrap();
         assert_eq!(read("command = '/bin/a  b,c'"), ["/bin/a", "b,c"]);
         assert_eq!(read("command = ['/bin/a', 'b c']"), ["/bin/a", "b c"]);
     }
 
     #[test]
-    fn a_text_is_a_list_as_well() {
+    fn comma_separated_string_parses_as_a_list() {
         let read = |text: &str| toml::from_str::<Lists>(text).map(|lists| lists.list);
         let ab = Some(vec!["a".to_string(), "b".to_string()]);
         assert_eq!(read("list = ['a', 'b']").unwrap(), ab);

@@ -41,8 +41,8 @@ pub use store::{
     UrlDiscovery,
 };
 pub use tls::{
-    AllowedName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles, ListenerKind,
-    ListenerTls, ListenerTlsFragment, MinTlsVersion, is_plaintext_remote,
+    AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles,
+    ListenerKind, ListenerTls, ListenerTlsFragment, MinTlsVersion, is_plaintext_remote,
 };
 
 use std::collections::BTreeMap;
@@ -68,7 +68,8 @@ pub trait ConfigSection: DeserializeOwned + Default {
     /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
     const TABLES: &'static [&'static str] = &[];
 
-    /// Returns further `(variable, key)` pairs, which take precedence over [`Self::ALIASES`].
+    /// Returns generated pairs of an environment variable and the configuration key that it sets. They take precedence
+    /// over the fixed pairs in [`Self::ALIASES`].
     fn derived_aliases() -> impl Iterator<Item = (String, &'static str)> {
         std::iter::empty()
     }
@@ -181,7 +182,7 @@ mod tests {
     }
 
     /// Returns the error message for an invalid section.
-    fn refused<T: ConfigSection>(files: &[(&str, &str)], env: &[(&str, &str)]) -> String {
+    fn section_error<T: ConfigSection>(files: &[(&str, &str)], env: &[(&str, &str)]) -> String {
         load(files, env).unwrap().section::<T>().map(drop).unwrap_err().to_string()
     }
 
@@ -207,7 +208,7 @@ mod tests {
             load(&[], &[("MUSTER_DNS_DOMAIN", "example.org"), ("MUSTER_HEARTBEAT_TTL", "5s")]).unwrap();
         assert_eq!(config.section::<DnsFragment>().unwrap().domain.as_deref(), Some("example.org"));
         assert!(config.section::<HeartbeatFragment>().unwrap().ttl.is_some());
-        assert!(refused::<DnsFragment>(&[], &[("MUSTER_DNS_BOGUS", "1")]).contains("MUSTER_DNS_BOGUS"));
+        assert!(section_error::<DnsFragment>(&[], &[("MUSTER_DNS_BOGUS", "1")]).contains("MUSTER_DNS_BOGUS"));
     }
 
     #[test]
@@ -218,7 +219,7 @@ mod tests {
 
     #[test]
     fn an_unknown_key_names_file_and_key() {
-        let error = refused::<StoreFragment>(&[("a.toml", "[store]\nnaem = \"a\"")], &[]);
+        let error = section_error::<StoreFragment>(&[("a.toml", "[store]\nnaem = \"a\"")], &[]);
         assert!(error.contains("a.toml:2") && error.contains("naem"), "{error}");
     }
 
@@ -232,17 +233,17 @@ mod tests {
             "[store]\njoin = [\"http://root:271828@h:1\", 5]",
         ] {
             let config = load(&[("a.toml", text)], &[]);
-            let told = config.and_then(|config| {
+            let result = config.and_then(|config| {
                 config.section::<ClientFragment>()?;
                 config.section::<StoreFragment>()
             });
-            let error = told.map(drop).unwrap_err().to_string();
+            let error = result.map(drop).unwrap_err().to_string();
             assert!(error.contains("a.toml:") && !error.contains("271828"), "{text}: {error}");
         }
     }
 
     #[test]
-    fn what_is_wrong_with_a_section_stops_nobody_else() {
+    fn invalid_section_does_not_affect_other_sections() {
         let config = load(
             &[("a.toml", "[store]\nnaem = \"a\"\n[client]\nusername = \"u\"")],
             &[("MUSTER_AGENT_ENGINE", "perhaps")],
@@ -260,15 +261,15 @@ mod tests {
 
     #[test]
     fn a_bad_value_says_what_was_expected() {
-        let error = refused::<StoreFragment>(&[("a.toml", "[store]\nsnapshot_count = \"many\"")], &[]);
+        let error = section_error::<StoreFragment>(&[("a.toml", "[store]\nsnapshot_count = \"many\"")], &[]);
         assert!(error.contains("snapshot_count") && error.contains("u64"), "{error}");
     }
 
     #[test]
     fn an_unknown_or_bad_variable_is_named() {
-        let error = refused::<StoreFragment>(&[], &[("MUSTER_STORE_NAEM", "a")]);
+        let error = section_error::<StoreFragment>(&[], &[("MUSTER_STORE_NAEM", "a")]);
         assert!(error.contains("MUSTER_STORE_NAEM"), "{error}");
-        let error = refused::<StoreFragment>(&[], &[("MUSTER_STORE_SNAPSHOT_COUNT", "many")]);
+        let error = section_error::<StoreFragment>(&[], &[("MUSTER_STORE_SNAPSHOT_COUNT", "many")]);
         assert!(error.contains("MUSTER_STORE_SNAPSHOT_COUNT"), "{error}");
     }
 

@@ -15,7 +15,7 @@ use crate::model::reboot::{RebootGroup, RebootMethod};
 use crate::model::window::TimeWindow;
 
 /// Files that Debian and SUSE create when a reboot is required.
-pub const DEFAULT_SENTINELS: [&str; 3] =
+pub const DEFAULT_SENTINEL_FILES: [&str; 3] =
     ["/run/reboot-required", "/var/run/reboot-required", "/run/reboot-needed"];
 
 /// Unvalidated `[rebootd]` settings; see [`RebootdSettings`] for their meaning.
@@ -113,7 +113,8 @@ pub struct RebootdSettings {
     pub strategy: RebootStrategy,
     /// Files whose existence requests a reboot.
     pub sentinels: Vec<PathBuf>,
-    /// Command that checks whether a reboot is needed, the exit status that means yes, and the interval between checks.
+    /// Periodic check for a needed reboot, as `(command, exit status, interval)`. A reboot is requested when the command
+    /// exits with that status.
     pub trigger: Option<(Vec<String>, i32, Duration)>,
     /// Times at which a reboot is requested regardless of other triggers.
     pub schedule: Option<CalendarSpec>,
@@ -166,7 +167,7 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
             None => RebootGroup::default(),
             Some(text) => text.parse().map_err(|e| setting_error("group", e))?,
         };
-        let check_interval = duration_or(fragment.check_interval, 1);
+        let check_interval = duration_or_default(fragment.check_interval, 1);
         if check_interval.is_zero() {
             return Err(setting_error("check_interval", "must be greater than zero"));
         }
@@ -175,7 +176,7 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
         if !(0..=255).contains(&status) {
             return Err(setting_error("trigger_status", format!("expected 0 to 255, not {status}")));
         }
-        let interval = duration_or(fragment.trigger_interval, 60 * 60);
+        let interval = duration_or_default(fragment.trigger_interval, 60 * 60);
         let method_command = validate_command("method_command", fragment.method_command.clone())?;
         Ok(Self {
             method: parse_method(fragment.method.as_deref(), method_command.is_some())?,
@@ -189,16 +190,19 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
             block_command: validate_command("block_command", fragment.block_command)?,
             prometheus: parse_prometheus(fragment.prometheus_url, fragment.prometheus_query)?,
             metrics: validate_metrics(fragment.metrics.unwrap_or_default(), fragment.listen.is_some())?,
-            users_wait: duration_or(fragment.users_wait, 0),
-            drain: fragment.drain.unwrap_or(true).then(|| duration_or(fragment.drain_timeout, 5 * 60)),
+            users_wait: duration_or_default(fragment.users_wait, 0),
+            drain: fragment
+                .drain
+                .unwrap_or(true)
+                .then(|| duration_or_default(fragment.drain_timeout, 5 * 60)),
             hooks: validate_hooks_dir(fragment.hooks)?,
             health_command: validate_command("health_command", fragment.health_command)?,
-            health_timeout: duration_or(fragment.health_timeout, 10 * 60),
-            settle: duration_or(fragment.settle, 0),
+            health_timeout: duration_or_default(fragment.health_timeout, 10 * 60),
+            settle: duration_or_default(fragment.settle, 0),
             notify_command: validate_command("notify_command", fragment.notify_command)?,
-            lost_after: parse_lost_holder(
+            lost_after: parse_lock_release_timeout(
                 fragment.on_lost_holder.as_deref(),
-                duration_or(fragment.lost_after, 60 * 60),
+                duration_or_default(fragment.lost_after, 60 * 60),
             )?,
             listen: parse_listen(fragment.listen.as_deref(), fragment.tls, ListenerKind::FleetLock, 2391)?,
             listen_secret: validate_listen_secret(fragment.listen_secret)?,
@@ -213,7 +217,7 @@ fn setting_error(key: &str, message: impl std::fmt::Display) -> ConfigError {
     ConfigError::for_key("rebootd", key, message)
 }
 
-fn duration_or(given: Option<HumanDuration>, seconds: u64) -> Duration {
+fn duration_or_default(given: Option<HumanDuration>, seconds: u64) -> Duration {
     given.map_or(Duration::from_secs(seconds), |span| span.0)
 }
 
@@ -280,7 +284,7 @@ fn parse_blackout_dates(texts: &[String]) -> Result<Vec<CalendarSpec>, ConfigErr
 }
 
 fn parse_sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
-    let all = given.unwrap_or_else(|| DEFAULT_SENTINELS.map(Into::into).to_vec());
+    let all = given.unwrap_or_else(|| DEFAULT_SENTINEL_FILES.map(Into::into).to_vec());
     let path = |text: String| {
         let path = PathBuf::from(&text);
         if path.is_absolute() {
@@ -340,7 +344,7 @@ fn validate_listen_secret(text: Option<String>) -> Result<Option<String>, Config
     }
 }
 
-fn parse_lost_holder(text: Option<&str>, after: Duration) -> Result<Option<Duration>, ConfigError> {
+fn parse_lock_release_timeout(text: Option<&str>, after: Duration) -> Result<Option<Duration>, ConfigError> {
     match text {
         None | Some("hold") => Ok(None),
         Some("release") => Ok(Some(after)),
@@ -379,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_reboots_by_itself_unless_somebody_says_so() {
+    fn strategy_defaults_to_off() {
         assert_eq!(settings("").unwrap().strategy, RebootStrategy::Off);
         for (text, strategy) in [
             ("lock", RebootStrategy::Lock),
@@ -391,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_are_tables_or_locksmiths_two_settings() {
+    fn windows_parse_from_tables_and_locksmith_settings() {
         let text = "window_start = 'Thu 04:00'\nwindow_length = '1h30m'\n\
                     [[windows]]\nstart = 'Mon..Fri 22:00'\nlength = '4h'\ntime_zone = 'Europe/Berlin'";
         let windows = settings(text).unwrap().windows;

@@ -25,8 +25,8 @@ impl KeySources {
         }
     }
 
-    /// Names the files or variables that set `key`, for an error message. If `key` is not set, a related key caused the
-    /// error, so the sources of the closest enclosing table are named instead.
+    /// Returns the files or environment variables that set `key`, as text for an error message. If `key` itself is
+    /// unset, returns the sources of the closest enclosing table, because another key in that table caused the error.
     pub fn describe(&self, key: &str) -> Option<String> {
         let prefix = format!("{key}.");
         let matching = self.0.iter().filter(|(name, _)| *name == key || name.starts_with(&prefix));

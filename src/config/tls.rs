@@ -55,7 +55,6 @@ pub struct ListenerTlsFragment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "RawCertAuth")]
 pub enum ClientCertAuth {
-    /// Clients must present a certificate.
     Required,
     /// Clients may present a certificate; its common name is then the user name.
     Optional,
@@ -107,7 +106,6 @@ pub enum CertificateSource {
     },
 }
 
-/// PEM files of a certificate and its private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPairFiles {
     pub cert: PathBuf,
@@ -116,7 +114,7 @@ pub struct KeyPairFiles {
 
 /// Name that a peer's certificate must have, in addition to being valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AllowedName {
+pub enum AllowedCertificateName {
     CommonName(String),
     Hostname(String),
 }
@@ -135,11 +133,11 @@ pub struct ListenerTls {
     /// CAs for client certificates; defaults to the system's trust store.
     pub trusted_ca_file: Option<PathBuf>,
     pub auth: ClientCertAuth,
-    /// Whether a client certificate's common name is the user name. False if certificates are required only because
-    /// `trusted_ca_file` is set.
+    /// Whether clients are authenticated as the user named by their certificate's common name. Setting `trusted_ca_file`
+    /// alone requires client certificates but does not enable this.
     pub common_name_is_user: bool,
     pub crl_file: Option<PathBuf>,
-    pub allowed: Option<AllowedName>,
+    pub allowed: Option<AllowedCertificateName>,
     /// Accept client certificates that do not list the client's address.
     pub skip_address_check: bool,
     /// IANA names of the allowed cipher suites. An empty list allows all supported suites.
@@ -185,7 +183,7 @@ impl ListenerKind {
 
 impl ListenerTlsFragment {
     /// Returns whether a certificate is configured or will be generated.
-    pub fn has_identity(&self) -> bool {
+    pub fn has_certificate(&self) -> bool {
         self.cert_file.is_some() || self.key_file.is_some() || self.auto_tls == Some(true)
     }
 
@@ -217,8 +215,8 @@ impl ListenerTlsFragment {
             (Some(_), Some(_)) => {
                 return bad("allowed_cn", "cannot be combined with allowed_hostname; set only one of them");
             }
-            (Some(name), None) => Some(AllowedName::CommonName(name)),
-            (None, Some(name)) => Some(AllowedName::Hostname(name)),
+            (Some(name), None) => Some(AllowedCertificateName::CommonName(name)),
+            (None, Some(name)) => Some(AllowedCertificateName::Hostname(name)),
             (None, None) => None,
         };
         let min_version = match self.min_version.as_deref() {
@@ -291,7 +289,7 @@ pub struct ClientTls {
     pub cipher_suites: Vec<String>,
     pub crl_file: Option<PathBuf>,
     /// Additional name that the server's certificate must have.
-    pub allowed: Option<AllowedName>,
+    pub allowed: Option<AllowedCertificateName>,
 }
 
 impl ListenerTls {
@@ -368,7 +366,7 @@ mod tests {
     const PAIR: &str = "cert_file = \"/c\"\nkey_file = \"/k\"\n";
 
     #[test]
-    fn what_leaves_the_machine_without_tls_is_open() {
+    fn remote_plaintext_urls_are_detected() {
         for (url, open) in [
             ("http://10.0.0.1:2379", true),
             ("http://0.0.0.0:2379", true),
@@ -392,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn authorities_alone_demand_certificates_and_name_no_users_as_in_etcd() {
+    fn trusted_ca_alone_requires_certificates_but_maps_no_users() {
         let tls = check(&format!("{PAIR}trusted_ca_file = \"/ca\"")).unwrap().unwrap();
         assert_eq!((tls.auth, tls.common_name_is_user), (ClientCertAuth::Required, false));
         let tls =
@@ -404,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_contradicts_itself_is_named() {
+    fn incomplete_or_conflicting_settings_are_rejected() {
         for (toml, words) in [
             ("cert_file = \"/c\"", "store.tls.key_file"),
             ("key_file = \"/k\"", "store.tls.cert_file"),
@@ -419,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn helpers_show_the_machines_certificate_where_there_is_one() {
+    fn machine_certificate_can_replace_the_client_identity() {
         let text =
             "cert_file = \"/r\"\nkey_file = \"/rk\"\nmachine_cert_file = \"/m\"\nmachine_key_file = \"/mk\"";
         let fragment: ClientTlsFragment = toml::from_str(text).unwrap();

@@ -15,7 +15,8 @@ const AGENT_PORT: u16 = 2390;
 /// Time after expiry during which a certificate can still be renewed.
 const RENEWAL_GRACE_PERIOD: &str = "60days";
 
-/// Comment that marks a client listener as restricted to loopback until access control is enabled.
+/// Comment in the generated configuration file. It marks that the store listens for clients only on loopback, because
+/// access control is not enabled yet.
 const LOCAL_ONLY_COMMENT: &str = "# until access control is on";
 
 pub const STORE_DATA_DIR: &str = "/var/lib/muster/store";
@@ -221,9 +222,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_a_configuration_that_can_be_used() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = EnrollmentDir::at(place.path());
+    fn generated_config_is_valid_for_each_role() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = EnrollmentDir::at(temp_dir.path());
         let first = FirstMemberConfig {
             name: "m\"1".into(),
             host: "10.0.0.1".into(),
@@ -237,7 +238,7 @@ mod tests {
         assert_eq!(
             store.tls.unwrap().auth,
             ClientCertAuth::Required,
-            "nobody else on this machine may be first"
+            "local clients need a certificate during init"
         );
         let config =
             write(&directory, MachineRole::FirstMember(FirstMemberConfig { is_local_only: false, ..first }));
@@ -259,15 +260,15 @@ mod tests {
 
         let config = write(&directory, MachineRole::Helper);
         let client: ClientSettings = config.section::<ClientFragment>().unwrap().try_into().unwrap();
-        assert!(client.tls.identity.is_none(), "people show their own certificates");
+        assert!(client.tls.identity.is_none(), "users present their own certificates");
         let agent: AgentSettings = config.section::<AgentFragment>().unwrap().try_into().unwrap();
         assert_eq!(agent.listen.unwrap().0.as_str(), "https://[::]:2390/");
     }
 
     #[test]
-    fn a_configuration_that_somebody_has_written_or_changed_is_left_alone() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = EnrollmentDir::at(place.path());
+    fn manually_edited_config_is_not_overwritten() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = EnrollmentDir::at(temp_dir.path());
         let settings =
             GeneratedConfig { role: MachineRole::Helper, endpoints: vec![GeneratedConfig::client_url("a")] };
         settings.write(&directory).unwrap();

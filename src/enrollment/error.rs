@@ -22,7 +22,7 @@ pub enum EnrollmentError {
         #[source]
         cause: io::Error,
     },
-    /// The user of the unprivileged daemons, or the group of their keys, is missing.
+    /// The system user `muster` or the group `muster-keys` does not exist.
     #[error(
         "the user muster or the group muster-keys does not exist: run `muster install`, or `systemd-sysusers` if \
          Muster is already installed"

@@ -27,7 +27,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum EnrollmentFile {
     /// The trusted CA certificates.
     Authority,
-    /// The CA key, on store members where systemd cannot seal it. Holds two keys during a CA rotation.
+    /// The CA's private key as a plain file. It is used on store members where systemd-creds cannot encrypt the key. The
+    /// file holds two keys during a CA rotation.
     AuthorityKey,
     /// The CA key, sealed by systemd-creds.
     SealedKey,
@@ -63,8 +64,8 @@ pub struct EnrollmentDir {
 }
 
 impl EnrollmentFile {
-    /// All enrollment files, in the order in which they are removed when the machine leaves the cluster. The files
-    /// needed to retry an interrupted leave come last.
+    /// All certificate, key and configuration files, in the order in which `muster leave` removes them. The files that
+    /// are needed to repeat an interrupted `muster leave` come last.
     pub const ALL: [Self; 10] = [
         Self::AuthorityKey,
         Self::SealedKey,
@@ -132,7 +133,7 @@ impl EnrollmentDir {
     }
 
     /// Returns whether this machine has any certificate from a cluster.
-    pub fn is_admitted(&self) -> Result<bool, EnrollmentError> {
+    pub fn has_certificates(&self) -> Result<bool, EnrollmentError> {
         Ok(self.has_file(EnrollmentFile::Machine)?
             || self.has_file(EnrollmentFile::Store)?
             || self.has_file(EnrollmentFile::Root)?)
@@ -143,7 +144,7 @@ impl EnrollmentDir {
     pub fn is_unused(&self) -> Result<bool, EnrollmentError> {
         let has_key =
             self.has_file(EnrollmentFile::AuthorityKey)? || self.has_file(EnrollmentFile::SealedKey)?;
-        let has_more = has_key || self.is_admitted()? || self.has_file(EnrollmentFile::Config)?;
+        let has_more = has_key || self.has_certificates()? || self.has_file(EnrollmentFile::Config)?;
         // The CA file may belong to an external CA that the operator installed.
         Ok(!has_more && self.read(EnrollmentFile::Authority)?.is_none_or(|text| is_cluster_ca(&text)))
     }
@@ -166,7 +167,6 @@ impl EnrollmentDir {
             .map_err(|cause| EnrollmentError::Write { path, cause })
     }
 
-    /// Removes `file` if it exists.
     pub fn remove(&self, file: EnrollmentFile) -> Result<(), EnrollmentError> {
         let path = self.path(file);
         match fs::remove_file(&path) {
@@ -274,9 +274,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_replaced_as_a_whole_and_read_by_whom_they_are_for() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = EnrollmentDir::at(place.path());
+    fn files_are_replaced_with_the_correct_mode() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = EnrollmentDir::at(temp_dir.path());
         for (file, mode) in [
             (EnrollmentFile::Authority, 0o644),
             (EnrollmentFile::AuthorityKey, 0o600),
@@ -294,13 +294,13 @@ mod tests {
             directory.remove(file).unwrap();
             directory.remove(file).unwrap();
         }
-        assert_eq!(fs::read_dir(place.path().join("tls")).unwrap().count(), 0, "nothing is left over");
+        assert_eq!(fs::read_dir(temp_dir.path().join("tls")).unwrap().count(), 0, "nothing is left over");
     }
 
     #[test]
     fn a_key_is_made_once() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = EnrollmentDir::at(place.path());
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = EnrollmentDir::at(temp_dir.path());
         let first = directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap().to_pem();
         assert_eq!(directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap().to_pem(), first);
         directory.write(EnrollmentFile::MachineKey, "nonsense").unwrap();

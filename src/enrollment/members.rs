@@ -10,7 +10,7 @@ use super::config::{
 };
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 use crate::client::MemberInfo;
-use crate::model::token::AUTO_STORE_MEMBERS;
+use crate::model::token::DEFAULT_STORE_MEMBER_COUNT;
 
 /// The part of the generated configuration that is read back.
 #[derive(Deserialize)]
@@ -42,7 +42,7 @@ pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Re
             let host = own_urls.first().and_then(|url| GeneratedConfig::host_of_client_url(url));
             // Keep the file if this member was removed or is the only one.
             let (Some(host), true) = (host, urls.len() < total_urls) else { return Ok(false) };
-            let (members, is_read_replica) = (urls.clone(), members.len() < AUTO_STORE_MEMBERS);
+            let (members, is_read_replica) = (urls.clone(), members.len() < DEFAULT_STORE_MEMBER_COUNT);
             if members.is_empty() {
                 return Ok(false);
             }
@@ -77,18 +77,18 @@ mod tests {
     }
 
     #[test]
-    fn the_first_machine_becomes_one_of_many() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = EnrollmentDir::at(place.path());
-        assert!(!update_endpoints(&directory, &members(&["10.0.0.1"])).unwrap(), "there is nothing");
-        let founding = FirstMemberConfig {
+    fn first_member_config_follows_cluster_growth() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = EnrollmentDir::at(temp_dir.path());
+        assert!(!update_endpoints(&directory, &members(&["10.0.0.1"])).unwrap(), "no config exists");
+        let first_member = FirstMemberConfig {
             name: "m1".into(),
             host: "10.0.0.1".into(),
             token: "t".into(),
             is_local_only: false,
         };
         let first = GeneratedConfig {
-            role: MachineRole::FirstMember(founding),
+            role: MachineRole::FirstMember(first_member),
             endpoints: vec![GeneratedConfig::client_url("10.0.0.1")],
         };
         first.write(&directory).unwrap();
@@ -108,16 +108,16 @@ mod tests {
             assert_eq!(
                 store.join.map(|urls| urls.len()),
                 Some(hosts.len() - 1),
-                "without data it founds nothing"
+                "after data loss the member joins instead of bootstrapping"
             );
             assert_eq!(store.read_replica, hosts.len() < 3);
         }
     }
 
     #[test]
-    fn machines_without_a_node_follow_and_configurations_of_others_stay() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = EnrollmentDir::at(place.path());
+    fn endpoints_are_updated_only_in_a_generated_config() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = EnrollmentDir::at(temp_dir.path());
         GeneratedConfig { role: MachineRole::Helper, endpoints: vec![GeneratedConfig::client_url("a")] }
             .write(&directory)
             .unwrap();

@@ -18,11 +18,11 @@ use crate::trust::authority::{
 };
 use crate::trust::fingerprint::Fingerprint;
 
-const CERTIFICATES: [EnrollmentFile; 3] =
+const CERTIFICATE_FILES: [EnrollmentFile; 3] =
     [EnrollmentFile::Machine, EnrollmentFile::Store, EnrollmentFile::Root];
 
 /// Appended to the error when an expired certificate cannot be renewed.
-const EXPIRED_ADVICE: &str = ". The certificate has expired: check the machines' clocks. On a store member, run `muster cert recover`. On any \
+const EXPIRED_CERTIFICATE_HINT: &str = ". The certificate has expired: check the machines' clocks. On a store member, run `muster cert recover`. On any \
  other machine, run `muster leave --force`, then `muster join` with a new token";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,12 +48,11 @@ pub enum RenewalReason {
 }
 
 impl LocalCertificate {
-    /// Loads all certificates of this machine.
     pub fn load_all(directory: &EnrollmentDir) -> Result<Vec<Self>, EnrollmentError> {
         let authorities = directory.read(EnrollmentFile::Authority)?.unwrap_or_default();
         let signing_ca = Fingerprint::first_in_pem(&authorities);
         let mut all = Vec::new();
-        for file in CERTIFICATES {
+        for file in CERTIFICATE_FILES {
             if let Some(text) = directory.read(file)? {
                 let certificate = Certificate::from_pem(&text)?;
                 let signed_by = issuer_fingerprint(&text, &authorities);
@@ -98,7 +97,7 @@ pub async fn renew(
     }
     let new_key = next_key(directory, local)?;
     let path = directory.path(local.file);
-    let advice = if local.certificate.is_expired(now.as_second()) { EXPIRED_ADVICE } else { "" };
+    let advice = if local.certificate.is_expired(now.as_second()) { EXPIRED_CERTIFICATE_HINT } else { "" };
     let renewal_error =
         |cause| EnrollmentError::Renewal { path: path.clone(), advice, cause: Box::new(cause) };
     let client = Client::new(&directory.client_settings(endpoints.to_vec(), Some(local.file)))
@@ -107,7 +106,7 @@ pub async fn renew(
         request: build_signing_request(&new_key, local, addresses)?,
         hostname: hostname.into(),
     };
-    match client.renew(&renew_request).await {
+    match client.renew_certificate(&renew_request).await {
         Ok(response) => {
             if directory.read(EnrollmentFile::Authority)?.as_deref() != Some(&response.authority) {
                 directory.write(EnrollmentFile::Authority, &response.authority)?;
@@ -138,7 +137,8 @@ fn next_key(directory: &EnrollmentDir, local: &LocalCertificate) -> Result<Priva
     Ok(new_key)
 }
 
-/// Loads the keys in a certificate's key file, the matching key first. Never empty.
+/// Loads the private keys from a certificate's key file. The key that matches the certificate comes first. The result is
+/// never empty.
 fn load_keys(
     directory: &EnrollmentDir,
     local: &LocalCertificate,
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_of_the_store_renews_its_own_certificate_also_when_it_has_ended() {
+    async fn store_member_renews_its_own_expired_certificate() {
         let position = tempfile::tempdir().unwrap();
         let (directory, begin) = (EnrollmentDir::at(position.path()), at("2026-12-17T12:00:00Z"));
         let authority = CertificateAuthority::create(begin).unwrap();
@@ -242,8 +242,8 @@ mod tests {
         assert_eq!(local().renewal_reason(begin - CERTIFICATE_LIFETIME, &[one]), Some(RenewalReason::Early));
 
         let late = begin + CERTIFICATE_LIFETIME + Duration::from_secs(90 * 24 * 60 * 60);
-        let nobody = [Url::parse("https://127.0.0.1:1").unwrap()];
-        renew(&directory, &local(), &nobody, "m1", &[two], late).await.unwrap();
+        let unreachable = [Url::parse("https://127.0.0.1:1").unwrap()];
+        renew(&directory, &local(), &unreachable, "m1", &[two], late).await.unwrap();
         let renewed = local();
         assert_eq!(renewed.renewal_reason(late, &[two]), None);
         assert_eq!(renewed.certificate.organizational_unit.as_deref(), Some("0000000000000007"));

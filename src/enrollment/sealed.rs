@@ -22,11 +22,11 @@ const NO_PCRS_ARG: &str = "--tpm2-pcrs=";
 const RUNTIME_KEY_PATH: &str = "/run/muster-store/authority.key";
 
 impl EnrollmentDir {
-    /// Loads the CA's private keys. The result is empty if there are none or the caller may not read them. The agent may
-    /// not, because it runs as root without capabilities.
+    /// Loads the CA's private keys. Returns an empty list if there are no keys or the caller lacks permission to read
+    /// them. The agent lacks that permission, because it runs without capabilities.
     ///
     /// # Errors
-    /// The keys are invalid or cannot be unsealed on this machine.
+    /// The keys are invalid or cannot be decrypted on this machine.
     pub fn authority_keys(&self) -> Result<Vec<PrivateKey>, EnrollmentError> {
         let text = match self.read(EnrollmentFile::AuthorityKey) {
             Ok(Some(text)) => Some(text),

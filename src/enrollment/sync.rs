@@ -8,7 +8,7 @@ use url::Url;
 
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, renew};
 use crate::client::{Client, MemberInfo};
-use crate::model::certificate::HeldAuthorities;
+use crate::model::certificate::HolderCaState;
 use crate::trust::authority::{AuthorityError, PrivateKey, match_keys};
 use crate::trust::fingerprint::Fingerprint;
 
@@ -34,7 +34,7 @@ pub async fn sync_certificates(
     // Report once with each certificate, so that the store learns which keys are in use.
     for local in LocalCertificate::load_all(directory)? {
         Client::new(&directory.client_settings(endpoints.to_vec(), Some(local.file)))?
-            .report_authorities(&authorities)
+            .report_ca_status(&authorities)
             .await?;
     }
     Ok(trusted)
@@ -52,11 +52,12 @@ async fn update_trusted_cas(directory: &EnrollmentDir, endpoints: &[Url]) -> Res
     Ok(trusted)
 }
 
-/// Ensures that this member holds exactly the keys of the CAs in `certificates` (PEM), fetching missing keys from
-/// `members`. Returns the CAs whose keys it now holds, and an error if a key is still missing.
+/// Ensures that this store member has the private key of each CA in `certificates` (PEM), and no other CA keys. Fetches
+/// missing keys from `members`. Returns the CAs whose keys this member now has, together with an error if a key is still
+/// missing.
 ///
 /// # Errors
-/// The keys cannot be saved. The previous keys remain.
+/// The keys cannot be saved. The previous keys then remain.
 pub async fn fetch_ca_keys(
     directory: &EnrollmentDir,
     certificates: &str,
@@ -103,14 +104,14 @@ async fn fetch_keys_from(
 }
 
 /// Returns the CAs that this machine trusts and those that signed its certificates.
-fn local_authorities(directory: &EnrollmentDir) -> Result<HeldAuthorities, EnrollmentError> {
+fn local_authorities(directory: &EnrollmentDir) -> Result<HolderCaState, EnrollmentError> {
     let trusted = Fingerprint::all_in_pem(&directory.read(EnrollmentFile::Authority)?.unwrap_or_default());
     let signers = LocalCertificate::load_all(directory)?.into_iter().map(|local| match local.signed_by {
         Some(signer) => signer.to_string(),
         None => "unknown".into(),
     });
     let signed_by: BTreeSet<String> = signers.collect();
-    Ok(HeldAuthorities {
+    Ok(HolderCaState {
         trusts: Some(fingerprint_strings(&trusted)),
         signed_by: Some(signed_by.into_iter().collect()),
         keys: None,

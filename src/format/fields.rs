@@ -233,37 +233,37 @@ mod tests {
     /// A type as the older version declares it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum Old {
-        Put { key: String, seat: OldSeat },
-        Get(Inside),
+        Put { key: String, seat: OldNested },
+        Get(OldPayload),
     }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Inside {
+    struct OldPayload {
         number: u64,
     }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     #[serde(remote = "Self")]
-    struct OldSeat {
+    struct OldNested {
         url: String,
     }
-    crate::format::extendable!(OldSeat);
+    crate::format::extendable!(OldNested);
 
     /// `Old` as the next version declares it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum New {
         Put {
             key: String,
-            seat: NewSeat,
+            seat: NewNested,
             #[serde(default, skip_serializing_if = "before_next")]
             more: Option<String>,
         },
-        Get(NewInside),
+        Get(NewPayload),
         Drop,
     }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct NewInside {
+    struct NewPayload {
         number: u64,
         #[serde(default, skip_serializing_if = "before_next")]
         more: u8,
@@ -271,30 +271,30 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     #[serde(remote = "Self")]
-    struct NewSeat {
+    struct NewNested {
         url: String,
         #[serde(default, skip_serializing_if = "before_next")]
         weight: u32,
     }
-    crate::format::extendable!(NewSeat);
+    crate::format::extendable!(NewNested);
 
     fn old() -> Old {
-        Old::Put { key: "k".into(), seat: OldSeat { url: "u".into() } }
+        Old::Put { key: "k".into(), seat: OldNested { url: "u".into() } }
     }
 
     fn new(more: Option<&str>, weight: u32) -> New {
-        New::Put { key: "k".into(), seat: NewSeat { url: "u".into(), weight }, more: more.map(Into::into) }
+        New::Put { key: "k".into(), seat: NewNested { url: "u".into(), weight }, more: more.map(Into::into) }
     }
 
     #[test]
-    fn what_an_earlier_version_wrote_is_read_with_defaults_also_inside_of_it() {
+    fn older_encoding_decodes_with_defaults() {
         assert_eq!(decode(&encode(&old()).unwrap()), Ok(new(None, 0)));
-        let get = Old::Get(Inside { number: 5 });
-        assert_eq!(decode(&encode(&get).unwrap()), Ok(New::Get(NewInside { number: 5, more: 0 })));
+        let get = Old::Get(OldPayload { number: 5 });
+        assert_eq!(decode(&encode(&get).unwrap()), Ok(New::Get(NewPayload { number: 5, more: 0 })));
     }
 
     #[test]
-    fn what_is_written_for_an_earlier_version_is_read_by_it() {
+    fn older_version_decodes_data_encoded_for_it() {
         let bytes = with_encoding_version(MIN_VERSION, || encode(&new(Some("more"), 7)).unwrap());
         assert_eq!(decode(&bytes), Ok(old()));
         let bytes = with_encoding_version(NEXT, || encode(&new(Some("more"), 7)).unwrap());
@@ -302,17 +302,17 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_version_added_is_refused_as_such() {
+    fn unknown_fields_and_variants_are_rejected() {
         let bytes =
-            with_encoding_version(NEXT, || encode(&New::Get(NewInside { number: 5, more: 1 })).unwrap());
+            with_encoding_version(NEXT, || encode(&New::Get(NewPayload { number: 5, more: 1 })).unwrap());
         assert_eq!(decode::<Old>(&bytes), Err(DecodeError::UnknownFields { bytes: 1 }));
         assert_eq!(decode::<Old>(&encode(&New::Drop).unwrap()), Err(DecodeError::UnknownKind { kind: 2 }));
         let bytes = with_encoding_version(NEXT, || encode(&new(None, 7)).unwrap());
-        assert!(decode::<Old>(&bytes).is_err(), "inside of it");
+        assert!(decode::<Old>(&bytes).is_err(), "unknown field in a nested struct");
     }
 
     #[test]
-    fn what_ends_within_a_field_or_before_one_that_was_always_there_is_malformed() {
+    fn truncated_input_is_malformed() {
         let bytes = encode(&old()).unwrap();
         for length in 0..bytes.len() {
             let short = decode::<New>(&bytes[..length]);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_values_are_read_whole() {
+    fn plain_values_round_trip_and_reject_trailing_bytes() {
         assert_eq!(decode(&encode(&77u64).unwrap()), Ok(77u64));
         assert_eq!(decode(&encode(&Some(vec![1u8, 2])).unwrap()), Ok(Some(vec![1u8, 2])));
         assert_eq!(decode::<bool>(&[1, 1]), Err(DecodeError::UnknownFields { bytes: 1 }));

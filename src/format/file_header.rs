@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_read_as_it_was_written_and_not_before_its_end() {
+    fn header_parses_only_when_complete() {
         let line = FileHeader { kind: "thing", format_version: 2, version: MIN_VERSION };
         let text = String::from_utf8(line.to_bytes()).unwrap();
         for length in 0..text.len() {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused_by_name() {
+    fn unsupported_header_gives_a_specific_error() {
         assert_eq!(parse("muster thing 1\n"), Err(FileFormatError::OldFormat { form: 1, read: 2 }));
         assert_eq!(parse("muster thing 3 and more\n"), Err(FileFormatError::NewFormat { form: 3, read: 2 }));
         let can = max_supported_version();

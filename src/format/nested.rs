@@ -48,9 +48,11 @@ where
     D: Deserializer<'de>,
     R: FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>,
 {
-    struct Nested<R>(R);
+    struct LengthPrefixedVisitor<R>(R);
 
-    impl<'de, T, R: FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>> Visitor<'de> for Nested<R> {
+    impl<'de, T, R: FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>> Visitor<'de>
+        for LengthPrefixedVisitor<R>
+    {
         type Value = T;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -62,5 +64,5 @@ where
         }
     }
 
-    deserializer.deserialize_bytes(Nested(read))
+    deserializer.deserialize_bytes(LengthPrefixedVisitor(read))
 }

@@ -13,9 +13,9 @@ pub fn max_supported_version() -> Version {
 /// Whether `MUSTER_TEST_NEXT_VERSION` is set.
 #[cfg(debug_assertions)]
 pub fn is_simulated() -> bool {
-    static ON: std::sync::LazyLock<bool> =
+    static IS_SIMULATED: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::env::var_os("MUSTER_TEST_NEXT_VERSION").is_some());
-    *ON
+    *IS_SIMULATED
 }
 
 /// `skip_serializing_if` predicate for fields that the simulated version adds.
@@ -24,8 +24,8 @@ pub fn is_before_next<T>(_: &T) -> bool {
     super::version::is_encoding_older_than(VERSION)
 }
 
-/// Returns `text` if the simulated next version is enabled, and `None` otherwise. The result fills the member attribute
-/// that this version adds.
+/// Returns the value of a dummy member attribute for upgrade tests: `text` while a newer Muster version is simulated,
+/// otherwise `None`.
 #[cfg(debug_assertions)]
 pub fn simulated_attribute(text: &str) -> Option<String> {
     is_simulated().then(|| text.into())

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_back_in_order_and_a_cut_one_is_none() {
+    fn records_round_trip_and_truncation_is_detected() {
         let bytes = push(push(Vec::new(), "one").unwrap(), "").unwrap();
         let (one, rest) = split(&bytes).unwrap();
         assert_eq!(postcard::from_bytes::<&str>(one), Ok("one"));

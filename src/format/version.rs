@@ -51,17 +51,18 @@ thread_local! {
 
 /// Runs `work` with this thread's encoding version set to `version`.
 pub fn with_encoding_version<T>(version: Version, work: impl FnOnce() -> T) -> T {
-    struct Back(Version);
-    impl Drop for Back {
+    struct RestoreVersionGuard(Version);
+    impl Drop for RestoreVersionGuard {
         fn drop(&mut self) {
             WRITTEN.set(self.0);
         }
     }
-    let _back = Back(WRITTEN.replace(version));
+    let _back = RestoreVersionGuard(WRITTEN.replace(version));
     work()
 }
 
-/// Whether this thread encodes for readers older than `version`, so that fields added in `version` must be omitted.
+/// Returns whether this thread is encoding data for a version older than `version`. If so, the fields added in `version`
+/// must be omitted.
 pub fn is_encoding_older_than(version: Version) -> bool {
     WRITTEN.get() < version
 }
@@ -72,7 +73,7 @@ mod tests {
     use crate::format::max_supported_version;
 
     #[test]
-    fn versions_read_as_they_are_shown_and_sort_as_numbers_do() {
+    fn versions_round_trip_and_sort_numerically() {
         for text in ["0.1", "0.10", "1.0", "255.255"] {
             let version = Version::parse(text).unwrap();
             assert_eq!(version.to_string(), text);
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn this_build_is_of_the_series_that_its_release_says() {
+    fn current_version_matches_the_crate_version() {
         let release = env!("CARGO_PKG_VERSION");
         assert!(
             release.starts_with(&format!("{CURRENT_VERSION}.")),
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_goes_back_to_the_lowest_version_afterwards() {
+    fn encoding_version_is_restored_after_its_scope() {
         let next = Version::new(9, 9);
         assert!(is_encoding_older_than(next));
         with_encoding_version(next, || {

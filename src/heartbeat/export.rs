@@ -190,7 +190,7 @@ fn sanitize_name(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn lines() -> Vec<HeartbeatStatus> {
+    fn sample_heartbeats() -> Vec<HeartbeatStatus> {
         let instance = |name: &str, machine: &str, address: &str, place: &str| {
             let beat = format!(r#"{{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"agent"{place}}}"#);
             HeartbeatStatus {
@@ -211,21 +211,21 @@ mod tests {
     }
 
     #[test]
-    fn shells_and_resolvers_find_every_service() {
+    fn env_and_hosts_formats_list_every_service() {
         assert_eq!(
-            render_services(&lines(), ServiceListFormat::Env, "muster"),
+            render_services(&sample_heartbeats(), ServiceListFormat::Env, "muster"),
             "BACKUP_TIMER=\"10.0.0.1\"\nWEB=\"10.0.0.1:80 [fd00::2]:80\"\n"
         );
         assert_eq!(
-            render_services(&lines(), ServiceListFormat::Hosts, "muster"),
+            render_services(&sample_heartbeats(), ServiceListFormat::Hosts, "muster"),
             "10.0.0.1\tbackup.timer.service.muster\n\
              10.0.0.1\tweb.service.muster web\nfd00::2\tweb.service.muster web\n"
         );
     }
 
     #[test]
-    fn names_that_do_not_fit_spoil_nothing() {
-        let mut lines = lines();
+    fn unsafe_and_colliding_names_are_sanitized() {
+        let mut lines = sample_heartbeats();
         lines[0].name = "x localhost".parse().unwrap();
         assert!(!render_services(&lines, ServiceListFormat::Hosts, "muster").contains("localhost"));
         (lines[1].name, lines[2].name) = ("my-web".parse().unwrap(), "my_web".parse().unwrap());
@@ -246,12 +246,15 @@ mod tests {
     }
 
     #[test]
-    fn load_balancers_and_monitors_find_those_with_a_port() {
+    fn haproxy_and_prometheus_formats_list_services_with_a_port() {
         let text = "backend web\n    server m1-web_1.service 10.0.0.1:80 check\n    server m2-web_2.service [fd00::2]:80 check\n";
-        assert_eq!(render_services(&lines(), ServiceListFormat::Haproxy, "muster"), text);
-        let groups: Value =
-            serde_json::from_str(&render_services(&lines(), ServiceListFormat::Prometheus, "muster"))
-                .unwrap();
+        assert_eq!(render_services(&sample_heartbeats(), ServiceListFormat::Haproxy, "muster"), text);
+        let groups: Value = serde_json::from_str(&render_services(
+            &sample_heartbeats(),
+            ServiceListFormat::Prometheus,
+            "muster",
+        ))
+        .unwrap();
         let first = json!({ "targets": ["10.0.0.1:80"], "labels": { "service": "web", "machine": "m1", "tag_rack": "7", "tags": "primary" } });
         assert_eq!((groups.as_array().unwrap().len(), &groups[0]), (2, &first));
     }

@@ -10,13 +10,12 @@ use crate::client::{Client, GetOptions, KeyNode};
 use crate::ids::MachineId;
 use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, parse_heartbeat_key};
 use crate::model::machine::MachineInfo;
-use crate::model::{self, HEARTBEATS, MACHINES, MachineKey};
+use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HeartbeatStatus {
     /// The service's name.
     pub name: HeartbeatName,
-    /// The machine on which the service runs.
     pub machine: MachineId,
     /// The machine's host name, if the machine is registered.
     pub hostname: Option<String>,
@@ -60,16 +59,16 @@ pub struct HeartbeatList {
     pub heartbeats: Vec<HeartbeatStatus>,
     /// Store keys of the heartbeats.
     pub keys: BTreeSet<String>,
-    /// Store index up to which the list includes every change. It may include some later changes, because it comes from
-    /// two reads.
+    /// Store index up to which the list reflects every change. The list is built from two reads, so it may also reflect
+    /// some later changes.
     pub index: u64,
 }
 
 /// Returns the heartbeats that match `name`, or all for `None`.
 pub async fn list_heartbeats(client: &Client, name: Option<&str>) -> Result<HeartbeatList, HeartbeatError> {
     // A heartbeat that moves between the directories during these reads may appear twice.
-    let (heartbeats, heartbeats_index) = read_directory(client, HEARTBEATS).await?;
-    let (machines, index) = read_directory(client, MACHINES).await?;
+    let (heartbeats, heartbeats_index) = read_directory(client, HEARTBEATS_DIR).await?;
+    let (machines, index) = read_directory(client, MACHINES_DIR).await?;
     let mut found = BTreeMap::new();
     let mut infos = BTreeMap::new();
     for node in heartbeats.iter().chain(&machines) {
@@ -116,7 +115,8 @@ async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyN
     }
 }
 
-/// Collects heartbeats and machine infos under `node`. `ttl_node` is the nearest ancestor with a TTL, or the root.
+/// Recursively collects the heartbeats and machine info records under `node`. `ttl_node` determines when the keys
+/// expire: it is the nearest ancestor that has a TTL, or else the root.
 fn collect_heartbeats(
     node: &KeyNode,
     ttl_node: &KeyNode,
@@ -174,13 +174,13 @@ mod tests {
         }
     }
 
-    fn one(directory: KeyNode) -> HeartbeatStatus {
+    fn first_status(directory: KeyNode) -> HeartbeatStatus {
         let (mut found, mut infos) = (BTreeMap::new(), BTreeMap::new());
         collect_heartbeats(&directory, &directory, &mut found, &mut infos);
         found.into_values().next().unwrap()
     }
 
-    fn below(node: KeyNode) -> KeyNode {
+    fn directory_with(node: KeyNode) -> KeyNode {
         KeyNode { dir: true, nodes: vec![node], ..KeyNode::default() }
     }
 
@@ -188,22 +188,23 @@ mod tests {
 
     #[test]
     fn a_heartbeat_is_late_in_the_last_third_of_its_time() {
-        let states: Vec<_> = [6, 3, 2, 1].map(|left| one(below(node(Some(left), BEAT))).state).into();
+        let states: Vec<_> =
+            [6, 3, 2, 1].map(|left| first_status(directory_with(node(Some(left), BEAT))).state).into();
         assert_eq!(states, ["alive", "alive", "late", "late"]);
-        let due = one(below(node(None, BEAT)));
+        let due = first_status(directory_with(node(None, BEAT)));
         assert_eq!((due.state, due.left), ("late", Some(0)));
     }
 
     #[test]
-    fn one_that_lives_with_its_machine_has_the_time_of_that() {
+    fn heartbeat_without_ttl_inherits_the_machine_ttl() {
         let beat = KeyNode { expiration: None, ..node(None, BEAT) };
         let machine =
-            KeyNode { ttl: Some(4), expiration: Some("2026-01-31T12:00:00Z".into()), ..below(beat) };
-        assert_eq!(one(below(machine)).left, Some(4));
+            KeyNode { ttl: Some(4), expiration: Some("2026-01-31T12:00:00Z".into()), ..directory_with(beat) };
+        assert_eq!(first_status(directory_with(machine)).left, Some(4));
     }
 
     #[test]
-    fn an_address_is_nothing_that_a_shell_would_run() {
+    fn address_rejects_shell_syntax() {
         for (text, is_good) in [
             ("10.0.0.1", true),
             ("fd00::1", true),
@@ -218,8 +219,8 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_not_understood_hides_no_heartbeat() {
-        let status = one(below(node(Some(3), "hello")));
+    fn heartbeat_with_an_invalid_value_is_still_listed() {
+        let status = first_status(directory_with(node(Some(3), "hello")));
         assert_eq!((status.state, status.left, status.beat), ("alive", Some(3), None));
     }
 }

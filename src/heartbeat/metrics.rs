@@ -21,7 +21,8 @@ struct HeartbeatEventCounts {
     back: i64,
 }
 
-/// Number of tracked services above which the counters of services without a live heartbeat are dropped.
+/// Maximum number of services with event counters. If there are more, the counters of services without a live heartbeat
+/// are dropped.
 const MAX_TRACKED_SERVICES: usize = 10_000;
 
 /// Event counts by service. Entries outlive the heartbeats, so that a dead service is exported with zero instances.
@@ -122,7 +123,7 @@ mod tests {
     use crate::heartbeat::list::parse_status;
 
     #[test]
-    fn a_service_that_was_lost_is_told_of_with_nobody_alive() {
+    fn lost_service_is_exported_with_zero_alive() {
         let beat = r#"{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"agent","late":2}"#;
         let status =
             |name: &str| parse_status(name.parse().unwrap(), "m1".parse().unwrap(), Some(beat), None);
@@ -134,14 +135,14 @@ mod tests {
         };
         count_event(&mut event_counts, &lost);
         let text = render_metrics(&[status("web@1.service"), status("web@2.service")], &mut event_counts);
-        for said in [
+        for expected in [
             "alive{service=\"db\"} 0",
             "alive{service=\"web\"} 2",
             "lost_total{service=\"db\"} 1",
             "back_total{service=\"db\"} 0",
             "late{service=\"web\"} 4",
         ] {
-            assert!(text.contains(&format!("\nmuster_heartbeat_{said}\n")), "{said}: {text}");
+            assert!(text.contains(&format!("\nmuster_heartbeat_{expected}\n")), "{expected}: {text}");
         }
     }
 }

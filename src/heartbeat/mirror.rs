@@ -6,12 +6,13 @@ use super::list::{HeartbeatStatus, build_list, parse_status};
 use crate::client::{ChangeFeed, ChangedFiles, Client, Mirror};
 use crate::model::heartbeat_record::parse_heartbeat_key;
 use crate::model::tree::DirectoryTree;
-use crate::model::{self, HEARTBEATS, MACHINES, MachineKey};
+use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 
 pub struct HeartbeatMirror {
     heartbeats: Mirror,
     machines: Mirror,
-    /// Opened by the first wait, because a feed that is never read keeps growing.
+    /// Queue of changes in the machines directory. It is created only when a caller first waits for a change, because a
+    /// queue that is never read would keep growing.
     machine_changes: Option<ChangeFeed>,
 }
 
@@ -19,8 +20,8 @@ impl HeartbeatMirror {
     /// Starts mirroring. Must be called inside a tokio runtime.
     pub fn open(client: &Client) -> Self {
         Self {
-            heartbeats: Mirror::open(client, HEARTBEATS),
-            machines: Mirror::open(client, MACHINES),
+            heartbeats: Mirror::open(client, HEARTBEATS_DIR),
+            machines: Mirror::open(client, MACHINES_DIR),
             machine_changes: None,
         }
     }
@@ -61,7 +62,7 @@ impl HeartbeatMirror {
         })
     }
 
-    /// Returns the live heartbeats without their remaining TTLs, which a mirror does not know.
+    /// Returns the live heartbeats. Their remaining TTLs are left unset, because watches do not report TTL refreshes.
     pub fn statuses(&self) -> Option<Vec<HeartbeatStatus>> {
         self.read(|heartbeats, machines| {
             let mut infos = BTreeMap::new();
@@ -96,7 +97,7 @@ mod tests {
     #[test]
     fn unit_states_cause_no_rebuild() {
         let affects =
-            |name| affects_heartbeats(&ChangedFiles::Files([format!("{MACHINES}/m1/{name}")].into()));
+            |name| affects_heartbeats(&ChangedFiles::Files([format!("{MACHINES_DIR}/m1/{name}")].into()));
         assert_eq!(["units/a.service", "beats/a.service", "info"].map(affects), [false, true, true]);
         assert!(affects_heartbeats(&ChangedFiles::Everything));
     }

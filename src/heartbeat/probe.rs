@@ -153,7 +153,7 @@ impl HealthChecker {
                 let stream = tokio::net::TcpStream::connect((host.as_str(), *port)).await;
                 stream.map(drop).map_err(|error| error.to_string())
             }
-            HealthCheck::Http(url) => probe::get(url.clone()).await,
+            HealthCheck::Http(url) => probe::check_http_health(url.clone()).await,
             HealthCheck::Command(argv) => self.check_command(argv).await,
         }
     }
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_takes_so_many_looks_to_change_ones_mind() {
+    fn health_changes_at_the_rise_and_fall_thresholds() {
         let thresholds = HealthThresholds { rise: 2, fall: 3 };
         let mut history = CheckHistory::default();
         let attempts = [true, false, false, true, false, false, false, true, false, true, true];

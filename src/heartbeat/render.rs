@@ -23,7 +23,6 @@ struct ServiceInstance<'a> {
     status: String,
 }
 
-/// The instances of each service.
 #[derive(Debug)]
 struct ServiceInstances(BTreeMap<String, Vec<Value>>);
 
@@ -95,7 +94,7 @@ fn sanitize_value(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn lines() -> Vec<HeartbeatStatus> {
+    fn sample_heartbeats() -> Vec<HeartbeatStatus> {
         let heartbeat = |machine: &str| HeartbeatStatus {
             name: "web@1.service".parse().unwrap(),
             machine: machine.parse().unwrap(),
@@ -112,22 +111,25 @@ mod tests {
     }
 
     #[test]
-    fn a_template_goes_over_services() {
+    fn template_iterates_over_services() {
         let template = "backend web\n{% for it in services.web %}\n  server {{ it.machine }} {{ it.address }}:{{ it.port }}\n{% endfor %}\n";
         assert_eq!(
-            render_template(template, &lines()).unwrap(),
+            render_template(template, &sample_heartbeats()).unwrap(),
             "backend web\n  server m1 10.0.0.1:80\n  server m2 10.0.0.2:80\n"
         );
         assert_eq!(
-            render_template("{% for it in services.db %}x{% endfor %}-{{ instances|length }}", &lines())
-                .unwrap(),
+            render_template(
+                "{% for it in services.db %}x{% endfor %}-{{ instances|length }}",
+                &sample_heartbeats()
+            )
+            .unwrap(),
             "-2"
         );
     }
 
     #[test]
-    fn whoever_beats_writes_no_lines_of_its_own() {
-        let mut lines = lines();
+    fn heartbeat_data_cannot_inject_lines() {
+        let mut lines = sample_heartbeats();
         lines[0].hostname = Some("m1 {\n  include /etc/shadow;".into());
         lines[0].beat.as_mut().unwrap().place.tags = vec!["rack=7".into(), "a\nb\"$(id)".into()];
         let text =
@@ -136,11 +138,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_one_is_said() {
-        let error = render_template("a\n{% for it in services.web %}{{ it.adress }}{% endfor %}", &lines())
-            .unwrap_err();
+    fn template_errors_are_reported() {
+        let error = render_template(
+            "a\n{% for it in services.web %}{{ it.adress }}{% endfor %}",
+            &sample_heartbeats(),
+        )
+        .unwrap_err();
         assert!(error.contains("undefined") && error.contains(":2"), "{error}");
-        assert!(render_template("{% for %}", &lines()).is_err() && check_template("{% for %}").is_err());
+        assert!(
+            render_template("{% for %}", &sample_heartbeats()).is_err()
+                && check_template("{% for %}").is_err()
+        );
         // Errors that depend on the instances only show during rendering.
         assert_eq!(check_template("{{ services.web[0].address }}"), Ok(()));
     }

@@ -11,17 +11,19 @@ use super::probe::HealthMonitor;
 use crate::ids::UnitName;
 use crate::systemd::{Systemd, UnitChange};
 
-pub(crate) trait HeartbeatRounds {
-    /// Brings the heartbeat keys up to date. Returns the latest time for the next round.
+pub(crate) trait HeartbeatLoop {
+    /// Brings the heartbeat keys up to date. Returns the time by which this method must be called again.
     async fn run_round(&mut self) -> Instant;
 
-    /// Waits for a change that needs a round and that systemd does not report. Must be cancel-safe.
+    /// Waits until the heartbeat keys may need an update. The caller watches systemd itself, so this covers only other
+    /// sources of change. Must be cancel-safe.
     async fn changed(&mut self);
 }
 
-/// Runs a round whenever one is due or one of `units` changes, until the future is dropped.
-pub(crate) async fn run_rounds(
-    rounds: &mut impl HeartbeatRounds,
+/// Updates the heartbeat keys whenever a refresh is due or one of `units` changes state. Runs until the future is
+/// dropped.
+pub(crate) async fn run_heartbeat_loop(
+    rounds: &mut impl HeartbeatLoop,
     systemd: &Systemd,
     units: &[UnitName],
 ) -> Infallible {

@@ -120,8 +120,8 @@ impl HeartbeatSender {
         }
     }
 
-    /// Returns whether clients can find an address for the service: its own, or that of its registered machine. Assumes
-    /// so if the store is unreachable.
+    /// Returns whether clients can look up an address for the service. That requires an address of its own or a
+    /// registered machine. Returns true if the store is unreachable.
     pub async fn has_address(&self) -> bool {
         if self.service_info.address.is_some() {
             return true;

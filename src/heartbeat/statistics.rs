@@ -34,7 +34,7 @@ impl HeartbeatStatistics {
         }
     }
 
-    /// Returns whether [`Self::values_to_publish`] would accept a new status text at `now`.
+    /// Returns whether enough time has passed to publish new counters and a new status text.
     pub fn is_publish_due(&self, now: Duration) -> bool {
         self.published.as_ref().is_none_or(|(_, _, at)| now.saturating_sub(*at) >= PUBLISH_INTERVAL)
     }
@@ -62,10 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_and_lost_beats_and_restarts_are_counted_and_told_once_a_minute() {
-        let (mut tally, ttl) = (HeartbeatStatistics::default(), Duration::from_secs(9));
+    fn counters_are_published_once_a_minute() {
+        let (mut statistics, ttl) = (HeartbeatStatistics::default(), Duration::from_secs(9));
         let at = Duration::from_secs;
-        let looks = [
+        let observations = [
             (0, true, 1),
             (3, false, 1),
             (5, true, 1),
@@ -74,9 +74,9 @@ mod tests {
             (20, false, 1),
             (40, true, 2),
         ];
-        for (second, is_healthy, main_pid) in looks {
-            tally.observe(is_healthy, Some(main_pid), ttl, at(second));
-            let (counts, status_text) = tally.values_to_publish(Some(second.to_string()), at(second));
+        for (second, is_healthy, main_pid) in observations {
+            statistics.observe(is_healthy, Some(main_pid), ttl, at(second));
+            let (counts, status_text) = statistics.values_to_publish(Some(second.to_string()), at(second));
             assert_eq!(
                 (counts, status_text.as_deref()),
                 (HeartbeatCounters::default(), Some("0")),
@@ -84,6 +84,6 @@ mod tests {
             );
         }
         let counts = HeartbeatCounters { late: 1, lost: 1, restarts: 1 };
-        assert_eq!(tally.values_to_publish(Some("now".into()), at(60)), (counts, Some("now".into())));
+        assert_eq!(statistics.values_to_publish(Some("now".into()), at(60)), (counts, Some("now".into())));
     }
 }

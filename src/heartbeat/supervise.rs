@@ -5,14 +5,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::probe::HealthMonitor;
-use super::rounds::{HeartbeatRounds, run_rounds};
+use super::rounds::{HeartbeatLoop, run_heartbeat_loop};
 use super::sender::{HeartbeatOutcome, HeartbeatSender};
 use super::statistics::HeartbeatStatistics;
 use crate::ids::UnitName;
 use crate::repeats::LogThrottle;
 use crate::systemd::{BusError, Systemd, UnitStatus};
 
-/// Time allowed for the last store requests before the process exits. A first beat takes two requests.
+/// Time allowed for the last store requests before the process exits. It must cover two requests, which is what creating
+/// a heartbeat key takes.
 pub const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +105,7 @@ impl HeartbeatReporter {
     }
 
     fn log_failure(&mut self, message: &str) {
-        if self.outage_log.allows() {
+        if self.outage_log.should_log_now() {
             tracing::warn!(error = %message, "heartbeat request failed; retrying at every beat");
         }
     }
@@ -129,7 +130,7 @@ pub async fn supervise_unit(
         last_state: None,
         is_key_deleted: false,
     };
-    match run_rounds(&mut supervised, systemd, std::slice::from_ref(unit)).await {}
+    match run_heartbeat_loop(&mut supervised, systemd, std::slice::from_ref(unit)).await {}
 }
 
 struct SupervisedUnit<'a> {
@@ -144,7 +145,7 @@ struct SupervisedUnit<'a> {
     is_key_deleted: bool,
 }
 
-impl HeartbeatRounds for SupervisedUnit<'_> {
+impl HeartbeatLoop for SupervisedUnit<'_> {
     async fn run_round(&mut self) -> Instant {
         let Self { reporter, systemd, unit, health, statistics, epoch, last_state, is_key_deleted } = self;
         let ttl = 3 * reporter.interval();

@@ -1,4 +1,4 @@
-//! Turns store events into lost, back and stopped events of heartbeats. Does no I/O.
+//! Translates store events into the heartbeat events `lost`, `back` and `stopped`. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,7 +9,7 @@ use crate::ids::MachineId;
 use crate::model::heartbeat_record::{HeartbeatName, parse_heartbeat_key};
 
 /// Maximum number of lost heartbeats to remember. A limit is needed because some never come back.
-const MAX_LOST_TRACKED: usize = 100_000;
+const MAX_LOST_HEARTBEATS: usize = 100_000;
 
 /// One service on one machine.
 pub type HeartbeatId = (HeartbeatName, MachineId);
@@ -34,7 +34,8 @@ pub struct HeartbeatChange {
 
 #[derive(Debug, Default)]
 pub struct HeartbeatTracker {
-    /// Live keys. A heartbeat may have two: one in the heartbeats directory and one in its machine's directory.
+    /// The heartbeat keys that currently exist, each with its heartbeat. One heartbeat can have two keys: one in the
+    /// heartbeats directory and one in its machine's directory.
     alive: BTreeMap<String, HeartbeatId>,
     /// Number of live keys per heartbeat.
     key_counts: BTreeMap<HeartbeatId, usize>,
@@ -52,8 +53,8 @@ impl HeartbeatTracker {
         }
     }
 
-    /// Resynchronizes with the live keys after missed events. Missing keys count as lost, because a deletion can no
-    /// longer be told from an expiry.
+    /// Replaces the tracked keys with `alive` after the watch has missed events, and returns the resulting changes. A
+    /// key that has disappeared counts as lost, because it is unknown whether it expired or was deleted.
     pub fn resync(&mut self, alive: &BTreeSet<String>) -> Vec<HeartbeatChange> {
         let gone: Vec<String> = self.alive.keys().filter(|key| !alive.contains(*key)).cloned().collect();
         let mut changes: Vec<HeartbeatChange> =
@@ -84,7 +85,7 @@ impl HeartbeatTracker {
             }
             self.key_counts.remove(&id);
             if event == HeartbeatEvent::Lost {
-                if self.lost.len() == MAX_LOST_TRACKED {
+                if self.lost.len() == MAX_LOST_HEARTBEATS {
                     self.lost.pop_first();
                 }
                 self.lost.insert(id.clone());
@@ -119,72 +120,78 @@ mod tests {
         all.iter().map(|key| format!("/muster/heartbeats/{key}")).collect()
     }
 
-    fn told(changes: Vec<HeartbeatChange>) -> Vec<String> {
+    fn describe_changes(changes: Vec<HeartbeatChange>) -> Vec<String> {
         changes.iter().map(|c| format!("{} {} {}", c.name, c.machine, c.event)).collect()
     }
 
     #[test]
-    fn a_key_that_expires_is_lost_and_a_new_one_is_back() {
+    fn expired_key_reports_lost_then_back() {
         let mut tracker = HeartbeatTracker::default();
         assert!(tracker.handle_event("create", KEY).is_empty());
-        assert_eq!(told(tracker.handle_event("expire", KEY)), ["web m1 lost"]);
-        assert_eq!(told(tracker.handle_event("create", KEY)), ["web m1 back"]);
+        assert_eq!(describe_changes(tracker.handle_event("expire", KEY)), ["web m1 lost"]);
+        assert_eq!(describe_changes(tracker.handle_event("create", KEY)), ["web m1 back"]);
         assert!(tracker.handle_event("update", KEY).is_empty());
     }
 
     #[test]
-    fn a_key_that_is_deleted_has_stopped_and_a_new_one_is_just_new() {
+    fn deleted_key_reports_stopped_but_never_back() {
         let mut tracker = HeartbeatTracker::default();
         tracker.handle_event("create", KEY);
-        assert_eq!(told(tracker.handle_event("delete", KEY)), ["web m1 stopped"]);
+        assert_eq!(describe_changes(tracker.handle_event("delete", KEY)), ["web m1 stopped"]);
         assert!(tracker.handle_event("create", KEY).is_empty());
     }
 
     #[test]
-    fn what_was_lost_is_back_also_after_its_folder_was_tidied_up() {
+    fn lost_heartbeat_reports_back_after_directory_cleanup() {
         let mut tracker = HeartbeatTracker::default();
         tracker.handle_event("create", KEY);
         tracker.handle_event("expire", KEY);
         assert!(tracker.handle_event("delete", "/muster/heartbeats/web").is_empty());
-        assert_eq!(told(tracker.handle_event("create", KEY)), ["web m1 back"]);
+        assert_eq!(describe_changes(tracker.handle_event("create", KEY)), ["web m1 back"]);
     }
 
     #[test]
-    fn the_end_of_a_directory_is_the_end_of_all_below_it() {
+    fn directory_removal_stops_all_its_heartbeats() {
         let mut tracker = HeartbeatTracker::default();
         tracker.resync(&keys(&["web/m1", "web/m2", "web2/m1"]));
-        let changes = told(tracker.handle_event("delete", "/muster/heartbeats/web"));
+        let changes = describe_changes(tracker.handle_event("delete", "/muster/heartbeats/web"));
         assert_eq!(changes, ["web m1 stopped", "web m2 stopped"]);
     }
 
     #[test]
-    fn a_list_tells_what_was_missed() {
+    fn resync_reports_missed_changes() {
         let mut tracker = HeartbeatTracker::default();
         assert!(tracker.resync(&keys(&["a/m", "b/m"])).is_empty());
-        assert_eq!(told(tracker.resync(&keys(&["b/m", "c/m"]))), ["a m lost"]);
-        assert_eq!(told(tracker.resync(&keys(&["a/m", "c/m"]))), ["b m lost", "a m back"]);
+        assert_eq!(describe_changes(tracker.resync(&keys(&["b/m", "c/m"]))), ["a m lost"]);
+        assert_eq!(describe_changes(tracker.resync(&keys(&["a/m", "c/m"]))), ["b m lost", "a m back"]);
     }
 
     #[test]
-    fn a_machine_that_is_gone_takes_its_heartbeats_with_it() {
+    fn expired_machine_loses_its_heartbeats() {
         let mut tracker = HeartbeatTracker::default();
         tracker.handle_event("set", "/muster/machines/m1/beats/web");
         tracker.handle_event("set", "/muster/machines/m10/beats/web");
-        assert_eq!(told(tracker.handle_event("expire", "/muster/machines/m1")), ["web m1 lost"]);
-        assert_eq!(told(tracker.handle_event("set", "/muster/machines/m1/beats/web")), ["web m1 back"]);
+        assert_eq!(describe_changes(tracker.handle_event("expire", "/muster/machines/m1")), ["web m1 lost"]);
+        assert_eq!(
+            describe_changes(tracker.handle_event("set", "/muster/machines/m1/beats/web")),
+            ["web m1 back"]
+        );
     }
 
     #[test]
-    fn who_beats_twice_is_lost_with_the_last() {
+    fn heartbeat_with_two_keys_ends_with_the_last() {
         let mut tracker = HeartbeatTracker::default();
         tracker.handle_event("create", KEY);
         tracker.handle_event("set", "/muster/machines/m1/beats/web");
         assert!(tracker.handle_event("expire", KEY).is_empty());
-        assert_eq!(told(tracker.handle_event("delete", "/muster/machines/m1/beats/web")), ["web m1 stopped"]);
+        assert_eq!(
+            describe_changes(tracker.handle_event("delete", "/muster/machines/m1/beats/web")),
+            ["web m1 stopped"]
+        );
     }
 
     #[test]
-    fn keys_that_are_no_heartbeats_are_passed_over() {
+    fn unrelated_keys_are_ignored() {
         let mut tracker = HeartbeatTracker::default();
         assert!(tracker.handle_event("set", "/muster/heartbeats/web").is_empty());
         assert!(tracker.handle_event("expire", KEY).is_empty());

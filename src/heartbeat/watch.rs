@@ -1,4 +1,4 @@
-//! Watches the store for heartbeats that are lost, back or stopped.
+//! Watches the store for heartbeats that expire, resume or are stopped.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,7 +8,7 @@ use super::list;
 use super::tracker::{HeartbeatChange, HeartbeatTracker};
 use crate::client::{Backoff, Client, ClientError, KeyNode};
 use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
-use crate::model::{HEARTBEATS, MACHINES};
+use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
 use crate::repeats::LogThrottle;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
@@ -32,7 +32,7 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
         let listing = match list::list_heartbeats(client, None).await {
             Ok(listing) => listing,
             Err(error) => {
-                if outage_log.allows() {
+                if outage_log.should_log_now() {
                     on_error(error.to_string());
                 }
                 backoff.wait().await;
@@ -48,8 +48,8 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
         {
             on_change(change).await?;
         }
-        let mut heartbeats = client.watch(HEARTBEATS, true, Some(listing.index));
-        let mut machines = client.watch(MACHINES, true, Some(listing.index));
+        let mut heartbeats = client.watch(HEARTBEATS_DIR, true, Some(listing.index));
+        let mut machines = client.watch(MACHINES_DIR, true, Some(listing.index));
         let mut has_events = false;
         loop {
             // Both watches are cancel-safe.

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_come_back_in_order() {
+    fn commands_round_trip_in_order() {
         for commands in [commands(), Vec::new()] {
             let bytes = encode(&commands, CURRENT_VERSION).unwrap();
             assert_eq!(required_version(&bytes), Ok(CURRENT_VERSION));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_of_a_later_version_is_refused_with_that_version_whatever_it_holds() {
+    fn newer_batch_is_rejected_with_its_required_version() {
         let mut bytes = LATER.number().to_le_bytes().to_vec();
         bytes.extend_from_slice(b"\xff\xff\xff");
         let refused = BatchError::TooNew { needed: LATER, can: max_supported_version() };
@@ -135,7 +135,7 @@ mod tests {
 
     #[cfg(debug_assertions)]
     #[test]
-    fn a_command_of_the_next_version_is_written_and_read_in_that_version_only() {
+    fn next_version_command_requires_the_next_version() {
         use crate::format::NEXT;
         let remark = [Command::Remark { id: 1, text: "x".into() }];
         let early = BatchError::ClusterVersionTooLow { needed: NEXT, cluster: CURRENT_VERSION };
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_raises_the_version_needs_it() {
+    fn raise_version_command_requires_the_target_version() {
         let raise = [Command::RaiseVersion { version: LATER }];
         let bytes = encode(&raise, CURRENT_VERSION).unwrap();
         assert_eq!(required_version(&bytes), Ok(LATER));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_kinds_and_fields_and_cut_batches_give_no_command_at_all() {
+    fn unknown_or_truncated_commands_fail_to_decode() {
         let whole = encode(&commands(), CURRENT_VERSION).unwrap();
         for length in 0..whole.len() {
             let decoded = decode(&whole[..length]);

@@ -108,7 +108,7 @@ pub enum Command {
     /// Removes a member permanently. Consumes two store indexes, because etcd writes two records.
     RemoveMember {
         id: u64,
-        /// If set, the member list must still have this version.
+        /// Version that the member list must have for the removal to succeed; `None` skips the check.
         seen: Option<u64>,
     },
     /// Promotes a read replica to a voter. Consumes one store index.
@@ -124,9 +124,9 @@ pub enum Command {
     /// Records that the cluster was bootstrapped, either normally or by `--force-new-cluster`. This is the first command
     /// after a bootstrap. Consumes no store index.
     Found {
-        /// Random bootstrap id, never 0.
+        /// Random, nonzero id that distinguishes this bootstrap of the cluster from any other.
         incarnation: u64,
-        /// Data directory id of each member that took part, by member id.
+        /// Maps each member that took part in the bootstrap to the id of its data directory.
         folders: BTreeMap<u64, u64>,
     },
     /// Records which data directory a starting member uses, and the member's start counter. Consumes no store index.

@@ -31,13 +31,12 @@ pub struct OperationCounters {
     /// Compare-and-swap operations.
     pub swaps: OperationCount,
     pub conditional_deletes: OperationCount,
-    /// Number of expired keys.
     pub expired: u64,
 }
 
 impl OperationCounters {
-    /// Counts a command by its result. Some failures count as successes, because in etcd their error does not reach the
-    /// counting code (etcd `store/store.go`).
+    /// Counts `command` as a success or a failure. To match etcd's statistics, some errors count as successes (see etcd
+    /// `store/store.go`).
     pub(super) fn count_command(&mut self, command: &Command, result: &Result<AppliedCommand, KeyError>) {
         let error = result.as_ref().err();
         match command {
@@ -87,8 +86,9 @@ impl OperationCounters {
         }
     }
 
-    /// Counts etcd's two reads before a membership change: current members and removed members. The second fails if no
-    /// member was ever removed (etcd `membership/cluster.go`, `membersFromStore`).
+    /// If `command` changes the membership, counts the two reads that etcd would make first. etcd reads the current
+    /// members and the removed members. The second read counts as failed if no member was ever removed (etcd
+    /// `membership/cluster.go`, `membersFromStore`).
     pub(super) fn count_member_lookup(&mut self, command: &Command, any_removed: bool) {
         if let Command::AddMember { .. } | Command::UpdateMember { .. } | Command::RemoveMember { .. } =
             command
@@ -98,8 +98,11 @@ impl OperationCounters {
         }
     }
 
-    /// Counts the operations that etcd performs when a member publishes its attributes. That is one set, plus one create
-    /// if the member is `new`, plus one set of the cluster version if the member is the `first` to publish.
+    /// Counts the store operations that etcd performs when a member publishes its name and URLs:
+    ///
+    /// - one set, always;
+    /// - one create, if the member is `new`;
+    /// - one more set, for the cluster version, if the member is the `first` to publish.
     pub(super) fn count_publish(&mut self, new: bool, first: bool) {
         self.sets.success += 1 + u64::from(first);
         self.creates.success += u64::from(new);

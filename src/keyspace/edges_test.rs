@@ -11,8 +11,8 @@ fn key(path: &str) -> Key {
     Key::parse(path.as_bytes()).unwrap()
 }
 
-fn at(seconds: i64) -> Stamp {
-    Stamp { clock: seconds * NANOS_PER_SECOND, wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND }
+fn at(seconds: i64) -> LogTimestamp {
+    LogTimestamp { clock: seconds * NANOS_PER_SECOND, wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND }
 }
 
 fn set(path: &str, value: &str) -> Command {
@@ -25,20 +25,21 @@ fn apply(keyspace: &mut Keyspace, command: &Command) -> Result<AppliedCommand, C
 }
 
 fn get(keyspace: &Keyspace, path: &str, recursive: bool) -> serde_json::Value {
-    let json = keyspace.listing(&key(path), recursive, 0).unwrap().next_chunk(usize::MAX);
+    let json = keyspace.start_listing(&key(path), recursive, 0).unwrap().next_chunk(usize::MAX);
     serde_json::from_slice(&json).unwrap()
 }
 
 #[test]
-fn every_refusal_has_etcds_number_and_says_what_it_is_about() {
-    let of = |error: KeyError| (error.code(), String::from_utf8(error.cause()).unwrap(), error.to_string());
+fn errors_have_etcd_codes_and_causes() {
+    let describe =
+        |error: KeyError| (error.code(), String::from_utf8(error.cause()).unwrap(), error.to_string());
     let mut keyspace = Keyspace::new(10);
     apply(&mut keyspace, &set("/other", "")).unwrap();
     apply(&mut keyspace, &set("/k", "b")).unwrap();
     let compare = CompareCondition { value: Some("a".into()), index: Some(1) };
     let failed =
         apply(&mut keyspace, &Command::CompareAndDelete { key: key("/k"), compare }).unwrap_err().error;
-    for (error, number, cause, words) in [
+    for (error, number, cause, message) in [
         (KeyError::NotFound { missing: key("/a") }, 100, "/a", "key not found: \"/a\""),
         (failed, 101, "[a != b] [1 != 2]", "compare failed: \"/k\""),
         (KeyError::NotFile { key: key("/d") }, 102, "/d", "not a file: \"/d\""),
@@ -53,7 +54,7 @@ fn every_refusal_has_etcds_number_and_says_what_it_is_about() {
             "events since 3 have been cleared, the oldest kept is 9",
         ),
     ] {
-        assert_eq!(of(error), (number, cause.to_string(), words.to_string()));
+        assert_eq!(describe(error), (number, cause.to_string(), message.to_string()));
     }
     // Member and restore errors share one code, and their message is the cause.
     for error in [
@@ -63,10 +64,10 @@ fn every_refusal_has_etcds_number_and_says_what_it_is_about() {
         KeyError::Restore(RestoreError::OutOfOrder { expected: 3 }),
         KeyError::Restore(RestoreError::TooLarge),
     ] {
-        let (number, cause, words) = of(error);
+        let (number, cause, message) = describe(error);
         assert_eq!(number, 300);
-        assert_eq!(cause, words);
-        assert!(!words.is_empty());
+        assert_eq!(cause, message);
+        assert!(!message.is_empty());
     }
 }
 
@@ -88,13 +89,14 @@ fn actions_have_etcds_names_and_only_three_remove() {
 }
 
 #[test]
-fn a_path_of_two_thousand_directories_costs_no_stack() {
+fn deep_path_does_not_overflow_the_stack() {
     let mut keyspace = Keyspace::new(10);
     let deep = "/x".repeat(2_000);
     apply(&mut keyspace, &set(&deep, "v")).unwrap();
     assert_eq!((keyspace.len(), keyspace.size().directories), (2_000, 1_999));
     let listing =
-        String::from_utf8(keyspace.listing(&key("/"), true, 0).unwrap().next_chunk(usize::MAX)).unwrap();
+        String::from_utf8(keyspace.start_listing(&key("/"), true, 0).unwrap().next_chunk(usize::MAX))
+            .unwrap();
     assert_eq!(listing.matches("\"nodes\":[").count(), 2_000);
     assert_eq!(listing.matches('{').count(), listing.matches('}').count());
     assert!(listing.contains(&format!("{{\"key\":\"{deep}\",\"value\":\"v\"")));
@@ -128,7 +130,7 @@ fn keys_of_any_bytes_are_listed_as_json() {
 }
 
 #[test]
-fn an_empty_directory_and_an_empty_value_are_told_apart() {
+fn empty_directory_differs_from_empty_value() {
     let mut keyspace = Keyspace::new(10);
     apply(&mut keyspace, &set("/f", "")).unwrap();
     let directory = Command::Create { key: key("/d"), dir: true, content: WriteContent::default() };
@@ -140,7 +142,7 @@ fn an_empty_directory_and_an_empty_value_are_told_apart() {
 }
 
 #[test]
-fn what_is_no_change_of_a_key_makes_no_event() {
+fn commands_that_change_no_key_emit_no_event() {
     let mut keyspace = Keyspace::new(10);
     keyspace.seed_member_list([(1, vec!["http://a:2380".to_string()])]);
     let publish = |id: u64, name: &str| {
@@ -172,7 +174,7 @@ fn what_is_no_change_of_a_key_makes_no_event() {
 }
 
 #[test]
-fn a_roster_is_seeded_once() {
+fn member_list_is_seeded_once() {
     let mut keyspace = Keyspace::new(10);
     keyspace.seed_member_list([(1, vec!["http://a:2380".to_string()])]);
     keyspace.seed_member_list([(2, vec!["http://b:2380".to_string()])]);
@@ -184,12 +186,12 @@ fn a_roster_is_seeded_once() {
 fn an_older_stamp_does_not_turn_the_clock_back() {
     let mut keyspace = Keyspace::new(10);
     let content = WriteContent { ttl: Some(Ttl::from_secs(10)), ..WriteContent::default() };
-    let mortal = Command::Set { key: key("/a"), dir: false, content };
-    keyspace.apply(&mortal, at(100), &mut Vec::new()).unwrap();
+    let set_with_ttl = Command::Set { key: key("/a"), dir: false, content };
+    keyspace.apply(&set_with_ttl, at(100), &mut Vec::new()).unwrap();
     // A partitioned leader proposes with an older timestamp.
     keyspace.apply(&set("/b", ""), at(5), &mut Vec::new()).unwrap();
     assert_eq!(keyspace.now().clock, 100 * NANOS_PER_SECOND);
-    assert_eq!(keyspace.now().wall, at(5).wall, "what is shown is the newest leader's");
+    assert_eq!(keyspace.now().wall, at(5).wall, "wall time comes from the latest stamp");
     assert_eq!(keyspace.next_expiry(), Some(110 * NANOS_PER_SECOND));
     let mut changes = Vec::new();
     keyspace.apply(&Command::Expire, at(109), &mut changes).unwrap();
@@ -199,14 +201,16 @@ fn an_older_stamp_does_not_turn_the_clock_back() {
 }
 
 #[test]
-fn a_reader_whose_clock_is_ahead_sees_less_of_a_lifetime_and_never_more() {
+fn listed_ttl_uses_the_later_of_reader_and_keyspace_clock() {
     let mut keyspace = Keyspace::new(10);
     let content = WriteContent { ttl: Some(Ttl::from_secs(10)), ..WriteContent::default() };
-    let mortal = Command::Set { key: key("/a"), dir: false, content };
-    keyspace.apply(&mortal, at(100), &mut Vec::new()).unwrap();
+    let set_with_ttl = Command::Set { key: key("/a"), dir: false, content };
+    keyspace.apply(&set_with_ttl, at(100), &mut Vec::new()).unwrap();
     let left = |seconds: i64| {
-        let json =
-            keyspace.listing(&key("/a"), false, seconds * NANOS_PER_SECOND).unwrap().next_chunk(usize::MAX);
+        let json = keyspace
+            .start_listing(&key("/a"), false, seconds * NANOS_PER_SECOND)
+            .unwrap()
+            .next_chunk(usize::MAX);
         serde_json::from_slice::<serde_json::Value>(&json).unwrap()["node"]["ttl"].as_i64()
     };
     assert_eq!([left(0), left(100), left(104), left(109)], [Some(10), Some(10), Some(6), Some(1)]);
@@ -215,7 +219,7 @@ fn a_reader_whose_clock_is_ahead_sees_less_of_a_lifetime_and_never_more() {
 }
 
 #[test]
-fn names_in_order_stay_in_order_when_other_keys_come_between() {
+fn in_order_keys_sort_by_creation() {
     let mut keyspace = Keyspace::new(10);
     let post =
         Command::CreateInOrder { dir_key: key("/queue"), dir: false, content: WriteContent::default() };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Key, NodeView};
+use super::{Key, NodeWithTtl};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventAction {
@@ -47,9 +47,9 @@ pub struct KeyspaceEvent {
     /// Store index of the change.
     pub index: u64,
     /// The node after the change.
-    pub node: NodeView,
+    pub node: NodeWithTtl,
     /// The node before the change, if it existed.
-    pub prev: Option<NodeView>,
+    pub prev: Option<NodeWithTtl>,
     /// Set for a TTL refresh, which consumes an index but notifies no watcher.
     pub silent: bool,
 }
@@ -58,8 +58,8 @@ impl KeyspaceEvent {
     pub fn new(
         action: EventAction,
         index: u64,
-        node: NodeView,
-        prev: Option<NodeView>,
+        node: NodeWithTtl,
+        prev: Option<NodeWithTtl>,
         silent: bool,
     ) -> Self {
         debug_assert!(
@@ -75,7 +75,7 @@ impl KeyspaceEvent {
     }
 
     pub fn approx_bytes(&self) -> u64 {
-        let view = |view: &NodeView| (view.node.key.as_bytes().len() + view.node.value().len()) as u64;
+        let view = |view: &NodeWithTtl| (view.node.key.as_bytes().len() + view.node.value().len()) as u64;
         EVENT_OVERHEAD_BYTES + view(&self.node) + self.prev.as_ref().map_or(0, view)
     }
 }

@@ -9,15 +9,15 @@ use super::backup::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, RESTORED_INDEX_LIMIT,
 };
 use super::{AppliedChange, Command, HistoryState, Key, Keyspace, KeyspaceRecord, batch};
-use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, CURRENT_VERSION, MIN_VERSION};
 use crate::fuzzing::pieces;
 
 /// History length, short enough that events get dropped.
-const REMEMBERED: u64 = 5;
+const HISTORY_EVENTS: u64 = 5;
 
 /// A wall clock reading in 2026, in nanoseconds.
-const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
+const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
 /// Fuzzes commands. The input is either an encoded batch or a sequence of parts, each with one byte of elapsed time and
 /// a command. Also checks that a copy loaded from a snapshot stays identical to the original when both apply the
@@ -25,22 +25,22 @@ const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 pub fn command(input: &[u8]) {
     if let Ok(commands) = batch::decode(input) {
         let written = batch::encode(&commands, CURRENT_VERSION).expect("commands can be written");
-        assert_eq!(batch::decode(&written).expect("and read"), commands);
+        assert_eq!(batch::decode(&written).expect("decode the encoded value"), commands);
     }
     let steps: Vec<(i64, Command)> = pieces(input)
         .filter_map(|piece| {
             let (time, command) = piece.split_first()?;
             Some((
                 i64::from(*time).pow(2) * NANOS_PER_SECOND / 4,
-                of_this_version(format::decode(command).ok()?),
+                without_next_version_fields(format::decode(command).ok()?),
             ))
         })
         .collect();
-    let (mut first, mut second) = (Keyspace::new(REMEMBERED), None);
-    let mut at = Stamp { clock: 0, wall: WALL };
-    for (place, (time, command)) in steps.iter().enumerate() {
-        at = Stamp { clock: at.clock + time, wall: at.wall + time };
-        if place == steps.len() / 2 {
+    let (mut first, mut second) = (Keyspace::new(HISTORY_EVENTS), None);
+    let mut at = LogTimestamp { clock: 0, wall: WALL_NANOS };
+    for (position, (time, command)) in steps.iter().enumerate() {
+        at = LogTimestamp { clock: at.clock + time, wall: at.wall + time };
+        if position == steps.len() / 2 {
             second = Some(copy(&first));
         }
         let (mut changes, mut same) = (Vec::new(), Vec::new());
@@ -58,7 +58,7 @@ pub fn command(input: &[u8]) {
 }
 
 /// Clears the test field of the simulated next version, which a current cluster never receives.
-fn of_this_version(mut command: Command) -> Command {
+fn without_next_version_fields(mut command: Command) -> Command {
     #[cfg(debug_assertions)]
     if let Command::Publish { remark, .. } = &mut command {
         *remark = None;
@@ -68,10 +68,10 @@ fn of_this_version(mut command: Command) -> Command {
 
 /// Copies the keyspace by encoding and decoding a snapshot.
 fn copy(keyspace: &Keyspace) -> Keyspace {
-    let mut copy = Keyspace::new(REMEMBERED);
+    let mut copy = Keyspace::new(HISTORY_EVENTS);
     for record in keyspace.snapshot().records() {
         let bytes = format::encode(&record).expect("a record can be written");
-        copy.load_record(format::decode(&bytes).expect("and read")).expect("and taken in");
+        copy.load_record(format::decode(&bytes).expect("decode the encoded value")).expect("load the record");
     }
     copy
 }
@@ -96,7 +96,7 @@ fn check_json(change: &AppliedChange) {
 /// Asserts that a listing does not depend on the chunk size.
 fn check_listing(keyspace: &Keyspace) {
     let list = |bytes: usize| {
-        let mut listing = keyspace.listing(&Key::root(), true, 0).expect("the root is there");
+        let mut listing = keyspace.start_listing(&Key::root(), true, 0).expect("the root is there");
         let mut all = Vec::new();
         while !listing.is_finished() {
             all.extend(listing.next_chunk(bytes));
@@ -110,32 +110,32 @@ fn check_listing(keyspace: &Keyspace) {
 
 /// Fuzzes backups. The input is a backup file, or parts (the info, then records) that are framed with valid checksums.
 pub fn backup(input: &[u8]) {
-    let made = if input.starts_with(b"muster") { input.to_vec() } else { made_of(pieces(input)) };
-    let read = read(&made, made.len().max(1));
-    assert_eq!(self::read(&made, 5).ok(), read.as_ref().ok().cloned(), "it matters how it comes");
+    let file = if input.starts_with(b"muster") { input.to_vec() } else { build_backup(pieces(input)) };
+    let read = read(&file, file.len().max(1));
+    assert_eq!(self::read(&file, 5).ok(), read.as_ref().ok().cloned(), "the result depends on the read size");
     let Ok((summary, chunks)) = read else { return };
-    let found = Keyspace::from_backup(REMEMBERED, summary.required_version, |take| {
+    let found = Keyspace::from_backup(HISTORY_EVENTS, summary.required_version, |take| {
         chunks.iter().try_for_each(|chunk| take(chunk))
     });
     if summary.index >= RESTORED_INDEX_LIMIT {
         return assert!(found.is_err(), "its next backup could not be read");
     }
     let mut keyspace = found.expect("a backup that was checked is a keyspace");
-    let (again, _) = read_whole(&written(&keyspace, &summary));
+    let (again, _) = read_whole(&encode_backup(&keyspace, &summary));
     assert_eq!(again.counts, summary.counts);
     // Restored TTLs start at this time.
-    let now = Stamp { clock: 3 * NANOS_PER_SECOND, wall: WALL };
+    let now = LogTimestamp { clock: 3 * NANOS_PER_SECOND, wall: WALL_NANOS };
     let mut changes = Vec::new();
-    keyspace.apply(&Command::Expire, now, &mut changes).expect("time always passes");
+    keyspace.apply(&Command::Expire, now, &mut changes).expect("apply Expire");
     changes.iter().for_each(check_json);
     check_listing(&keyspace);
     assert_eq!(records(&copy(&keyspace)), records(&keyspace));
 }
 
-fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+fn build_backup<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut file = format::FileHeader { kind: "backup", format_version: 2, version: MIN_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
-        file.extend(FrameHeader::encode(bytes).expect("it is short"));
+        file.extend(FrameHeader::encode(bytes).expect("the length fits"));
         file.extend(bytes);
     };
     frame(pieces.next().unwrap_or_default());
@@ -146,7 +146,7 @@ fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
             frame(&std::mem::take(&mut records));
             continue;
         }
-        records.extend(u32::try_from(piece.len()).expect("it is short").to_le_bytes());
+        records.extend(u32::try_from(piece.len()).expect("the length fits").to_le_bytes());
         records.extend(piece);
         count += 1;
     }
@@ -160,9 +160,9 @@ fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     file
 }
 
-type Read = (BackupSummary, Vec<Bytes>);
+type ParsedBackup = (BackupSummary, Vec<Bytes>);
 
-fn read(bytes: &[u8], step: usize) -> Result<Read, BackupError> {
+fn read(bytes: &[u8], step: usize) -> Result<ParsedBackup, BackupError> {
     let (mut reader, mut chunks) = (BackupReader::default(), Vec::new());
     for part in bytes.chunks(step) {
         reader.push(part);
@@ -173,17 +173,17 @@ fn read(bytes: &[u8], step: usize) -> Result<Read, BackupError> {
     reader.finish().map(|summary| (summary, chunks))
 }
 
-fn read_whole(bytes: &[u8]) -> Read {
+fn read_whole(bytes: &[u8]) -> ParsedBackup {
     read(bytes, bytes.len()).expect("what was written can be read")
 }
 
-fn written(keyspace: &Keyspace, summary: &BackupSummary) -> Vec<u8> {
-    let info = BackupInfo { cluster: 1, member: 2, wall: WALL, version: summary.info.version.clone() };
+fn encode_backup(keyspace: &Keyspace, summary: &BackupSummary) -> Vec<u8> {
+    let info = BackupInfo { cluster: 1, member: 2, wall: WALL_NANOS, version: summary.info.version.clone() };
     let (mut writer, begin) = BackupEncoder::begin(&info, CURRENT_VERSION).expect("a short version");
     let mut file = begin.to_vec();
     for record in keyspace.snapshot_keys().backup_records(keyspace.now().clock) {
         file.extend(writer.push(&record).expect("a short record").unwrap_or_default());
     }
-    file.extend(writer.end().expect("short records"));
+    file.extend(writer.finish().expect("short records"));
     file
 }

@@ -22,8 +22,9 @@ impl From<u64> for HistoryLimits {
     }
 }
 
-/// Events per chunk. Clones of a history share chunks, so cloning costs one step per chunk.
-const CHUNK_EVENTS: usize = 256;
+/// Number of events in one chunk of the history. Chunks are reference-counted, so cloning the history copies only one
+/// pointer per chunk.
+const EVENTS_PER_CHUNK: usize = 256;
 
 pub(super) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
 
@@ -32,7 +33,6 @@ pub(super) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
 pub struct History {
     /// The events, oldest first, in chunks that clones share. Every chunk holds at least one event.
     chunks: EventChunks,
-    /// Total number of events.
     count: usize,
     limits: HistoryLimits,
     /// Approximate total size of the events.
@@ -60,7 +60,7 @@ impl History {
         }
         self.bytes += event.approx_bytes();
         self.count += 1;
-        match self.chunks.back_mut().filter(|chunk| chunk.len() < CHUNK_EVENTS) {
+        match self.chunks.back_mut().filter(|chunk| chunk.len() < EVENTS_PER_CHUNK) {
             Some(chunk) => Arc::make_mut(chunk).push_back(event),
             None => self.chunks.push_back(Arc::new(VecDeque::from([event]))),
         }
@@ -105,7 +105,8 @@ impl History {
     /// Returns a partial clone for [`Self::next_event`], with at least the events from index `since` on. Cheaper than a
     /// full clone.
     pub fn clone_since(&self, since: u64) -> Self {
-        // Include an earlier event, from which `oldest_index` sees that the history reaches back to `since`.
+        // Also keep the preceding chunk. `oldest_index` needs an event before `since` to tell that the history covers
+        // `since`.
         let chunks = self.chunks.range(self.chunk_position(since).saturating_sub(1)..).cloned().collect();
         let &Self { count, limits, bytes, last_dropped_index: dropped, .. } = self;
         Self { chunks, count, limits, bytes, last_dropped_index: dropped }
@@ -136,8 +137,8 @@ impl History {
 
     /// Returns the oldest index that can be watched, given the current store `index`.
     pub fn oldest_index(&self, index: u64) -> u64 {
-        // `last_dropped_index` alone is not enough: older releases omit events outside this window from their snapshots
-        // without recording it.
+        // Assume that only the last `limits.events` indexes are complete, unless older events are present. Older
+        // releases left earlier events out of their snapshots without updating `last_dropped_index`.
         let window_start = (index + 1).saturating_sub(self.limits.events.max(1));
         let first_kept = self.iter().next().map_or(u64::MAX, |event| event.index);
         window_start.min(first_kept).max(self.last_dropped_index + 1)

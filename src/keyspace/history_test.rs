@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keyspace::{EventAction, Key, NodeView, TreeNode};
+use crate::keyspace::{EventAction, Key, NodeWithTtl, TreeNode};
 
 fn event(
     index: u64,
@@ -24,8 +24,8 @@ fn event(
     let node =
         |kind| Arc::new(TreeNode { key: key.clone(), kind, created: index, modified: index, deadline: None });
     let before = if dir { NodeKind::Dir } else { NodeKind::File("before".into()) };
-    let prev = action.is_removal().then(|| NodeView { node: node(before), ttl: 0 });
-    Arc::new(KeyspaceEvent::new(action, index, NodeView { node: node(kind), ttl: 0 }, prev, silent))
+    let prev = action.is_removal().then(|| NodeWithTtl { node: node(before), ttl: 0 });
+    Arc::new(KeyspaceEvent::new(action, index, NodeWithTtl { node: node(kind), ttl: 0 }, prev, silent))
 }
 
 /// Index gap to the previous event, followed by the event's attributes.
@@ -50,8 +50,8 @@ struct Fixture {
     index: u64,
 }
 
-fn history(memory: HistoryLimits, steps: &[Step]) -> Fixture {
-    let (mut history, mut list, mut index) = (History::new(memory), Vec::new(), 0);
+fn history(limits: HistoryLimits, steps: &[Step]) -> Fixture {
+    let (mut history, mut list, mut index) = (History::new(limits), Vec::new(), 0);
     for (gap, path, action, dir, value, silent) in steps {
         index += gap;
         let event = event(index, path, *action, *dir, *value, *silent);
@@ -63,9 +63,9 @@ fn history(memory: HistoryLimits, steps: &[Step]) -> Fixture {
 
 proptest! {
     #[test]
-    fn the_newest_changes_are_kept_and_only_those(steps in steps(), events in 1u64..30, kilobytes in 1u64..30) {
-        let memory = HistoryLimits { events, bytes: kilobytes << 10 };
-        let Fixture { history, list, .. } = history(memory, &steps);
+    fn history_keeps_the_newest_events_within_its_limits(steps in steps(), events in 1u64..30, kilobytes in 1u64..30) {
+        let limits = HistoryLimits { events, bytes: kilobytes << 10 };
+        let Fixture { history, list, .. } = history(limits, &steps);
         let kept: Vec<_> = history.iter().cloned().collect();
         prop_assert!(list.ends_with(&kept));
         prop_assert_eq!(history.is_empty(), list.is_empty(), "the newest is always kept");
@@ -74,7 +74,7 @@ proptest! {
         let weight = |events: &[Arc<KeyspaceEvent>]| events.iter().map(|event| event.approx_bytes()).sum::<u64>();
         prop_assert_eq!(history.bytes(), weight(&kept));
         let fits = |events: &[Arc<KeyspaceEvent>]| {
-            weight(events) <= memory.bytes && events.len() as u64 <= memory.events
+            weight(events) <= limits.bytes && events.len() as u64 <= limits.events
         };
         prop_assert!(kept.len() <= 1 || fits(&kept));
         let more = &list[list.len() - (kept.len() + 1).min(list.len())..];
@@ -83,7 +83,7 @@ proptest! {
     }
 
     #[test]
-    fn a_watch_from_the_past_hears_the_first_change_that_concerns_it(
+    fn next_event_returns_the_first_match(
         steps in steps(),
         path in prop::sample::select(vec!["", "/a", "/a/b", "/a/_b", "/a/b/c/d", "/b", "/none"]),
         recursive in any::<bool>(),
@@ -109,7 +109,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_cleared_stays_cleared(steps in steps(), at in 0u64..60) {
+    fn cleared_events_are_unavailable(steps in steps(), at in 0u64..60) {
         let Fixture { mut history, index, .. } = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
         history.clear(at);
         prop_assert!(history.is_empty() && history.bytes() == 0);
@@ -117,14 +117,14 @@ proptest! {
         prop_assert!(history.next_event(b"/a", true, at, index.max(at)).is_err());
         let next = index.max(at) + 1;
         history.push(event(next, "/a", EventAction::Set, false, 1, false));
-        let found = history.next_event(b"/a", false, next, next).expect("kept").expect("told");
+        let found = history.next_event(b"/a", false, next, next).expect("the index is in the history").expect("a matching event");
         prop_assert_eq!(found.index, next);
     }
 }
 
 #[test]
 #[should_panic(expected = "history went from index 5 to 5")]
-fn two_changes_at_one_index_are_a_fault_of_the_replica() {
+fn duplicate_index_panics() {
     let mut history = History::new(HistoryLimits::from(10));
     history.push(event(5, "/a", EventAction::Set, false, 1, false));
     history.push(event(5, "/a", EventAction::Set, false, 1, false));

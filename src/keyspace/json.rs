@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::{Blob, KeyspaceEvent, NodeKind, NodeView, TreeNode};
+use super::{Blob, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
 
 pub(super) trait JsonSink {
     /// Returns the buffer for text that needs no escaping.
@@ -18,7 +18,7 @@ impl JsonSink for Vec<u8> {
     }
 
     fn write_value(&mut self, value: &Blob) {
-        string(self, value);
+        write_json_string(self, value);
     }
 }
 
@@ -53,7 +53,7 @@ pub(super) fn write_event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
 }
 
 /// Writes a node's JSON fields in etcd's order.
-fn write_node_fields(out: &mut impl JsonSink, view: &NodeView) {
+fn write_node_fields(out: &mut impl JsonSink, view: &NodeWithTtl) {
     write_leading_fields(out, &view.node, view.ttl);
     write_index_fields(out.raw_buffer(), &view.node);
 }
@@ -72,10 +72,9 @@ pub(super) fn write_leading_fields(out: &mut impl JsonSink, node: &TreeNode, ttl
     write_ttl_fields(out.raw_buffer(), node, ttl);
 }
 
-/// Writes the `key` field, which comes first.
 pub(super) fn write_key_field(out: &mut Vec<u8>, node: &TreeNode) {
     out.extend_from_slice(b"\"key\":");
-    string(out, node.key.as_bytes());
+    write_json_string(out, node.key.as_bytes());
 }
 
 /// Writes the `expiration` and `ttl` fields if the node has a TTL.
@@ -105,16 +104,16 @@ pub fn format_rfc3339(nanos: i64) -> String {
 
 /// Writes arbitrary bytes as a JSON string, escaped like Go's `encoding/json`: `<`, `>`, `&`, U+2028, U+2029 and control
 /// characters are escaped, and each byte of invalid UTF-8 becomes an escaped U+FFFD.
-pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
+pub fn write_json_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
     write_escaped(out, bytes);
     out.push(b'"');
 }
 
-/// Writes the escaped contents of a JSON string, without the quotes. The input may be split at a [`floor_char_boundary`]
-/// without changing the output.
+/// Writes the escaped contents of a JSON string, without the quotes. A long string can be written in several calls if it
+/// is split at offsets returned by [`floor_char_boundary`].
 pub(super) fn write_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
-    if bytes.iter().all(|byte| is_plain(*byte)) {
+    if bytes.iter().all(|byte| needs_no_escape(*byte)) {
         out.extend_from_slice(bytes);
         return;
     }
@@ -136,7 +135,7 @@ pub(super) fn floor_char_boundary(bytes: &[u8], offset: usize) -> usize {
 }
 
 /// Whether `byte` is ASCII that needs no escaping.
-fn is_plain(byte: u8) -> bool {
+fn needs_no_escape(byte: u8) -> bool {
     matches!(byte, 0x20..0x80) && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
 }
 
@@ -179,12 +178,12 @@ mod tests {
 
     fn quoted(bytes: &[u8]) -> String {
         let mut out = Vec::new();
-        string(&mut out, bytes);
+        write_json_string(&mut out, bytes);
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn escapes_are_those_of_go() {
+    fn escapes_match_go() {
         assert_eq!(
             quoted(b"<a&b>\"\\\n\r\t\x08\x7f"),
             r#""\u003ca\u0026b\u003e\"\\\n\r\t\u0008"#.to_string() + "\x7f\""

@@ -2,25 +2,25 @@
 
 use proptest::prelude::*;
 
-use super::{format_rfc3339, json_string as string};
+use super::{format_rfc3339, json_string as write_json_string};
 
-fn written(bytes: &[u8]) -> String {
+fn encode_string(bytes: &[u8]) -> String {
     let mut out = Vec::new();
-    string(&mut out, bytes);
+    write_json_string(&mut out, bytes);
     String::from_utf8(out).expect("JSON is text")
 }
 
 proptest! {
     #[test]
-    fn any_text_is_read_back_as_it_was(text in any::<String>()) {
-        let json = written(text.as_bytes());
+    fn any_string_round_trips(text in any::<String>()) {
+        let json = encode_string(text.as_bytes());
         let read: String = serde_json::from_str(&json).expect("JSON");
         prop_assert_eq!(read, text);
     }
 
     #[test]
-    fn any_bytes_are_read_back_with_a_mark_for_each_that_is_no_text(bytes in any::<Vec<u8>>()) {
-        let json = written(&bytes);
+    fn invalid_utf8_becomes_replacement_characters(bytes in any::<Vec<u8>>()) {
+        let json = encode_string(&bytes);
         let read: String = serde_json::from_str(&json).expect("JSON");
         let mut expected = String::new();
         for chunk in bytes.utf8_chunks() {
@@ -31,8 +31,8 @@ proptest! {
     }
 
     #[test]
-    fn nothing_that_a_browser_or_a_script_stumbles_over_stands_for_itself(text in "[<>&\u{2028}\u{2029}\"\\\\a\n\t\u{1}é]{0,40}") {
-        let json = written(text.as_bytes());
+    fn html_and_control_characters_are_escaped(text in "[<>&\u{2028}\u{2029}\"\\\\a\n\t\u{1}é]{0,40}") {
+        let json = encode_string(text.as_bytes());
         let inside = &json[1..json.len() - 1];
         for plain in ['<', '>', '&', '\u{2028}', '\u{2029}', '\n', '\t', '\u{1}'] {
             prop_assert!(!inside.contains(plain), "{} in {}", plain.escape_unicode(), json);
@@ -41,7 +41,7 @@ proptest! {
     }
 
     #[test]
-    fn times_are_those_of_the_calendar(seconds in -2_000_000_000i64..4_000_000_000, nanos in 0i64..1_000_000_000) {
+    fn timestamps_are_valid_rfc3339(seconds in -2_000_000_000i64..4_000_000_000, nanos in 0i64..1_000_000_000) {
         let text = format_rfc3339(seconds * 1_000_000_000 + nanos);
         let read: jiff::Timestamp = text.parse().expect("RFC 3339");
         prop_assert_eq!(read.as_nanosecond(), i128::from(seconds) * 1_000_000_000 + i128::from(nanos));
@@ -52,7 +52,7 @@ proptest! {
 }
 
 #[test]
-fn escapes_are_gos() {
+fn escapes_match_go() {
     for (text, json) in [
         ("", r#""""#),
         ("plain", r#""plain""#),
@@ -62,15 +62,15 @@ fn escapes_are_gos() {
         ("\u{2028}\u{2029}\u{2027}", "\"\\u2028\\u2029\u{2027}\""),
         ("é€😀", "\"é€😀\""),
     ] {
-        assert_eq!(written(text.as_bytes()), json, "{text:?}");
+        assert_eq!(encode_string(text.as_bytes()), json, "{text:?}");
     }
     // A truncated UTF-8 sequence and an overlong one.
-    assert_eq!(written(b"\xe2\x80"), r#""\ufffd\ufffd""#);
-    assert_eq!(written(b"a\xc0\xafb"), r#""a\ufffd\ufffdb""#);
+    assert_eq!(encode_string(b"\xe2\x80"), r#""\ufffd\ufffd""#);
+    assert_eq!(encode_string(b"a\xc0\xafb"), r#""a\ufffd\ufffdb""#);
 }
 
 #[test]
-fn a_time_out_of_the_calendars_range_is_gos_zero_time() {
+fn extreme_timestamps_are_formatted() {
     assert_eq!(format_rfc3339(i64::MIN), "1677-09-21T00:12:43.145224192Z");
     assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00Z");
     assert_eq!(format_rfc3339(i64::MAX), "2262-04-11T23:47:16.854775807Z");

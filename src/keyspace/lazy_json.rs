@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::mem;
 
 use super::json::{self, JsonSink};
-use super::mismatch::{CausePart, CompareMismatch};
+use super::mismatch::{CompareMismatch, ErrorCauseSegment};
 use super::{Blob, KeyspaceEvent};
 
 /// Minimum size of a value whose encoding is deferred. Shorter values are encoded immediately.
-const MIN_LAZY_BYTES: usize = 4 << 10;
+const MIN_DEFERRED_VALUE_BYTES: usize = 4 << 10;
 
 /// Bytes of a value that are encoded per step. Escaping can expand them sixfold.
-const STEP_BYTES: usize = 16 << 10;
+const ENCODE_CHUNK_BYTES: usize = 16 << 10;
 
 /// A JSON document that is consumed in chunks.
 #[derive(Debug, Default)]
@@ -48,15 +48,15 @@ impl LazyJson {
         self.end.push(b'"');
         for part in mismatch.cause_parts() {
             match part {
-                CausePart::Text(text) => json::write_escaped(&mut self.end, text.as_bytes()),
-                CausePart::Value(value) => self.push_escaped(value),
+                ErrorCauseSegment::Text(text) => json::write_escaped(&mut self.end, text.as_bytes()),
+                ErrorCauseSegment::Value(value) => self.push_escaped(value),
             }
         }
         self.end.push(b'"');
     }
 
     fn push_escaped(&mut self, value: &Blob) {
-        if value.len() < MIN_LAZY_BYTES {
+        if value.len() < MIN_DEFERRED_VALUE_BYTES {
             json::write_escaped(&mut self.end, value);
         } else {
             self.parts.push_back((mem::take(&mut self.end), value.clone()));
@@ -78,7 +78,7 @@ impl LazyJson {
         self.next_chunk(usize::MAX)
     }
 
-    /// Returns about `bytes` of output, exceeding that by up to roughly 100 KiB.
+    /// Returns the next chunk of JSON. `bytes` is the target size, which the chunk can exceed by about 100 KiB.
     pub fn next_chunk(&mut self, bytes: usize) -> Vec<u8> {
         let mut out = Vec::new();
         while out.len() < bytes {
@@ -87,7 +87,7 @@ impl LazyJson {
                 break;
             };
             out.append(text);
-            let to = json::floor_char_boundary(value, self.offset + STEP_BYTES);
+            let to = json::floor_char_boundary(value, self.offset + ENCODE_CHUNK_BYTES);
             json::write_escaped(&mut out, &value[self.offset..to]);
             self.offset = to;
             if to == value.len() {
@@ -100,7 +100,7 @@ impl LazyJson {
 }
 
 impl KeyspaceEvent {
-    /// Returns the same JSON as [`Self::encoded`], for output in chunks.
+    /// Returns the same JSON as [`Self::to_json_line`], in a form that is encoded chunk by chunk.
     pub fn lazy_json(&self) -> LazyJson {
         let mut out = LazyJson::default();
         json::write_event(&mut out, self);

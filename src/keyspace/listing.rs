@@ -11,7 +11,7 @@ use super::{KeyTree, TreeNode};
 const MAX_NODES_PER_CHUNK: usize = 4096;
 
 /// Bytes of a value that are written per step. Escaping can expand them sixfold.
-const VALUE_STEP_BYTES: usize = 16 << 10;
+const VALUE_CHUNK_BYTES: usize = 16 << 10;
 
 const MAX_PREALLOCATED_BYTES: usize = 128 << 10;
 
@@ -76,8 +76,8 @@ impl ListingRenderer {
         matches!(self.state.stage, RenderStage::End)
     }
 
-    /// Renders about `bytes` of JSON, exceeding that by up to roughly 100 KiB. The work per call is bounded, so a run of
-    /// hidden nodes can yield a short or empty chunk.
+    /// Renders the next chunk of JSON. `bytes` is the target size, which the chunk can exceed by about 100 KiB. Each
+    /// call visits a limited number of nodes, so the chunk can be short or empty if many of them are hidden.
     pub fn next_chunk(&mut self, bytes: usize) -> Vec<u8> {
         let Self { tree, state } = self;
         let mut out = Vec::with_capacity(state.capacity_hint().min(bytes).min(MAX_PREALLOCATED_BYTES));
@@ -121,7 +121,7 @@ impl RenderState {
 
     /// Writes a file node. Stops before a long value, which is then written in steps.
     fn write_file(&mut self, node: Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
-        if node.value().len() <= value_step_bytes(limit) {
+        if node.value().len() <= value_chunk_bytes(limit) {
             json::write_leading_fields(out, &node, node.seconds_left(self.clock));
             return self.end_file(&node, out);
         }
@@ -132,7 +132,7 @@ impl RenderState {
 
     fn write_value_part(&mut self, node: Arc<TreeNode>, from: usize, out: &mut Vec<u8>, limit: usize) {
         let value = node.value();
-        let to = json::floor_char_boundary(value, from + value_step_bytes(limit));
+        let to = json::floor_char_boundary(value, from + value_chunk_bytes(limit));
         json::write_escaped(out, &value[from..to]);
         if to < value.len() {
             self.stage = RenderStage::Value(node, to);
@@ -236,8 +236,8 @@ impl RenderState {
 
 /// Returns how many bytes of a value to write per step, given a chunk size of `limit` bytes. The result is at least
 /// four, so that any UTF-8 character fits.
-fn value_step_bytes(limit: usize) -> usize {
-    limit.clamp(4, VALUE_STEP_BYTES)
+fn value_chunk_bytes(limit: usize) -> usize {
+    limit.clamp(4, VALUE_CHUNK_BYTES)
 }
 
 fn parent(path: &[u8]) -> &[u8] {

@@ -15,22 +15,22 @@ fn content(value: &str) -> WriteContent {
 fn apply(keyspace: &mut Keyspace, command: &Command) -> Result<AppliedCommand, CommandError> {
     keyspace.apply(
         command,
-        Stamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND },
+        LogTimestamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND },
         &mut Vec::new(),
     )
 }
 
 fn listing(keyspace: &Keyspace) -> String {
-    let json = keyspace.listing(&key("/"), true, 0).unwrap().next_chunk(usize::MAX);
+    let json = keyspace.start_listing(&key("/"), true, 0).unwrap().next_chunk(usize::MAX);
     String::from_utf8(json).unwrap()
 }
 
-fn value(text: &str) -> CompareCondition {
+fn value_condition(text: &str) -> CompareCondition {
     CompareCondition { value: Some(text.into()), ..CompareCondition::default() }
 }
 
 /// Returns a keyspace with a file, a hidden file, an empty directory and a directory with two keys.
-fn filled() -> Keyspace {
+fn sample_keyspace() -> Keyspace {
     let mut keyspace = Keyspace::new(100);
     for path in ["/file", "/_hidden", "/full/a", "/full/b/c"] {
         let command = Command::Set { key: key(path), dir: false, content: content("v") };
@@ -42,14 +42,14 @@ fn filled() -> Keyspace {
 }
 
 /// Applies `command` to each path and asserts the error code; 0 means success.
-fn check(what: &str, command: impl Fn(Key) -> Command, expected: &[(&str, u16)]) {
+fn assert_error_codes(what: &str, command: impl Fn(Key) -> Command, expected: &[(&str, u16)]) {
     for (path, code) in expected {
-        let mut keyspace = filled();
+        let mut keyspace = sample_keyspace();
         let (index, before) = (keyspace.index(), listing(&keyspace));
         match apply(&mut keyspace, &command(key(path))) {
             Ok(applied) => {
-                assert_eq!(*code, 0, "{what} {path}: it is made");
-                let event = applied.event.expect("a change is told");
+                assert_eq!(*code, 0, "{what} {path}: unexpected success");
+                let event = applied.event.expect("an event");
                 assert_eq!((event.index, keyspace.index()), (index + 1, index + 1), "{what} {path}");
             }
             Err(refusal) => {
@@ -61,8 +61,8 @@ fn check(what: &str, command: impl Fn(Key) -> Command, expected: &[(&str, u16)])
 }
 
 #[test]
-fn a_value_is_set_where_no_directory_is() {
-    check(
+fn set_value_cannot_replace_a_directory() {
+    assert_error_codes(
         "set",
         |key| Command::Set { key, dir: false, content: content("w") },
         &[
@@ -81,8 +81,8 @@ fn a_value_is_set_where_no_directory_is() {
 }
 
 #[test]
-fn a_directory_is_set_where_none_is() {
-    check(
+fn set_directory_cannot_replace_a_directory() {
+    assert_error_codes(
         "set a directory",
         |key| Command::Set { key, dir: true, content: WriteContent::default() },
         &[
@@ -101,8 +101,8 @@ fn a_directory_is_set_where_none_is() {
 }
 
 #[test]
-fn a_value_is_created_where_nothing_is() {
-    check(
+fn create_value_requires_an_unused_key() {
+    assert_error_codes(
         "create",
         |key| Command::Create { key, dir: false, content: content("w") },
         &[
@@ -121,8 +121,8 @@ fn a_value_is_created_where_nothing_is() {
 }
 
 #[test]
-fn a_directory_is_created_where_nothing_is() {
-    check(
+fn create_directory_requires_an_unused_key() {
+    assert_error_codes(
         "create a directory",
         |key| Command::Create { key, dir: true, content: WriteContent::default() },
         &[
@@ -141,8 +141,8 @@ fn a_directory_is_created_where_nothing_is() {
 }
 
 #[test]
-fn keys_in_order_are_made_below_what_is_no_file() {
-    check(
+fn create_in_order_fails_below_a_file() {
+    assert_error_codes(
         "create in order",
         |key| Command::CreateInOrder { dir_key: key, dir: false, content: content("w") },
         &[
@@ -161,8 +161,8 @@ fn keys_in_order_are_made_below_what_is_no_file() {
 }
 
 #[test]
-fn a_value_is_updated_where_one_is() {
-    check(
+fn update_requires_an_existing_file() {
+    assert_error_codes(
         "update",
         |key| Command::Update { key, content: content("w") },
         &[
@@ -181,10 +181,10 @@ fn a_value_is_updated_where_one_is() {
 }
 
 #[test]
-fn a_value_is_swapped_where_it_is_as_expected() {
-    check(
+fn compare_and_swap_succeeds_on_a_match() {
+    assert_error_codes(
         "compare and swap",
-        |key| Command::CompareAndSwap { key, compare: value("v"), content: content("w") },
+        |key| Command::CompareAndSwap { key, compare: value_condition("v"), content: content("w") },
         &[
             ("/file", 0),
             ("/_hidden", 0),
@@ -201,10 +201,10 @@ fn a_value_is_swapped_where_it_is_as_expected() {
 }
 
 #[test]
-fn a_value_is_not_swapped_where_it_is_another() {
-    check(
+fn compare_and_swap_fails_on_a_mismatch() {
+    assert_error_codes(
         "compare and swap another",
-        |key| Command::CompareAndSwap { key, compare: value("u"), content: content("w") },
+        |key| Command::CompareAndSwap { key, compare: value_condition("u"), content: content("w") },
         &[
             ("/file", 101),
             ("/_hidden", 101),
@@ -221,8 +221,8 @@ fn a_value_is_not_swapped_where_it_is_another() {
 }
 
 #[test]
-fn a_value_is_removed_and_no_directory() {
-    check(
+fn plain_delete_rejects_directories() {
+    assert_error_codes(
         "delete",
         |key| Command::Delete { key, dir: false, recursive: false },
         &[
@@ -241,8 +241,8 @@ fn a_value_is_removed_and_no_directory() {
 }
 
 #[test]
-fn a_directory_is_removed_when_it_is_empty() {
-    check(
+fn directory_delete_requires_an_empty_directory() {
+    assert_error_codes(
         "delete a directory",
         |key| Command::Delete { key, dir: true, recursive: false },
         &[
@@ -261,8 +261,8 @@ fn a_directory_is_removed_when_it_is_empty() {
 }
 
 #[test]
-fn a_directory_is_removed_with_all_in_it() {
-    check(
+fn recursive_delete_removes_nonempty_directories() {
+    assert_error_codes(
         "delete all",
         |key| Command::Delete { key, dir: true, recursive: true },
         &[
@@ -281,10 +281,10 @@ fn a_directory_is_removed_with_all_in_it() {
 }
 
 #[test]
-fn a_value_is_removed_where_it_is_as_expected() {
-    check(
+fn compare_and_delete_succeeds_on_a_match() {
+    assert_error_codes(
         "compare and delete",
-        |key| Command::CompareAndDelete { key, compare: value("v") },
+        |key| Command::CompareAndDelete { key, compare: value_condition("v") },
         &[
             ("/file", 0),
             ("/_hidden", 0),

@@ -38,7 +38,7 @@ fn urls() -> impl Strategy<Value = Vec<&'static str>> {
     vec(prop::sample::select(vec!["http://a:2380", "http://b:2380", "http://c:2380", "http://d:2380"]), 1..3)
 }
 
-fn ask() -> impl Strategy<Value = MemberOp> {
+fn member_op() -> impl Strategy<Value = MemberOp> {
     let name = prop::sample::select(vec!["m1", "m2", ""]);
     prop_oneof![
         3 => (id(), name).prop_map(|(id, name)| MemberOp::Publish(id, name)),
@@ -54,8 +54,8 @@ fn texts(urls: &[&str]) -> Vec<String> {
     urls.iter().map(|url| url.to_string()).collect()
 }
 
-fn command(ask: &MemberOp, version: u64) -> Command {
-    match ask {
+fn command(op: &MemberOp, version: u64) -> Command {
+    match op {
         MemberOp::Publish(id, name) => {
             let (id, name, client_urls) = (*id, name.to_string(), vec![format!("http://{name}:2379")]);
             Command::Publish { id, name, client_urls, version: MIN_VERSION, remark: None }
@@ -80,7 +80,7 @@ impl MemberListModel {
             .any(|(other, (theirs, _))| *other != id && theirs.iter().any(|url| urls.contains(url)))
     }
 
-    fn there(&self, id: u64) -> Result<(), MemberError> {
+    fn require_member(&self, id: u64) -> Result<(), MemberError> {
         match (self.removed.contains(&id), self.members.contains_key(&id)) {
             (true, _) => Err(MemberError::Removed),
             (false, true) => Ok(()),
@@ -88,15 +88,15 @@ impl MemberListModel {
         }
     }
 
-    fn take(&mut self, ask: &MemberOp) -> Result<(), MemberError> {
-        match ask {
+    fn apply(&mut self, op: &MemberOp) -> Result<(), MemberError> {
+        match op {
             MemberOp::Publish(id, _) if self.removed.contains(id) => {}
             MemberOp::Publish(id, name) => {
                 self.names.insert(*id, name);
                 self.index += 1;
             }
             MemberOp::Add(id, urls, replica) => {
-                match self.there(*id) {
+                match self.require_member(*id) {
                     Ok(()) => return Err(MemberError::IdExists),
                     Err(MemberError::NoSuchMember) => {}
                     Err(other) => return Err(other),
@@ -108,7 +108,7 @@ impl MemberListModel {
                 self.index += 1;
             }
             MemberOp::Update(id, urls) => {
-                self.there(*id)?;
+                self.require_member(*id)?;
                 if self.is_taken(*id, urls) {
                     return Err(MemberError::UrlExists);
                 }
@@ -116,7 +116,7 @@ impl MemberListModel {
                 self.index += 1;
             }
             MemberOp::Remove(id, ago) => {
-                self.there(*id)?;
+                self.require_member(*id)?;
                 if ago.is_some_and(|ago| ago > 0) {
                     return Err(MemberError::ListChanged);
                 }
@@ -129,7 +129,7 @@ impl MemberListModel {
                 self.index += 2;
             }
             MemberOp::Promote(id) => {
-                self.there(*id)?;
+                self.require_member(*id)?;
                 match self.members.get_mut(id) {
                     Some((_, replica)) if *replica => *replica = false,
                     _ => return Err(MemberError::AlreadyVoter),
@@ -152,46 +152,46 @@ impl MemberListModel {
 
 proptest! {
     #[test]
-    fn random_changes_of_members_do_what_a_list_on_paper_would(asks in vec(ask(), 1..40)) {
-        let (mut naive, mut keyspace) = (MemberListModel::default(), Keyspace::new(10));
+    fn random_member_changes_match_the_reference_model(ops in vec(member_op(), 1..40)) {
+        let (mut model, mut keyspace) = (MemberListModel::default(), Keyspace::new(10));
         keyspace.seed_member_list([(1, texts(&["http://a:2380"]))]);
-        naive.members.insert(1, (vec!["http://a:2380"], false));
-        for ask in &asks {
+        model.members.insert(1, (vec!["http://a:2380"], false));
+        for op in &ops {
             let version = keyspace.member_list().version();
             let before = keyspace.member_list().clone();
-            let expected = naive.take(ask);
-            let result = keyspace.apply(&command(ask, version), Stamp::default(), &mut Vec::new());
-            prop_assert_eq!(keyspace.index(), naive.index, "{:?}", ask);
+            let expected = model.apply(op);
+            let result = keyspace.apply(&command(op, version), LogTimestamp::default(), &mut Vec::new());
+            prop_assert_eq!(keyspace.index(), model.index, "{:?}", op);
             match (expected, result) {
-                (Ok(()), Ok(applied)) => prop_assert!(applied.event.is_none() && applied.index == naive.index),
+                (Ok(()), Ok(applied)) => prop_assert!(applied.event.is_none() && applied.index == model.index),
                 (Err(expected), Err(refusal)) => {
-                    prop_assert_eq!(refusal.error, KeyError::Member(expected), "{:?}", ask);
+                    prop_assert_eq!(refusal.error, KeyError::Member(expected), "{:?}", op);
                     prop_assert_eq!(keyspace.member_list(), &before, "a refusal has changed something");
                 }
-                (expected, result) => prop_assert!(false, "{:?}: {:?} instead of {:?}", ask, result, expected),
+                (expected, result) => prop_assert!(false, "{:?}: {:?} instead of {:?}", op, result, expected),
             }
-            let roster = keyspace.member_list();
+            let list = keyspace.member_list();
             let held: BTreeMap<u64, (Vec<String>, bool)> =
-                roster.members().iter().map(|(id, seat)| (*id, (seat.peer_urls.clone(), seat.replica))).collect();
+                list.members().iter().map(|(id, member)| (*id, (member.peer_urls.clone(), member.replica))).collect();
             let wanted: BTreeMap<u64, (Vec<String>, bool)> =
-                naive.members.iter().map(|(id, (urls, replica))| (*id, (texts(urls), *replica))).collect();
+                model.members.iter().map(|(id, (urls, replica))| (*id, (texts(urls), *replica))).collect();
             prop_assert_eq!(&held, &wanted);
             for id in 0..8 {
-                prop_assert_eq!(roster.is_removed(id), naive.removed.contains(&id));
-                prop_assert!(!(roster.is_removed(id) && roster.get(id).is_some()), "{} is both", id);
+                prop_assert_eq!(list.is_removed(id), model.removed.contains(&id));
+                prop_assert!(!(list.is_removed(id) && list.get(id).is_some()), "{} is both", id);
                 let name = keyspace.members().get(id).map(|attributes| attributes.name.as_str());
-                prop_assert_eq!(name, naive.names.get(&id).copied());
+                prop_assert_eq!(name, model.names.get(&id).copied());
             }
             // There is always a voter, and no two members share a URL.
             prop_assert!(held.values().any(|(_, replica)| !replica));
             let urls: Vec<&String> = held.values().flat_map(|(urls, _)| urls.iter().collect::<BTreeSet<_>>()).collect();
             prop_assert_eq!(urls.iter().collect::<BTreeSet<_>>().len(), urls.len());
             // The version grows exactly when the list changes.
-            let is_change = &before != roster;
-            prop_assert_eq!(roster.version() > version, is_change);
+            let is_change = &before != list;
+            prop_assert_eq!(list.version() > version, is_change);
         }
         let mut copy = Keyspace::new(10);
         keyspace.snapshot().records().for_each(|record| copy.load_record(record).expect("a record"));
-        prop_assert_eq!((copy.member_list(), copy.members(), copy.index()), (keyspace.member_list(), keyspace.members(), naive.index));
+        prop_assert_eq!((copy.member_list(), copy.members(), copy.index()), (keyspace.member_list(), keyspace.members(), model.index));
     }
 }

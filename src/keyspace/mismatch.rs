@@ -17,7 +17,7 @@ pub struct CompareMismatch {
 
 /// A segment of the `cause` text of a failed comparison.
 #[derive(Debug, PartialEq, Eq)]
-pub enum CausePart<'a> {
+pub enum ErrorCauseSegment<'a> {
     /// Punctuation and indexes.
     Text(String),
     Value(&'a Blob),
@@ -37,16 +37,16 @@ impl CompareMismatch {
 
     /// Returns the segments of etcd's `cause` text: the value mismatch, then the index mismatch. Values are arbitrary
     /// bytes.
-    pub fn cause_parts(&self) -> impl Iterator<Item = CausePart<'_>> {
-        let text = |text: &str| CausePart::Text(text.into());
+    pub fn cause_parts(&self) -> impl Iterator<Item = ErrorCauseSegment<'_>> {
+        let text = |text: &str| ErrorCauseSegment::Text(text.into());
         let values = self.value.iter().flat_map(move |expected| {
-            let actual = self.node.blob().map(CausePart::Value);
-            let begin = [text("["), CausePart::Value(expected), text(" != ")];
+            let actual = self.node.blob().map(ErrorCauseSegment::Value);
+            let begin = [text("["), ErrorCauseSegment::Value(expected), text(" != ")];
             begin.into_iter().chain(actual).chain([text("]")])
         });
         let separator = if self.value.is_some() { " " } else { "" };
         let indexes = self.index.map(|expected| format!("{separator}[{expected} != {}]", self.node.modified));
-        values.chain(indexes.map(CausePart::Text))
+        values.chain(indexes.map(ErrorCauseSegment::Text))
     }
 
     /// Returns etcd's complete `cause` text.
@@ -54,8 +54,8 @@ impl CompareMismatch {
         let mut output = Vec::new();
         for part in self.cause_parts() {
             match part {
-                CausePart::Text(text) => output.extend_from_slice(text.as_bytes()),
-                CausePart::Value(value) => output.extend_from_slice(value),
+                ErrorCauseSegment::Text(text) => output.extend_from_slice(text.as_bytes()),
+                ErrorCauseSegment::Value(value) => output.extend_from_slice(value),
             }
         }
         output

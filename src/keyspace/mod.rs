@@ -29,14 +29,14 @@ mod tree;
 
 pub use backup::{
     BackupValidator, CompletedRestore, InvalidRecordError, KeyCounts, RestoreError, RestoreStep,
-    StagingHeader,
+    StagedRestoreHeader,
 };
 pub use command::{Command, CompareCondition, WriteContent};
 pub use counters::{OperationCount, OperationCounters};
 pub use error::{CommandError, KeyError};
 pub use event::{AppliedChange, EventAction, KeyspaceEvent};
 pub use history::{History, HistoryLimits};
-pub use json::{format_rfc3339, string as json_string};
+pub use json::{format_rfc3339, write_json_string as json_string};
 pub use lazy_json::LazyJson;
 pub use listing::ListingRenderer;
 pub use members::{
@@ -45,11 +45,11 @@ pub use members::{
 pub use mismatch::CompareMismatch;
 pub use record::{HistoryState, KeyspaceRecord};
 pub use snapshot::KeyspaceSnapshot;
-pub use tree::{Blob, Deadline, Key, KeyTree, NodeKind, NodeView, TreeNode, TreeSize, Ttl};
+pub use tree::{Blob, Deadline, Key, KeyTree, NodeKind, NodeWithTtl, TreeNode, TreeSize, Ttl};
 
 use std::sync::Arc;
 
-use crate::clock::Stamp;
+use crate::clock::LogTimestamp;
 use crate::format::{MIN_VERSION, Version};
 use auth::{AuthChange, AuthCommand, AuthError, AuthState};
 use backup::{DeferredDrops, StagedRestore};
@@ -59,16 +59,16 @@ use tree::Deadlines;
 /// Largest tree for which debug builds check the deadline index after every command.
 const MAX_DEBUG_CHECK_NODES: usize = 1000;
 
-/// Limit on the keys that one [`Command::Expire`] removes, which bounds the time to apply a log entry. The leader
-/// proposes it again while more keys are due.
+/// Maximum number of keys that one [`Command::Expire`] removes. The limit bounds the time needed to apply a log entry.
+/// If expired keys remain, the leader proposes another `Expire`.
 const MAX_EXPIRED_PER_SWEEP: usize = 8192;
 
-/// Limit on the keys that expire before an ordinary command. It is low because a log entry can hold hundreds of
-/// commands.
+/// Maximum number of expired keys that are removed before each ordinary command runs. The limit is low because one log
+/// entry can hold hundreds of commands.
 const MAX_EXPIRED_PER_COMMAND: usize = 512;
 
 /// Number of digits in the name of an in-order key.
-pub const IN_ORDER_DIGITS: usize = 20;
+pub const IN_ORDER_KEY_DIGITS: usize = 20;
 
 /// The replicated state: keys, event history, members, users and roles.
 #[derive(Debug)]
@@ -81,11 +81,11 @@ pub struct Keyspace {
     counters: OperationCounters,
     member_list: MemberList,
     index: u64,
-    now: Stamp,
+    now: LogTimestamp,
     staging: Option<StagedRestore>,
     restored: Option<CompletedRestore>,
-    /// Cluster clock of the backup that this keyspace was built from. The next applied entry restarts the TTLs and
-    /// clears this field.
+    /// Cluster time at which the backup was taken, if this keyspace was just built from a backup. The next applied log
+    /// entry uses it to restart the TTLs, and then clears it.
     ttl_base: Option<i64>,
     version: Version,
     deferred_drops: DeferredDrops,
@@ -115,7 +115,7 @@ impl Keyspace {
             counters: OperationCounters::default(),
             member_list: MemberList::default(),
             index: 0,
-            now: Stamp::default(),
+            now: LogTimestamp::default(),
             staging: None,
             restored: None,
             ttl_base: None,
@@ -131,7 +131,7 @@ impl Keyspace {
     }
 
     /// Returns the timestamp of the last applied command.
-    pub fn now(&self) -> Stamp {
+    pub fn now(&self) -> LogTimestamp {
         self.now
     }
 
@@ -170,7 +170,7 @@ impl Keyspace {
     /// Initializes the member list from the Raft configuration, if the list is empty.
     pub fn seed_member_list(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
         if self.member_list.members().is_empty() {
-            self.member_list.seed(members);
+            self.member_list.set_initial_members(members);
         }
     }
 
@@ -181,7 +181,7 @@ impl Keyspace {
     /// Returns the next time at which a key or a staged restore expires, in nanoseconds on the cluster clock.
     pub fn next_expiry(&self) -> Option<i64> {
         let staging = self.staging.as_ref().map(StagedRestore::deadline);
-        self.deadlines.soonest().into_iter().chain(staging).min()
+        self.deadlines.earliest_deadline().into_iter().chain(staging).min()
     }
 
     /// Returns the number of files and directories, excluding the root.
@@ -193,9 +193,9 @@ impl Keyspace {
         self.tree.size()
     }
 
-    /// Returns a running total of the overwritten bytes that [listings in progress](Self::track_listing) may keep alive.
-    /// Subtract the total at the start of a listing to get an upper bound on the memory retained by that listing and all
-    /// later ones.
+    /// Returns a running total of the overwritten bytes that [directory listings in progress](Self::track_listing) may
+    /// still reference. The growth of this total since a listing began is an upper bound on the old data that the
+    /// listing keeps in memory.
     pub fn overwritten_bytes(&self) -> u64 {
         self.overwritten_bytes.bytes()
     }
@@ -227,11 +227,11 @@ impl Keyspace {
     pub fn apply(
         &mut self,
         command: &Command,
-        at: Stamp,
+        at: LogTimestamp,
         changes: &mut Vec<AppliedChange>,
     ) -> Result<AppliedCommand, CommandError> {
         let before = self.index;
-        self.now = Stamp { clock: at.clock.max(self.now.clock), wall: at.wall };
+        self.now = LogTimestamp { clock: at.clock.max(self.now.clock), wall: at.wall };
         self.advance_restore_timers();
         let max_expired =
             if matches!(command, Command::Expire) { MAX_EXPIRED_PER_SWEEP } else { MAX_EXPIRED_PER_COMMAND };
@@ -287,7 +287,7 @@ impl Keyspace {
             Command::Set { key, dir, content } => self.set(key, *dir, content)?,
             Command::Create { key, dir, content } => self.create(key, *dir, content)?,
             Command::CreateInOrder { dir_key, dir, content } => {
-                let key = dir_key.child(&format!("{:0IN_ORDER_DIGITS$}", self.index + 1));
+                let key = dir_key.child(&format!("{:0IN_ORDER_KEY_DIGITS$}", self.index + 1));
                 self.create(&key, *dir, content)?
             }
             Command::Update { key, content } => self.update(key, content)?,
@@ -306,7 +306,8 @@ impl Keyspace {
         Ok(self.command_result(Some(event)))
     }
 
-    /// Raises the cluster version if all members still support it; one may have been downgraded since the proposal.
+    /// Raises the cluster version to `version` if all members support it. The check is repeated here because a member
+    /// may have been downgraded after the command was proposed.
     fn raise_version(&mut self, version: Version) {
         if self.next_version().is_some_and(|next| version <= next) {
             self.version = self.version.max(version);
@@ -331,7 +332,7 @@ impl Keyspace {
     /// Applies a membership command and returns the number of store indexes it consumes. The numbers match etcd, which
     /// stores members as keys.
     fn change_members(&mut self, command: &Command) -> Result<u64, KeyError> {
-        self.counters.count_member_lookup(command, self.member_list.has_removed());
+        self.counters.count_member_lookup(command, self.member_list.has_removed_members());
         match command {
             Command::Publish { id, .. } if self.member_list.is_removed(*id) => return Ok(0),
             Command::Publish {
@@ -364,7 +365,7 @@ impl Keyspace {
                 return Ok(2);
             }
             Command::KeepOnlyMember { id, peer_urls } => {
-                let removed_ids = self.member_list.keep_only(*id, peer_urls);
+                let removed_ids = self.member_list.remove_all_except(*id, peer_urls);
                 removed_ids.iter().for_each(|id| self.members.remove(*id));
                 return Ok(2 * removed_ids.len() as u64);
             }
@@ -372,8 +373,8 @@ impl Keyspace {
                 self.member_list.record_bootstrap(*incarnation, folders);
                 return Ok(0);
             }
-            Command::Introduce { id, folder, run } => {
-                self.member_list.bind_data_dir(*id, *folder, *run)?;
+            Command::Introduce { id, folder: directory, run } => {
+                self.member_list.register_data_dir(*id, *directory, *run)?;
                 return Ok(0);
             }
             _ => return Ok(0),
@@ -381,7 +382,7 @@ impl Keyspace {
         Ok(1)
     }
 
-    /// Expires up to `max_expired` due keys, earliest first, each at its own index.
+    /// Removes up to `max_expired` expired keys, earliest deadline first. Each removal advances the store index by one.
     fn expire_due_keys(&mut self, max_expired: usize, changes: &mut Vec<AppliedChange>) {
         for _ in 0..max_expired {
             let Some(key) = self.deadlines.next_due_key(self.now.clock).cloned() else { return };
@@ -403,7 +404,12 @@ impl Keyspace {
     ///
     /// # Errors
     /// `NotFound` or `NotDirectory`.
-    pub fn listing(&self, key: &Key, recursive: bool, clock: i64) -> Result<ListingRenderer, CommandError> {
+    pub fn start_listing(
+        &self,
+        key: &Key,
+        recursive: bool,
+        clock: i64,
+    ) -> Result<ListingRenderer, CommandError> {
         let node = if key.is_root() { None } else { Some(self.find(key)?.clone()) };
         Ok(ListingRenderer::new(&self.tree, node, recursive, clock.max(self.now.clock)))
     }

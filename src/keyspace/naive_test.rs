@@ -10,7 +10,7 @@ use super::*;
 use crate::clock::NANOS_PER_SECOND;
 
 /// A wall clock reading in 2026, in nanoseconds.
-const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
+const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
 /// History length, short enough that events get dropped.
 const HISTORY_EVENTS: u64 = 12;
@@ -82,12 +82,12 @@ struct KeyspaceModel {
     now: i64,
 }
 
-fn written(path: &[&str]) -> String {
+fn path_string(path: &[&str]) -> String {
     path.iter().map(|part| format!("/{part}")).collect()
 }
 
-fn shown(path: &[&str]) -> String {
-    if path.is_empty() { "/".into() } else { written(path) }
+fn display_path(path: &[&str]) -> String {
+    if path.is_empty() { "/".into() } else { path_string(path) }
 }
 
 impl KeyspaceModel {
@@ -95,9 +95,9 @@ impl KeyspaceModel {
     fn find(&self, path: &Path) -> Result<ModelNode, ModelError> {
         for length in 1..=path.len() {
             match self.items.get(&path[..length]) {
-                None => return Err((100, written(&path[..length]))),
+                None => return Err((100, path_string(&path[..length]))),
                 Some(item) if item.value.is_some() && length < path.len() => {
-                    return Err((104, written(&path[..length])));
+                    return Err((104, path_string(&path[..length])));
                 }
                 Some(_) => {}
             }
@@ -105,7 +105,7 @@ impl KeyspaceModel {
         Ok(self.items[path].clone())
     }
 
-    fn left(&self, item: &ModelNode) -> i64 {
+    fn remaining_ttl(&self, item: &ModelNode) -> i64 {
         item.deadline
             .map_or(0, |deadline| (deadline - self.now + NANOS_PER_SECOND - 1).div_euclid(NANOS_PER_SECOND))
     }
@@ -114,7 +114,7 @@ impl KeyspaceModel {
         with.ttl.map(|seconds| self.now + seconds.cast_signed() * NANOS_PER_SECOND)
     }
 
-    fn change(
+    fn push_event(
         &mut self,
         action: &'static str,
         path: &Path,
@@ -123,8 +123,8 @@ impl KeyspaceModel {
         silent: bool,
     ) {
         self.index += 1;
-        let prev = prev.map(|prev| (prev.clone(), self.left(&prev)));
-        let ttl = self.left(&node);
+        let prev = prev.map(|prev| (prev.clone(), self.remaining_ttl(&prev)));
+        let ttl = self.remaining_ttl(&node);
         let (path, removes_directory, removed) = (path.clone(), false, Vec::new());
         let index = self.index;
         self.events.push(ModelEvent {
@@ -151,7 +151,7 @@ impl KeyspaceModel {
     }
 
     /// A new node at the next index.
-    fn fresh(&self, dir: bool, value: &str, with: &ModelContent) -> ModelNode {
+    fn new_node(&self, dir: bool, value: &str, with: &ModelContent) -> ModelNode {
         let (created, modified) = (self.index + 1, self.index + 1);
         let value = (!dir).then(|| value.to_string());
         ModelNode { value, created, modified, deadline: self.deadline(with) }
@@ -165,9 +165,9 @@ impl KeyspaceModel {
         }
         let node = ModelNode { value: None, created: old.created, modified: self.index + 1, deadline: None };
         let removes_directory = old.value.is_none();
-        self.change(action, path, node, Some(old), false);
-        let told = self.events.last_mut().expect("it was just told");
-        (told.removes_directory, told.removed) = (removes_directory, removed);
+        self.push_event(action, path, node, Some(old), false);
+        let model_event = self.events.last_mut().expect("the event was just pushed");
+        (model_event.removes_directory, model_event.removed) = (removes_directory, removed);
     }
 
     /// Advances the clock and expires due keys, by deadline and then in tree order.
@@ -184,27 +184,27 @@ impl KeyspaceModel {
         let old = match self.find(path) {
             Ok(item) => Some(item),
             Err((100, _)) if !with.refresh => None,
-            Err(no) => return Err(no),
+            Err(error) => return Err(error),
         };
         if old.as_ref().is_some_and(|old| old.value.is_none()) {
-            return Err((102, written(path)));
+            return Err((102, path_string(path)));
         }
         let kept = old.as_ref().and_then(|old| old.value.clone()).filter(|_| with.refresh);
-        let item = self.fresh(dir, &kept.unwrap_or_else(|| with.value.into()), with);
+        let item = self.new_node(dir, &kept.unwrap_or_else(|| with.value.into()), with);
         self.put(path, item.clone());
-        self.change("set", path, item, old, with.refresh);
+        self.push_event("set", path, item, old, with.refresh);
         Ok(())
     }
 
     fn create(&mut self, path: &Path, dir: bool, with: &ModelContent) -> Result<(), ModelError> {
         match self.find(path) {
-            Ok(_) => return Err((105, written(path))),
+            Ok(_) => return Err((105, path_string(path))),
             Err((100, _)) => {}
-            Err(no) => return Err(no),
+            Err(error) => return Err(error),
         }
-        let item = self.fresh(dir, with.value, with);
+        let item = self.new_node(dir, with.value, with);
         self.put(path, item.clone());
-        self.change("create", path, item, None, false);
+        self.push_event("create", path, item, None, false);
         Ok(())
     }
 
@@ -214,7 +214,7 @@ impl KeyspaceModel {
         let modified = self.index + 1;
         let item = ModelNode { value, created: old.created, modified, deadline: self.deadline(with) };
         self.items.insert(path.clone(), item.clone());
-        self.change(action, path, item, Some(old), with.refresh);
+        self.push_event(action, path, item, Some(old), with.refresh);
     }
 
     fn update(&mut self, path: &Path, with: &ModelContent) -> Result<(), ModelError> {
@@ -224,19 +224,19 @@ impl KeyspaceModel {
             return Ok(());
         }
         if !with.value.is_empty() {
-            return Err((102, written(path)));
+            return Err((102, path_string(path)));
         }
         // The event shows a new modified index, but the stored directory keeps its old one.
         let item = ModelNode { deadline: self.deadline(with), ..old.clone() };
         self.items.insert(path.clone(), item.clone());
         let node = ModelNode { modified: self.index + 1, ..item };
-        self.change("update", path, node, Some(old), with.refresh);
+        self.push_event("update", path, node, Some(old), with.refresh);
         Ok(())
     }
 
     fn compare(&self, path: &Path, like: &ModelCondition) -> Result<ModelNode, ModelError> {
         let old = self.find(path)?;
-        let Some(value) = old.value.clone() else { return Err((102, written(path))) };
+        let Some(value) = old.value.clone() else { return Err((102, path_string(path))) };
         let mut wrong = Vec::new();
         if like.value.is_some_and(|wanted| wanted != value) {
             wrong.push(format!("[{} != {value}]", like.value.unwrap_or_default()));
@@ -250,19 +250,19 @@ impl KeyspaceModel {
     fn delete(&mut self, path: &Path, dir: bool, recursive: bool) -> Result<(), ModelError> {
         let is_directory = self.find(path)?.value.is_none();
         if is_directory && !(dir || recursive) {
-            return Err((102, written(path)));
+            return Err((102, path_string(path)));
         }
         let is_empty = !self.items.keys().any(|other| other.len() > path.len() && other.starts_with(path));
         if is_directory && !recursive && !is_empty {
-            return Err((108, written(path)));
+            return Err((108, path_string(path)));
         }
         self.remove("delete", path);
         Ok(())
     }
 
-    fn take(&mut self, ask: &KeyOp) -> Result<(), ModelError> {
+    fn apply(&mut self, op: &KeyOp) -> Result<(), ModelError> {
         let at_root = |path: &Path| if path.is_empty() { Err((107, "/".to_string())) } else { Ok(()) };
-        match ask {
+        match op {
             KeyOp::Set { path, dir, with } => at_root(path).and_then(|()| self.set(path, *dir, with)),
             KeyOp::Create { path, dir, with } => at_root(path).and_then(|()| self.create(path, *dir, with)),
             KeyOp::InOrder { path, dir, with } => {
@@ -291,14 +291,14 @@ impl KeyspaceModel {
 
     // ---- reads
 
-    fn members(&self, path: &Path, item: &ModelNode, ttl: i64, children: &str) -> String {
-        let mut text = format!("\"key\":\"{}\"", written(path));
+    fn json_fields(&self, path: &Path, item: &ModelNode, ttl: i64, children: &str) -> String {
+        let mut text = format!("\"key\":\"{}\"", path_string(path));
         match &item.value {
             Some(value) => text += &format!(",\"value\":\"{value}\""),
             None => text += ",\"dir\":true",
         }
         if let Some(deadline) = item.deadline {
-            text += &format!(",\"expiration\":\"{}\"", format_rfc3339(WALL + deadline));
+            text += &format!(",\"expiration\":\"{}\"", format_rfc3339(WALL_NANOS + deadline));
             text += &if ttl == 0 { String::new() } else { format!(",\"ttl\":{ttl}") };
         }
         text + children + &format!(",\"modifiedIndex\":{},\"createdIndex\":{}", item.modified, item.created)
@@ -312,7 +312,7 @@ impl KeyspaceModel {
         let children =
             self.items.iter().filter(|(other, _)| depth > 0 && is_child(other)).map(|(path, item)| {
                 let below = self.children(path, depth - 1);
-                format!("{{{}}}", self.members(path, item, self.left(item), &below))
+                format!("{{{}}}", self.json_fields(path, item, self.remaining_ttl(item), &below))
             });
         let children: Vec<String> = children.collect();
         if children.is_empty() { String::new() } else { format!(",\"nodes\":[{}]", children.join(",")) }
@@ -325,7 +325,7 @@ impl KeyspaceModel {
         } else {
             let item = self.find(path)?;
             let below = if item.value.is_none() { self.children(path, depth) } else { String::new() };
-            self.members(path, &item, self.left(&item), &below)
+            self.json_fields(path, &item, self.remaining_ttl(&item), &below)
         };
         Ok(format!("{{\"action\":\"get\",\"node\":{{{node}}}}}\n"))
     }
@@ -341,35 +341,37 @@ impl KeyspaceModel {
         if since < oldest.max(1) {
             return Err((401, format!("the requested history has been cleared [{}/{since}]", oldest.max(1))));
         }
-        let hears = |told: &&ModelEvent| {
-            let hidden = || told.path[path.len()..].iter().any(|part| part.starts_with('_'));
-            let below = recursive && told.path.starts_with(path) && told.path.len() > path.len();
-            let above = told.removes_directory && path.starts_with(&told.path);
-            !told.silent && (told.path == *path || above || below && !hidden())
+        let matches_watch = |model_event: &&ModelEvent| {
+            let hidden = || model_event.path[path.len()..].iter().any(|part| part.starts_with('_'));
+            let below =
+                recursive && model_event.path.starts_with(path) && model_event.path.len() > path.len();
+            let above = model_event.removes_directory && path.starts_with(&model_event.path);
+            !model_event.silent && (model_event.path == *path || above || below && !hidden())
         };
-        Ok(self.events.iter().filter(|told| told.index >= since).find(hears))
+        Ok(self.events.iter().filter(|model_event| model_event.index >= since).find(matches_watch))
     }
 
-    fn event_json(&self, told: &ModelEvent) -> String {
+    fn event_json(&self, model_event: &ModelEvent) -> String {
         // A removed node has no value, and only a directory shows its kind.
-        let node = if told.action.contains("elete") || told.action == "expire" {
-            let dir = if told.removes_directory { ",\"dir\":true" } else { "" };
-            let (modified, created) = (told.node.modified, told.node.created);
-            let path = written(&told.path);
+        let node = if model_event.action.contains("elete") || model_event.action == "expire" {
+            let dir = if model_event.removes_directory { ",\"dir\":true" } else { "" };
+            let (modified, created) = (model_event.node.modified, model_event.node.created);
+            let path = path_string(&model_event.path);
             format!("\"key\":\"{path}\"{dir},\"modifiedIndex\":{modified},\"createdIndex\":{created}")
         } else {
-            self.members(&told.path, &told.node, told.ttl, "")
+            self.json_fields(&model_event.path, &model_event.node, model_event.ttl, "")
         };
-        let prev = told.prev.as_ref().map(|(prev, ttl)| self.members(&told.path, prev, *ttl, ""));
+        let prev =
+            model_event.prev.as_ref().map(|(prev, ttl)| self.json_fields(&model_event.path, prev, *ttl, ""));
         let prev = prev.map_or(String::new(), |prev| format!(",\"prevNode\":{{{prev}}}"));
-        format!("{{\"action\":\"{}\",\"node\":{{{node}}}{prev}}}\n", told.action)
+        format!("{{\"action\":\"{}\",\"node\":{{{node}}}{prev}}}\n", model_event.action)
     }
 }
 
 // ---- the same requests on the real keyspace
 
 fn key(path: &[&str]) -> Key {
-    Key::parse(written(path).as_bytes()).expect("a path of names is a key")
+    Key::parse(path_string(path).as_bytes()).expect("a path of names is a key")
 }
 
 fn content(with: &ModelContent) -> WriteContent {
@@ -380,8 +382,8 @@ fn compare(like: &ModelCondition) -> CompareCondition {
     CompareCondition { value: like.value.map(Into::into), index: like.index }
 }
 
-fn command(ask: &KeyOp) -> Command {
-    match ask {
+fn command(op: &KeyOp) -> Command {
+    match op {
         KeyOp::Set { path, dir, with } => Command::Set { key: key(path), dir: *dir, content: content(with) },
         KeyOp::Create { path, dir, with } => {
             Command::Create { key: key(path), dir: *dir, content: content(with) }
@@ -404,16 +406,16 @@ fn command(ask: &KeyOp) -> Command {
 }
 
 fn listing(keyspace: &Keyspace, path: &Path, recursive: bool, clock: i64) -> Result<String, ModelError> {
-    let listing = keyspace.listing(&key(path), recursive, clock);
+    let listing = keyspace.start_listing(&key(path), recursive, clock);
     let json = listing.map(|mut listing| listing.next_chunk(usize::MAX));
-    json.map(|json| String::from_utf8(json).expect("JSON")).map_err(|refusal| no(&refusal.error))
+    json.map(|json| String::from_utf8(json).expect("JSON")).map_err(|refusal| model_error(&refusal.error))
 }
 
-fn no(error: &KeyError) -> ModelError {
-    (error.code(), String::from_utf8(error.cause()).expect("the words are text"))
+fn model_error(error: &KeyError) -> ModelError {
+    (error.code(), String::from_utf8(error.cause()).expect("the cause is UTF-8"))
 }
 
-fn words(event: &KeyspaceEvent) -> String {
+fn event_line(event: &KeyspaceEvent) -> String {
     String::from_utf8(event.to_json_line()).expect("JSON")
 }
 
@@ -424,7 +426,7 @@ fn path() -> impl Strategy<Value = Path> {
     vec(prop::sample::select(vec!["a", "b", "a!", "a0", "_h"]), 0..4)
 }
 
-fn with() -> impl Strategy<Value = ModelContent> {
+fn any_content() -> impl Strategy<Value = ModelContent> {
     let value = prop::sample::select(vec!["", "x", "y"]);
     let ttl = prop_oneof![3 => Just(None), 2 => (0u64..4).prop_map(Some)];
     (value, ttl, prop::bool::weighted(0.2)).prop_map(|(value, ttl, refresh)| ModelContent {
@@ -434,21 +436,21 @@ fn with() -> impl Strategy<Value = ModelContent> {
     })
 }
 
-fn like() -> impl Strategy<Value = ModelCondition> {
+fn any_condition() -> impl Strategy<Value = ModelCondition> {
     let value = prop::option::of(prop::sample::select(vec!["", "x", "y"]));
     (value, prop::option::weighted(0.3, 1u64..20)).prop_map(|(value, index)| ModelCondition { value, index })
 }
 
-fn ask() -> impl Strategy<Value = KeyOp> {
+fn any_key_op() -> impl Strategy<Value = KeyOp> {
     let flag = any::<bool>;
     prop_oneof![
-        6 => (path(), prop::bool::weighted(0.2), with()).prop_map(|(path, dir, with)| KeyOp::Set { path, dir, with }),
-        3 => (path(), flag(), with()).prop_map(|(path, dir, with)| KeyOp::Create { path, dir, with }),
-        2 => (path(), flag(), with()).prop_map(|(path, dir, with)| KeyOp::InOrder { path, dir, with }),
-        3 => (path(), with()).prop_map(|(path, with)| KeyOp::Update { path, with }),
-        3 => (path(), like(), with()).prop_map(|(path, like, with)| KeyOp::Swap { path, like, with }),
+        6 => (path(), prop::bool::weighted(0.2), any_content()).prop_map(|(path, dir, with)| KeyOp::Set { path, dir, with }),
+        3 => (path(), flag(), any_content()).prop_map(|(path, dir, with)| KeyOp::Create { path, dir, with }),
+        2 => (path(), flag(), any_content()).prop_map(|(path, dir, with)| KeyOp::InOrder { path, dir, with }),
+        3 => (path(), any_content()).prop_map(|(path, with)| KeyOp::Update { path, with }),
+        3 => (path(), any_condition(), any_content()).prop_map(|(path, like, with)| KeyOp::Swap { path, like, with }),
         3 => (path(), flag(), flag()).prop_map(|(path, dir, recursive)| KeyOp::Delete { path, dir, recursive }),
-        2 => (path(), like()).prop_map(|(path, like)| KeyOp::CompareAndDelete { path, like }),
+        2 => (path(), any_condition()).prop_map(|(path, like)| KeyOp::CompareAndDelete { path, like }),
         1 => Just(KeyOp::Expire),
     ]
 }
@@ -457,71 +459,74 @@ fn ask() -> impl Strategy<Value = KeyOp> {
 type Step = (KeyOp, i64, (Path, bool, u64));
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let pause = prop_oneof![5 => Just(0i64), 3 => 1i64..6];
-    vec((ask(), pause, (path(), any::<bool>(), 0u64..40)), 1..60)
+    let delay = prop_oneof![5 => Just(0i64), 3 => 1i64..6];
+    vec((any_key_op(), delay, (path(), any::<bool>(), 0u64..40)), 1..60)
 }
 
 /// Applies one step to the model and the keyspace and compares all results.
 fn step(
-    naive: &mut KeyspaceModel,
+    model: &mut KeyspaceModel,
     keyspace: &mut Keyspace,
-    (ask, pause, look): &Step,
+    (op, delay, probe): &Step,
 ) -> Result<(), TestCaseError> {
-    let known = naive.events.len();
-    naive.advance_clock(pause * NANOS_PER_SECOND / 4);
-    let expected = naive.take(ask);
+    let known = model.events.len();
+    model.advance_clock(delay * NANOS_PER_SECOND / 4);
+    let expected = model.apply(op);
     let mut changes = Vec::new();
-    let stamp = Stamp { clock: naive.now, wall: WALL + naive.now };
-    let result = keyspace.apply(&command(ask), stamp, &mut changes);
+    let stamp = LogTimestamp { clock: model.now, wall: WALL_NANOS + model.now };
+    let result = keyspace.apply(&command(op), stamp, &mut changes);
 
     // Compare the responses.
     match (&expected, &result) {
         (Ok(()), Ok(applied)) => {
-            prop_assert_eq!(applied.index, naive.index);
-            let told = if matches!(ask, KeyOp::Expire) { None } else { naive.events.last() };
-            let told = told.map(|told| naive.event_json(told));
-            prop_assert_eq!(applied.event.as_deref().map(words), told);
+            prop_assert_eq!(applied.index, model.index);
+            let model_event = if matches!(op, KeyOp::Expire) { None } else { model.events.last() };
+            let model_event = model_event.map(|model_event| model.event_json(model_event));
+            prop_assert_eq!(applied.event.as_deref().map(event_line), model_event);
         }
         (Err(expected), Err(refusal)) => {
-            prop_assert_eq!(&no(&refusal.error), expected);
-            prop_assert_eq!(refusal.index, naive.index);
+            prop_assert_eq!(&model_error(&refusal.error), expected);
+            prop_assert_eq!(refusal.index, model.index);
         }
-        _ => prop_assert!(false, "{:?}: {:?} instead of {:?}", ask, result, expected),
+        _ => prop_assert!(false, "{:?}: {:?} instead of {:?}", op, result, expected),
     }
     // Compare the events: expiries first, then the change.
-    let told = &naive.events[known..];
-    prop_assert_eq!(changes.len(), told.len());
-    for (change, told) in changes.iter().zip(told) {
-        prop_assert_eq!(words(&change.event), naive.event_json(told));
-        prop_assert_eq!((change.event.index, change.event.silent), (told.index, told.silent));
-        let removed: Vec<Key> = told.removed.iter().map(|path| key(path)).collect();
+    let model_event = &model.events[known..];
+    prop_assert_eq!(changes.len(), model_event.len());
+    for (change, model_event) in changes.iter().zip(model_event) {
+        prop_assert_eq!(event_line(&change.event), model.event_json(model_event));
+        prop_assert_eq!((change.event.index, change.event.silent), (model_event.index, model_event.silent));
+        let removed: Vec<Key> = model_event.removed.iter().map(|path| key(path)).collect();
         prop_assert_eq!(&change.removed, &removed);
     }
     // Compare the listings.
-    let (path, recursive, back) = look;
+    let (path, recursive, back) = probe;
     let read = |path: &Path, recursive| {
-        (listing(keyspace, path, recursive, naive.now), naive.listing(path, recursive))
+        (listing(keyspace, path, recursive, model.now), model.listing(path, recursive))
     };
     let (found, expected) = read(path, *recursive);
-    prop_assert_eq!(found, expected, "{}", shown(path));
+    prop_assert_eq!(found, expected, "{}", display_path(path));
     let (found, expected) = read(&Path::new(), true);
     prop_assert_eq!(found, expected);
-    prop_assert_eq!(keyspace.len(), naive.items.len());
-    prop_assert_eq!(keyspace.is_empty(), naive.items.is_empty());
-    let directories = naive.items.values().filter(|item| item.value.is_none()).count();
-    let bytes =
-        |(path, item): (&Path, &ModelNode)| written(path).len() + item.value.as_ref().map_or(0, String::len);
-    let bytes = naive.items.iter().map(bytes).sum::<usize>() as u64;
+    prop_assert_eq!(keyspace.len(), model.items.len());
+    prop_assert_eq!(keyspace.is_empty(), model.items.is_empty());
+    let directories = model.items.values().filter(|item| item.value.is_none()).count();
+    let bytes = |(path, item): (&Path, &ModelNode)| {
+        path_string(path).len() + item.value.as_ref().map_or(0, String::len)
+    };
+    let bytes = model.items.iter().map(bytes).sum::<usize>() as u64;
     prop_assert_eq!(keyspace.size(), TreeSize { directories, bytes });
-    let deadlines: Vec<i64> = naive.items.values().filter_map(|item| item.deadline).collect();
+    let deadlines: Vec<i64> = model.items.values().filter_map(|item| item.deadline).collect();
     prop_assert_eq!(keyspace.keys_with_ttl(), deadlines.len());
     prop_assert_eq!(keyspace.next_expiry(), deadlines.iter().min().copied());
     // Compare the histories.
-    let since = (naive.index + 2).saturating_sub(*back);
+    let since = (model.index + 2).saturating_sub(*back);
     let scanned = keyspace.history().next_event(key(path).as_bytes(), *recursive, since, keyspace.index());
-    let scanned = scanned.map(|event| event.as_deref().map(words)).map_err(|error| no(&error));
-    let expected = naive.scan(path, *recursive, since).map(|told| told.map(|told| naive.event_json(told)));
-    prop_assert_eq!(scanned, expected, "{} since {}", shown(path), since);
+    let scanned = scanned.map(|event| event.as_deref().map(event_line)).map_err(|error| model_error(&error));
+    let expected = model
+        .scan(path, *recursive, since)
+        .map(|model_event| model_event.map(|model_event| model.event_json(model_event)));
+    prop_assert_eq!(scanned, expected, "{} since {}", display_path(path), since);
     Ok(())
 }
 
@@ -529,16 +534,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_commands_do_what_a_map_and_a_list_would(steps in steps()) {
-        let (mut naive, mut keyspace) = (KeyspaceModel::default(), Keyspace::new(HISTORY_EVENTS));
+    fn random_commands_match_the_reference_model(steps in steps()) {
+        let (mut model, mut keyspace) = (KeyspaceModel::default(), Keyspace::new(HISTORY_EVENTS));
         for one in &steps {
-            step(&mut naive, &mut keyspace, one)?;
+            step(&mut model, &mut keyspace, one)?;
         }
     }
 
     #[test]
-    fn the_same_commands_with_the_same_stamps_give_the_same_everywhere(steps in steps()) {
-        let mut naive = KeyspaceModel::default();
+    fn apply_is_deterministic_across_snapshots(steps in steps()) {
+        let mut model = KeyspaceModel::default();
         let mut replicas = [Keyspace::new(HISTORY_EVENTS), Keyspace::new(HISTORY_EVENTS)];
         for one in &steps {
             // The second replica restarts from a snapshot after every step.
@@ -548,8 +553,8 @@ proptest! {
                 copy.load_record(postcard::from_bytes(&bytes).expect("the record again")).expect("a restored record");
             }
             replicas[1] = copy;
-            naive.advance_clock(one.1 * NANOS_PER_SECOND / 4);
-            let stamp = Stamp { clock: naive.now, wall: WALL + naive.now };
+            model.advance_clock(one.1 * NANOS_PER_SECOND / 4);
+            let stamp = LogTimestamp { clock: model.now, wall: WALL_NANOS + model.now };
             let (mut one_changes, mut other_changes) = (Vec::new(), Vec::new());
             let first = replicas[0].apply(&command(&one.0), stamp, &mut one_changes);
             let second = replicas[1].apply(&command(&one.0), stamp, &mut other_changes);

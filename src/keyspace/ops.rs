@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::command::{CompareCondition, WriteContent};
 use super::{
     AppliedChange, Blob, CompareMismatch, Deadline, EventAction, Key, KeyError, Keyspace, KeyspaceEvent,
-    NodeKind, NodeView, TreeNode,
+    NodeKind, NodeWithTtl, TreeNode,
 };
 
 impl Keyspace {
@@ -15,7 +15,7 @@ impl Keyspace {
         dir: bool,
         content: &WriteContent,
     ) -> Result<AppliedChange, KeyError> {
-        refuse_root(key)?;
+        reject_root_key(key)?;
         let old = match self.tree.find(key) {
             Ok(old) => Some(old.clone()),
             Err(KeyError::NotFound { .. }) if !content.refresh => None,
@@ -48,7 +48,7 @@ impl Keyspace {
         dir: bool,
         content: &WriteContent,
     ) -> Result<AppliedChange, KeyError> {
-        refuse_root(key)?;
+        reject_root_key(key)?;
         match self.tree.find(key) {
             Ok(_) => return Err(KeyError::Exists { key: key.clone() }),
             Err(KeyError::NotFound { .. }) => {}
@@ -68,7 +68,7 @@ impl Keyspace {
     }
 
     pub(super) fn update(&mut self, key: &Key, content: &WriteContent) -> Result<AppliedChange, KeyError> {
-        refuse_root(key)?;
+        reject_root_key(key)?;
         let old = self.tree.find(key)?.clone();
         if old.is_dir() {
             return self.update_dir(&old, content);
@@ -95,7 +95,7 @@ impl Keyspace {
         compare: &CompareCondition,
         content: &WriteContent,
     ) -> Result<AppliedChange, KeyError> {
-        refuse_root(key)?;
+        reject_root_key(key)?;
         let old = self.tree.find(key)?.clone();
         check_condition(&old, compare)?;
         let node = self.rewrite_file(&old, content);
@@ -108,7 +108,7 @@ impl Keyspace {
         dir: bool,
         recursive: bool,
     ) -> Result<AppliedChange, KeyError> {
-        refuse_root(key)?;
+        reject_root_key(key)?;
         let old = self.tree.find(key)?;
         if old.is_dir() && !dir {
             return Err(KeyError::NotFile { key: key.clone() });
@@ -149,7 +149,7 @@ impl Keyspace {
         let event = KeyspaceEvent::new(
             action,
             self.index + 1,
-            NodeView { node: tombstone, ttl: 0 },
+            NodeWithTtl { node: tombstone, ttl: 0 },
             Some(self.node_view(&old)),
             false,
         );
@@ -211,15 +211,15 @@ impl Keyspace {
         Deadline::new(content.ttl, self.now).map(Box::new)
     }
 
-    fn node_view(&self, node: &Arc<TreeNode>) -> NodeView {
-        NodeView::new(node.clone(), self.now.clock)
+    fn node_view(&self, node: &Arc<TreeNode>) -> NodeWithTtl {
+        NodeWithTtl::new(node.clone(), self.now.clock)
     }
 
     fn build_change(
         &self,
         action: EventAction,
         node: &Arc<TreeNode>,
-        prev: Option<NodeView>,
+        prev: Option<NodeWithTtl>,
         silent: bool,
     ) -> AppliedChange {
         let event = KeyspaceEvent::new(action, self.index + 1, self.node_view(node), prev, silent);
@@ -227,7 +227,7 @@ impl Keyspace {
     }
 }
 
-fn refuse_root(key: &Key) -> Result<(), KeyError> {
+fn reject_root_key(key: &Key) -> Result<(), KeyError> {
     if key.is_root() { Err(KeyError::RootReadOnly) } else { Ok(()) }
 }
 

@@ -7,8 +7,8 @@ use super::{KeyTree, TreeNode};
 /// Approximate memory use of a node, excluding its key and value.
 const NODE_OVERHEAD_BYTES: u64 = 200;
 
-/// Running total of the bytes in replaced or removed nodes that a tree snapshot may keep alive. Subtract the total at
-/// the time of a snapshot to get an upper bound on the memory retained by that snapshot and all later ones.
+/// Running total of the bytes in replaced or removed nodes that a tree snapshot may still reference. The growth of this
+/// total since a snapshot was taken is an upper bound on the old data that the snapshot keeps in memory.
 #[derive(Debug, Default)]
 pub struct OverwrittenBytes {
     bytes: u64,
@@ -26,7 +26,8 @@ impl OverwrittenBytes {
         self.snapshot_index.fetch_max(index, Ordering::Relaxed);
     }
 
-    /// Counts the replaced or removed node `old`. Its value is not counted if `new` shares it.
+    /// Adds the size of the replaced or removed node `old` to the total. The value's size is excluded if the replacement
+    /// `new` shares the same allocation.
     pub fn count_node(&mut self, old: &TreeNode, new: Option<&TreeNode>) {
         if old.modified > *self.snapshot_index.get_mut() {
             return;
@@ -54,11 +55,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_copy_may_have_is_counted_but_for_a_value_that_goes_on() {
+    fn only_bytes_retained_by_a_snapshot_are_counted() {
         let [large, other] = [b'x', b'y'].map(|byte| NodeKind::File(vec![byte; 10_000].into()));
         let mut overwritten = OverwrittenBytes::default();
         overwritten.count_node(&file(&large, 3), Some(&file(&other, 4)));
-        assert_eq!(overwritten.bytes(), 0, "nobody has a copy");
+        assert_eq!(overwritten.bytes(), 0, "no snapshot exists");
         overwritten.track_snapshot(5);
         overwritten.count_node(&file(&large, 5), Some(&file(&large, 6)));
         let node = NODE_OVERHEAD_BYTES + 2;

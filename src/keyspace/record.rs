@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use super::auth::AuthState;
 use super::{
-    Blob, CompletedRestore, KeyspaceEvent, MemberAttributeMap, MemberList, OperationCounters, StagingHeader,
-    TreeNode,
+    Blob, CompletedRestore, KeyspaceEvent, MemberAttributeMap, MemberList, OperationCounters,
+    StagedRestoreHeader, TreeNode,
 };
-use crate::clock::Stamp;
+use crate::clock::LogTimestamp;
 use crate::format::Version;
 
-/// The start of the event history, and state left by earlier restores.
+/// Snapshot record that stores where the event history begins and which backup restore was completed last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryState {
     /// Highest index whose event was dropped from the history; 0 if none was.
     pub cleared: u64,
-    /// The last restore.
     pub restored: Option<CompletedRestore>,
-    /// Cluster clock of the restored backup, if its TTLs have not restarted yet.
+    /// Cluster time at which the restored backup was taken. It is set only until the TTLs of the restored keys have been
+    /// restarted.
     pub base: Option<i64>,
 }
 
@@ -30,7 +30,7 @@ pub enum KeyspaceRecord {
     Head {
         index: u64,
         /// Timestamp of the snapshot or backup.
-        now: Stamp,
+        now: LogTimestamp,
         members: MemberAttributeMap,
     },
     Node(Arc<TreeNode>),
@@ -40,12 +40,13 @@ pub enum KeyspaceRecord {
     Auth(Arc<AuthState>),
     Counters(OperationCounters),
     Roster(MemberList),
-    /// Start of the event history, and the state left by restores. Must precede the `Event` records.
+    /// Stores where the event history begins and which backup restore was completed last. Must precede the `Event`
+    /// records.
     Past(HistoryState),
     /// Header of a restore in progress.
-    Staging(StagingHeader),
-    /// A record of the restore in progress. Stored encoded, so that decoding cannot recurse without bound.
+    Staging(StagedRestoreHeader),
+    /// One record of a backup that is being restored. It is stored as encoded bytes, because a directly nested record
+    /// would allow unbounded recursion during decoding.
     Staged(Blob),
-    /// The cluster's version.
     Version(Version),
 }

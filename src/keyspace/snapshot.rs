@@ -7,9 +7,9 @@ use super::backup::BackupError;
 use super::backup::StagedRestore;
 use super::{
     Blob, History, HistoryLimits, HistoryState, Key, KeyTree, Keyspace, KeyspaceRecord, MemberAttributeMap,
-    MemberList, OperationCounters, StagingHeader, TreeNode,
+    MemberList, OperationCounters, StagedRestoreHeader, TreeNode,
 };
-use crate::clock::Stamp;
+use crate::clock::LogTimestamp;
 use crate::format;
 use crate::format::Version;
 
@@ -23,15 +23,15 @@ pub struct KeyspaceSnapshot {
     counters: OperationCounters,
     member_list: MemberList,
     index: u64,
-    now: Stamp,
+    now: LogTimestamp,
     history_state: HistoryState,
     version: Version,
-    staging: Option<(StagingHeader, Option<Box<KeyspaceSnapshot>>)>,
+    staging: Option<(StagedRestoreHeader, Option<Box<KeyspaceSnapshot>>)>,
 }
 
 impl KeyspaceSnapshot {
-    /// Returns the records of a Raft snapshot: the head, nodes in tree order, auth, events from the oldest, then the
-    /// remaining state.
+    /// Returns the records of a Raft snapshot in file order: the `Head` record, the nodes in tree order, users and
+    /// roles, the event history, and then all remaining state.
     pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {
         let history_state = Some(KeyspaceRecord::Past(self.history_state.clone()))
             .filter(|_| self.history_state != HistoryState::default());
@@ -50,9 +50,10 @@ impl KeyspaceSnapshot {
             .chain(staging)
     }
 
-    /// Returns the records of a backup taken at cluster time `clock`: only the head, nodes and auth.
+    /// Returns the records of a backup taken at cluster time `clock`. A backup contains only the `Head` record, the
+    /// nodes, and the users and roles.
     pub fn backup_records(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
-        self.state_records(Stamp { clock: clock.max(self.now.clock), wall: self.now.wall })
+        self.state_records(LogTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall })
     }
 
     /// Returns the version needed to read the records.
@@ -60,8 +61,8 @@ impl KeyspaceSnapshot {
         self.version
     }
 
-    /// Drops the oldest events until the rest fit in about `bytes`. A keyspace loaded from this snapshot reports them as
-    /// cleared.
+    /// Drops the oldest events until the history fits in about `bytes`. After this snapshot is loaded, a watch that
+    /// requests a dropped event gets a "history cleared" error.
     pub fn shorten_history(&mut self, bytes: u64) {
         self.history.shrink_to_bytes(bytes);
         self.history_state.cleared = self.history.last_dropped_index();
@@ -88,7 +89,7 @@ impl KeyspaceSnapshot {
     }
 
     /// Returns the head, node and auth records.
-    fn state_records(&self, now: Stamp) -> impl Iterator<Item = KeyspaceRecord> {
+    fn state_records(&self, now: LogTimestamp) -> impl Iterator<Item = KeyspaceRecord> {
         let head = KeyspaceRecord::Head { index: self.index, now, members: self.members.clone() };
         std::iter::once(head)
             .chain(self.tree.iter().map(|node| KeyspaceRecord::Node(node.clone())))
@@ -113,8 +114,8 @@ impl Keyspace {
         }
     }
 
-    /// Takes a snapshot for a [backup](KeyspaceSnapshot::backup). Omits the history and any staged restore, to avoid
-    /// pinning their memory.
+    /// Takes a snapshot for a [backup](KeyspaceSnapshot::backup_records). The snapshot omits the event history and any
+    /// unfinished restore, so that it does not keep them in memory.
     pub fn snapshot_keys(&self) -> KeyspaceSnapshot {
         KeyspaceSnapshot {
             tree: self.tree.clone(),
@@ -177,7 +178,7 @@ impl Keyspace {
     }
 }
 
-/// Takes a snapshot of the staged keys; `None` if no record is staged yet.
+/// Takes a snapshot of the keys that an unfinished restore has received. Returns `None` if no record has arrived yet.
 fn snapshot_staged_keys(staging: &StagedRestore) -> Option<KeyspaceSnapshot> {
     staging.validator.index().map(|_| staging.keyspace.snapshot())
 }

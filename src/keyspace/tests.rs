@@ -3,14 +3,14 @@ use crate::clock::NANOS_PER_SECOND;
 use crate::format::{self, MIN_VERSION};
 
 /// A wall clock reading in 2026.
-const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
+const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
 fn key(text: &str) -> Key {
     Key::parse(text.as_bytes()).unwrap()
 }
 
-fn at(secs: i64) -> Stamp {
-    Stamp { clock: secs * NANOS_PER_SECOND, wall: WALL + secs * NANOS_PER_SECOND }
+fn at(secs: i64) -> LogTimestamp {
+    LogTimestamp { clock: secs * NANOS_PER_SECOND, wall: WALL_NANOS + secs * NANOS_PER_SECOND }
 }
 
 fn content(value: &str) -> WriteContent {
@@ -60,13 +60,15 @@ impl Fixture {
 
     fn get(&self, path: &str, recursive: bool) -> String {
         let clock = self.time * NANOS_PER_SECOND;
-        String::from_utf8(self.keyspace.listing(&key(path), recursive, clock).unwrap().next_chunk(usize::MAX))
-            .unwrap()
+        String::from_utf8(
+            self.keyspace.start_listing(&key(path), recursive, clock).unwrap().next_chunk(usize::MAX),
+        )
+        .unwrap()
     }
 }
 
 #[test]
-fn answers_have_the_form_of_etcd() {
+fn responses_have_the_etcd_format() {
     let mut f = Fixture::new();
     assert_eq!(
         f.json(set("/a", content("1"))),
@@ -86,7 +88,7 @@ fn answers_have_the_form_of_etcd() {
 }
 
 #[test]
-fn listings_nest_and_leave_out_what_is_hidden() {
+fn listings_nest_and_omit_hidden_keys() {
     let mut f = Fixture::new();
     for path in ["/d/a", "/d/e/x", "/d/_h/y", "/d/f/_z", "/d!"] {
         f.apply(set(path, content("v"))).unwrap();
@@ -108,7 +110,7 @@ fn listings_nest_and_leave_out_what_is_hidden() {
 }
 
 #[test]
-fn refusals_carry_code_cause_and_change_nothing() {
+fn rejected_commands_return_code_and_cause_and_change_nothing() {
     let mut f = Fixture::new();
     f.apply(set("/f", content("v"))).unwrap();
     f.apply(mkdir("/d")).unwrap();
@@ -152,7 +154,7 @@ fn swap_on_an_expired_key_is_not_found() {
 }
 
 #[test]
-fn keys_run_out_in_the_order_of_their_deadlines_and_directories_take_all_along() {
+fn keys_expire_in_deadline_order_with_their_descendants() {
     let mut f = Fixture::new();
     f.apply(set("/late", ttl("", 3))).unwrap();
     f.apply(set("/early", ttl("", 2))).unwrap();
@@ -164,10 +166,10 @@ fn keys_run_out_in_the_order_of_their_deadlines_and_directories_take_all_along()
     assert_eq!(f.changes.len(), 1);
     f.time = 5;
     f.apply(Command::Expire).unwrap();
-    let told: Vec<_> =
+    let events: Vec<_> =
         f.changes.iter().map(|c| (c.event.action, c.event.key().clone(), c.event.index)).collect();
     assert_eq!(
-        told,
+        events,
         [
             (EventAction::Expire, key("/early"), 5),
             (EventAction::Expire, key("/late"), 6),
@@ -189,7 +191,7 @@ fn ttl_is_shown_rounded_up_and_overflow_follows_etcd() {
 }
 
 #[test]
-fn a_refresh_keeps_the_value_and_tells_nobody() {
+fn refresh_keeps_the_value_and_notifies_no_watcher() {
     let mut f = Fixture::new();
     f.apply(set("/a", ttl("v", 5))).unwrap();
     let refresh = WriteContent { refresh: true, ..ttl("", 9) };
@@ -215,7 +217,7 @@ fn in_order_names_are_the_index() {
 }
 
 #[test]
-fn only_the_removal_of_a_directory_concerns_what_was_below() {
+fn only_directory_removal_matches_watches_on_descendants() {
     let mut f = Fixture::new();
     for (path, make) in [("/f", set("/f", content("v"))), ("/d", mkdir("/d"))] {
         f.apply(make).unwrap();
@@ -252,7 +254,7 @@ fn history_finds_the_first_match_and_says_when_it_is_cleared() {
 }
 
 #[test]
-fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
+fn history_byte_limit_and_cleared_index_survive_a_snapshot() {
     let mut f = Fixture::new();
     f.keyspace = Keyspace::new(HistoryLimits { events: 100, bytes: 10_000 });
     for _ in 1..=20 {
@@ -271,10 +273,10 @@ fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
     assert_eq!(copy.history().oldest_index(20), oldest);
 
     // A snapshot can hold a shorter history; its receiver reports the missing events as cleared.
-    let mut frozen = f.keyspace.snapshot();
-    frozen.shorten_history(4000);
+    let mut snapshot = f.keyspace.snapshot();
+    snapshot.shorten_history(4000);
     let mut copy = Keyspace::new(1000);
-    frozen.records().for_each(|record| copy.load_record(record).unwrap());
+    snapshot.records().for_each(|record| copy.load_record(record).unwrap());
     let (length, later) = (copy.history().len() as u64, copy.history().oldest_index(20));
     assert!(length >= 1 && length < f.keyspace.history().len() as u64 && copy.history().bytes() <= 4000);
     assert_eq!(later, 21 - length);
@@ -287,7 +289,7 @@ fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
 }
 
 #[test]
-fn the_extent_follows_what_comes_and_goes() {
+fn size_tracks_writes_and_deletes() {
     let mut f = Fixture::new();
     f.apply(set("/d/a", ttl("123", 50))).unwrap();
     f.apply(set("/d/b", content("1"))).unwrap();
@@ -300,32 +302,32 @@ fn the_extent_follows_what_comes_and_goes() {
 }
 
 #[test]
-fn a_frozen_keyspace_stays_as_it_was_and_builds_an_equal_one() {
+fn snapshot_is_isolated_and_round_trips() {
     let mut f = Fixture::new();
     f.apply(set("/a/b", ttl("1", 50))).unwrap();
     let client_urls = vec!["http://x".into()];
     f.apply(Command::Publish { id: 7, name: "n".into(), client_urls, version: MIN_VERSION, remark: None })
         .unwrap();
-    let frozen = f.keyspace.snapshot();
+    let snapshot = f.keyspace.snapshot();
     f.apply(set("/a/b", content("2"))).unwrap();
     f.apply(set("/c", content("3"))).unwrap();
 
     let mut restored = Keyspace::new(1000);
-    for record in frozen.records() {
+    for record in snapshot.records() {
         let bytes = format::encode(&record).unwrap();
         restored.load_record(format::decode(&bytes).unwrap()).unwrap();
     }
     assert_eq!(restored.index(), 2);
     assert_eq!(restored.next_expiry(), Some(50 * NANOS_PER_SECOND));
     assert_eq!(restored.members().get(7).unwrap().name, "n");
-    let json =
-        String::from_utf8(restored.listing(&key("/a"), true, 0).unwrap().next_chunk(usize::MAX)).unwrap();
+    let json = String::from_utf8(restored.start_listing(&key("/a"), true, 0).unwrap().next_chunk(usize::MAX))
+        .unwrap();
     assert!(json.contains("\"value\":\"1\"") && !json.contains("/c"), "{json}");
     assert_eq!(restored.history().next_event(b"/a/b", false, 1, 2).unwrap().unwrap().index, 1);
 }
 
 #[test]
-fn folders_with_nothing_in_them_are_found_whatever_lies_beside_them() {
+fn empty_directories_are_found() {
     let mut f = Fixture::new();
     for key in ["/h/a/1", "/h/b/1/2", "/h/b/1/3", "/h/c/1", "/h/d/_hidden", "/h/file", "/other/x"] {
         f.apply(set(key, content("1"))).unwrap();
@@ -352,7 +354,7 @@ fn folders_with_nothing_in_them_are_found_whatever_lies_beside_them() {
 }
 
 #[test]
-fn a_copy_of_the_history_stays_as_it_was_and_finds_what_the_whole_finds() {
+fn history_clone_is_isolated_and_finds_the_same_events() {
     let mut f = Fixture::new();
     f.keyspace = Keyspace::new(600);
     let write = |f: &mut Fixture, n: usize| f.apply(set(&format!("/d/{}", n % 7), content(""))).unwrap();
@@ -380,7 +382,7 @@ fn a_copy_of_the_history_stays_as_it_was_and_finds_what_the_whole_finds() {
 }
 
 #[test]
-fn what_keeps_or_asks_for_a_large_value_copies_none() {
+fn refresh_and_compare_do_not_copy_large_values() {
     let mut f = Fixture::new();
     let large = WriteContent { value: vec![b'x'; 10 << 20].into(), ..WriteContent::default() };
     let value = large.value.clone();
@@ -409,10 +411,12 @@ fn what_keeps_or_asks_for_a_large_value_copies_none() {
         }
     }
     for refused in refused {
-        let KeyError::CompareFailed(mismatch) = refused.unwrap_err().error else { panic!("it compares") };
+        let KeyError::CompareFailed(mismatch) = refused.unwrap_err().error else {
+            panic!("expected CompareFailed")
+        };
         let values = mismatch.cause_parts().filter_map(|part| match part {
-            mismatch::CausePart::Value(value) => Some(value.clone()),
-            mismatch::CausePart::Text(_) => None,
+            mismatch::ErrorCauseSegment::Value(value) => Some(value.clone()),
+            mismatch::ErrorCauseSegment::Text(_) => None,
         });
         assert!(values.last().unwrap().is_shared_with(&value));
     }
@@ -422,7 +426,7 @@ fn what_keeps_or_asks_for_a_large_value_copies_none() {
 }
 
 #[test]
-fn many_keys_that_are_due_at_once_run_out_a_bounded_number_at_a_time_and_in_order() {
+fn expiry_proceeds_in_bounded_ordered_batches() {
     let mut f = Fixture::new();
     let total = MAX_EXPIRED_PER_SWEEP + MAX_EXPIRED_PER_COMMAND + 100;
     for n in 0..total {

@@ -104,31 +104,31 @@ fn parse_rule(text: &str) -> Result<AffinityRule, String> {
 mod tests {
     use super::*;
 
-    fn taste(lines: &[&str]) -> Result<Affinity, String> {
-        let mut taste = Affinity::default();
+    fn parse_affinity(lines: &[&str]) -> Result<Affinity, String> {
+        let mut affinity = Affinity::default();
         for line in lines {
             let (option, value) = line.split_once('=').unwrap();
-            taste.set_option(option, value)?;
+            affinity.set_option(option, value)?;
         }
-        Ok(taste)
+        Ok(affinity)
     }
 
     #[test]
-    fn what_was_read_can_be_told_again_and_taken_back() {
+    fn options_round_trip_and_can_be_reset() {
         let lines =
             ["MaxPerMachine=2", "Spread=zone", "Spread=rack", "Prefer=disk=ssd:5", "Avoid=spot=yes:20"];
-        let all = taste(&lines).unwrap();
+        let all = parse_affinity(&lines).unwrap();
         assert_eq!(all.to_unit_file_lines(), lines);
-        assert_eq!(taste(&["Prefer=a=b"]).unwrap().to_unit_file_lines(), ["Prefer=a=b:10"]);
+        assert_eq!(parse_affinity(&["Prefer=a=b"]).unwrap().to_unit_file_lines(), ["Prefer=a=b:10"]);
         let back = [&lines[..], &["MaxPerMachine=", "Spread=", "Prefer="]].concat();
-        assert_eq!(taste(&back).unwrap().to_unit_file_lines(), ["Avoid=spot=yes:20"]);
+        assert_eq!(parse_affinity(&back).unwrap().to_unit_file_lines(), ["Avoid=spot=yes:20"]);
     }
 
     #[test]
-    fn wishes_add_up_as_units() {
-        let taste = taste(&["Prefer=disk=ssd:5", "Avoid=spot=yes:20"]).unwrap();
+    fn penalties_are_summed() {
+        let affinity = parse_affinity(&["Prefer=disk=ssd:5", "Avoid=spot=yes:20"]).unwrap();
         let on = |pairs: &[(&str, &str)]| {
-            taste.penalty(&pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect())
+            affinity.penalty(&pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect())
         };
         assert_eq!(on(&[]), 0);
         assert_eq!(on(&[("disk", "ssd")]), -5);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_options_are_rejected() {
         for bad in [
             "MaxPerMachine=0",
             "MaxPerMachine=x",
@@ -149,7 +149,7 @@ mod tests {
             "Avoid=rack=7:-1",
             "Avoid=rack=7=8",
         ] {
-            assert!(taste(&[bad]).is_err(), "{bad}");
+            assert!(parse_affinity(&[bad]).is_err(), "{bad}");
         }
     }
 }

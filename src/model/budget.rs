@@ -12,7 +12,7 @@ use super::options::UnitPatterns;
 pub use super::options::is_budget_name as is_name;
 use crate::ids::MachineId;
 
-pub const BUDGETS: &str = "/muster/budgets";
+pub const BUDGETS_DIR: &str = "/muster/budgets";
 
 /// Disruption budget, stored at `/muster/budgets/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,15 +20,15 @@ pub struct Budget {
     /// Patterns of the covered units. Units can also opt in with `Budget=`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub units: Vec<String>,
-    /// Covers the machines that have all of this metadata.
+    /// Metadata filter. The budget covers each machine that has all of these key-value pairs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub machines: BTreeMap<String, String>,
     /// Machines that are covered regardless of their metadata.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub only: BTreeSet<MachineId>,
     pub max_unavailable: MaxUnavailable,
-    /// Machines that the budget has covered so far. The list is stored because an absent machine has no metadata to
-    /// match against.
+    /// All machines that have matched this budget so far. They are stored because an offline machine publishes no
+    /// metadata, but must still count as unavailable.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known: BTreeSet<MachineId>,
     /// Slots reserved for current or imminent disruptions.
@@ -54,7 +54,7 @@ pub struct BudgetSlot {
 #[serde(rename_all = "kebab-case")]
 pub enum DisruptionCause {
     Reboot,
-    /// The engine moves a unit to another machine.
+    /// The scheduler moves a unit to another machine.
     Move,
     /// A user stops or restarts a unit.
     Stop,
@@ -77,8 +77,8 @@ pub struct ParseMaxUnavailableError(String);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BudgetMembers {
     pub members: BTreeSet<String>,
-    /// Covered units that are not running and covered machines that are absent, whether or not they have a reserved
-    /// slot.
+    /// The budget's units that are not running and its machines that are offline. Both planned and unplanned outages are
+    /// included.
     pub down: BTreeSet<String>,
 }
 
@@ -152,17 +152,19 @@ impl Budget {
         self.only.contains(id) || !self.machines.is_empty() && self.machines.iter().all(has)
     }
 
-    /// Returns the members that are down or have a reserved slot.
+    /// Returns the units and machines that count against the budget, because they are down or are reserved for a planned
+    /// disruption.
     pub fn unavailable(&self, covered: &BudgetMembers) -> BTreeSet<String> {
         let reserved =
             self.holders.iter().map(|slot| &slot.what).filter(|what| covered.members.contains(*what));
         covered.down.iter().chain(reserved).cloned().collect()
     }
 
-    /// Reserves each slot in `slots` whose unit or machine the budget covers. Returns whether any slot was added.
+    /// Adds the reservations in `slots` to the budget. Ignores reservations for units or machines that the budget does
+    /// not cover. Returns whether any was added.
     ///
     /// # Errors
-    /// A human-readable message if the limit would be exceeded. The budget is then unchanged.
+    /// Returns a human-readable message if the limit would be exceeded. The budget is then unchanged.
     pub fn reserve_slots(&mut self, covered: &BudgetMembers, slots: &[BudgetSlot]) -> Result<bool, String> {
         let counted: Vec<&BudgetSlot> =
             slots.iter().filter(|slot| covered.members.contains(&slot.what)).collect();
@@ -197,12 +199,12 @@ impl Budget {
 }
 
 pub fn record_key(name: &str) -> String {
-    format!("{BUDGETS}/{name}")
+    format!("{BUDGETS_DIR}/{name}")
 }
 
-/// Returns the budget name in a key below [`BUDGETS`].
+/// Returns the budget name in a key below [`BUDGETS_DIR`].
 pub fn parse_budget_key(key: &str) -> Option<&str> {
-    key.strip_prefix(BUDGETS)?.strip_prefix('/').filter(|name| is_name(name))
+    key.strip_prefix(BUDGETS_DIR)?.strip_prefix('/').filter(|name| is_name(name))
 }
 
 #[cfg(test)]
@@ -214,54 +216,62 @@ mod tests {
         BudgetSlot { what: what.into(), by, machine: None, since, reason: "r".into() }
     }
 
-    fn account(members: &[&str], down: &[&str]) -> BudgetMembers {
+    fn budget_members(members: &[&str], down: &[&str]) -> BudgetMembers {
         let set = |list: &[&str]| list.iter().map(|text| text.to_string()).collect();
         BudgetMembers { members: set(members), down: set(down) }
     }
 
-    fn of(limit: &str) -> Budget {
+    fn budget_with_limit(limit: &str) -> Budget {
         serde_json::from_str(&format!(r#"{{"units":["db@*"],"max_unavailable":{limit}}}"#)).unwrap()
     }
 
     #[test]
-    fn what_is_down_by_itself_counts() {
+    fn members_already_down_count_against_the_budget() {
         let total = ["a", "b", "c"];
-        let mut budget = of("1");
-        assert!(budget.reserve_slots(&account(&total, &["c"]), &[slot("a", DisruptionCause::Move)]).is_err());
+        let mut budget = budget_with_limit("1");
+        assert!(
+            budget
+                .reserve_slots(&budget_members(&total, &["c"]), &[slot("a", DisruptionCause::Move)])
+                .is_err()
+        );
         assert!(budget.holders.is_empty(), "nothing was taken");
         // A member that is already down can always be reserved.
         assert_eq!(
-            budget.reserve_slots(&account(&total, &["c"]), &[slot("c", DisruptionCause::Stop)]),
+            budget.reserve_slots(&budget_members(&total, &["c"]), &[slot("c", DisruptionCause::Stop)]),
             Ok(true)
         );
         assert_eq!(
-            budget.reserve_slots(&account(&total, &[]), &[slot("a", DisruptionCause::Move)]).unwrap_err(),
+            budget
+                .reserve_slots(&budget_members(&total, &[]), &[slot("a", DisruptionCause::Move)])
+                .unwrap_err(),
             "at most 1 of 3 may be unavailable, currently unavailable: c"
         );
     }
 
     #[test]
-    fn all_slots_or_none_and_a_repeat_is_harmless() {
+    fn reservation_is_atomic_and_idempotent() {
         let total = ["a", "b", "c", "d"];
-        let mut budget = of("\"50%\"");
+        let mut budget = budget_with_limit("\"50%\"");
         let both = [
             slot("a", DisruptionCause::Reboot),
             slot("b", DisruptionCause::Reboot),
             slot("x", DisruptionCause::Reboot),
         ];
-        assert_eq!(budget.reserve_slots(&account(&total, &[]), &both), Ok(true));
+        assert_eq!(budget.reserve_slots(&budget_members(&total, &[]), &both), Ok(true));
         assert_eq!(
-            (budget.reserve_slots(&account(&total, &[]), &both), budget.holders.len()),
+            (budget.reserve_slots(&budget_members(&total, &[]), &both), budget.holders.len()),
             (Ok(false), 2)
         );
         assert_eq!(
-            budget.reserve_slots(&account(&total, &[]), &[slot("a", DisruptionCause::Move)]),
+            budget.reserve_slots(&budget_members(&total, &[]), &[slot("a", DisruptionCause::Move)]),
             Ok(true),
             "another one has a slot of its own"
         );
-        assert!(budget.reserve_slots(&account(&total, &[]), &[slot("c", DisruptionCause::Move)]).is_err());
+        assert!(
+            budget.reserve_slots(&budget_members(&total, &[]), &[slot("c", DisruptionCause::Move)]).is_err()
+        );
         assert_eq!(
-            budget.reserve_slots(&account(&total, &[]), &[slot("x", DisruptionCause::Move)]),
+            budget.reserve_slots(&budget_members(&total, &[]), &[slot("x", DisruptionCause::Move)]),
             Ok(false),
             "it is not counted"
         );
@@ -277,7 +287,7 @@ mod tests {
             (2, 1)
         );
         assert_eq!(
-            serde_json::to_string(&of("\"25%\"")).unwrap(),
+            serde_json::to_string(&budget_with_limit("\"25%\"")).unwrap(),
             r#"{"units":["db@*"],"max_unavailable":"25%"}"#
         );
         for parse_error in ["", "-1", "0%", "101%", "1.5", "%"] {

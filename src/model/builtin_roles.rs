@@ -7,13 +7,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ASSIGNMENTS, AUTHORITY, BALANCE, BALANCE_REQUEST, CERTIFICATES, ENGINE_LEASE, HEARTBEATS, LEASE_GUARDS,
-    LOCKSMITH_DIR, MACHINE_SETTINGS, MACHINES, REBOOT, REFUSED_MACHINES, REVOCATIONS, SCHEDULE, UNIT_FILES,
-    UNITS,
+    ASSIGNMENTS_DIR, CA_RECORD_KEY, CERTIFICATES_DIR, HEARTBEATS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR,
+    MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR,
+    REFUSED_MACHINES_DIR, REVOCATIONS_DIR, SCHEDULER_LEASE_KEY, UNIT_FILES_DIR, UNITS_DIR,
 };
 use crate::ids::MachineId;
-use crate::model::budget::BUDGETS;
-use crate::model::run::RUNS;
+use crate::model::budget::BUDGETS_DIR;
+use crate::model::run::RUNS_DIR;
 
 /// Prefix of a machine's user and role name, followed by the machine id.
 pub const MACHINE_USER_PREFIX: &str = "machine:";
@@ -111,38 +111,43 @@ pub fn guest_role() -> BuiltinRole {
     BuiltinRole::new("guest", [], [])
 }
 
-/// Returns the role common to all machines. It includes the engine's keys, because any machine may run the engine.
+/// Returns the role that all machines share. It grants access to the scheduler's keys, because any machine may become
+/// the scheduler.
 fn all_machines_role() -> BuiltinRole {
     let read = [
-        MACHINES,
-        MACHINE_SETTINGS,
-        UNITS,
-        SCHEDULE,
-        ASSIGNMENTS,
-        LEASE_GUARDS,
-        BALANCE,
-        REBOOT,
-        BUDGETS,
-        HEARTBEATS,
-        RUNS,
+        MACHINES_DIR,
+        MACHINE_SETTINGS_DIR,
+        UNITS_DIR,
+        PLACEMENTS_DIR,
+        ASSIGNMENTS_DIR,
+        LEASE_GUARDS_DIR,
+        REBALANCE_DIR,
+        REBOOT_DIR,
+        BUDGETS_DIR,
+        HEARTBEATS_DIR,
+        RUNS_DIR,
         // Agents enforce the same revocations as the store.
-        REVOCATIONS,
+        REVOCATIONS_DIR,
     ]
     .map(subtree_pattern);
     // Machines cannot write run records, so one compromised machine cannot run commands on the others.
-    let runs = ["given-up/*", "obstacle"].map(|name| format!("{RUNS}/*/{name}"));
+    let runs = ["given-up/*", "obstacle"].map(|name| format!("{RUNS_DIR}/*/{name}"));
     // Machines watch the CA record to notice a rotation at once.
-    let other_keys =
-        [contents_pattern(UNIT_FILES), ENGINE_LEASE.into(), AUTHORITY.into(), subtree_pattern(LOCKSMITH_DIR)];
+    let other_keys = [
+        contents_pattern(UNIT_FILES_DIR),
+        SCHEDULER_LEASE_KEY.into(),
+        CA_RECORD_KEY.into(),
+        subtree_pattern(LOCKSMITH_DIR),
+    ];
     BuiltinRole::new(
         "machine",
         read.into_iter().chain(other_keys),
         [
-            contents_pattern(SCHEDULE),
-            contents_pattern(ASSIGNMENTS),
-            contents_pattern(BUDGETS),
-            BALANCE_REQUEST.into(),
-            ENGINE_LEASE.into(),
+            contents_pattern(PLACEMENTS_DIR),
+            contents_pattern(ASSIGNMENTS_DIR),
+            contents_pattern(BUDGETS_DIR),
+            REBALANCE_REQUEST_KEY.into(),
+            SCHEDULER_LEASE_KEY.into(),
         ]
         .into_iter()
         .chain(runs)
@@ -153,13 +158,13 @@ fn all_machines_role() -> BuiltinRole {
 /// Returns the role that may write one machine's own keys.
 pub fn machine_role(id: &MachineId) -> BuiltinRole {
     let reboots =
-        ["holders", "requests", "answered", "members"].map(|name| format!("{REBOOT}/*/{name}/{id}"));
-    let presence = [format!("{MACHINES}/{id}"), format!("{MACHINES}/{id}/*")];
+        ["holders", "requests", "answered", "members"].map(|name| format!("{REBOOT_DIR}/*/{name}/{id}"));
+    let presence = [format!("{MACHINES_DIR}/{id}"), format!("{MACHINES_DIR}/{id}/*")];
     let other_keys = [
-        format!("{REFUSED_MACHINES}/{id}/*"),
-        format!("{HEARTBEATS}/*/{id}"),
-        format!("{LEASE_GUARDS}/{id}"),
-        format!("{RUNS}/*/machines/{id}"),
+        format!("{REFUSED_MACHINES_DIR}/{id}/*"),
+        format!("{HEARTBEATS_DIR}/*/{id}"),
+        format!("{LEASE_GUARDS_DIR}/{id}"),
+        format!("{RUNS_DIR}/*/machines/{id}"),
     ];
     // Read access comes from the role common to all machines.
     BuiltinRole::new(machine_user_name(id), [], presence.into_iter().chain(other_keys).chain(reboots))
@@ -167,18 +172,18 @@ pub fn machine_role(id: &MachineId) -> BuiltinRole {
 
 fn operator_role() -> BuiltinRole {
     let writable = [
-        contents_pattern(UNITS),
-        contents_pattern(UNIT_FILES),
-        contents_pattern(MACHINE_SETTINGS),
-        contents_pattern(BUDGETS),
-        contents_pattern(RUNS),
-        BALANCE_REQUEST.into(),
-        format!("{REBOOT}/*/requests/*"),
-        format!("{REBOOT}/*/share"),
-        format!("{REBOOT}/*/pause"),
-        format!("{REBOOT}/*/pauses/*"),
+        contents_pattern(UNITS_DIR),
+        contents_pattern(UNIT_FILES_DIR),
+        contents_pattern(MACHINE_SETTINGS_DIR),
+        contents_pattern(BUDGETS_DIR),
+        contents_pattern(RUNS_DIR),
+        REBALANCE_REQUEST_KEY.into(),
+        format!("{REBOOT_DIR}/*/requests/*"),
+        format!("{REBOOT_DIR}/*/share"),
+        format!("{REBOOT_DIR}/*/pause"),
+        format!("{REBOOT_DIR}/*/pauses/*"),
         // Lets operators clear the reboot records of machines that will not return.
-        format!("{REBOOT}/*/holders/*"),
+        format!("{REBOOT_DIR}/*/holders/*"),
     ];
     BuiltinRole::new(
         OPERATOR,
@@ -189,22 +194,22 @@ fn operator_role() -> BuiltinRole {
 
 fn viewer_role() -> BuiltinRole {
     let subtrees = [
-        MACHINES,
-        MACHINE_SETTINGS,
-        REFUSED_MACHINES,
-        UNITS,
-        SCHEDULE,
-        ASSIGNMENTS,
-        LEASE_GUARDS,
-        BALANCE,
-        HEARTBEATS,
-        REBOOT,
-        BUDGETS,
-        CERTIFICATES,
-        RUNS,
+        MACHINES_DIR,
+        MACHINE_SETTINGS_DIR,
+        REFUSED_MACHINES_DIR,
+        UNITS_DIR,
+        PLACEMENTS_DIR,
+        ASSIGNMENTS_DIR,
+        LEASE_GUARDS_DIR,
+        REBALANCE_DIR,
+        HEARTBEATS_DIR,
+        REBOOT_DIR,
+        BUDGETS_DIR,
+        CERTIFICATES_DIR,
+        RUNS_DIR,
     ]
     .map(subtree_pattern);
-    let other_keys = [contents_pattern(UNIT_FILES), ENGINE_LEASE.into()];
+    let other_keys = [contents_pattern(UNIT_FILES_DIR), SCHEDULER_LEASE_KEY.into()];
     BuiltinRole::new(VIEWER, subtrees.into_iter().chain(other_keys).chain(reboot_lock_patterns()), [])
 }
 
@@ -247,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_machines_users_lead_back_to_the_machine() {
+    fn machine_user_name_round_trips() {
         assert_eq!(machine_user_name(&id()), "machine:8cd4acaff41c4de68c0a81e5d0070daa");
         assert_eq!(parse_machine_user(&machine_user_name(&id())), Some(id()));
         assert_eq!(store_user_name(&id()), "store:8cd4acaff41c4de68c0a81e5d0070daa");
@@ -289,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn every_role_says_what_it_is_for_and_others_are_unknown() {
+    fn only_builtin_roles_have_descriptions() {
         for role in shared_roles().into_iter().chain([machine_role(&id()), guest_role()]) {
             assert!(role_description(&role.name).is_some(), "{}", role.name);
         }
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_of_rights_is_taken_list_by_list() {
+    fn read_and_write_permissions_are_subtracted_separately() {
         let permissions = |read: &[&str], write: &[&str]| {
             let texts = |list: &[&str]| list.iter().map(|text| text.to_string()).collect();
             RolePermissions { read: texts(read), write: texts(write) }

@@ -14,7 +14,6 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 const LAST_YEAR: i16 = 2199;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
-/// A parsed calendar expression.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CalendarSpec {
     text: Box<str>,
@@ -39,18 +38,18 @@ pub struct ParseCalendarError(String);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum YearSet {
     All,
-    Listed(Vec<Progression>),
+    Listed(Vec<SteppedRange>),
 }
 
 /// The values from `first` to `last` inclusive, `step` apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Progression {
+struct SteppedRange {
     first: i64,
     last: i64,
     step: i64,
 }
 
-impl Progression {
+impl SteppedRange {
     /// Returns the lowest value that is at least `floor`.
     fn at_or_after(self, floor: i64) -> Option<i64> {
         let floor = floor.max(self.first);
@@ -97,7 +96,8 @@ const SHORTHANDS: [(&str, &str); 13] = [
     ("anually", "*-01-01 00:00:00"),
 ];
 
-const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+const WEEKDAY_NAMES: [&str; 7] =
+    ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 impl CalendarSpec {
     /// Parses an expression. `default_zone` is the default time zone; `find_zone` resolves a zone name such as `Europe/Berlin`.
@@ -258,14 +258,14 @@ fn parse_words(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpe
         [date, time] if time.contains(':') => (Some(*date), Some(*time)),
         _ => return None,
     };
-    let DateSets { years, months, days, from_end } = parse_date(date.unwrap_or("*-*-*"))?;
-    let TimeSets { hours, minutes, seconds } = parse_time(time.unwrap_or("00:00"))?;
+    let DateFields { years, months, days, from_end } = parse_date(date.unwrap_or("*-*-*"))?;
+    let TimeFields { hours, minutes, seconds } = parse_time(time.unwrap_or("00:00"))?;
     let text = text.into();
     Some(CalendarSpec { text, weekdays, years, months, days, from_end, hours, minutes, seconds, zone })
 }
 
 /// The date fields of a [`CalendarSpec`].
-struct DateSets {
+struct DateFields {
     years: YearSet,
     months: u64,
     days: u64,
@@ -273,13 +273,13 @@ struct DateSets {
 }
 
 /// The time fields of a [`CalendarSpec`].
-struct TimeSets {
+struct TimeFields {
     hours: u64,
     minutes: u64,
     seconds: u64,
 }
 
-fn parse_date(text: &str) -> Option<DateSets> {
+fn parse_date(text: &str) -> Option<DateFields> {
     let (before, day, from_end) = match text.split_once('~') {
         Some((before, day)) => (before, day, true),
         None => {
@@ -291,7 +291,7 @@ fn parse_date(text: &str) -> Option<DateSets> {
     let years =
         if year == "*" { YearSet::All } else { YearSet::Listed(CalendarField::Year.parse_list(year)?) };
     let days = if from_end { CalendarField::DayFromEnd } else { CalendarField::Day };
-    Some(DateSets {
+    Some(DateFields {
         years,
         months: CalendarField::Month.parse_bit_set(month)?,
         days: days.parse_bit_set(day)?,
@@ -299,7 +299,7 @@ fn parse_date(text: &str) -> Option<DateSets> {
     })
 }
 
-fn parse_time(text: &str) -> Option<TimeSets> {
+fn parse_time(text: &str) -> Option<TimeFields> {
     let mut parts = text.split(':');
     let (hours, minutes) = (
         CalendarField::Hour.parse_bit_set(parts.next()?)?,
@@ -307,7 +307,7 @@ fn parse_time(text: &str) -> Option<TimeSets> {
     );
     let seconds =
         parts.next().map_or(Some(1), |seconds| CalendarField::Microsecond.parse_bit_set(seconds))?;
-    parts.next().is_none().then_some(TimeSets { hours, minutes, seconds })
+    parts.next().is_none().then_some(TimeFields { hours, minutes, seconds })
 }
 
 impl CalendarField {
@@ -323,8 +323,8 @@ impl CalendarField {
         }
     }
 
-    /// Returns the factor from a number in the expression to the internal value: 1,000,000 for seconds, which are kept
-    /// in microseconds, and otherwise 1.
+    /// Returns the factor that converts a number in a calendar expression to its internal unit. Seconds are stored as
+    /// microseconds, so their factor is 1,000,000. All other fields have the factor 1.
     fn scale(self) -> i64 {
         if self == Self::Microsecond { MICROS_PER_SECOND } else { 1 }
     }
@@ -340,15 +340,15 @@ impl CalendarField {
     }
 
     /// Parses `*` or a list such as `1,4..8/2,20/5`.
-    fn parse_list(self, text: &str) -> Option<Vec<Progression>> {
+    fn parse_list(self, text: &str) -> Option<Vec<SteppedRange>> {
         if text == "*" {
             let (first, last) = self.bounds();
-            return Some(vec![Progression { first, last, step: self.scale() }]);
+            return Some(vec![SteppedRange { first, last, step: self.scale() }]);
         }
-        text.split(',').map(|item| self.parse_progression(item)).collect()
+        text.split(',').map(|item| self.parse_stepped_range(item)).collect()
     }
 
-    fn parse_progression(self, text: &str) -> Option<Progression> {
+    fn parse_stepped_range(self, text: &str) -> Option<SteppedRange> {
         let (min, max) = self.bounds();
         let (range, repeat) = match text.split_once('/') {
             Some((range, step)) => (range, Some(self.parse_number(step).filter(|step| *step > 0)?)),
@@ -368,7 +368,7 @@ impl CalendarField {
         };
         // systemd checks the last value reached, not the written end: `0..24/5` is a valid hour.
         let last = last - (last - first).rem_euclid(step);
-        (min <= first && first <= last && last <= max).then_some(Progression { first, last, step })
+        (min <= first && first <= last && last <= max).then_some(SteppedRange { first, last, step })
     }
 
     /// Parses a number and expands a two-digit year.
@@ -395,7 +395,7 @@ impl CalendarField {
 
 fn parse_weekday(name: &str) -> Option<usize> {
     let name = name.to_ascii_lowercase();
-    DAYS.iter().position(|day| *day == name || day[..3] == name)
+    WEEKDAY_NAMES.iter().position(|day| *day == name || day[..3] == name)
 }
 
 fn parse_weekdays(text: &str) -> Option<u8> {
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn expressions_are_systemds() {
+    fn next_occurrence_matches_systemd() {
         // Expected values from `systemd-analyze calendar`, with the base time Sunday 2026-12-20 12:00:00 UTC.
         for (text, next) in [
             ("0/2:00", "2026-12-20T14:00:00Z"),
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn what_systemd_refuses_is_refused() {
+    fn invalid_expressions_are_rejected() {
         for bad in [
             "",
             "2026",
@@ -470,7 +470,7 @@ mod tests {
             "+1:00",
             "*-13-1",
         ] {
-            assert!(bad.parse::<CalendarSpec>().is_err(), "{bad} was taken");
+            assert!(bad.parse::<CalendarSpec>().is_err(), "{bad} was accepted");
         }
     }
 }

@@ -10,16 +10,17 @@ use serde::{Deserialize, Serialize};
 
 use super::RecordTime;
 use super::builtin_roles::{ROOT, machine_user_name, parse_machine_or_store_user, store_user_name};
-pub use super::{AUTHORITY, CERTIFICATES, REVOCATIONS};
+pub use super::{CA_RECORD_KEY, CERTIFICATES_DIR, REVOCATIONS_DIR};
 use crate::ids::{AdmissionId, MachineId};
 
 /// Directory with one [`AdmissionRecord`] for each time a machine or user was admitted to the cluster.
-pub const ADMISSIONS: &str = "/muster/certificates/admissions";
+pub const ADMISSIONS_DIR: &str = "/muster/certificates/admissions";
 
 /// Longest time after expiry during which a certificate can be renewed.
 pub const MAX_RENEWAL_GRACE_SECONDS: u64 = 60 * 24 * 60 * 60;
 
-/// TTL of admission and revocation records: the certificate lifetime of 30 days plus the renewal grace period.
+/// TTL of the records of issued and revoked certificates. It is the certificate lifetime of 30 days, plus the time for
+/// which an expired certificate can still be renewed.
 pub const ADMISSION_TTL_SECONDS: u64 = 30 * 24 * 60 * 60 + MAX_RENEWAL_GRACE_SECONDS;
 
 /// Revocation reason for a machine that an operator removed. The machine may still have its keys.
@@ -29,20 +30,21 @@ pub const REASON_REMOVED: &str = "it was removed";
 pub const REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
 
 pub fn admission_record_key(admission: &AdmissionId) -> String {
-    format!("{ADMISSIONS}/{admission}")
+    format!("{ADMISSIONS_DIR}/{admission}")
 }
 
 pub fn revocation_key(admission: &AdmissionId) -> String {
-    format!("{REVOCATIONS}/{admission}")
+    format!("{REVOCATIONS_DIR}/{admission}")
 }
 
 /// Returns the admission id in the key of an admission or revocation record.
 pub fn parse_admission_key(key: &str) -> Option<AdmissionId> {
-    let name = key.strip_prefix(ADMISSIONS).or_else(|| key.strip_prefix(REVOCATIONS))?;
+    let name = key.strip_prefix(ADMISSIONS_DIR).or_else(|| key.strip_prefix(REVOCATIONS_DIR))?;
     name.strip_prefix('/')?.parse().ok()
 }
 
-/// Maps the key of an admission record to the key of its revocation record.
+/// Takes the store key of an [`AdmissionRecord`], which lists issued certificates, and returns the key at which their
+/// revocation is stored.
 pub fn revocation_key_for(key: &str) -> Option<String> {
     parse_admission_key(key).map(|admission| revocation_key(&admission))
 }
@@ -63,8 +65,8 @@ pub struct AdmissionRecord {
     pub since: RecordTime,
     /// Expiry time of the latest certificate.
     pub until: RecordTime,
-    #[serde(default, skip_serializing_if = "HeldAuthorities::is_empty")]
-    pub holds: HeldAuthorities,
+    #[serde(default, skip_serializing_if = "HolderCaState::is_empty")]
+    pub holds: HolderCaState,
 }
 
 /// Public keys for which certificates were issued.
@@ -78,9 +80,10 @@ pub struct IssuedKeys {
 }
 
 impl AdmissionRecord {
-    /// Returns whether a certificate was issued for this common name and key. Returns `None` if the name is not recorded
-    /// but could belong to this machine or user. `root` can belong to a machine only after its store node's name is
-    /// recorded.
+    /// Returns whether this record lists a certificate with the common name `name` and the public key `key`.
+    ///
+    /// Returns `None` if the record cannot decide: `name` is not listed, but this machine or user could have received
+    /// it. A machine can have received the name `root` only if it is listed as a store node.
     pub fn has_issued(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
         let keys = self.keys.as_ref().filter(|keys| keys.cluster == cluster);
         if let Some(keys) = keys.and_then(|keys| keys.of.get(name)) {
@@ -97,7 +100,8 @@ impl AdmissionRecord {
         if !is_named(name) && is_plausible { None } else { Some(is_named(name)) }
     }
 
-    /// Records a renewal from key `current` to key `new`. Both stay valid, because the response may be lost.
+    /// Records that a certificate with the public key `current` was renewed with the key `new`. Both keys stay valid,
+    /// because the client may never receive the new certificate.
     pub fn record_issued_key(&mut self, cluster: &str, name: &str, current: &str, new: &str) {
         let keys = self.keys_of(cluster, name);
         *keys = vec![current.into(), new.into()];
@@ -126,11 +130,12 @@ impl AdmissionRecord {
     }
 }
 
-/// The CAs that one machine or user trusts, has certificates from, and has keys for. CAs are identified by SHA-256
-/// fingerprint, and `None` means unknown. This is also the body of `POST /muster/v1/certificates`.
+/// The CA state of one machine or user: which CAs it trusts, which signed its certificates, and which CA keys it holds.
+/// CAs are identified by SHA-256 fingerprint, and `None` means unknown. This is also the body of `POST
+/// /muster/v1/certificates`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HeldAuthorities {
+pub struct HolderCaState {
     /// CAs that the holder trusts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusts: Option<Vec<String>>,
@@ -142,7 +147,7 @@ pub struct HeldAuthorities {
     pub keys: Option<Vec<String>>,
 }
 
-impl HeldAuthorities {
+impl HolderCaState {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -161,8 +166,8 @@ impl HeldAuthorities {
     }
 }
 
-/// `/muster/certificates/barred/ADMISSION`: revokes all certificates that a machine or user received under this
-/// admission id.
+/// Record that revokes all certificates of one machine or user. It is stored at `/muster/certificates/barred/ID`, where
+/// `ID` is the [`AdmissionId`] in those certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationRecord {
     /// Common names of the revoked certificates.
@@ -296,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_old_key_is_good_until_the_new_one_is_shown_and_no_other_name_is_added() {
+    fn old_key_is_valid_until_the_new_key_is_used() {
         let record = r#"{"names":["machine:m1"],"machine":"m1","since":"2026-12-01T00:00:00Z","until":"2026-12-31T00:00:00Z"}"#;
         let mut admitted: AdmissionRecord = serde_json::from_str(record).unwrap();
         let given = |admitted: &AdmissionRecord, name: &str, key: &str| admitted.has_issued("c", name, key);
@@ -323,12 +328,12 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_admissions_lead_back_to_them() {
+    fn admission_keys_round_trip() {
         let id = AdmissionId::new(0xabc);
         assert_eq!(parse_admission_key(&admission_record_key(&id)), Some(id.clone()));
         assert_eq!(revocation_key_for(&admission_record_key(&id)), Some(revocation_key(&id)));
         assert_eq!(parse_admission_key(&revocation_key(&id)), Some(id));
-        assert_eq!(parse_admission_key(AUTHORITY), None);
+        assert_eq!(parse_admission_key(CA_RECORD_KEY), None);
     }
 
     #[test]

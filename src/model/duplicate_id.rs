@@ -12,20 +12,23 @@ use super::machine::MachineInfo;
 
 /// Extra time to wait for a presence key to expire after its TTL has elapsed.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Read latency at which duplicate detection starts over. Such a slow read may indicate an election, during which TTLs
-/// do not advance. Normal reads from a distant store take up to 1.5 s.
+/// Maximum latency of a read that is used to detect a duplicate machine id. A slower read restarts the detection,
+/// because it may indicate a Raft election, during which keys do not expire. Normal reads from a distant store take up
+/// to 1.5 s.
 const MAX_READ_LATENCY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PresenceOwner {
-    /// The id is free to claim: the agent stopped cleanly, or the presence has no machine info or no TTL.
+    /// No machine owns the id. Either the previous agent stopped cleanly, or the registration lacks its machine info or
+    /// its TTL.
     Unowned,
     ThisBoot,
-    /// A previous boot or another live machine.
+    /// The id is registered with a different boot id, either by this machine's previous boot or by another running
+    /// machine.
     OtherBoot(Box<MachineInfo>),
 }
 
-/// Determines which boot owns a machine's presence key, as seen from the boot `boot_id`.
+/// Determines whether a machine id is unowned, registered by the current boot `boot_id`, or registered by another boot.
 pub fn presence_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_id: &str) -> PresenceOwner {
     match machine_info {
         Some(info) if info.boot_id == boot_id => PresenceOwner::ThisBoot,
@@ -34,7 +37,7 @@ pub fn presence_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_id:
     }
 }
 
-/// Result of reading a presence key that was written under a different boot id.
+/// One read of a machine's registration key that was written with a boot id other than the reader's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PresenceObservation<'a> {
     pub boot_id: &'a str,
@@ -43,7 +46,8 @@ pub struct PresenceObservation<'a> {
     pub expires: &'a str,
 }
 
-/// Detects a duplicate machine id by checking whether a presence key with a different boot id keeps being refreshed.
+/// Detects that another running machine uses this machine's id. It checks whether a registration with a different boot
+/// id keeps being refreshed instead of expiring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DuplicateIdDetector {
     observed: Option<ObservedBoot>,
@@ -61,12 +65,12 @@ struct ObservedBoot {
 }
 
 impl DuplicateIdDetector {
-    /// Records a read of the presence key, sent at `sent_at` and answered at `now` (both monotonic). Returns true once
-    /// it is certain that another live machine owns the key.
+    /// Records one read of the machine's registration key. Returns true once it is certain that another running machine
+    /// owns the key. `sent_at` and `now` are the monotonic times of the request and the response.
     ///
-    /// The key must have outlived its TTL and must also have been refreshed. The TTL alone proves nothing, because the
-    /// store's clock may have been paused.
-    pub fn is_confirmed_by(
+    /// The key must have outlived its TTL and must also have been refreshed. Outliving the TTL is not enough, because
+    /// the store's clock may have been paused.
+    pub fn confirms_duplicate(
         &mut self,
         observation: &PresenceObservation<'_>,
         sent_at: Duration,
@@ -93,7 +97,8 @@ impl DuplicateIdDetector {
         }
     }
 
-    /// Restarts the observation. Call after a failed read, when the progress of the store's clock is unknown.
+    /// Discards all observations. Call this after a failed read, because the store's clock may have been paused during
+    /// the failure.
     pub fn reset(&mut self) {
         self.observed = None;
     }
@@ -112,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_presence_of_another_boot_that_may_be_alive_is_anothers() {
+    fn only_a_live_presence_belongs_to_another_boot() {
         assert_eq!(presence_owner(Some(info("one")), true, "one"), PresenceOwner::ThisBoot);
         assert_eq!(presence_owner(Some(info("one")), false, "one"), PresenceOwner::ThisBoot);
         assert_eq!(
@@ -125,62 +130,73 @@ mod tests {
         assert_eq!(presence_owner(None, true, "one"), PresenceOwner::Unowned);
     }
 
-    const fn seen(boot_id: &'static str, left: u64, expires: &'static str) -> PresenceObservation<'static> {
+    const fn presence_observation(
+        boot_id: &'static str,
+        left: u64,
+        expires: &'static str,
+    ) -> PresenceObservation<'static> {
         PresenceObservation { boot_id, remaining_ttl: s(left), expires }
     }
 
     #[test]
-    fn a_machine_that_reboots_waits_for_the_end_of_its_own_past() {
+    fn duplicate_is_confirmed_only_after_the_previous_ttl() {
         let mut detector = DuplicateIdDetector::default();
-        assert!(!detector.is_confirmed_by(&seen("past", 8, "12:08"), s(0), s(0)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "12:08"), s(0), s(0)));
         // Nothing is confirmed until the TTL and the grace period have passed.
-        assert!(!detector.is_confirmed_by(&seen("past", 1, "12:08"), s(9), s(9)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 1, "12:08"), s(9), s(9)));
         // A previous boot's presence would have expired by now, so a refreshed one is another machine's.
-        assert!(detector.is_confirmed_by(&seen("past", 8, "12:16"), s(10), s(10)));
+        assert!(detector.confirms_duplicate(&presence_observation("past", 8, "12:16"), s(10), s(10)));
     }
 
     #[test]
-    fn a_presence_that_does_not_expire_because_the_stores_clock_stands_still_is_nobodys() {
+    fn stalled_store_clock_does_not_confirm_a_duplicate() {
         let mut detector = DuplicateIdDetector::default();
         for at in 0..100 {
-            assert!(!detector.is_confirmed_by(&seen("past", 8, "12:08"), s(at), s(at)), "after {at} s");
+            assert!(
+                !detector.confirms_duplicate(&presence_observation("past", 8, "12:08"), s(at), s(at)),
+                "after {at} s"
+            );
         }
-        assert!(detector.is_confirmed_by(&seen("past", 8, "12:16"), s(100), s(100)));
+        assert!(detector.confirms_duplicate(&presence_observation("past", 8, "12:16"), s(100), s(100)));
     }
 
     #[test]
-    fn a_refresh_that_was_late_gives_the_presence_as_long_again() {
+    fn late_refresh_extends_the_wait() {
         let mut detector = DuplicateIdDetector::default();
-        assert!(!detector.is_confirmed_by(&seen("past", 2, "12:02"), s(0), s(0)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 2, "12:02"), s(0), s(0)));
         // The last refresh of a machine that has shut down arrives late.
-        assert!(!detector.is_confirmed_by(&seen("past", 10, "12:11"), s(1), s(1)));
-        assert!(!detector.is_confirmed_by(&seen("past", 1, "12:11"), s(11), s(11)));
-        assert!(detector.is_confirmed_by(&seen("past", 10, "12:22"), s(12), s(12)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 10, "12:11"), s(1), s(1)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 1, "12:11"), s(11), s(11)));
+        assert!(detector.confirms_duplicate(&presence_observation("past", 10, "12:22"), s(12), s(12)));
     }
 
     #[test]
-    fn another_boot_is_another_suspect() {
+    fn new_boot_id_restarts_detection() {
         let mut detector = DuplicateIdDetector::default();
-        assert!(!detector.is_confirmed_by(&seen("one", 8, "12:08"), s(0), s(0)));
-        assert!(!detector.is_confirmed_by(&seen("two", 8, "12:18"), s(10), s(10)));
-        assert!(detector.is_confirmed_by(&seen("two", 8, "12:28"), s(20), s(20)));
+        assert!(!detector.confirms_duplicate(&presence_observation("one", 8, "12:08"), s(0), s(0)));
+        assert!(!detector.confirms_duplicate(&presence_observation("two", 8, "12:18"), s(10), s(10)));
+        assert!(detector.confirms_duplicate(&presence_observation("two", 8, "12:28"), s(20), s(20)));
     }
 
     #[test]
-    fn time_that_the_store_may_not_have_counted_proves_nothing() {
+    fn delayed_response_does_not_confirm_a_duplicate() {
         let mut detector = DuplicateIdDetector::default();
-        assert!(!detector.is_confirmed_by(&seen("past", 8, "12:08"), s(0), s(0)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "12:08"), s(0), s(0)));
         // An election delays the response and extends the TTL by the same time.
-        assert!(!detector.is_confirmed_by(&seen("past", 8, "12:17"), s(9), s(11)));
-        assert!(!detector.is_confirmed_by(&seen("past", 1, "12:18"), s(19), s(19)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "12:17"), s(9), s(11)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 1, "12:18"), s(19), s(19)));
         detector.reset();
-        assert!(!detector.is_confirmed_by(&seen("past", 8, "13:00"), s(100), s(100)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "13:00"), s(100), s(100)));
     }
 
     #[test]
     fn a_duplicate_id_is_detected_through_a_distant_store() {
         let (mut detector, latency) = (DuplicateIdDetector::default(), Duration::from_millis(1500));
-        assert!(!detector.is_confirmed_by(&seen("twin", 8, "12:08"), s(0), latency));
-        assert!(detector.is_confirmed_by(&seen("twin", 8, "12:20"), s(12), s(12) + latency));
+        assert!(!detector.confirms_duplicate(&presence_observation("twin", 8, "12:08"), s(0), latency));
+        assert!(detector.confirms_duplicate(
+            &presence_observation("twin", 8, "12:20"),
+            s(12),
+            s(12) + latency
+        ));
     }
 }

@@ -111,12 +111,13 @@ impl FailureHistory {
         self.count == 0
     }
 
-    /// Returns the number of failures in unit generation `request`.
+    /// Returns the number of failures if this history belongs to generation `request` of the unit's record, and
+    /// otherwise 0.
     pub fn count_for(&self, request: u64) -> u32 {
         if self.request == request { self.count } else { 0 }
     }
 
-    /// Returns whether the unit failed on `machine` in unit generation `request`.
+    /// Returns whether the unit has failed on `machine` while its record had the generation number `request`.
     pub fn has_failed_on(&self, request: u64, machine: &MachineId) -> bool {
         self.request == request && self.on.contains(machine)
     }
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_done_about_a_lost_heartbeat_reads_back() {
+    fn heartbeat_lost_action_round_trips() {
         for text in ["", "restart", "move", "reboot", "exec /usr/bin/page --now"] {
             assert_eq!(text.parse::<OnHeartbeatLost>().unwrap().to_string(), text);
         }
@@ -149,15 +150,15 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_and_another_request_counts_anew() {
+    fn restart_delay_doubles_and_resets_on_a_new_request() {
         let machine: MachineId = "m1".parse().unwrap();
         let mut failures = FailureHistory::default();
-        let mut pauses = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..8 {
             failures = failures.with_failure_on(3, &machine);
-            pauses.push(failures.restart_delay().as_secs());
+            delays.push(failures.restart_delay().as_secs());
         }
-        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60]);
         assert_eq!(
             (failures.count_for(3), failures.count_for(4), failures.with_failure_on(4, &machine).count),
             (8, 0, 1)

@@ -10,19 +10,19 @@ pub fn unit_file(input: &[u8]) {
     let (name, text) = input.split_once('\n').unwrap_or(("", &input));
     let unit = name.parse().unwrap_or_else(|_| web());
     if let Ok(entries) = parse(text) {
-        let again = parse(&written(&entries)).expect("what was read can be written and read again");
-        let told = |entries: &[UnitFileEntry]| -> Vec<String> {
+        let again = parse(&format_entries(&entries)).expect("what was read can be written and read again");
+        let describe = |entries: &[UnitFileEntry]| -> Vec<String> {
             entries
                 .iter()
                 .filter(|e| is_plain(e))
                 .map(|e| format!("{}/{}={}", e.section, e.key, e.value))
                 .collect()
         };
-        assert_eq!(told(&entries), told(&again));
+        assert_eq!(describe(&entries), describe(&again));
     }
     if let Ok(options) = UnitOptions::parse(&unit, text) {
         let record = serde_json::to_string(&options).expect("options can be written");
-        assert_eq!(serde_json::from_str::<UnitOptions>(&record).expect("and read"), options);
+        assert_eq!(serde_json::from_str::<UnitOptions>(&record).expect("decode the encoded value"), options);
         for patterns in [&options.conflicts, &options.replaces] {
             UnitPatterns::new(patterns).matches(&unit);
         }
@@ -33,7 +33,7 @@ fn web() -> UnitName {
     "web@1.service".parse().expect("a unit's name")
 }
 
-fn written(entries: &[UnitFileEntry]) -> String {
+fn format_entries(entries: &[UnitFileEntry]) -> String {
     let line = |entry: &UnitFileEntry| format!("[{}]\n{}={}\n", entry.section, entry.key, entry.value);
     entries.iter().filter(|entry| is_plain(entry)).map(line).collect()
 }

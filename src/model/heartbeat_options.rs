@@ -67,8 +67,8 @@ impl fmt::Display for HealthCheck {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatOptions {
     pub service_info: ServiceInfo,
-    /// Seconds without a heartbeat after which the unit counts as lost. With `None`, the heartbeat expires with the
-    /// machine's presence.
+    /// Seconds without a heartbeat after which the unit counts as lost. If it is `None`, the TTL of the machine's
+    /// registration applies.
     pub ttl: Option<u64>,
     pub checks: Vec<HealthCheck>,
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_says_how_it_beats() {
+    fn heartbeat_options_are_parsed() {
         let text = "Heartbeat=%p\nHeartbeatTTL=5s\nPort=%i\nTag=primary rack=7\nHealthCheck=tcp:%i\nHealthCheck=watchdog";
         let options = read(text).unwrap().unwrap();
         assert_eq!(
@@ -176,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
-        for (lines, says) in [
+    fn invalid_options_give_specific_errors() {
+        for (lines, expected) in [
             ("Port=80", "requires Heartbeat=yes"),
             ("OnHeartbeatLost=restart", "requires Heartbeat=yes"),
             ("Heartbeat=a b", "expected yes, no"),
@@ -186,12 +186,12 @@ mod tests {
             ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),
         ] {
             let error = read(lines).unwrap_err().to_string();
-            assert!(error.contains(says), "{lines}: {error}");
+            assert!(error.contains(expected), "{lines}: {error}");
         }
     }
 
     #[test]
-    fn checks_are_told_by_their_beginning() {
+    fn check_type_is_parsed_from_its_prefix() {
         let check = |text: &str| text.parse::<HealthCheck>().map(|check| check.to_string()).ok();
         assert_eq!(check("tcp:[::1]:80").as_deref(), Some("::1:80"));
         assert_eq!(check("http://127.0.0.1:8080/health").as_deref(), Some("http://127.0.0.1:8080/health"));

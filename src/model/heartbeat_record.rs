@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HEARTBEATS, MACHINES, RecordTime};
+use super::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
 use crate::ids::{MachineId, NameError};
 
 /// Name of a heartbeat, often a unit name.
@@ -73,7 +73,7 @@ pub struct ServiceInfo {
     pub status: Option<String>,
 }
 
-/// A tag must fit in one string of a TXT record (RFC 1035, section 3.3).
+/// Maximum length of a service tag. A tag must fit in one string of a DNS TXT record (RFC 1035, section 3.3).
 const MAX_TAG_BYTES: usize = 255;
 
 pub fn validate_tag(tag: &str) -> Result<(), String> {
@@ -200,9 +200,9 @@ impl fmt::Display for HeartbeatSource {
     }
 }
 
-/// Returns the directory of the standalone heartbeats with this name, one per machine.
+/// Returns the store directory for the heartbeats named `name` that have their own TTL. It has one key per machine.
 pub fn heartbeats_dir(name: &HeartbeatName) -> String {
-    format!("{HEARTBEATS}/{}", name.to_key_component())
+    format!("{HEARTBEATS_DIR}/{}", name.to_key_component())
 }
 
 /// Returns the key of a standalone heartbeat, which has its own TTL.
@@ -212,9 +212,10 @@ pub fn heartbeat_key(name: &HeartbeatName, id: &MachineId) -> String {
     key
 }
 
-/// Returns the key of a heartbeat that expires with its machine's presence.
+/// Returns the key of a heartbeat that is stored in its machine's directory, and so expires when the machine goes
+/// offline.
 pub fn machine_heartbeat_key(id: &MachineId, name: &HeartbeatName) -> String {
-    let key = format!("{MACHINES}/{id}/beats/{}", name.to_key_component());
+    let key = format!("{MACHINES_DIR}/{id}/beats/{}", name.to_key_component());
     debug_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())), "the key must round-trip");
     key
 }
@@ -222,10 +223,10 @@ pub fn machine_heartbeat_key(id: &MachineId, name: &HeartbeatName) -> String {
 /// Parses a key built by [`heartbeat_key`] or [`machine_heartbeat_key`].
 pub fn parse_heartbeat_key(key: &str) -> Option<(HeartbeatName, MachineId)> {
     let relative_to = |directory: &str| key.strip_prefix(directory)?.strip_prefix('/');
-    let (name, id) = match relative_to(HEARTBEATS) {
+    let (name, id) = match relative_to(HEARTBEATS_DIR) {
         Some(rest) => rest.split_once('/')?,
         None => {
-            let (id, name) = relative_to(MACHINES)?.split_once("/beats/")?;
+            let (id, name) = relative_to(MACHINES_DIR)?.split_once("/beats/")?;
             (name, id)
         }
     };
@@ -237,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_reads_back_as_name_and_machine() {
+    fn heartbeat_key_round_trips() {
         let (name, id) = ("web@1.service".parse().unwrap(), "m1".parse().unwrap());
         let key = heartbeat_key(&name, &id);
         assert_eq!(key, "/muster/heartbeats/web@1.service/m1");
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn other_keys_are_no_heartbeats() {
+    fn other_keys_do_not_parse_as_heartbeats() {
         for key in ["/muster/heartbeats", "/muster/heartbeats/web", "/muster/heartbeats/a/b/c", "/other/a/b"]
         {
             assert_eq!(parse_heartbeat_key(key), None, "{key}");
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_has_a_key_of_its_own() {
+    fn name_escaping_is_one_to_one() {
         for (name, part) in [
             ("worker-7", "worker-7"),
             ("_x", "%5Fx"),
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_is_found_by_the_name_that_people_say() {
+    fn instance_matches_its_short_and_template_names() {
         let name: HeartbeatName = "web@1.service".parse().unwrap();
         for called in ["web@1.service", "web@1", "web", "web.service", "web@.service"] {
             assert!(name.matches_service(called), "{called}");
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_value_is_small_and_plain() {
+    fn heartbeat_json_omits_empty_fields() {
         for text in [
             r#"{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"beat"}"#,
             r#"{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"agent","pid":7,"address":"10.0.0.7","port":80,"tags":["rack=7"]}"#,

@@ -4,19 +4,20 @@ use super::options::{self, MUSTER_SECTION, UnitOptions};
 use super::start_check;
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
-const FLEET: &str = "X-Fleet";
+const FLEET_SECTION: &str = "X-Fleet";
 
 /// Maximum edit distance at which a section name counts as a misspelling of `X-Fleet` or `X-Muster`. It applies only if
 /// the section contains a cluster option.
 const MAX_TYPO_DISTANCE: usize = 2;
 
-/// Rejects a file whose cluster options would be ignored or cannot work.
+/// Rejects a unit file whose cluster options would be ignored or cannot work.
 ///
 /// # Errors
-/// A misspelled section, a misplaced `OnPartition=`, or a sandbox that blocks the start check.
+/// Fails if a section name is misspelled or `OnPartition=` is in the wrong section. Also fails if sandbox options would
+/// block the `ExecCondition=` that `OnPartition=stop` adds.
 pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
-    for entry in entries.iter().filter(|entry| ![FLEET, MUSTER_SECTION].contains(&&*entry.section)) {
+    for entry in entries.iter().filter(|entry| ![FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section)) {
         if let Some(intended) = intended_section(entry) {
             return Err(
                 entry.error(format!("has no effect in [{}]: did you mean [{intended}]?", entry.section))
@@ -28,11 +29,11 @@ pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
 }
 
 /// Returns warnings about values that are accepted only for compatibility with fleet.
-pub fn warnings(text: &str) -> Vec<String> {
+pub fn compatibility_warnings(text: &str) -> Vec<String> {
     let is_misread = |entry: &&UnitFileEntry| {
         let value = entry.value.trim_matches('"');
         // Unlike systemd, fleet reads "y" as false.
-        &*entry.section == FLEET
+        &*entry.section == FLEET_SECTION
             && entry.key == "Global"
             && (unitfile::parse_bool(value).is_none() || value.eq_ignore_ascii_case("y"))
     };
@@ -55,7 +56,8 @@ fn intended_section(entry: &UnitFileEntry) -> Option<&'static str> {
     };
     let is_our_option = options::canonical_fleet_option(&entry.key).is_some()
         || UnitOptions::muster_option_names().any(|key| key == entry.key);
-    // Other programs also use one-word keys, such as `Port=` in `[X-Cluster]`.
+    // Tolerate fewer typos if the key is a single word. Other programs also use such keys, for example `Port=` in
+    // `[X-Cluster]`.
     let is_generic = entry.key.matches(char::is_uppercase).count() <= 1;
     let limit = match (is_our_option, is_generic) {
         (false, _) => 0,
@@ -63,7 +65,7 @@ fn intended_section(entry: &UnitFileEntry) -> Option<&'static str> {
         (true, false) => MAX_TYPO_DISTANCE,
     };
     let name = normalize(&entry.section);
-    [FLEET, MUSTER_SECTION]
+    [FLEET_SECTION, MUSTER_SECTION]
         .into_iter()
         .find(|ours| super::nearest::edit_distance(&name, &normalize(ours)) <= limit)
 }
@@ -76,7 +78,8 @@ mod tests {
     fn misspelled_sections_are_rejected() {
         let fleet = ["x-fleet", "X-fleet", "Fleet", "X_Fleet", " X-Fleet ", "X-Felet", "X–Fleet"];
         let muster = ["x-muster", "Muster", "XMuster", "X-MUSTER", "X-Master", "X-Mustr", "X-Musters"];
-        for (names, line, intended) in [(fleet, "Global=true", FLEET), (muster, "Replicas=2", MUSTER_SECTION)]
+        for (names, line, intended) in
+            [(fleet, "Global=true", FLEET_SECTION), (muster, "Replicas=2", MUSTER_SECTION)]
         {
             for name in names {
                 let error = check_unit_file(&format!("[{name}]\n{line}")).unwrap_err().to_string();
@@ -105,7 +108,7 @@ mod tests {
     #[test]
     fn a_doubtful_global_value_gives_a_warning() {
         for (value, count) in [("ture", 1), ("y", 1), ("true # all", 1), ("Yes", 0), ("off", 0)] {
-            assert_eq!(warnings(&format!("[X-Fleet]\nGlobal={value}")).len(), count, "{value}");
+            assert_eq!(compatibility_warnings(&format!("[X-Fleet]\nGlobal={value}")).len(), count, "{value}");
         }
     }
 }

@@ -120,26 +120,29 @@ mod tests {
         list.iter().map(machine).collect()
     }
 
-    fn two() -> Vec<KnownMachine> {
+    fn two_machines() -> Vec<KnownMachine> {
         known(&[(ONE, Some("m1.example.com")), (TWO, Some("m2"))])
     }
 
     #[test]
     fn a_machine_is_found_by_any_of_its_names() {
         for text in [ONE, "8cd4", "m1", "m1.example.com", "M1.Example.Com", "m1.example.com/8cd4acaf"] {
-            assert_eq!(find(&two(), text).unwrap().as_str(), ONE, "{text}");
+            assert_eq!(find(&two_machines(), text).unwrap().as_str(), ONE, "{text}");
         }
         for text in [TWO, "8cd5", "m2", "m2/8cd5acaf"] {
-            assert_eq!(find(&two(), text).unwrap().as_str(), TWO, "{text}");
+            assert_eq!(find(&two_machines(), text).unwrap().as_str(), TWO, "{text}");
         }
     }
 
     #[test]
-    fn an_unknown_name_is_an_error_that_names_the_machines_there_are() {
+    fn unknown_name_error_lists_known_machines() {
         for text in ["m3", "deadbeef", "", "/", "m2/8cd4", "8CD4", "8", "8cd", "2"] {
-            assert!(matches!(find(&two(), text), Err(MachineLookupError::Unknown { .. })), "{text:?}");
+            assert!(
+                matches!(find(&two_machines(), text), Err(MachineLookupError::Unknown { .. })),
+                "{text:?}"
+            );
         }
-        let error = find(&two(), "m3").unwrap_err().to_string();
+        let error = find(&two_machines(), "m3").unwrap_err().to_string();
         assert_eq!(error, "machine \"m3\" not found; known machines: m1.example.com/8cd4acaf, m2/8cd5acaf");
         assert_eq!(
             find(&[], "m3").unwrap_err().to_string(),
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_beginning_of_a_host_name_ends_where_a_label_ends() {
+    fn hostname_prefix_must_end_at_a_label_boundary() {
         let lone = known(&[(ONE, Some("m10")), (TWO, Some("m2"))]);
         assert!(
             matches!(find(&lone, "m1"), Err(MachineLookupError::Unknown { .. })),
@@ -175,14 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_whole_wins_over_beginnings() {
+    fn exact_match_wins_over_prefix() {
         let known = known(&[("a", Some("web1")), ("b", Some("web10")), ("web", None)]);
         assert_eq!(find(&known, "web1").unwrap().as_str(), "a");
         assert_eq!(find(&known, "web").unwrap().as_str(), "web");
     }
 
     #[test]
-    fn many_machines_are_not_all_named() {
+    fn long_machine_list_is_abbreviated() {
         let known: Vec<KnownMachine> = (0..12)
             .map(|n| KnownMachine { id: format!("id{n:02}").parse().unwrap(), hostname: None })
             .collect();

@@ -8,7 +8,8 @@ use sha2::{Digest, Sha256};
 use super::RecordTime;
 use crate::ids::MachineId;
 
-/// `/muster/machines/ID/info`: published by the machine's agent. Expires with the machine's presence.
+/// Facts about a machine, which its agent publishes at `/muster/machines/ID/info`. The key expires when the machine goes
+/// offline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineInfo {
     pub id: MachineId,
@@ -25,7 +26,7 @@ pub struct MachineInfo {
     /// Version of the agent.
     #[serde(default)]
     pub version: String,
-    /// Kernel boot id. It distinguishes boots, and machines that share a machine id.
+    /// Kernel boot id. It tells apart two boots of one machine, and also two machines that have the same machine id.
     pub boot_id: String,
     /// Registration time (RFC 3339).
     #[serde(default)]
@@ -39,7 +40,8 @@ pub struct MachineInfo {
     /// The agent has claimed the id but does not know its unit states yet. No new units are placed on the machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub registering: bool,
-    /// The agent stopped cleanly, so the next agent with this id need not wait for the presence to expire.
+    /// Whether the agent stopped cleanly. If so, the next agent with this machine id can register without waiting for
+    /// this record to expire.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub agent_stopped: bool,
     /// Set by `muster leave`. The machine's units move to other machines if they fit there.
@@ -47,7 +49,8 @@ pub struct MachineInfo {
     pub leaving: bool,
 }
 
-/// `/muster/refused/ID/BOOT`: a machine that was refused because a live machine has the same id.
+/// Record of a machine that could not register because a running machine has the same id. It is stored at
+/// `/muster/refused/ID/BOOT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedMachineRecord {
     #[serde(deserialize_with = "sanitized_string")]
@@ -86,9 +89,9 @@ pub struct MachineSettings {
     pub metadata: BTreeMap<String, String>,
 }
 
-/// `/muster/lease/engine`: identifies the agent that runs the scheduling engine.
+/// The lease that identifies the agent that currently acts as the scheduler. It is stored at `/muster/lease/engine`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineLease {
+pub struct SchedulerLease {
     pub holder: MachineId,
     /// Time of acquisition (RFC 3339).
     pub since: String,
@@ -102,8 +105,9 @@ pub fn effective_metadata(info: &MachineInfo, settings: &MachineSettings) -> BTr
     merged
 }
 
-/// Derives Zincati's id for a machine, like sd_id128_get_machine_app_specific(3): the first half of the HMAC-SHA-256
-/// (RFC 2104) of the application id, keyed with the machine id and marked as a v4 UUID.
+/// Derives the id that the Zincati update agent uses for a machine, like sd_id128_get_machine_app_specific(3). Computes
+/// the HMAC-SHA-256 (RFC 2104) of Zincati's application id, with the machine id as the key. The result is the first half
+/// of the digest, marked as a v4 UUID.
 pub fn zincati_id(id: &MachineId) -> Option<MachineId> {
     const APPLICATION: [u8; 16] =
         [0xde, 0x35, 0x10, 0x6b, 0x6e, 0xc2, 0x46, 0x88, 0xb6, 0x3a, 0xfd, 0xda, 0xa1, 0x56, 0x67, 0x9b];
@@ -127,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_is_called_by_zincati_as_systemd_derives_it() {
+    fn zincati_id_matches_systemd_id128() {
         // systemd-id128 machine-id --app-specific=de35106b6ec24688b63afddaa156679b
         let id = zincati_id(&"3d1219c7c4c5404aaa1f6d2a48adfda4".parse().unwrap()).unwrap();
         assert_eq!(id.as_str(), "975228d46dc94622b9bbe16671e2b58d");
@@ -135,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_win_over_the_configuration_and_an_empty_value_hides() {
+    fn settings_override_or_remove_configured_metadata() {
         let pairs = |list: &[(&str, &str)]| {
             list.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect::<BTreeMap<_, _>>()
         };

@@ -46,129 +46,129 @@ use crate::ids::{MachineId, UnitName};
 pub const ROOT: &str = "/muster";
 
 /// Directory with one subdirectory per present machine.
-pub const MACHINES: &str = "/muster/machines";
+pub const MACHINES_DIR: &str = "/muster/machines";
 
 /// Directory of certificate records. It contains no secrets.
-pub const CERTIFICATES: &str = "/muster/certificates";
+pub const CERTIFICATES_DIR: &str = "/muster/certificates";
 
 /// Directory of the records that revoke the certificates of a machine or user.
-pub const REVOCATIONS: &str = "/muster/certificates/barred";
+pub const REVOCATIONS_DIR: &str = "/muster/certificates/barred";
 
 /// Key of the record with the CA certificates.
-pub const AUTHORITY: &str = "/muster/certificates/authority";
+pub const CA_RECORD_KEY: &str = "/muster/certificates/authority";
 
 /// Directory with one record per submitted unit.
-pub const UNITS: &str = "/muster/units";
+pub const UNITS_DIR: &str = "/muster/units";
 
 /// Directory of unit files, keyed by hash.
-pub const UNIT_FILES: &str = "/muster/files";
+pub const UNIT_FILES_DIR: &str = "/muster/files";
 
-/// Directory of the engine's placements.
-pub const SCHEDULE: &str = "/muster/schedule";
+/// Store directory in which the scheduler records the machine that it chose for each unit.
+pub const PLACEMENTS_DIR: &str = "/muster/schedule";
 
 /// Directory of the scheduler's assignments. Each machine has a subdirectory, which its agent watches.
-pub const ASSIGNMENTS: &str = "/muster/assignments";
+pub const ASSIGNMENTS_DIR: &str = "/muster/assignments";
 
 /// Directory with one lease key for each machine that runs `OnPartition=stop` units.
-pub const LEASE_GUARDS: &str = "/muster/guards";
+pub const LEASE_GUARDS_DIR: &str = "/muster/guards";
 
 /// Directory that holds the rebalancing request.
-pub const BALANCE: &str = "/muster/balance";
+pub const REBALANCE_DIR: &str = "/muster/balance";
 
 /// Key that requests rebalancing. It is removed when rebalancing is done.
-pub const BALANCE_REQUEST: &str = "/muster/balance/request";
+pub const REBALANCE_REQUEST_KEY: &str = "/muster/balance/request";
 
-pub const ENGINE_LEASE: &str = "/muster/lease/engine";
+pub const SCHEDULER_LEASE_KEY: &str = "/muster/lease/engine";
 
 /// Directory of the settings that users apply to machines at run time.
-pub const MACHINE_SETTINGS: &str = "/muster/settings";
+pub const MACHINE_SETTINGS_DIR: &str = "/muster/settings";
 
 /// Directory of machines that were refused because of a duplicate id.
-pub const REFUSED_MACHINES: &str = "/muster/refused";
+pub const REFUSED_MACHINES_DIR: &str = "/muster/refused";
 
-pub const HEARTBEATS: &str = "/muster/heartbeats";
+pub const HEARTBEATS_DIR: &str = "/muster/heartbeats";
 
 /// Directory of application locks.
-pub const LOCKS: &str = "/muster/locks";
+pub const LOCKS_DIR: &str = "/muster/locks";
 
 /// Directory of rebootd's records.
-pub const REBOOT: &str = "/muster/reboot";
+pub const REBOOT_DIR: &str = "/muster/reboot";
 
 /// locksmith's directory. The default group's lock is the key `semaphore` in it.
 pub const LOCKSMITH_DIR: &str = "/coreos.com/updateengine/rebootlock";
 
 /// Returns a machine's presence directory. It has a TTL, and all keys below it expire with it.
 pub fn machine_dir(id: &MachineId) -> String {
-    format!("{MACHINES}/{id}")
+    format!("{MACHINES_DIR}/{id}")
 }
 
 pub fn machine_info_key(id: &MachineId) -> String {
-    format!("{MACHINES}/{id}/info")
+    format!("{MACHINES_DIR}/{id}/info")
 }
 
 pub fn unit_state_key(id: &MachineId, unit: &UnitName) -> String {
-    format!("{MACHINES}/{id}/units/{unit}")
+    format!("{MACHINES_DIR}/{id}/units/{unit}")
 }
 
 pub fn unit_states_dir(id: &MachineId) -> String {
-    format!("{MACHINES}/{id}/units")
+    format!("{MACHINES_DIR}/{id}/units")
 }
 
 pub fn unit_record_key(name: &UnitName) -> String {
-    format!("{UNITS}/{name}")
+    format!("{UNITS_DIR}/{name}")
 }
 
 pub fn unit_file_key(hash: &str) -> String {
-    format!("{UNIT_FILES}/{hash}")
+    format!("{UNIT_FILES_DIR}/{hash}")
 }
 
 pub fn placement_key(name: &UnitName) -> String {
-    format!("{SCHEDULE}/{name}")
+    format!("{PLACEMENTS_DIR}/{name}")
 }
 
 pub fn assignments_dir(id: &MachineId) -> String {
-    format!("{ASSIGNMENTS}/{id}")
+    format!("{ASSIGNMENTS_DIR}/{id}")
 }
 
 pub fn unit_assignment_key(id: &MachineId, unit: &UnitName) -> String {
-    format!("{ASSIGNMENTS}/{id}/{unit}")
+    format!("{ASSIGNMENTS_DIR}/{id}/{unit}")
 }
 
 pub fn lease_guard_key(id: &MachineId) -> String {
-    format!("{LEASE_GUARDS}/{id}")
+    format!("{LEASE_GUARDS_DIR}/{id}")
 }
 
 /// Returns the machine id in a lease guard's key.
 pub fn parse_lease_guard_key(key: &str) -> Option<MachineId> {
-    key.strip_prefix(LEASE_GUARDS)?.strip_prefix('/')?.parse().ok()
+    key.strip_prefix(LEASE_GUARDS_DIR)?.strip_prefix('/')?.parse().ok()
 }
 
 pub fn parse_assignment_key(key: &str) -> Option<(MachineId, UnitName)> {
-    let (id, unit) = key.strip_prefix(ASSIGNMENTS)?.strip_prefix('/')?.split_once('/')?;
+    let (id, unit) = key.strip_prefix(ASSIGNMENTS_DIR)?.strip_prefix('/')?.split_once('/')?;
     Some((id.parse().ok()?, unit.parse().ok()?))
 }
 
 /// Returns the directory of the holders and waiters of an application lock.
 pub fn lock_dir(name: &str) -> String {
     debug_assert!(!name.contains('/'), "{name} is not a single key component");
-    format!("{LOCKS}/{name}")
+    format!("{LOCKS_DIR}/{name}")
 }
 
 pub fn machine_settings_key(id: &MachineId) -> String {
-    format!("{MACHINE_SETTINGS}/{id}")
+    format!("{MACHINE_SETTINGS_DIR}/{id}")
 }
 
 pub fn parse_machine_settings_key(key: &str) -> Option<MachineId> {
-    key.strip_prefix(MACHINE_SETTINGS)?.strip_prefix('/')?.parse().ok()
+    key.strip_prefix(MACHINE_SETTINGS_DIR)?.strip_prefix('/')?.parse().ok()
 }
 
 pub fn refused_machine_key(id: &MachineId, boot_id: &str) -> String {
     debug_assert!(!boot_id.contains('/'), "{boot_id} is not a single key component");
-    format!("{REFUSED_MACHINES}/{id}/{boot_id}")
+    format!("{REFUSED_MACHINES_DIR}/{id}/{boot_id}")
 }
 
 pub fn parse_refused_machine_key(key: &str) -> Option<MachineId> {
-    let (id, _) = key.strip_prefix(REFUSED_MACHINES)?.strip_prefix('/')?.split_once('/')?;
+    let (id, _) = key.strip_prefix(REFUSED_MACHINES_DIR)?.strip_prefix('/')?.split_once('/')?;
     id.parse().ok()
 }
 
@@ -179,9 +179,9 @@ pub enum MachineKey {
     Unit(UnitName),
 }
 
-/// Parses a key below [`MACHINES`]. Returns `None` for keys that the scheduler ignores.
+/// Parses a key below [`MACHINES_DIR`]. Returns `None` for keys that the scheduler ignores.
 pub fn parse_machine_key(key: &str) -> Option<(MachineId, MachineKey)> {
-    let mut parts = key.strip_prefix(MACHINES)?.strip_prefix('/')?.split('/');
+    let mut parts = key.strip_prefix(MACHINES_DIR)?.strip_prefix('/')?.split('/');
     let id = parts.next()?.parse().ok()?;
     let kind = match (parts.next()?, parts.next(), parts.next()) {
         ("info", None, None) => MachineKey::Info,
@@ -191,9 +191,9 @@ pub fn parse_machine_key(key: &str) -> Option<(MachineId, MachineKey)> {
     Some((id, kind))
 }
 
-/// Returns the unit name in a key below [`UNITS`] or [`SCHEDULE`].
+/// Returns the unit name in a key below [`UNITS_DIR`] or [`PLACEMENTS_DIR`].
 pub fn parse_unit_key(key: &str) -> Option<UnitName> {
-    let name = key.strip_prefix(UNITS).or_else(|| key.strip_prefix(SCHEDULE))?;
+    let name = key.strip_prefix(UNITS_DIR).or_else(|| key.strip_prefix(PLACEMENTS_DIR))?;
     name.strip_prefix('/')?.parse().ok()
 }
 
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_taken_apart_as_they_are_put_together() {
+    fn keys_round_trip() {
         let (id, name): (MachineId, UnitName) = ("m1".parse().unwrap(), "a@1.service".parse().unwrap());
         assert_eq!(parse_machine_key(&machine_info_key(&id)), Some((id.clone(), MachineKey::Info)));
         assert_eq!(
@@ -224,13 +224,14 @@ mod tests {
     }
 
     #[test]
-    fn notes_of_refused_machines_lie_below_the_id_that_they_wanted() {
+    fn refused_machine_key_contains_the_claimed_id() {
         let id: MachineId = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
         let key = refused_machine_key(&id, "8e1e9d5c-bf1a-4f7e-8a6e-0c4c8a6f2a11");
         assert_eq!(parse_refused_machine_key(&key), Some(id.clone()));
         assert_eq!(parse_machine_key(&key), None, "it is not taken for a machine's own");
         let short = key.rsplit_once('/').unwrap().0;
-        for other in [short, REFUSED_MACHINES, "/muster", "/", "", &format!("{REFUSED_MACHINES}//x")] {
+        for other in [short, REFUSED_MACHINES_DIR, "/muster", "/", "", &format!("{REFUSED_MACHINES_DIR}//x")]
+        {
             assert_eq!(parse_refused_machine_key(other), None, "{other}");
         }
     }

@@ -4,7 +4,7 @@
 const MIN_SIMILARITY: f64 = 0.8;
 
 /// Returns the word in `candidates` that is most similar to `text`, if it is similar enough.
-pub fn nearest<'a>(text: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn most_similar_word<'a>(text: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let text = text.to_ascii_lowercase();
     let similarity = |word: &str| jaro_winkler(text.as_bytes(), word.to_ascii_lowercase().as_bytes());
     let best =
@@ -51,15 +51,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_of_the_fingers_are_seen_through() {
+    fn typos_map_to_the_nearest_candidate() {
         let candidates = ["service", "socket", "timer", "target"];
         for (text, word) in
             [("servic", "service"), ("sevrice", "service"), ("Timer", "timer"), ("soket", "socket")]
         {
-            assert_eq!(nearest(text, candidates), Some(word), "{text}");
+            assert_eq!(most_similar_word(text, candidates), Some(word), "{text}");
         }
         for text in ["", "b", "1", "conf", "html", "market"] {
-            assert_eq!(nearest(text, candidates), None, "{text}");
+            assert_eq!(most_similar_word(text, candidates), None, "{text}");
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::ids::UnitName;
 
 use super::affinity::Affinity;
 use super::failure::{self, OnFailure, OnHeartbeatLost};
-use super::nearest::nearest;
+use super::nearest::most_similar_word;
 use super::pattern::NamePattern;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 
@@ -34,10 +34,8 @@ pub struct UnitOptions {
     /// `Replaces=`: patterns of units that are evicted from this unit's machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<String>,
-    /// `OnFailure=` in `[X-Muster]`.
     #[serde(skip_serializing_if = "OnFailure::is_give_up")]
     pub on_failure: OnFailure,
-    /// `OnHeartbeatLost=` in `[X-Muster]`.
     #[serde(skip_serializing_if = "OnHeartbeatLost::is_nothing")]
     pub on_lost: OnHeartbeatLost,
     /// `Budget=`: budgets that cover the unit, in addition to those whose patterns match it.
@@ -58,9 +56,9 @@ pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
 /// `[X-Muster]` options other than the affinity and heartbeat options.
 const MUSTER_OPTIONS: [&str; 6] =
-    ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST, REPLICAS];
+    ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST, REPLICAS_OPTION];
 
-const REPLICAS: &str = "Replicas";
+const REPLICAS_OPTION: &str = "Replicas";
 
 /// Maximum number of values for `MachineOf=`, `Conflicts=` or `Replaces=`. The limit bounds the cost of comparing each
 /// value with all units.
@@ -105,7 +103,6 @@ impl UnitOptions {
         MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(HEARTBEAT_OPTIONS)
     }
 
-    /// Returns the maximum number of consecutive restarts after failures.
     pub fn failure_limit(&self) -> u32 {
         self.failure_limit.unwrap_or(failure::DEFAULT_FAILURE_LIMIT)
     }
@@ -139,7 +136,7 @@ impl UnitOptions {
                 &if limit == u32::MAX { "infinity".into() } else { limit.to_string() },
             );
         }
-        lines.extend(self.replicas.map(|count| format!("{REPLICAS}={count}")));
+        lines.extend(self.replicas.map(|count| format!("{REPLICAS_OPTION}={count}")));
         lines.extend(self.taste.to_unit_file_lines());
         lines
     }
@@ -165,7 +162,7 @@ impl UnitOptions {
                     "X-Fleet" => FLEET_OPTIONS.to_vec(),
                     _ => Self::muster_option_names().collect(),
                 };
-                let meant = nearest(&key, known);
+                let meant = most_similar_word(&key, known);
                 return Err(UnitFileError::UnknownKey { line, section, key, meant });
             };
             let value_error = |problem: &str| UnitFileError::Value {
@@ -174,7 +171,7 @@ impl UnitOptions {
                 value: entry.value.clone(),
                 problem: problem.into(),
             };
-            if unit.instance().is_none() && [REPLICAS, "MaxPerMachine", "Spread"].contains(&option) {
+            if unit.instance().is_none() && [REPLICAS_OPTION, "MaxPerMachine", "Spread"].contains(&option) {
                 return Err(value_error("applies only to templates and their instances"));
             }
             // Replicas share their template's options, so specifiers cannot differ per replica.
@@ -243,7 +240,7 @@ impl UnitOptions {
                 }
                 self.budgets.push(value.into());
             }
-            REPLICAS => {
+            REPLICAS_OPTION => {
                 let count = value.parse().ok().filter(|count| *count <= MAX_REPLICAS);
                 self.replicas = Some(count.ok_or(format!("expected a number from 0 to {}", MAX_REPLICAS))?);
             }
@@ -262,7 +259,7 @@ impl UnitOptions {
             ("Replaces", !self.replaces.is_empty()),
             ("OnFailure", !self.on_failure.is_give_up()),
             (ON_HEARTBEAT_LOST, !self.on_lost.is_nothing()),
-            (REPLICAS, self.replicas.is_some()),
+            (REPLICAS_OPTION, self.replicas.is_some()),
             ("MaxPerMachine", self.taste.max_per_machine.is_some()),
             ("Spread", !self.taste.spread.is_empty()),
             ("Prefer", !self.taste.wishes.is_empty()),
@@ -276,7 +273,7 @@ impl UnitOptions {
             ("Global", "Replaces"),
             ("Global", "OnFailure"),
             ("Global", ON_HEARTBEAT_LOST),
-            ("Global", REPLICAS),
+            ("Global", REPLICAS_OPTION),
             ("Global", "MaxPerMachine"),
             ("Global", "Spread"),
             ("Global", "Prefer"),
@@ -412,9 +409,9 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_can_be_told_again() {
-        let told = "MachineOf=a.service\nMachineMetadata=r=db\nMachineMetadata=r=web\nConflicts=b*";
-        assert_eq!(options(told).unwrap().to_unit_file_lines().join("\n"), told);
+    fn options_round_trip_as_unit_file_lines() {
+        let expected = "MachineOf=a.service\nMachineMetadata=r=db\nMachineMetadata=r=web\nConflicts=b*";
+        assert_eq!(options(expected).unwrap().to_unit_file_lines().join("\n"), expected);
         assert_eq!(options("Replaces=c.service").unwrap().to_unit_file_lines(), ["Replaces=c.service"]);
         for own in ["OnFailure=move\nFailureLimit=infinity", "OnFailure=restart\nFailureLimit=3"] {
             let text = format!("[Service]\nExecStart=/x\n[X-Muster]\n{own}");
@@ -443,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn specifiers_stand_for_the_units_name() {
+    fn specifiers_expand_from_the_unit_name() {
         let options = options("MachineOf=db@%i.service\nMachineOf=%N.socket").unwrap();
         assert_eq!(options.machine_of, [unit("db@1.service"), unit("web@1.socket")]);
     }
@@ -457,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_about_failures_is_read_and_nothing_else_taken() {
+    fn failure_options_are_parsed_and_validated() {
         let own = |lines: &str| UnitOptions::parse(&unit("a.service"), &format!("[X-Muster]\n{lines}"));
         let read = own("OnFailure=restart\nOnFailure=move\nFailureLimit=3").unwrap();
         assert_eq!((read.on_failure, read.failure_limit()), (OnFailure::Move, 3));
@@ -473,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_for_templates_and_have_the_same_options() {
+    fn replicas_require_a_template_with_uniform_options() {
         let read = |name: &str, lines: &str| UnitOptions::parse(&unit(name), &format!("[X-Muster]\n{lines}"));
         assert_eq!(read("web@.service", "Replicas=3\nSpread=rack").unwrap().replicas, Some(3));
         for (name, lines) in [
@@ -502,13 +499,13 @@ mod tests {
             "MachineOf=b.service\nConflicts=b*",
             "MachineOf=b.service\nReplaces=b*",
         ] {
-            assert!(matches!(options(pair), Err(UnitFileError::Options(_))), "{pair:?} was taken");
+            assert!(matches!(options(pair), Err(UnitFileError::Options(_))), "{pair:?} was accepted");
         }
         assert!(options("Global=true\nConflicts=a").is_ok());
     }
 
     #[test]
-    fn patterns_mean_what_they_meant_in_fleet() {
+    fn patterns_match_as_in_fleet() {
         let yes =
             [("web@*.service", "web@1.service"), ("w?b.service", "web.service"), ("[^a]*", "b.service")];
         for (pattern, name) in yes {

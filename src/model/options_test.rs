@@ -22,7 +22,7 @@ enum PatternElement {
 }
 
 impl PatternElement {
-    fn written(&self) -> String {
+    fn to_pattern(&self) -> String {
         match self {
             Self::Char(c) => c.to_string(),
             Self::Escaped(c) => format!("\\{c}"),
@@ -36,21 +36,21 @@ impl PatternElement {
 }
 
 /// Matches `text` by brute force, trying every length for each `*`.
-fn fits(pieces: &[PatternElement], text: &[char]) -> bool {
-    let Some((first, rest)) = pieces.split_first() else { return text.is_empty() };
+fn brute_force_matches(elements: &[PatternElement], text: &[char]) -> bool {
+    let Some((first, rest)) = elements.split_first() else { return text.is_empty() };
     if let PatternElement::Any = first {
-        return (0..=text.len()).any(|length| fits(rest, &text[length..]));
+        return (0..=text.len()).any(|length| brute_force_matches(rest, &text[length..]));
     }
     let Some((c, others)) = text.split_first() else { return false };
-    let is_it = match first {
+    let is_match = match first {
         PatternElement::Char(wanted) | PatternElement::Escaped(wanted) => c == wanted,
         PatternElement::OneOf(chars, inverted) => chars.contains(c) != *inverted,
         PatternElement::One | PatternElement::Any => true,
     };
-    is_it && fits(rest, others)
+    is_match && brute_force_matches(rest, others)
 }
 
-fn piece() -> impl Strategy<Value = PatternElement> {
+fn pattern_element() -> impl Strategy<Value = PatternElement> {
     let letter = || prop::sample::select(vec!['a', 'b', '@', '1', '.']);
     prop_oneof![
         6 => letter().prop_map(PatternElement::Char),
@@ -63,18 +63,18 @@ fn piece() -> impl Strategy<Value = PatternElement> {
 
 proptest! {
     #[test]
-    fn patterns_match_what_trying_everything_finds(pieces in vec(piece(), 0..7), stem in "[ab@1.]{1,5}") {
+    fn patterns_agree_with_a_brute_force_matcher(elements in vec(pattern_element(), 0..7), stem in "[ab@1.]{1,5}") {
         let Ok(name) = format!("{stem}.path").parse::<UnitName>() else { return Ok(()) };
-        let all: Vec<PatternElement> = pieces.iter().cloned().chain(".path".chars().map(PatternElement::Char)).collect();
-        let pattern: String = all.iter().map(PatternElement::written).collect();
+        let all: Vec<PatternElement> = elements.iter().cloned().chain(".path".chars().map(PatternElement::Char)).collect();
+        let pattern: String = all.iter().map(PatternElement::to_pattern).collect();
         let text: Vec<char> = name.as_str().chars().collect();
-        prop_assert_eq!(matches(&pattern, &name), fits(&all, &text), "{} and {}", pattern, name);
+        prop_assert_eq!(matches(&pattern, &name), brute_force_matches(&all, &text), "{} and {}", pattern, name);
         let prepared = UnitPatterns::new(&["none.service".into(), pattern.clone()]);
-        prop_assert_eq!(prepared.matches(&name), fits(&all, &text));
+        prop_assert_eq!(prepared.matches(&name), brute_force_matches(&all, &text));
     }
 
     #[test]
-    fn no_text_at_all_makes_a_matcher_panic(pattern in any::<String>(), name in "[a-z@]{1,8}") {
+    fn arbitrary_pattern_does_not_panic(pattern in any::<String>(), name in "[a-z@]{1,8}") {
         if let Ok(name) = format!("{name}.service").parse() {
             let read = parse_patterns(&pattern);
             if read.is_err() {
@@ -84,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_is_read_from_a_section_is_written_and_read_again_as_the_same(
+    fn parsed_options_round_trip_as_json(
         lines in vec(prop::sample::select(vec![
             "MachineID=abc", "X-ConditionMachineID=def", "MachineOf=b.service", "MachineOf=c@%i.service",
             "MachineMetadata=zone=a", "MachineMetadata=\"zone=b\" \"role=x\"", "Conflicts=a*.service x.service",
@@ -96,19 +96,19 @@ proptest! {
         let json = serde_json::to_string(&options).expect("JSON");
         prop_assert_eq!(&serde_json::from_str::<UnitOptions>(&json).expect("the options again"), &options);
         // Exactly the options in the input are set.
-        let asks = |begin: &str| lines.iter().any(|line| line.starts_with(begin) && !line.ends_with('='));
-        prop_assert_eq!(options.machine_id.is_some(), asks("MachineID") || asks("X-ConditionMachineID"));
-        prop_assert_eq!(options.machine_of.is_empty(), !asks("MachineOf"));
-        prop_assert_eq!(options.machine_metadata.is_empty(), !asks("MachineMetadata"));
-        prop_assert_eq!(options.conflicts.is_empty(), !(asks("Conflicts") || asks("X-Conflicts")));
-        prop_assert_eq!(options.replaces.is_empty(), !asks("Replaces"));
+        let has_option = |begin: &str| lines.iter().any(|line| line.starts_with(begin) && !line.ends_with('='));
+        prop_assert_eq!(options.machine_id.is_some(), has_option("MachineID") || has_option("X-ConditionMachineID"));
+        prop_assert_eq!(options.machine_of.is_empty(), !has_option("MachineOf"));
+        prop_assert_eq!(options.machine_metadata.is_empty(), !has_option("MachineMetadata"));
+        prop_assert_eq!(options.conflicts.is_empty(), !(has_option("Conflicts") || has_option("X-Conflicts")));
+        prop_assert_eq!(options.replaces.is_empty(), !has_option("Replaces"));
         let last = lines.iter().rev().find(|line| line.starts_with("Global"));
         prop_assert_eq!(options.global, last.is_some_and(|line| *line == "Global=true"));
     }
 }
 
 #[test]
-fn every_pair_of_options_is_taken_or_refused_as_in_fleet() {
+fn option_pairs_are_validated_as_in_fleet() {
     let lines = [
         ("MachineID", "MachineID=abc"),
         ("MachineOf", "MachineOf=b.service"),
@@ -155,7 +155,7 @@ fn older_names_of_options_mean_the_same() {
 }
 
 #[test]
-fn specifiers_are_those_of_the_unit_whatever_kind_it_is() {
+fn specifiers_expand_for_instances_templates_and_plain_units() {
     for (name, conflicts) in [
         ("web@1.service", ["web@1.service", "web@1", "web", "1"]),
         ("web@.service", ["web@.service", "web@", "web", ""]),

@@ -1,13 +1,16 @@
-//! Timing and validation for units that must never run twice (`[X-Muster] OnPartition=stop`).
+//! Timing and validation for units that must never run on two machines at once (`[X-Muster] OnPartition=stop`).
 //!
-//! The machine of such a unit runs a *lease guard*: a service that stays active only while it can refresh its lease key
-//! in the store. When the guard ends, systemd stops the unit without help from any other process. That takes a bounded
-//! time, which other machines wait out.
+//! A machine with such a unit runs a *lease guard*: a service that stays active only while it can refresh a lease key in
+//! the store. When the guard exits, systemd itself stops the unit. The stop takes a bounded time, counted from when the
+//! last successful refresh was sent:
 //!
-//! Let `s` be the send time of the last confirmed refresh. The guard's last watchdog ping is no later than `s` +
-//! [`WATCHDOG_TIMEOUT`], and systemd kills the guard one [`WATCHDOG_TIMEOUT`] after that. Within [`STOP_GRACE_PERIOD`],
-//! systemd begins to stop the unit, which ends within the timeouts in its file. The key expires no earlier than `s` +
-//! [`LEASE_TTL`], and the engine waits for the remaining time from then.
+//! 1. The guard pings systemd's watchdog for at most [`WATCHDOG_TIMEOUT`].
+//! 2. systemd kills the guard after one more [`WATCHDOG_TIMEOUT`].
+//! 3. systemd begins to stop the unit within [`STOP_GRACE_PERIOD`].
+//! 4. The unit stops within the timeouts in its unit file.
+//!
+//! The lease key lasts at least [`LEASE_TTL`] from the same refresh. After the key expires, the scheduler waits for the
+//! rest of this time before it starts the unit elsewhere.
 
 use std::time::Duration;
 
@@ -20,15 +23,15 @@ pub const LEASE_GUARD_SERVICE: &str = "muster-guard.service";
 
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time for which the lease guard keeps feeding systemd's watchdog after its last confirmed lease refresh. It is also
-/// the guard's `WatchdogSec=`. Units survive a store outage that is shorter than this timeout minus
-/// [`REFRESH_INTERVAL`].
+/// `WatchdogSec=` of the service that holds this machine's lease. The service also stops pinging the watchdog this long
+/// after its last successful lease refresh. `OnPartition=stop` units therefore survive a store outage that is shorter
+/// than this timeout minus [`REFRESH_INTERVAL`].
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub const LEASE_TTL: Duration = Duration::from_secs(20);
 
-/// Allowance for clock drift and for systemd's delay in stopping a unit after its guard ends, for example during a
-/// `daemon-reload`.
+/// Extra time that an `OnPartition=stop` unit is given to stop after its machine has lost its lease. It covers clock
+/// drift and delays in systemd, such as a daemon-reload.
 pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Largest accepted `TimeoutStopSec=`.
@@ -101,8 +104,9 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
     Ok((PartitionPolicy::Stop, Some(total.as_secs() + u64::from(total.subsec_nanos() > 0))))
 }
 
-/// Returns how many times the stop timeout can elapse (systemd.service(5)): once per `ExecStop=` and `ExecStopPost=`
-/// command, plus SIGTERM and SIGKILL after each of the two groups.
+/// Returns how many times `TimeoutStopSec=` can elapse while the service stops (systemd.service(5)). The timeout applies
+/// to each `ExecStop=` and `ExecStopPost=` command. It also applies to the SIGTERM and the SIGKILL that follow each of
+/// those two command lists.
 fn stop_phase_count(entries: &[UnitFileEntry]) -> u32 {
     let is_command = |entry: &&UnitFileEntry| {
         &*entry.section == "Service"
@@ -128,25 +132,25 @@ pub(super) fn parse_time_span(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    fn of(service: &str) -> Result<(PartitionPolicy, Option<u64>), UnitFileError> {
+    fn policy_for(service: &str) -> Result<(PartitionPolicy, Option<u64>), UnitFileError> {
         let text = format!("[Service]\nExecStart=/x\n{service}\n[X-Muster]\nOnPartition=stop");
         parse_policy(&"a.service".parse().unwrap(), &text)
     }
 
     #[test]
-    fn a_unit_stops_within_all_of_its_phases() {
-        assert_eq!(of("TimeoutStopSec=5").unwrap(), (PartitionPolicy::Stop, Some(20)));
+    fn stop_deadline_covers_all_stop_phases() {
+        assert_eq!(policy_for("TimeoutStopSec=5").unwrap(), (PartitionPolicy::Stop, Some(20)));
         assert_eq!(
-            of("ExecStop=/a\nExecStop=/b\nExecStopPost=/c\nTimeoutSec=1min 30s").unwrap().1,
+            policy_for("ExecStop=/a\nExecStop=/b\nExecStopPost=/c\nTimeoutSec=1min 30s").unwrap().1,
             Some(630)
         );
-        assert_eq!(of("TimeoutStopSec=1\nPrivateNetwork=off").unwrap().1, Some(4));
-        assert_eq!(of("TimeoutStopSec=0.3").unwrap().1, Some(2));
-        assert_eq!(of("TimeoutStopSec=1\nExecStop=/a 1 ; /b 2 ; /c").unwrap().1, Some(7));
+        assert_eq!(policy_for("TimeoutStopSec=1\nPrivateNetwork=off").unwrap().1, Some(4));
+        assert_eq!(policy_for("TimeoutStopSec=0.3").unwrap().1, Some(2));
+        assert_eq!(policy_for("TimeoutStopSec=1\nExecStop=/a 1 ; /b 2 ; /c").unwrap().1, Some(7));
     }
 
     #[test]
-    fn what_could_go_on_for_ever_is_refused() {
+    fn unit_without_a_bounded_stop_is_rejected() {
         for bad in [
             "",
             "TimeoutStopSec=infinity",
@@ -160,7 +164,7 @@ mod tests {
             "TimeoutStopSec=5\nKillMode=none\nKillMode=Mixed",
             "TimeoutStopSec=5\n[X-Fleet]\nGlobal=true",
         ] {
-            assert!(of(bad).is_err(), "{bad:?} was taken");
+            assert!(policy_for(bad).is_err(), "{bad:?} was accepted");
         }
         let text = "[Timer]\n[X-Muster]\nOnPartition=stop";
         assert!(parse_policy(&"a.timer".parse().unwrap(), text).is_err());
@@ -168,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_word_a_unit_goes_on() {
+    fn policy_defaults_to_keep() {
         for text in ["[Service]", "[X-Muster]\nOnPartition=keep"] {
             assert_eq!(
                 parse_policy(&"a.service".parse().unwrap(), text).unwrap(),
@@ -178,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_outlives_the_guard() {
+    fn lease_ttl_exceeds_the_watchdog_timeout() {
         assert!(LEASE_TTL >= 2 * WATCHDOG_TIMEOUT && WATCHDOG_TIMEOUT > 2 * REFRESH_INTERVAL);
     }
 }

@@ -63,13 +63,13 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_written_in_whole_seconds() {
+    fn time_serializes_in_whole_seconds() {
         let moment = RecordTime::new(at("2026-01-31T12:00:00.987Z"));
         assert_eq!(serde_json::to_string(&moment).unwrap(), "\"2026-01-31T12:00:00Z\"");
     }
 
     #[test]
-    fn a_moment_written_by_hand_may_name_another_zone() {
+    fn time_parses_with_a_utc_offset() {
         let moment: RecordTime = serde_json::from_str("\"2026-01-31T13:00:00+01:00\"").unwrap();
         assert_eq!(moment, RecordTime::new(at("2026-01-31T12:00:00Z")));
         assert!(serde_json::from_str::<RecordTime>("\"yesterday\"").is_err());

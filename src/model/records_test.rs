@@ -11,9 +11,9 @@ use super::heartbeat_record::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, heartbeat_key, heartbeats_dir, machine_heartbeat_key,
     parse_heartbeat_key,
 };
-use super::machine::{EngineLease, MachineInfo, MachineSettings};
+use super::machine::{MachineInfo, MachineSettings, SchedulerLease};
 use super::reboot::{RebootGroup, RebootPhase, RebootRecord, RebootRequest};
-use super::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, UnitRecord, UnitState};
+use super::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
 use super::*;
 
 /// Asserts that the minimal record `minimal` parses, serializes as `serialized` and round-trips. Unknown fields must be
@@ -23,30 +23,26 @@ fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(
     serialized: &Value,
     required: &[&str],
 ) {
-    let record: T = serde_json::from_value(minimal.clone()).expect("the least that a record has");
+    let record: T = serde_json::from_value(minimal.clone()).expect("parse the minimal record");
     assert_eq!(&serde_json::to_value(&record).unwrap(), serialized);
     assert_eq!(serde_json::from_value::<T>(serialized.clone()).unwrap(), record);
     let mut later = serialized.clone();
     later["added_by_a_later_version"] = json!({"a": [1, 2]});
-    assert_eq!(
-        serde_json::from_value::<T>(later).unwrap(),
-        record,
-        "a later version's member was not passed over"
-    );
+    assert_eq!(serde_json::from_value::<T>(later).unwrap(), record, "an unknown field was not ignored");
     let members: Vec<&String> = minimal.as_object().expect("an object").keys().collect();
-    assert_eq!(members.len(), required.len(), "the least record has members that nobody needs");
+    assert_eq!(members.len(), required.len(), "the minimal record has optional fields");
     for member in required {
         let mut without = minimal.clone();
         without.as_object_mut().expect("an object").remove(*member).expect("it was there");
-        assert!(serde_json::from_value::<T>(without).is_err(), "{member} is not missed");
+        assert!(serde_json::from_value::<T>(without).is_err(), "{member} is not required");
         let mut wrong = minimal.clone();
         wrong[*member] = json!([[]]);
-        assert!(serde_json::from_value::<T>(wrong).is_err(), "{member} is taken whatever it is");
+        assert!(serde_json::from_value::<T>(wrong).is_err(), "{member} accepts a wrong type");
     }
 }
 
 #[test]
-fn a_machines_record() {
+fn machine_records_round_trip() {
     assert_round_trip::<MachineInfo>(
         json!({"id": "m1", "hostname": "h", "boot_id": "b"}),
         &json!({
@@ -61,13 +57,13 @@ fn a_machines_record() {
 }
 
 #[test]
-fn a_units_records() {
+fn unit_records_round_trip() {
     assert_round_trip::<UnitRecord>(
         json!({"hash": "ab", "options": {}, "desired": "loaded", "generation": 3}),
         &json!({"hash": "ab", "options": {}, "desired": "loaded", "generation": 3, "partition": "keep"}),
         &["hash", "options", "desired", "generation"],
     );
-    assert_round_trip::<ScheduleRecord>(
+    assert_round_trip::<PlacementRecord>(
         json!({"generation": 7, "reason": "r", "since": "s"}),
         &json!({"machine": null, "generation": 7, "reason": "r", "since": "s", "request": 0}),
         &["generation", "reason", "since"],
@@ -80,7 +76,7 @@ fn a_units_records() {
         }),
         &["load", "active", "sub", "generation"],
     );
-    assert_round_trip::<EngineLease>(
+    assert_round_trip::<SchedulerLease>(
         json!({"holder": "m1", "since": "s"}),
         &json!({"holder": "m1", "since": "s"}),
         &["holder", "since"],
@@ -88,7 +84,7 @@ fn a_units_records() {
 }
 
 #[test]
-fn records_of_reboots_and_beats() {
+fn reboot_and_heartbeat_records_round_trip() {
     let since = "2026-01-31T12:00:00Z";
     assert_round_trip::<RebootRecord>(
         json!({"since": since, "boot_id": "b", "reason": "r", "phase": "back"}),
@@ -104,7 +100,7 @@ fn records_of_reboots_and_beats() {
 }
 
 #[test]
-fn words_are_shown_as_they_are_written_and_no_other_is_read() {
+fn enum_display_matches_serialization() {
     fn words<T: Serialize + DeserializeOwned + PartialEq + Debug + std::fmt::Display>(all: &[(T, &str)]) {
         for (value, word) in all {
             assert_eq!(&value.to_string(), word);
@@ -150,13 +146,13 @@ fn unit_name() -> impl Strategy<Value = UnitName> {
 
 proptest! {
     #[test]
-    fn every_key_is_taken_apart_as_it_was_put_together(id in machine(), name in unit_name()) {
+    fn machine_and_unit_keys_round_trip(id in machine(), name in unit_name()) {
         prop_assert_eq!(parse_machine_key(&machine_info_key(&id)), Some((id.clone(), MachineKey::Info)));
         let unit_there = Some((id.clone(), MachineKey::Unit(name.clone())));
         prop_assert_eq!(parse_machine_key(&unit_state_key(&id, &name)), unit_there);
         prop_assert_eq!(parse_unit_key(&unit_record_key(&name)), Some(name.clone()));
         prop_assert_eq!(parse_unit_key(&placement_key(&name)), Some(name.clone()));
-        for key in [machine_dir(&id), unit_states_dir(&id), machine_settings_key(&id), unit_file_key("abc"), ENGINE_LEASE.into()] {
+        for key in [machine_dir(&id), unit_states_dir(&id), machine_settings_key(&id), unit_file_key("abc"), SCHEDULER_LEASE_KEY.into()] {
             prop_assert_eq!(parse_machine_key(&key), None, "{}", key);
             prop_assert_eq!(parse_unit_key(&key), None, "{}", key);
         }
@@ -164,11 +160,11 @@ proptest! {
         let (units, machine) = (unit_states_dir(&id) + "/", machine_dir(&id) + "/");
         prop_assert!(unit_state_key(&id, &name).starts_with(&units) && units.starts_with(&machine));
         prop_assert!(machine_info_key(&id).starts_with(&machine));
-        prop_assert!(!machine_settings_key(&id).starts_with(MACHINES), "settings outlive the presence");
+        prop_assert!(!machine_settings_key(&id).starts_with(MACHINES_DIR), "settings outlive the presence");
     }
 
     #[test]
-    fn every_heartbeat_is_taken_apart_as_it_was_put_together(id in machine(), unit in unit_name()) {
+    fn heartbeat_keys_round_trip(id in machine(), unit in unit_name()) {
         let name: HeartbeatName = unit.as_str().parse().unwrap();
         for key in [heartbeat_key(&name, &id), machine_heartbeat_key(&id, &name)] {
             prop_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())));
@@ -179,7 +175,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_a_reader_of_keys_panic(text in "(/muster)?/(machines|units|schedule|heartbeats)?[/a-z.@]{0,30}") {
+    fn arbitrary_key_does_not_panic(text in "(/muster)?/(machines|units|schedule|heartbeats)?[/a-z.@]{0,30}") {
         let taken = (parse_machine_key(&text), parse_unit_key(&text), parse_heartbeat_key(&text));
         if !text.starts_with(ROOT) {
             prop_assert_eq!(taken, (None, None, None));
@@ -199,7 +195,7 @@ proptest! {
     }
 
     #[test]
-    fn a_request_is_a_reason_or_a_record_and_never_lost(reason in "[^{]{0,30}") {
+    fn reboot_request_parses_from_a_record_or_plain_text(reason in "[^{]{0,30}") {
         let request = RebootRequest::parse(&reason).expect("a reason");
         prop_assert_eq!(request.reason.as_str(), reason.trim());
         let written = serde_json::to_string(&request).expect("JSON");
@@ -207,7 +203,7 @@ proptest! {
     }
 
     #[test]
-    fn a_moment_is_its_whole_second(seconds in -60_000_000_000i64..200_000_000_000, nanos in 0i32..1_000_000_000, later in 0i64..1_000_000) {
+    fn time_is_truncated_to_seconds(seconds in -60_000_000_000i64..200_000_000_000, nanos in 0i32..1_000_000_000, later in 0i64..1_000_000) {
         let at = jiff::Timestamp::new(seconds, nanos).expect("a time");
         let moment = RecordTime::new(at);
         let text = serde_json::to_string(&moment).expect("JSON");
@@ -220,7 +216,7 @@ proptest! {
 }
 
 #[test]
-fn the_default_group_is_locksmiths() {
+fn default_group_uses_the_locksmith_key() {
     let group = RebootGroup::default();
     assert_eq!(group.to_string(), "default");
     assert_eq!(group.semaphore_key(), "/coreos.com/updateengine/rebootlock/semaphore");

@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_stands_for_as_many_as_it_says_or_somebody_has_set() {
+    fn template_expands_to_its_replica_count_or_scale() {
         let mut all =
             units(&[("web@.service", r#""replicas":3"#), ("db@.service", ""), ("web@2.service", "")]);
         all.get_mut(&"web@2.service".parse().unwrap()).unwrap().generation = 1;

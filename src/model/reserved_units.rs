@@ -1,5 +1,5 @@
-//! Unit names that are reserved on every machine and that cluster units must not replace. Agents detect other host units
-//! themselves.
+//! Unit names that cluster units must not use, because they belong to the operating system on every machine. Conflicts
+//! with other local units are detected by each machine's agent.
 
 use crate::ids::UnitName;
 
@@ -27,25 +27,25 @@ const RESERVED_PREFIXES: [&str; 17] = [
     "debug-shell.",
 ];
 
-/// Services and sockets for SSH and networking, without their suffix. The prefixes below cover per-connection SSH
-/// instances.
+/// Names of the SSH and networking services and sockets, without their suffix. Cluster units must not use these names.
 const REMOTE_ACCESS_UNITS: [&str; 7] =
     ["ssh", "sshd", "networking", "NetworkManager", "NetworkManager-dispatcher", "wpa_supplicant", "wickedd"];
 const REMOTE_ACCESS_PREFIXES: [&str; 2] = ["ssh@", "sshd@"];
 
-/// Top-level slices (systemd.special(7)). The prefixes below cover the slices that systemd generates.
-const SLICES: [&str; 4] = ["-.slice", "system.slice", "user.slice", "machine.slice"];
+/// systemd's top-level slices (systemd.special(7)). Cluster units must not use these names.
+const RESERVED_SLICES: [&str; 4] = ["-.slice", "system.slice", "user.slice", "machine.slice"];
 const RESERVED_SLICE_PREFIXES: [&str; 2] = ["system-", "user-"];
 
-/// Essential mounts (file-hierarchy(7)). For the API file systems in `MOUNT_TREES`, all nested mounts are reserved too.
-const MOUNTS: [&str; 17] = [
+/// Names of the essential mount units (file-hierarchy(7)), without their suffix. Cluster units must not use these names,
+/// or mount anything at or below `RESERVED_MOUNT_TREES`.
+const RESERVED_MOUNTS: [&str; 17] = [
     "-", "bin", "boot", "boot-efi", "efi", "etc", "home", "lib", "lib64", "root", "sbin", "sysroot", "tmp",
     "usr", "var", "var-lib", "var-tmp",
 ];
-const MOUNT_TREES: [&str; 4] = ["dev", "proc", "run", "sys"];
+const RESERVED_MOUNT_TREES: [&str; 4] = ["dev", "proc", "run", "sys"];
 
 /// systemd's standard targets (systemd.special(7)), without their suffix.
-const TARGETS: [&str; 80] = [
+const RESERVED_TARGETS: [&str; 80] = [
     "basic",
     "bluetooth",
     "boot-complete",
@@ -139,11 +139,11 @@ pub fn reserved_reason(unit: &UnitName) -> Option<String> {
         return Some("the muster- prefix is reserved".into());
     }
     let is_essential = match kind {
-        "target" => TARGETS.contains(&stem),
-        "slice" => SLICES.contains(&name) || has_prefix(&RESERVED_SLICE_PREFIXES, name),
+        "target" => RESERVED_TARGETS.contains(&stem),
+        "slice" => RESERVED_SLICES.contains(&name) || has_prefix(&RESERVED_SLICE_PREFIXES, name),
         "mount" | "automount" => {
             let tree = stem.split('-').next().unwrap_or(stem);
-            MOUNTS.contains(&stem) || MOUNT_TREES.contains(&tree)
+            RESERVED_MOUNTS.contains(&stem) || RESERVED_MOUNT_TREES.contains(&tree)
         }
         "service" | "socket" => {
             REMOTE_ACCESS_UNITS.contains(&stem) || has_prefix(&REMOTE_ACCESS_PREFIXES, name)
@@ -158,12 +158,12 @@ pub fn reserved_reason(unit: &UnitName) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn is_vital(name: &str) -> bool {
+    fn is_reserved(name: &str) -> bool {
         reserved_reason(&name.parse().unwrap()).is_some()
     }
 
     #[test]
-    fn what_a_machine_needs_is_no_name_for_a_unit_of_the_cluster() {
+    fn system_unit_names_are_reserved() {
         for name in [
             "dbus.service",
             "dbus.socket",
@@ -202,12 +202,12 @@ mod tests {
             "user-runtime-dir@1000.service",
             "serial-getty@ttyS0.service",
         ] {
-            assert!(is_vital(name), "{name} was let through");
+            assert!(is_reserved(name), "{name} is not reserved");
         }
     }
 
     #[test]
-    fn what_people_run_is_let_through() {
+    fn ordinary_unit_names_are_not_reserved() {
         for name in [
             "web.service",
             "web@1.service",
@@ -226,7 +226,7 @@ mod tests {
             "user.service",
             "network.service",
         ] {
-            assert!(!is_vital(name), "{name} was refused");
+            assert!(!is_reserved(name), "{name} was refused");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Records of `muster run`, which executes a command on many machines.
 //!
-//! The CLI writes a [`RunRecord`]. The engine writes a [`RunAssignment`] for each machine when it may start. The agent
-//! writes an [`ExecutionRecord`] before starting the command, so that it never runs twice, and adds the outcome
-//! afterwards.
+//! The CLI writes a [`RunRecord`]. When a machine may start, the scheduler writes a [`RunAssignment`] for it. The
+//! machine's agent writes an [`ExecutionRecord`] before it starts the command, so that the command never runs twice.
+//! Afterwards the agent adds the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,19 +11,18 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::budget::{Budget, MaxUnavailable};
-use super::{ASSIGNMENTS, RecordTime};
+use super::{ASSIGNMENTS_DIR, RecordTime};
 use crate::ids::{MachineId, UnitName};
 
 /// Directory with one subdirectory per run.
-pub const RUNS: &str = "/muster/runs";
+pub const RUNS_DIR: &str = "/muster/runs";
 
 pub const RUN_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 
-/// Prefix of a run's assignment keys and of its budget's name. The keys cannot collide with unit assignments, because
-/// unit names end in a type such as `.service`.
+/// Prefix that is put before a run's id to form its assignment key and its budget name. The key cannot collide with a
+/// unit's assignment, because unit names end in a suffix such as `.service`.
 const RUN_KEY_PREFIX: &str = "run-";
 
-/// Length of a run id.
 const RUN_ID_DIGITS: usize = 8;
 
 /// Id of a run: 8 lower-case hexadecimal digits.
@@ -138,30 +137,30 @@ impl RunId {
     }
 
     pub fn dir(&self) -> String {
-        format!("{RUNS}/{self}")
+        format!("{RUNS_DIR}/{self}")
     }
 
     /// Returns the key of the [`RunRecord`].
     pub fn key(&self) -> String {
-        format!("{RUNS}/{self}/run")
+        format!("{RUNS_DIR}/{self}/run")
     }
 
     pub fn execution_key(&self, machine: &MachineId) -> String {
-        format!("{RUNS}/{self}/machines/{machine}")
+        format!("{RUNS_DIR}/{self}/machines/{machine}")
     }
 
-    /// Returns the key of the [`ExecutionRecord`] written on behalf of a machine that reports no outcome.
+    /// Returns the key at which the scheduler records an outcome for a machine that cannot report one itself.
     pub fn abandoned_execution_key(&self, machine: &MachineId) -> String {
-        format!("{RUNS}/{self}/given-up/{machine}")
+        format!("{RUNS_DIR}/{self}/given-up/{machine}")
     }
 
     /// Returns the key of the human-readable reason why the next machine cannot start.
     pub fn blocked_reason_key(&self) -> String {
-        format!("{RUNS}/{self}/obstacle")
+        format!("{RUNS_DIR}/{self}/obstacle")
     }
 
     pub fn assignment_key(&self, machine: &MachineId) -> String {
-        format!("{ASSIGNMENTS}/{machine}/{RUN_KEY_PREFIX}{self}")
+        format!("{ASSIGNMENTS_DIR}/{machine}/{RUN_KEY_PREFIX}{self}")
     }
 }
 
@@ -196,8 +195,8 @@ impl From<RunId> for String {
 }
 
 impl RunRecord {
-    /// Returns the budget that enforces the run's `--max-away` limit, if it has one. The budget also limits other
-    /// disruptions of the run's machines.
+    /// Returns the disruption budget that enforces this run's `--max-away` limit, or `None` without such a limit. Other
+    /// disruptions of the same machines, such as reboots, also count against this budget.
     pub fn dedicated_budget(&self) -> Option<Budget> {
         let max_unavailable = self.max_away?;
         let (units, machines, holders) = Default::default();
@@ -245,7 +244,7 @@ impl fmt::Display for ExecutionOutcome {
     }
 }
 
-/// Kind of a key below [`RUNS`].
+/// Kind of a key below [`RUNS_DIR`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunKey {
     Run,
@@ -256,7 +255,7 @@ pub enum RunKey {
 }
 
 pub fn parse_run_key(key: &str) -> Option<(RunId, RunKey)> {
-    let (id, rest) = key.strip_prefix(RUNS)?.strip_prefix('/')?.split_once('/')?;
+    let (id, rest) = key.strip_prefix(RUNS_DIR)?.strip_prefix('/')?.split_once('/')?;
     let kind = match rest.split_once('/') {
         None if rest == "run" => RunKey::Run,
         None if rest == "obstacle" => RunKey::BlockedReason,
@@ -268,18 +267,19 @@ pub fn parse_run_key(key: &str) -> Option<(RunId, RunKey)> {
 }
 
 pub fn parse_run_assignment_key(key: &str) -> Option<(MachineId, RunId)> {
-    let (machine, run) = key.strip_prefix(ASSIGNMENTS)?.strip_prefix('/')?.split_once('/')?;
+    let (machine, run) = key.strip_prefix(ASSIGNMENTS_DIR)?.strip_prefix('/')?.split_once('/')?;
     Some((machine.parse().ok()?, run.strip_prefix(RUN_KEY_PREFIX)?.parse().ok()?))
 }
 
-/// A run with its executions.
+/// The state of one `muster run` command: its record and its progress on each machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunProgress {
     pub run: RunRecord,
     pub executions: BTreeMap<MachineId, ExecutionRecord>,
     /// Human-readable reason why the next machine cannot start.
     pub blocked_reason: Option<String>,
-    /// Machines that the scheduler has given up on, although their own record shows the command as still running.
+    /// Machines whose result the scheduler has stopped waiting for, although their own record says that the command is
+    /// still running.
     pub abandoned_but_running: BTreeSet<MachineId>,
 }
 
@@ -307,7 +307,8 @@ impl RunProgress {
                         runs.insert(id, run);
                     }
                 }
-                // "given-up" comes before "machines" in the order of keys.
+                // The keys are sorted, so the scheduler's record (`given-up`) is read before the machine's own record
+                // (`machines`).
                 Some((id, RunKey::AbandonedExecution(machine) | RunKey::Execution(machine))) => {
                     add_execution(id, machine, value)
                 }
@@ -335,25 +336,25 @@ impl RunProgress {
         self.run.machines.iter().filter(|machine| !self.executions.contains_key(*machine))
     }
 
-    /// Returns whether `machine` should act on its assignment for this run. It should if its execution is still running,
-    /// or if it has no execution record yet and the run still allows machines to start.
+    /// Returns whether `machine` still has work to do for this run. This is the case if its command is still running, or
+    /// if the command has not started there and still may.
     pub fn has_work_for(&self, machine: &MachineId) -> bool {
         let has_begun = self.abandoned_but_running.contains(machine);
         let may_begin = match self.executions.get(machine) {
             Some(execution) => !execution.is_finished(),
-            None => !self.is_closed(),
+            None => !self.forbids_new_starts(),
         };
         self.run.machines.contains(machine) && (has_begun || may_begin)
     }
 
-    /// Returns whether `machine` may start the command after writing its execution record. The run must still allow
-    /// machines to start, and the scheduler must not have given up on the machine.
+    /// Returns whether `machine`, which has just written its execution record, may start the command. It may not if the
+    /// run allows no more starts, or if the scheduler has already recorded an outcome for the machine.
     pub fn may_start(&self, machine: &MachineId) -> bool {
-        !self.is_closed() && self.running_machines().any(|running| running == machine)
+        !self.forbids_new_starts() && self.running_machines().any(|running| running == machine)
     }
 
     /// Returns whether no further machine may start: the run was stopped, or has failed with `fail_fast`.
-    pub fn is_closed(&self) -> bool {
+    pub fn forbids_new_starts(&self) -> bool {
         let has_failed = || {
             self.executions
                 .values()
@@ -365,7 +366,7 @@ impl RunProgress {
     /// Returns whether no execution is running and none will start.
     pub fn is_finished(&self) -> bool {
         self.running_machines().next().is_none()
-            && (self.is_closed() || self.pending_machines().next().is_none())
+            && (self.forbids_new_starts() || self.pending_machines().next().is_none())
     }
 }
 
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_taken_apart_as_they_are_put_together() {
+    fn keys_round_trip() {
         let (run, m1) = (id(0x3f80_ac12), machine("m1"));
         assert_eq!(parse_run_key(&run.key()), Some((run.clone(), RunKey::Run)));
         assert_eq!(
@@ -398,7 +399,7 @@ mod tests {
         assert_eq!(
             super::super::parse_assignment_key(&run.assignment_key(&m1)),
             None,
-            "no unit is called so"
+            "a run key is not a unit key"
         );
         assert_eq!(
             parse_run_assignment_key(&super::super::unit_assignment_key(
@@ -442,35 +443,38 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_over_when_nobody_runs_and_nobody_else_will() {
+    fn run_finishes_when_no_execution_is_running_or_pending() {
         let done = Some(ExecutionOutcome::Exited(0));
         let failed = Some(ExecutionOutcome::Exited(1));
         assert!(!progress(false, &[("m1", done.clone())]).is_finished());
         assert!(!progress(false, &[("m1", failed.clone())]).is_finished());
         assert!(progress(true, &[("m1", failed.clone())]).is_finished());
-        assert!(!progress(true, &[("m1", failed), ("m2", None)]).is_finished(), "one is at it still");
+        assert!(
+            !progress(true, &[("m1", failed), ("m2", None)]).is_finished(),
+            "one execution is still running"
+        );
         assert!(progress(false, &[("m1", done.clone()), ("m2", done.clone()), ("m3", done)]).is_finished());
     }
 
     #[test]
-    fn nobody_begins_what_was_stopped_or_has_failed_or_was_given_up_whoever_calls() {
+    fn stopped_failed_or_abandoned_work_is_not_started() {
         let (m1, m2, m4) = (machine("m1"), machine("m2"), machine("m4"));
-        let mut scene = progress(true, &[("m1", None)]);
-        assert!(scene.has_work_for(&m1) && scene.has_work_for(&m2) && !scene.has_work_for(&m4));
-        scene.run.stopped = true;
-        assert!(scene.has_work_for(&m1) && !scene.has_work_for(&m2), "who is at it is told to end");
+        let mut state = progress(true, &[("m1", None)]);
+        assert!(state.has_work_for(&m1) && state.has_work_for(&m2) && !state.has_work_for(&m4));
+        state.run.stopped = true;
+        assert!(state.has_work_for(&m1) && !state.has_work_for(&m2), "a running execution must be stopped");
         let failed = progress(true, &[("m1", Some(ExecutionOutcome::Exited(1)))]);
         assert!(!failed.has_work_for(&m1) && !failed.has_work_for(&m2));
-        let mut given_up = progress(false, &[("m1", Some(ExecutionOutcome::Unknown("gone".into())))]);
-        assert!(!given_up.has_work_for(&m1));
-        given_up.abandoned_but_running.insert(m1.clone());
-        assert!(given_up.has_work_for(&m1), "it is at it still");
-        assert!(!given_up.may_start(&m1) && !scene.may_start(&m1));
+        let mut abandoned = progress(false, &[("m1", Some(ExecutionOutcome::Unknown("gone".into())))]);
+        assert!(!abandoned.has_work_for(&m1));
+        abandoned.abandoned_but_running.insert(m1.clone());
+        assert!(abandoned.has_work_for(&m1), "the execution is still running");
+        assert!(!abandoned.may_start(&m1) && !state.may_start(&m1));
         assert!(progress(true, &[("m1", None)]).may_start(&m1));
     }
 
     #[test]
-    fn who_was_absent_counts_once_it_is_back_and_not_before() {
+    fn run_budget_counts_an_absent_machine_only_after_it_returns() {
         let (m4, mut run) = (machine("m4"), progress(false, &[]).run);
         (run.max_away, run.absent) = (Some(MaxUnavailable::Count(1)), [m4.clone()].into());
         let budget = run.dedicated_budget().unwrap();
@@ -478,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn run_progress_round_trips() {
         let RunProgress { run, executions, .. } =
             progress(true, &[("m2", Some(ExecutionOutcome::Refused("no".into())))]);
         let id = id(7);
@@ -505,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_machine_says_itself_counts_more_than_what_others_make_of_its_silence() {
+    fn reported_outcome_overrides_abandonment() {
         let id = id(7);
         let outcome = |own: Option<ExecutionOutcome>| {
             let text = |outcome: Option<ExecutionOutcome>| {
@@ -528,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_end_a_command_as_others_do() {
+    fn outcomes_map_to_conventional_exit_codes() {
         let all = [
             ExecutionOutcome::Exited(3),
             ExecutionOutcome::Killed(9),

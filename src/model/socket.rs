@@ -5,7 +5,7 @@ use crate::ids::UnitName;
 
 /// Returns the service template that an `Accept=yes` socket instantiates, or `None` for other units. The template must
 /// be on the socket's machine.
-pub fn accept_template(unit: &UnitName, text: &str) -> Result<Option<UnitName>, UnitFileError> {
+pub fn per_connection_template(unit: &UnitName, text: &str) -> Result<Option<UnitName>, UnitFileError> {
     if unit.suffix() != "socket" {
         return Ok(None);
     }
@@ -21,7 +21,7 @@ mod tests {
     #[test]
     fn only_a_socket_that_accepts_needs_a_template() {
         let needs = |unit: &str, text: &str| {
-            accept_template(&unit.parse().unwrap(), text).unwrap().map(|unit| unit.to_string())
+            per_connection_template(&unit.parse().unwrap(), text).unwrap().map(|unit| unit.to_string())
         };
         assert_eq!(needs("echo.socket", "[Socket]\nAccept=yes").as_deref(), Some("echo@.service"));
         assert_eq!(needs("echo@1.socket", "[Socket]\nAccept=True").as_deref(), Some("echo@.service"));

@@ -6,13 +6,13 @@ use super::unitfile::UnitFileEntry;
 use crate::ids::UnitName;
 
 /// Values of the specifiers that depend on the machine, by letter.
-pub type HostValues = BTreeMap<char, String>;
+pub type HostSpecifiers = BTreeMap<char, String>;
 
 /// Expands the specifiers in `text` as the system manager does for `unit`.
 ///
 /// # Errors
 /// A specifier is not valid in unit names, or `host` lacks its value.
-pub fn expand(text: &str, unit: &UnitName, host: &HostValues) -> Result<String, String> {
+pub fn expand(text: &str, unit: &UnitName, host: &HostSpecifiers) -> Result<String, String> {
     let (mut expanded, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('%') {
         let mut chars = after.chars();
@@ -37,11 +37,11 @@ pub fn expand(text: &str, unit: &UnitName, host: &HostValues) -> Result<String, 
 ///
 /// # Errors
 /// A value does not expand to a unit name.
-pub fn install_names(
+pub fn install_section_units(
     entries: &[UnitFileEntry],
     key: &str,
     unit: &UnitName,
-    host: &HostValues,
+    host: &HostSpecifiers,
 ) -> Result<Vec<UnitName>, String> {
     let mut words = Vec::new();
     for entry in entries.iter().filter(|entry| &*entry.section == "Install" && entry.key == key) {
@@ -71,8 +71,8 @@ mod tests {
 
     fn aliases(value: &str) -> Result<String, String> {
         let entries = unitfile::parse(&format!("[Install]\nAlias={value}")).unwrap();
-        let host = HostValues::from([('H', "m1".into())]);
-        let names = install_names(&entries, "Alias", &"my-web@1.service".parse().unwrap(), &host)?;
+        let host = HostSpecifiers::from([('H', "m1".into())]);
+        let names = install_section_units(&entries, "Alias", &"my-web@1.service".parse().unwrap(), &host)?;
         Ok(names.iter().map(UnitName::as_str).collect::<Vec<_>>().join(" "))
     }
 

@@ -7,15 +7,17 @@ use std::path::Path;
 
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
-const PROGRAM: &str = "/usr/bin/muster";
+const MUSTER_BINARY_PATH: &str = "/usr/bin/muster";
 
-/// Runs a command in a transient unit and waits for its result. Its output appears in the journal of the calling service.
+/// Command prefix that runs a command in a transient unit, outside the calling service's sandbox, and waits for the
+/// result. The output appears in the journal of the calling service.
 const SYSTEMD_RUN: &str = "systemd-run --quiet --collect --service-type=oneshot \
     \"--description=Muster start check of %n\" -p DefaultDependencies=no -p PartOf=%n \
     -p LogExtraFields=OBJECT_SYSTEMD_UNIT=%n \
     -E MUSTER_GENERATION=${MUSTER_GENERATION} -E MUSTER_ENDPOINTS=${MUSTER_ENDPOINTS} -- ";
 
-/// Options that can block the route to the store. A slice can carry its own IP filter.
+/// systemd options that can prevent a service from reaching the store. `Slice=` counts too, because a slice can have its
+/// own IP filter.
 const NETWORK_OPTIONS: [&str; 8] = [
     "IPAddressDeny",
     "IPIngressFilterPath",
@@ -41,33 +43,34 @@ const CONTROL_COMMANDS: [&str; 7] = [
     "ExecStopPost",
 ];
 
-/// Returns the `[Service]` lines of the drop-in that adds the check to a service.
+/// Returns the `[Service]` lines that make a service ask the store for permission before each start, through
+/// `ExecCondition=`.
 pub fn drop_in_directives(entries: &[UnitFileEntry]) -> String {
-    let sandbox = Sandbox(entries);
-    let leaves_root = sandbox.root_option().is_some() && sandbox.option_needing_root().is_none();
-    let can_reach_systemd =
-        (leaves_root || sandbox.root_option().is_none()) && sandbox.option_hiding("/run/systemd").is_none();
+    let sandbox = SandboxOptions(entries);
+    let leaves_root = sandbox.root_dir_option().is_some() && sandbox.option_using_root_dir().is_none();
+    let can_reach_systemd = (leaves_root || sandbox.root_dir_option().is_none())
+        && sandbox.tmpfs_hiding_path("/run/systemd").is_none();
     let is_isolated = sandbox.restricts_network()
-        || sandbox.relocating_bind().is_some()
+        || sandbox.bind_with_destination().is_some()
         || sandbox.first_effective_entry(&MOUNT_OPTIONS).is_some();
     let root = if leaves_root { "RootDirectoryStartOnly=yes\n" } else { "" };
     let wrapper = if is_isolated && can_reach_systemd { SYSTEMD_RUN } else { "" };
-    format!("{root}ExecCondition=+{wrapper}{PROGRAM} guard --check %n\n")
+    format!("{root}ExecCondition=+{wrapper}{MUSTER_BINARY_PATH} guard --check %n\n")
 }
 
-/// Rejects a sandbox in which the check cannot run.
+/// Rejects a unit whose sandbox options would break the `ExecCondition=` command that asks the store before each start.
 pub(super) fn validate(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
-    let sandbox = Sandbox(entries);
-    if let (Some(root), Some(other)) = (sandbox.root_option(), sandbox.option_needing_root()) {
+    let sandbox = SandboxOptions(entries);
+    if let (Some(root), Some(other)) = (sandbox.root_dir_option(), sandbox.option_using_root_dir()) {
         return Err(root.error(format!(
             "the start check of OnPartition=stop cannot run in this root directory; add RootDirectoryStartOnly=yes, \
              which makes {}= apply to the host's root",
             other.key
         )));
     }
-    let needs_systemd = sandbox.restricts_network() || sandbox.option_hiding("/etc/muster").is_some();
+    let needs_systemd = sandbox.restricts_network() || sandbox.tmpfs_hiding_path("/etc/muster").is_some();
     for path in ["/usr/bin"].into_iter().chain(needs_systemd.then_some("/run/systemd")) {
-        if let Some(entry) = sandbox.option_hiding(path) {
+        if let Some(entry) = sandbox.tmpfs_hiding_path(path) {
             return Err(entry.error(format!(
                 "hides {path}, which the start check of OnPartition=stop needs; add BindReadOnlyPaths={path}"
             )));
@@ -76,9 +79,9 @@ pub(super) fn validate(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
     Ok(())
 }
 
-struct Sandbox<'a>(&'a [UnitFileEntry]);
+struct SandboxOptions<'a>(&'a [UnitFileEntry]);
 
-impl Sandbox<'_> {
+impl SandboxOptions<'_> {
     /// Returns the `[Service]` assignments to `keys` that are in effect. An empty assignment cancels all earlier ones
     /// for the same key.
     fn effective_entries(&self, keys: &[&str]) -> Vec<&UnitFileEntry> {
@@ -98,27 +101,28 @@ impl Sandbox<'_> {
             || self.first_effective_entry(&NETWORK_OPTIONS).is_some()
     }
 
-    /// Returns the option that changes the root directory of all commands.
-    fn root_option(&self) -> Option<&UnitFileEntry> {
+    /// Returns the `RootDirectory=` or `RootImage=` entry, if it applies to all of the service's commands and not only
+    /// to `ExecStart=`.
+    fn root_dir_option(&self) -> Option<&UnitFileEntry> {
         let is_start_only = unitfile::is_enabled(self.0, "Service", "RootDirectoryStartOnly");
         self.first_effective_entry(&ROOT_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
     }
 
-    /// Returns an option that depends on the service's root directory, if there is one. With
-    /// `RootDirectoryStartOnly=yes`, such an option would run a command or create a mount point on the host instead.
-    fn option_needing_root(&self) -> Option<&UnitFileEntry> {
+    /// Returns an option that makes it unsafe to add `RootDirectoryStartOnly=yes`, if there is one. Such an option would
+    /// then run a command or create a mount point on the host, instead of inside the service's root directory.
+    fn option_using_root_dir(&self) -> Option<&UnitFileEntry> {
         self.first_effective_entry(&CONTROL_COMMANDS)
             .or(self.first_effective_entry(&MOUNT_OPTIONS))
-            .or(self.relocating_bind())
+            .or(self.bind_with_destination())
     }
 
-    /// Returns a bind mount that names a destination path.
-    fn relocating_bind(&self) -> Option<&UnitFileEntry> {
+    /// Returns the first bind mount option of the form `SOURCE:DESTINATION`, if there is one.
+    fn bind_with_destination(&self) -> Option<&UnitFileEntry> {
         self.effective_entries(&BIND_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
     }
 
     /// Returns the `TemporaryFileSystem=` that covers `path`, unless a bind mount restores the path.
-    fn option_hiding(&self, path: &str) -> Option<&UnitFileEntry> {
+    fn tmpfs_hiding_path(&self, path: &str) -> Option<&UnitFileEntry> {
         let covers = |entry: &&UnitFileEntry| {
             let mut mounts = entry.value.split_whitespace().filter_map(|word| word.split(':').next());
             mounts.any(|mount| Path::new(path).starts_with(mount.trim_matches(['"', '\'', '-'])))

@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::token::JoinRole;
 use crate::ids::{AdmissionId, MachineId};
 
-/// Key of the [`StoreNodes`] record.
-pub const STORE_NODES: &str = "/muster/certificates/members";
+pub const STORE_NODES_KEY: &str = "/muster/certificates/members";
 
 /// `/muster/certificates/members`: the machines that run a store node or are about to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,14 +22,15 @@ pub struct StoreNodeEntry {
     pub peer_url: String,
 }
 
-/// Error for a machine id that already has a store node from an earlier join. The join is rejected because a token
-/// holder can claim any machine id, and a store node has root access.
+/// Error returned if a joining machine claims the id of a machine that already runs a store node. Any holder of a join
+/// token can claim any id, so accepting the join could give an impostor the node's root access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreNodeExists;
 
 impl StoreNodes {
-    /// Assigns a store node to `machine` if its join role calls for one. Returns the number of other nodes, or `None` if
-    /// the machine gets no node. Nodes whose certificates are in `revoked` are removed first.
+    /// Records the joining `machine` as a store node, if the token's `role` makes it one. Returns the number of other
+    /// store nodes, or `None` if the machine does not become a node. First removes the nodes whose certificates are in
+    /// `revoked`.
     ///
     /// # Errors
     /// See [`StoreNodeExists`]. A token with the role `store` may replace the existing node.
@@ -64,47 +64,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_three_get_a_node_and_whoever_is_barred_makes_room() {
-        let (mut seats, mut revoked) = (StoreNodes::default(), BTreeSet::new());
+    fn first_three_machines_get_a_node_and_revocation_frees_one() {
+        let (mut nodes, mut revoked) = (StoreNodes::default(), BTreeSet::new());
         let entry = |number| StoreNodeEntry {
             admission: AdmissionId::new(number),
             peer_url: format!("https://m{number}:2380"),
         };
         let machine = |number: u64| format!("m{number}").parse::<MachineId>().unwrap();
-        let mut take =
-            |number, role, revoked: &_| seats.assign_node(role, &machine(number), entry(number), revoked);
-        let given = [1, 2, 3, 4].map(|n| take(n, JoinRole::Auto, &revoked));
+        let mut assign =
+            |number, role, revoked: &_| nodes.assign_node(role, &machine(number), entry(number), revoked);
+        let given = [1, 2, 3, 4].map(|n| assign(n, JoinRole::Auto, &revoked));
         assert_eq!(given, [Some(0), Some(1), Some(2), None].map(Ok));
-        assert_eq!(take(2, JoinRole::Auto, &revoked), Ok(Some(2)), "it asks again");
-        assert_eq!(take(5, JoinRole::Store, &revoked), Ok(Some(3)));
-        assert_eq!(take(6, JoinRole::Helper, &revoked), Ok(None));
+        assert_eq!(assign(2, JoinRole::Auto, &revoked), Ok(Some(2)), "it asks again");
+        assert_eq!(assign(5, JoinRole::Store, &revoked), Ok(Some(3)));
+        assert_eq!(assign(6, JoinRole::Helper, &revoked), Ok(None));
         revoked.extend([AdmissionId::new(1), AdmissionId::new(5)]);
-        assert_eq!(take(4, JoinRole::Auto, &revoked), Ok(Some(2)));
+        assert_eq!(assign(4, JoinRole::Auto, &revoked), Ok(Some(2)));
     }
 
     #[test]
-    fn nobody_gets_the_node_of_a_machine_by_saying_its_id() {
-        let (mut seats, mut revoked) = (StoreNodes::default(), BTreeSet::new());
+    fn claiming_a_machine_id_does_not_take_over_its_node() {
+        let (mut nodes, mut revoked) = (StoreNodes::default(), BTreeSet::new());
         let entry = |number| StoreNodeEntry {
             admission: AdmissionId::new(number),
             peer_url: "https://m:2380".into(),
         };
         let machine = |name: &str| name.parse::<MachineId>().unwrap();
-        let mut take =
-            |name, number, role, revoked: &_| seats.assign_node(role, &machine(name), entry(number), revoked);
-        assert_eq!(take("a", 1, JoinRole::Auto, &revoked), Ok(Some(0)));
+        let mut assign =
+            |name, number, role, revoked: &_| nodes.assign_node(role, &machine(name), entry(number), revoked);
+        assert_eq!(assign("a", 1, JoinRole::Auto, &revoked), Ok(Some(0)));
         assert_eq!(
-            take("a", 2, JoinRole::Auto, &revoked),
+            assign("a", 2, JoinRole::Auto, &revoked),
             Ok(Some(0)),
             "the store is not full, and anybody gets one"
         );
-        assert_eq!(take("b", 3, JoinRole::Auto, &revoked), Ok(Some(1)));
-        assert_eq!(take("c", 4, JoinRole::Auto, &revoked), Ok(Some(2)));
-        assert_eq!(take("c", 5, JoinRole::Auto, &revoked), Err(StoreNodeExists));
-        assert_eq!(take("c", 5, JoinRole::Helper, &revoked), Ok(None));
-        assert_eq!(take("d", 6, JoinRole::Auto, &revoked), Ok(None), "c has not lost its node by that");
-        assert_eq!(take("c", 5, JoinRole::Store, &revoked), Ok(Some(2)));
+        assert_eq!(assign("b", 3, JoinRole::Auto, &revoked), Ok(Some(1)));
+        assert_eq!(assign("c", 4, JoinRole::Auto, &revoked), Ok(Some(2)));
+        assert_eq!(assign("c", 5, JoinRole::Auto, &revoked), Err(StoreNodeExists));
+        assert_eq!(assign("c", 5, JoinRole::Helper, &revoked), Ok(None));
+        assert_eq!(assign("d", 6, JoinRole::Auto, &revoked), Ok(None), "c has not lost its node by that");
+        assert_eq!(assign("c", 5, JoinRole::Store, &revoked), Ok(Some(2)));
         revoked.insert(AdmissionId::new(5));
-        assert_eq!(take("c", 7, JoinRole::Auto, &revoked), Ok(Some(2)), "its old node was taken out");
+        assert_eq!(assign("c", 7, JoinRole::Auto, &revoked), Ok(Some(2)), "its old node was taken out");
     }
 }

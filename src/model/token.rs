@@ -6,27 +6,27 @@ use super::RecordTime;
 use crate::ids::{AdmissionId, MachineId};
 
 /// Directory of join tokens, keyed by the SHA-256 of the secret.
-pub const TOKENS: &str = "/muster/tokens";
+pub const TOKENS_DIR: &str = "/muster/tokens";
 
 /// Highest use limit of a token. Each use adds about 200 bytes to the record.
 pub const MAX_TOKEN_USES: u32 = 1000;
 
-/// Time for which an expired token's record is kept, so that a late user gets a specific error.
+/// Time for which the record of an expired join token is kept. During this time, a join attempt gets an error that says
+/// that the token has expired.
 pub const TOKEN_RETENTION_SECONDS: u64 = 24 * 60 * 60;
 
 /// Store size up to which joining machines automatically become members. Three members tolerate one failure.
-pub const AUTO_STORE_MEMBERS: usize = 3;
+pub const DEFAULT_STORE_MEMBER_COUNT: usize = 3;
 
-/// The key of a token's record.
 pub fn key(hash: &str) -> String {
-    format!("{TOKENS}/{hash}")
+    format!("{TOKENS_DIR}/{hash}")
 }
 
 /// Role that a token gives to a joining machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum JoinRole {
-    /// `Store` while the store has fewer than three members, then `Helper`.
+    /// The machine becomes a store member only if the store has fewer than three members.
     Auto,
     /// A member of the store.
     Store,
@@ -38,7 +38,7 @@ impl JoinRole {
     /// Returns whether the machine becomes a member, given the current number of `members`.
     pub fn becomes_store_member(self, members: usize) -> bool {
         match self {
-            Self::Auto => members < AUTO_STORE_MEMBERS,
+            Self::Auto => members < DEFAULT_STORE_MEMBER_COUNT,
             Self::Store => true,
             Self::Helper => false,
         }
@@ -90,8 +90,9 @@ pub enum TokenRejection {
 }
 
 impl JoinToken {
-    /// Admits a machine with this token, records the use and returns the admission id. A retry with the same machine id
-    /// and key gets the same id, because the first response may have been lost.
+    /// Records that a machine joins with this token, and returns the id under which its certificates are issued. A
+    /// repeated request with the same machine id and public key gets the same id, because the first response may have
+    /// been lost.
     pub fn admit(&mut self, token_use: TokenUse, is_expired: bool) -> Result<AdmissionId, TokenRejection> {
         if self.revoked {
             return Err(TokenRejection::Revoked);
@@ -141,7 +142,7 @@ impl JoinToken {
 mod tests {
     use super::*;
 
-    fn moment() -> RecordTime {
+    fn test_time() -> RecordTime {
         serde_json::from_str("\"2026-12-17T12:00:00Z\"").unwrap()
     }
 
@@ -149,43 +150,53 @@ mod tests {
         JoinToken {
             part: JoinRole::Auto,
             machines,
-            since: moment(),
+            since: test_time(),
             until: None,
             revoked: false,
             used: vec![],
         }
     }
 
-    fn user(machine: &str, key: &str, admission: u64) -> TokenUse {
+    fn use_by(machine: &str, key: &str, admission: u64) -> TokenUse {
         let (machine, hostname) = (machine.parse().unwrap(), format!("host-{machine}"));
-        TokenUse { machine, hostname, key: key.into(), admission: AdmissionId::new(admission), at: moment() }
+        TokenUse {
+            machine,
+            hostname,
+            key: key.into(),
+            admission: AdmissionId::new(admission),
+            at: test_time(),
+        }
     }
 
     #[test]
-    fn a_token_for_one_machine_lets_that_one_in_again_and_no_other() {
+    fn single_use_token_readmits_only_the_same_machine() {
         let mut token = token(Some(1));
-        assert_eq!(token.admit(user("a", "k", 1), false), Ok(AdmissionId::new(1)));
-        assert_eq!(token.admit(user("a", "k", 2), false), Ok(AdmissionId::new(1)), "its answer was lost");
+        assert_eq!(token.admit(use_by("a", "k", 1), false), Ok(AdmissionId::new(1)));
+        assert_eq!(token.admit(use_by("a", "k", 2), false), Ok(AdmissionId::new(1)), "its answer was lost");
         let used = Err(TokenRejection::Used { by: vec!["host-a".into()] });
-        assert_eq!(token.admit(user("b", "k", 3), false), used);
-        assert_eq!(token.admit(user("a", "other", 4), false), used, "somebody else who has copied its disk");
+        assert_eq!(token.admit(use_by("b", "k", 3), false), used);
+        assert_eq!(
+            token.admit(use_by("a", "other", 4), false),
+            used,
+            "somebody else who has copied its disk"
+        );
         assert_eq!(token.remaining_uses(), Some(0));
     }
 
     #[test]
-    fn a_token_that_has_ended_or_was_revoked_lets_nobody_in() {
+    fn expired_or_revoked_token_is_rejected() {
         let mut token = token(None);
-        assert!(token.admit(user("a", "k", 1), false).is_ok());
-        assert_eq!(token.admit(user("a", "k", 1), true), Err(TokenRejection::Expired));
+        assert!(token.admit(use_by("a", "k", 1), false).is_ok());
+        assert_eq!(token.admit(use_by("a", "k", 1), true), Err(TokenRejection::Expired));
         token.revoked = true;
-        assert_eq!(token.admit(user("a", "k", 1), false), Err(TokenRejection::Revoked));
+        assert_eq!(token.admit(use_by("a", "k", 1), false), Err(TokenRejection::Revoked));
     }
 
     #[test]
-    fn a_token_for_any_number_of_machines_forgets_the_first_of_them() {
+    fn unlimited_token_drops_its_oldest_uses() {
         let mut token = token(None);
         for number in 0..=u64::from(MAX_TOKEN_USES) {
-            assert!(token.admit(user(&format!("m{number}"), "k", number), false).is_ok());
+            assert!(token.admit(use_by(&format!("m{number}"), "k", number), false).is_ok());
         }
         assert_eq!(token.used.len(), MAX_TOKEN_USES as usize);
         assert_eq!((token.used[0].machine.as_str(), token.remaining_uses()), ("m1", None));

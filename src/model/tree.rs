@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_expiry_of_a_directory_takes_everything_below_it() {
+    fn directory_removal_drops_its_descendants() {
         let mut copy = tree(&[("/d/a/1", 3), ("/d/a/2", 4), ("/d/ab/1", 5)]);
         assert!(copy.apply("/d", &gone("/d/a", 9)));
         assert_eq!(copy.files.keys().collect::<Vec<_>>(), ["/d/ab/1"]);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_removed_is_told_from_one_that_is_empty() {
+    fn removed_directory_differs_from_an_empty_one() {
         let mut copy = tree(&[("/d/a", 3)]);
         assert!(copy.apply("/d", &gone("/d/a", 4)));
         assert!(copy.exists && copy.files.is_empty());
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn older_news_changes_nothing() {
+    fn stale_changes_are_ignored() {
         let mut copy = tree(&[("/d/a", 8)]);
         assert!(!copy.apply("/d", &file("/d/a", "old", 7)));
         assert!(!copy.apply("/d", &gone("/d/a", 6)));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_again_is_no_difference_and_a_file_at_the_directory_itself_neither() {
+    fn identical_or_unrelated_writes_report_no_change() {
         let mut copy = tree(&[("/d/a", 3)]);
         assert!(!copy.apply("/d", &file("/d/a", "v", 4)));
         assert_eq!(copy.files["/d/a"].modified_index, 4);

@@ -25,7 +25,7 @@ fn change() -> impl Strategy<Value = GeneratedChange> {
     ]
 }
 
-fn news(change: &GeneratedChange, index: u64) -> KeyChange<'_> {
+fn key_change(change: &GeneratedChange, index: u64) -> KeyChange<'_> {
     let (key, what) = match change {
         GeneratedChange::File(key, value) => (*key, KeyState::File(value)),
         GeneratedChange::Directory(key) => (*key, KeyState::Directory),
@@ -59,11 +59,11 @@ fn replayed(changes: &[GeneratedChange]) -> (bool, BTreeMap<String, VersionedVal
 
 proptest! {
     #[test]
-    fn a_copy_that_hears_of_every_change_is_what_is_there(changes in vec(change(), 0..30)) {
+    fn tree_matches_a_replay_of_all_changes(changes in vec(change(), 0..30)) {
         let mut tree = DirectoryTree::default();
         for (at, change) in changes.iter().enumerate() {
             let before = tree.clone();
-            let differs = tree.apply(DIR, &news(change, at as u64 + 1));
+            let differs = tree.apply(DIR, &key_change(change, at as u64 + 1));
             let values = |tree: &DirectoryTree| {
                 let values = tree.files.iter().map(|(path, file)| (path.clone(), file.value.clone()));
                 (tree.exists, values.collect::<Vec<_>>())
@@ -74,18 +74,18 @@ proptest! {
     }
 
     #[test]
-    fn what_is_heard_of_twice_makes_no_difference_the_second_time(changes in vec(change(), 1..20)) {
+    fn applying_a_change_is_idempotent(changes in vec(change(), 1..20)) {
         let mut tree = DirectoryTree::default();
         for (at, change) in changes.iter().enumerate() {
-            tree.apply(DIR, &news(change, at as u64 + 1));
+            tree.apply(DIR, &key_change(change, at as u64 + 1));
             let once = tree.clone();
-            prop_assert!(!tree.apply(DIR, &news(change, at as u64 + 1)), "{:?}", change);
+            prop_assert!(!tree.apply(DIR, &key_change(change, at as u64 + 1)), "{:?}", change);
             prop_assert_eq!(&tree, &once);
         }
     }
 
     #[test]
-    fn a_file_that_is_newer_than_the_news_stays(value in "[a-z]{0,3}", index in 2u64..50, older in 0u64..50) {
+    fn stale_change_does_not_affect_a_newer_file(value in "[a-z]{0,3}", index in 2u64..50, older in 0u64..50) {
         let mut tree = DirectoryTree::default();
         tree.apply(DIR, &KeyChange { key: "/d/a", index, state: KeyState::File(&value) });
         let before = tree.clone();

@@ -3,15 +3,16 @@
 use super::{specifiers, unitfile};
 use crate::ids::UnitName;
 
-const MISSING: &str = ", which it triggers, is not on the same machine";
+const MISSING_TARGET_TEXT: &str = ", which it triggers, is not on the same machine";
 
 /// Returns whether units of this type start another unit.
 pub fn is_trigger(unit: &UnitName) -> bool {
     matches!(unit.suffix(), "timer" | "path" | "socket" | "automount")
 }
 
-/// Returns the unit that `unit` starts, or `None` if it is no trigger or its text names no valid unit.
-pub fn triggered_unit(unit: &UnitName, text: &str, host: &specifiers::HostValues) -> Option<UnitName> {
+/// Returns the unit that the timer, path, socket or automount `unit` activates. Returns `None` for other unit types, or
+/// if the unit file `text` names an invalid unit.
+pub fn triggered_unit(unit: &UnitName, text: &str, host: &specifiers::HostSpecifiers) -> Option<UnitName> {
     let entries = unitfile::parse(text).ok()?;
     let values = |section: &'static str, key: &'static str| {
         entries.iter().filter(move |it| &*it.section == section && it.key == key && !it.value.is_empty())
@@ -20,7 +21,7 @@ pub fn triggered_unit(unit: &UnitName, text: &str, host: &specifiers::HostValues
     let named = match unit.suffix() {
         "timer" => values("Timer", "Unit").next(),
         "path" => values("Path", "Unit").next(),
-        "socket" => match super::socket::accept_template(unit, text).ok()? {
+        "socket" => match super::socket::per_connection_template(unit, text).ok()? {
             Some(template) => return Some(template),
             None => values("Socket", "Service").next_back(),
         },
@@ -35,7 +36,7 @@ pub fn triggered_unit(unit: &UnitName, text: &str, host: &specifiers::HostValues
 
 /// Returns drop-in lines that add `OnActiveSec=` to a timer that has only `OnUnitActiveSec=` or `OnUnitInactiveSec=`.
 /// Without them, the timer would never elapse on a machine where its service has not run since boot.
-pub fn first_tick_directives(text: &str) -> String {
+pub fn initial_timer_directives(text: &str) -> String {
     const RELATIVE: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
     const INDEPENDENT: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
     let entries = unitfile::parse(text).unwrap_or_default();
@@ -54,13 +55,16 @@ pub fn first_tick_directives(text: &str) -> String {
 
 /// Returns the error message that an agent reports if `unit`, such as a timer, triggers a unit that is not on the same
 /// machine.
-pub fn missing_target_problem(unit: &UnitName, target: &UnitName) -> String {
-    format!("{target}{MISSING}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}")
+pub fn missing_target_message(unit: &UnitName, target: &UnitName) -> String {
+    format!(
+        "{target}{MISSING_TARGET_TEXT}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}"
+    )
 }
 
-/// Returns the target that a [`missing_target_problem`] names, or `None` for any other problem.
-pub fn missing_target(problem: &str) -> Option<UnitName> {
-    problem.split_once(MISSING)?.0.parse().ok()
+/// Extracts the missing unit's name from an error message that [`missing_target_message`] built. Returns `None` for any
+/// other message.
+pub fn parse_missing_target(problem: &str) -> Option<UnitName> {
+    problem.split_once(MISSING_TARGET_TEXT)?.0.parse().ok()
 }
 
 #[cfg(test)]
@@ -74,7 +78,7 @@ mod tests {
             ("OnBootSec=1\nOnCalendar=\nOnUnitInactiveSec=2", "[Timer]\nOnActiveSec=2\n"),
             ("OnBootSec=1\nOnUnitActiveSec=2", ""),
         ] {
-            assert_eq!(first_tick_directives(&format!("[Timer]\n{lines}")), expected);
+            assert_eq!(initial_timer_directives(&format!("[Timer]\n{lines}")), expected);
         }
     }
 
@@ -92,8 +96,8 @@ mod tests {
             let unit = unit.parse().unwrap();
             let found = triggered_unit(&unit, text, &Default::default());
             assert_eq!(found.as_ref().map(UnitName::as_str), expected, "{text}");
-            let problem = found.as_ref().map(|target| missing_target_problem(&unit, target));
-            assert_eq!(missing_target(&problem.unwrap_or_default()), found);
+            let problem = found.as_ref().map(|target| missing_target_message(&unit, target));
+            assert_eq!(parse_missing_target(&problem.unwrap_or_default()), found);
         }
     }
 }

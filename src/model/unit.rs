@@ -48,7 +48,7 @@ impl FromStr for DesiredUnitState {
     }
 }
 
-/// systemd job that a user's request runs for a launched unit.
+/// The kind of systemd job that a user has requested for a unit that should be running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UnitJobType {
@@ -85,15 +85,16 @@ pub struct UnitRecord {
     pub hash: String,
     pub options: UnitOptions,
     pub desired: DesiredUnitState,
-    /// Counter that every user request increments, even a repeated one. Agents act once per generation. The counter
-    /// starts at the store index, so it exceeds the generations of earlier units with the same name.
+    /// Counter that each user request increments, even if the request changes nothing else. Agents act once for each
+    /// value. The counter starts at the current store index, so it is higher than that of any deleted unit with the same
+    /// name.
     pub generation: u64,
     #[serde(default)]
     pub partition: PartitionPolicy,
     /// Maximum stop time in seconds. Other machines wait this long if `partition` is `stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_within: Option<u64>,
-    /// Job to run for this generation.
+    /// The systemd job that the latest user request asks for: start, restart or reload.
     #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
     pub verb: UnitJobType,
     /// Service template that an `Accept=yes` socket needs on its machine.
@@ -104,9 +105,9 @@ pub struct UnitRecord {
     pub scale: Option<u32>,
 }
 
-/// `/muster/schedule/NAME`: the engine's placement of a unit.
+/// The scheduler's choice of machine for a unit. It is stored at `/muster/schedule/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScheduleRecord {
+pub struct PlacementRecord {
     /// Machine on which the unit is placed; `None` while the unit is unplaced.
     pub machine: Option<MachineId>,
     /// Fencing token, passed to the unit as `MUSTER_GENERATION`: the store index at the time of placement. Later
@@ -119,8 +120,8 @@ pub struct ScheduleRecord {
     /// Generation of the unit record that this placement is based on.
     #[serde(default)]
     pub request: u64,
-    /// Generation of the unit record in which a `oneshot` service succeeded. No machine runs it again for that
-    /// generation.
+    /// Set when a `oneshot` service has succeeded, to the generation of the unit record at that time. No machine runs
+    /// the service again until a new request raises the generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
@@ -130,15 +131,16 @@ pub struct ScheduleRecord {
 /// Sentinel stop time for a unit that may keep running indefinitely on a partitioned machine.
 pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
 
-/// `/muster/assignments/ID/NAME`: the state that the engine wants for a unit on one machine. Agents leave units without
-/// an assignment unchanged.
+/// The state that the scheduler wants for a unit on one machine. It is stored at `/muster/assignments/ID/NAME`. Agents
+/// leave a unit unchanged if it has no such record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentRecord {
     /// SHA-1 of the unit file.
     pub hash: String,
     /// Desired state of the unit on this machine. `inactive` removes the unit from the machine.
     pub desired: DesiredUnitState,
-    /// Generation of the placement, or of the unit record for a global unit.
+    /// Generation number of the unit's placement. A global unit has no placement, so it uses the generation of its unit
+    /// record.
     pub generation: u64,
     /// Generation of the unit record that this assignment is based on.
     pub request: u64,
@@ -148,16 +150,16 @@ pub struct AssignmentRecord {
     /// the machine holds its lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_within: Option<u64>,
-    /// Maximum stop time in seconds under the previous assignment, or [`UNBOUNDED_STOP_SECONDS`]. Applies until the
-    /// machine reports that it has applied this assignment.
+    /// Maximum time in seconds that the previous version of the unit takes to stop, or [`UNBOUNDED_STOP_SECONDS`]. That
+    /// version may still be running until the machine reports that it has applied this assignment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier: Option<u64>,
     /// Machine to which the unit is moving. The current machine keeps running the unit until it has started on the new
     /// machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<MachineId>,
-    /// Whether another unit, such as a timer or socket, may start this `OnPartition=stop` unit. If so, the start check
-    /// passes although the desired state is only `loaded`.
+    /// Whether another unit, such as a timer or socket, may start this `OnPartition=stop` unit. Without this flag, the
+    /// unit may start only if its desired state is `launched`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub triggered: bool,
 }
@@ -165,22 +167,22 @@ pub struct AssignmentRecord {
 const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;
 
 impl AssignmentRecord {
-    /// Returns the maximum time from the end of the machine's lease guard until the unit has stopped, or `None` if it is
-    /// unbounded.
-    pub fn stop_bound_seconds(&self) -> Option<u64> {
+    /// Returns the maximum number of seconds that the unit keeps running after the service that holds its machine's
+    /// lease has exited. Returns `None` if there is no bound.
+    pub fn max_stop_seconds(&self) -> Option<u64> {
         let bound = self.stop_within?.max(self.earlier.unwrap_or_default());
         // Cap absurd values so that time arithmetic cannot overflow.
         (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
     }
 
-    /// Returns this assignment with `earlier` set from `previous`, the assignment that it replaces. The previous stop
-    /// time still matters until the machine has applied the new assignment.
-    pub fn replacing(self, previous: &Self) -> Self {
+    /// Prepares this assignment to replace `previous`, by copying the previous stop time into `earlier`. The old version
+    /// of the unit may keep running until the machine has applied the new assignment.
+    pub fn with_previous_stop_time(self, previous: &Self) -> Self {
         let is_same = (&self.hash, self.stop_within) == (&previous.hash, previous.stop_within);
         let earlier = match self.stop_within {
             None => None,
             Some(_) if is_same => previous.earlier,
-            Some(_) => Some(previous.stop_bound_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
+            Some(_) => Some(previous.max_stop_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
         };
         Self { earlier, ..self }
     }
@@ -208,7 +210,8 @@ pub struct UnitState {
     pub hash: String,
     /// Placement generation that the machine has applied.
     pub generation: u64,
-    /// Generation of the unit record whose job has completed on the machine.
+    /// Identifies the last user request that the machine has finished processing, by the generation number of the unit
+    /// record.
     #[serde(default)]
     pub request: u64,
     /// Time of the last state change (RFC 3339); empty if there was none.
@@ -241,8 +244,8 @@ pub struct UnitState {
 }
 
 impl UnitState {
-    /// Returns whether the machine refuses the unit because of its name, regardless of the file's content. The other
-    /// fields then say nothing about a local unit of that name.
+    /// Returns whether the machine refused the unit because its name is reserved or belongs to a local unit. In that
+    /// case the other fields are placeholders and do not describe the local unit.
     pub fn is_name_refused(&self) -> bool {
         self.refused && self.hash.is_empty()
     }
@@ -253,14 +256,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_written_by_hand_may_leave_out_the_policy() {
+    fn record_without_a_policy_defaults_to_keep() {
         let text = r#"{"hash":"ab","options":{},"desired":"launched","generation":1}"#;
         let record: UnitRecord = serde_json::from_str(text).unwrap();
         assert_eq!((record.desired, record.partition), (DesiredUnitState::Launched, PartitionPolicy::Keep));
     }
 
     #[test]
-    fn a_record_without_options_or_with_another_desire_is_refused() {
+    fn record_without_options_or_valid_desired_state_is_rejected() {
         for bad in [
             r#"{"hash":"ab","desired":"launched","generation":1}"#,
             r#"{"hash":"ab","options":{},"desired":"started","generation":1}"#,
@@ -270,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn desired_states_are_ordered_and_have_words() {
+    fn desired_states_are_ordered_and_parsed() {
         assert!(
             DesiredUnitState::Inactive < DesiredUnitState::Loaded
                 && DesiredUnitState::Loaded < DesiredUnitState::Launched
@@ -280,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn states_leave_out_what_is_not() {
+    fn state_json_omits_unset_fields() {
         let state = UnitState {
             load: "loaded".into(),
             active: "inactive".into(),

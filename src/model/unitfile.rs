@@ -174,7 +174,8 @@ pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
             continue;
         }
         let Some((key, value)) = logical.split_once('=') else {
-            // systemd skips the rest of a broken continuation with a warning, and stored units may contain one.
+            // After a broken continuation, systemd only warns about a line without `=`. Skip the line too, because
+            // stored units may contain one.
             if follows_backslash && !is_cluster_section {
                 continue;
             }
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_and_comments_make_no_other_unit() {
+    fn equivalence_ignores_whitespace_and_comments() {
         let one = "[Unit]\nDescription=a b\n[Service]\nExecStart=/bin/a\n";
         assert!(is_equivalent(one, "# c\n[Unit]\nDescription = a b\n\n[Service]\nExecStart=/bin/a"));
         assert!(!is_equivalent(one, &one.replace("/bin/a", "/bin/b")));
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named_and_a_byte_order_mark_is_none_of_it() {
+    fn bom_is_skipped_and_nul_or_overlong_lines_are_rejected() {
         assert_eq!(parse("\u{feff}[S]\r\nA=b\r\n").unwrap(), [entry("S", "A", "b", 2)]);
         assert_eq!(parse("[S]\nA=b\0c").unwrap_err(), UnitFileError::Binary { line: 2, byte: 0 });
         let long = format!("[S]\nA={}", "x".repeat(MAX_LINE_BYTES));

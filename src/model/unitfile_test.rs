@@ -15,7 +15,7 @@ struct FormattedEntry {
     before: Vec<&'static str>,
 }
 
-fn written() -> impl Strategy<Value = FormattedEntry> {
+fn formatted_entry() -> impl Strategy<Value = FormattedEntry> {
     let section = prop::sample::select(vec!["Unit", "Service", "X-Fleet", "X-Muster", "Install"]);
     let key = prop::sample::select(vec!["Description", "ExecStart", "Conflicts", "A"]);
     let piece = prop::sample::select(vec!["", "x", "a b", "a=b", "[c]", "\"q\"", "%i", "é"]);
@@ -50,7 +50,7 @@ fn without_blanks(entries: &[UnitFileEntry]) -> Vec<(String, String, Vec<String>
 
 proptest! {
     #[test]
-    fn what_was_written_is_read(all in vec(written(), 0..12)) {
+    fn generated_files_parse_to_their_entries(all in vec(formatted_entry(), 0..12)) {
         let (text, entries) = text(&all);
         let read = parse(&text);
         prop_assert!(read.is_ok(), "{}\n{:?}", text, read);
@@ -58,7 +58,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_the_reader_panic_and_every_error_names_one_of_its_lines(text in "[\\[\\]A-C=#;\\\\ \n]{0,60}") {
+    fn arbitrary_text_gives_valid_line_numbers(text in "[\\[\\]A-C=#;\\\\ \n]{0,60}") {
         let count = text.lines().count();
         match parse(&text) {
             Ok(entries) => {
@@ -74,14 +74,14 @@ proptest! {
     }
 
     #[test]
-    fn the_hash_tells_texts_apart(one in "[ab\n]{0,5}", other in "[ab\n]{0,5}") {
+    fn different_texts_have_different_hashes(one in "[ab\n]{0,5}", other in "[ab\n]{0,5}") {
         prop_assert_eq!(hash(&one) == hash(&other), one == other);
         prop_assert!(hash(&one).len() == 40 && hash(&one).bytes().all(|byte| byte.is_ascii_hexdigit()));
     }
 }
 
 #[test]
-fn the_entries_of_a_section_take_its_name_once_however_long_it_is() {
+fn entries_share_their_section_name() {
     let text = format!("[{}]\n{}", "x".repeat((1 << 20) - 2), "a=\n".repeat(100_000));
     let entries = parse(&text).unwrap();
     assert_eq!(entries.len(), 100_000);

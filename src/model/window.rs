@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::calendar::CalendarSpec;
 
-/// Maximum number of blackout days and window openings that [`next_allowed`] examines before it gives up.
+/// Maximum number of blackout days and window openings that [`next_allowed_time`] examines before it gives up.
 const MAX_SEARCH_STEPS: usize = 2000;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,8 @@ impl TimeWindow {
     }
 }
 
-/// Returns the closing time if a window is open at `now`. An empty list is always open and gives `Ok(None)`.
+/// Checks that one of `windows` is open at `now`, and returns its closing time. An empty list imposes no restriction and
+/// gives `Ok(None)`.
 ///
 /// # Errors
 /// All windows are closed. The error holds the next opening time, if there is one.
@@ -46,7 +47,11 @@ pub fn check_windows(windows: &[TimeWindow], now: Timestamp) -> Result<Option<Ti
 }
 
 /// Returns the first time from `now` on that is in a window and not on a blackout date.
-pub fn next_allowed(windows: &[TimeWindow], blackouts: &[CalendarSpec], now: Timestamp) -> Option<Timestamp> {
+pub fn next_allowed_time(
+    windows: &[TimeWindow],
+    blackouts: &[CalendarSpec],
+    now: Timestamp,
+) -> Option<Timestamp> {
     let mut time = now;
     for _ in 0..MAX_SEARCH_STEPS {
         if let Some(end) = blackouts.iter().find_map(|dates| dates.end_of_matching_day(time)) {
@@ -73,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_open_from_its_start_for_its_length_also_over_midnight() {
+    fn window_can_span_midnight() {
         let night = [window("Mon..Fri 22:00", 4)];
         assert_eq!(check_windows(&night, at("2026-12-21T21:59:59Z")), Err(Some(at("2026-12-21T22:00:00Z"))));
         assert_eq!(check_windows(&night, at("2026-12-21T22:00:00Z")), Ok(Some(at("2026-12-22T02:00:00Z"))));
@@ -82,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn several_windows_count_together_and_none_allows_all() {
+    fn windows_combine_and_an_empty_list_is_always_open() {
         assert_eq!(check_windows(&[], at("2026-12-21T21:59:59Z")), Ok(None));
         let two = [window("1:00", 2), window("2:00", 2)];
         assert_eq!(check_windows(&two, at("2026-12-21T02:30:00Z")), Ok(Some(at("2026-12-21T04:00:00Z"))));
@@ -108,8 +113,8 @@ mod tests {
             (vec![window("22:00", 4)], "2026-12-23T23:30:00Z", "2026-12-26T23:00:00Z"),
             (vec![window("Fri 3:00", 1)], "2026-12-20T00:00:00Z", "2027-01-01T03:00:00Z"),
         ] {
-            assert_eq!(next_allowed(&windows, &holidays, at(now)), Some(at(next)), "{now}");
+            assert_eq!(next_allowed_time(&windows, &holidays, at(now)), Some(at(next)), "{now}");
         }
-        assert_eq!(next_allowed(&[], &["*-*-*".parse().unwrap()], at("2026-12-20T00:00:00Z")), None);
+        assert_eq!(next_allowed_time(&[], &["*-*-*".parse().unwrap()], at("2026-12-20T00:00:00Z")), None);
     }
 }

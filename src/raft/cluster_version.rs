@@ -9,10 +9,10 @@ use crate::format::{MIN_VERSION, Version, max_supported_version};
 
 /// The cluster version known to this member. Clones share it.
 #[derive(Clone, Debug)]
-pub struct ClusterVersion(Arc<Inner>);
+pub struct ClusterVersion(Arc<ClusterVersionState>);
 
 #[derive(Debug)]
-struct Inner {
+struct ClusterVersionState {
     current: AtomicU16,
     /// Cluster version reported by a peer. It is set only if this build is too old for that version.
     needed: watch::Sender<Option<Version>>,
@@ -21,7 +21,7 @@ struct Inner {
 impl ClusterVersion {
     pub fn new(current: Version) -> Self {
         let (current, needed) = (AtomicU16::new(current.number()), watch::Sender::new(None));
-        Self(Arc::new(Inner { current, needed }))
+        Self(Arc::new(ClusterVersionState { current, needed }))
     }
 
     /// Creates the tracker for a node that has not joined a cluster yet. It starts at the oldest supported version.
@@ -39,7 +39,7 @@ impl ClusterVersion {
     }
 
     /// Records a cluster version reported by a peer, if this build is too old for it.
-    pub fn record_required(&self, needed: Version) {
+    pub fn record_required_version(&self, needed: Version) {
         if needed > max_supported_version() {
             self.0.needed.send_replace(Some(needed));
         }

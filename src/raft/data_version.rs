@@ -17,7 +17,7 @@ const FILE_KIND: &str = "data folder";
 const FORMAT_VERSION: u16 = 1;
 
 /// Recovery advice appended to errors about a corrupt data directory.
-pub const DAMAGE_ADVICE: &str =
+pub const CORRUPTION_RECOVERY_HINT: &str =
     "remove this member from the cluster, empty its data directory and add it again, or restore a backup";
 
 /// File and directory names that show that a node has already used a data directory.
@@ -34,7 +34,7 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
             let path = data_dir.join(FILE_NAME);
             let message = format!(
                 "{}: damaged: the file is missing, but the directory contains data. If a version before 0.1 wrote the \
-                 data, take a backup with that version and restore it with this one; otherwise {DAMAGE_ADVICE}",
+                 data, take a backup with that version and restore it with this one; otherwise {CORRUPTION_RECOVERY_HINT}",
                 path.display()
             );
             Err(io::Error::new(io::ErrorKind::InvalidData, message))
@@ -50,7 +50,7 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
 ///
 /// # Errors
 /// This process does not support `version`, or the disk fails.
-pub fn raise(data_dir: &Path, version: Version) -> io::Result<()> {
+pub fn raise_recorded_version(data_dir: &Path, version: Version) -> io::Result<()> {
     FileFormatError::check_version(version)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     if version > MIN_VERSION && read(data_dir)?.is_none_or(|recorded| recorded < version) {
@@ -107,7 +107,7 @@ fn write(data_dir: &Path, version: Version) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn said(directory: &Path) -> String {
+    fn open_error(directory: &Path) -> String {
         open(directory).unwrap_err().to_string()
     }
 
@@ -117,32 +117,32 @@ mod tests {
     }
 
     #[test]
-    fn a_new_folder_gets_the_file_and_an_old_one_without_it_is_refused() {
+    fn version_file_is_created_only_in_a_new_directory() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
         assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
         std::fs::create_dir(directory.path().join("log")).unwrap();
         assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
         std::fs::remove_file(directory.path().join(FILE_NAME)).unwrap();
-        assert!(said(directory.path()).contains("before 0.1"), "{}", said(directory.path()));
+        assert!(open_error(directory.path()).contains("before 0.1"), "{}", open_error(directory.path()));
         assert!(!directory.path().join(FILE_NAME).exists());
     }
 
     #[test]
-    fn folders_of_other_versions_are_refused_by_name() {
+    fn unsupported_data_version_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         write_line(directory, "muster data folder 1 9.9\n");
-        assert!(said(directory).contains("needs Muster 9.9 or later"), "{}", said(directory));
+        assert!(open_error(directory).contains("needs Muster 9.9 or later"), "{}", open_error(directory));
         write_line(directory, "muster data folder 1 0.0\n");
-        assert!(said(directory).contains("one version at a time"), "{}", said(directory));
+        assert!(open_error(directory).contains("one version at a time"), "{}", open_error(directory));
         std::fs::write(directory.join(FILE_NAME), "muster data folder 2 whatever\n").unwrap();
-        assert!(said(directory).contains("a later version"), "{}", said(directory));
-        assert!(raise(directory, Version::new(9, 9)).is_err());
+        assert!(open_error(directory).contains("a later version"), "{}", open_error(directory));
+        assert!(raise_recorded_version(directory, Version::new(9, 9)).is_err());
     }
 
     #[test]
-    fn any_flipped_bit_and_any_missing_tail_is_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         let directory = tempfile::tempdir().unwrap();
         let (directory, path) = (directory.path(), directory.path().join(FILE_NAME));
         open(directory).unwrap();
@@ -152,10 +152,10 @@ mod tests {
                 let mut bytes = checksum_matches.clone();
                 bytes[at] ^= 1 << bit;
                 std::fs::write(&path, &bytes).unwrap();
-                assert!(said(directory).contains("/version: "), "byte {at}, bit {bit}");
+                assert!(open_error(directory).contains("/version: "), "byte {at}, bit {bit}");
             }
             std::fs::write(&path, &checksum_matches[..at]).unwrap();
-            assert!(said(directory).contains("/version: "), "cut at {at}");
+            assert!(open_error(directory).contains("/version: "), "cut at {at}");
         }
     }
 }

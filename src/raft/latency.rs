@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Number of recent messages that a rate covers (etcd `etcdserver/api/v2stats/queue.go`).
-const RATE_MESSAGES: usize = 200;
+const RATE_WINDOW_MESSAGES: usize = 200;
 
 /// Idle time after which no rate is reported.
 const RATE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ pub struct MessageRates {
 
 impl MessageRates {
     pub fn record(&mut self, now: Instant, bytes: usize) {
-        if self.latest.len() == RATE_MESSAGES
+        if self.latest.len() == RATE_WINDOW_MESSAGES
             && let Some((_, old)) = self.latest.pop_front()
         {
             self.bytes -= old;
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_are_summed_up() {
+    fn latency_statistics_are_computed() {
         let mut latency = FollowerLatency::default();
         for millis in [1, 3, 2] {
             latency.record(Some(Duration::from_millis(millis)));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_of_the_latest_messages_and_ends_with_them() {
+    fn rate_covers_only_recent_messages() {
         let start = Instant::now();
         let mut rates = MessageRates::default();
         assert_eq!(rates.per_second(start), None);

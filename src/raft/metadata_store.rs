@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock::wall_nanos;
 use crate::format;
 
-/// First byte of each stored value. The fields follow, encoded for the oldest supported version (see [`crate::format`]).
+/// Format version, stored as the first byte of each value. The rest of the value is encoded so that the oldest supported
+/// Muster version can read it (see [`crate::format`]).
 const FORMAT_VERSION: u8 = 1;
 
 const START_EPOCH_KEY: &str = "run";
@@ -62,7 +63,8 @@ impl MetadataStore {
     /// the wall time in nanoseconds, so epochs keep increasing if the data directory is replaced.
     pub fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
         let earlier = self.last_start_epoch()?.max(applied);
-        // If the wall clock is behind, the jitter still gives two copies of a data directory different epochs.
+        // Add a random amount, so that two copies of one data directory get different epochs even if the wall clock is
+        // behind.
         let next = earlier + 1 + crate::raft::random_id()? % START_EPOCH_JITTER;
         let start_epoch = u64::try_from(wall_nanos()).unwrap_or_default().max(next);
         self.write(START_EPOCH_KEY, &start_epoch)?;

@@ -155,10 +155,9 @@ impl RaftLayerMetrics {
     }
 }
 
-/// Registers the per-peer round-trip histogram and failure counter.
 fn register_peer_metrics(r: &Registry) -> prometheus::Result<(HistogramVec, IntCounterVec)> {
     let to = &["To"];
-    let round_trip = duration_options(
+    let round_trip = duration_histogram_options(
         "etcd_network_peer_round_trip_time_seconds",
         "Round-trip time of AppendEntries requests.",
         14,
@@ -180,18 +179,20 @@ pub fn register_metric<T: Collector + Clone + 'static>(
     Ok(metric)
 }
 
-/// Creates and registers a counter.
 pub fn new_counter(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntCounter> {
     register_metric(registry, IntCounter::new(name, help)?)
 }
 
-/// Creates and registers a gauge.
 pub fn new_gauge(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntGauge> {
     register_metric(registry, IntGauge::new(name, help)?)
 }
 
 /// Returns histogram options with `bucket_count` buckets that double from 1 ms, as in etcd.
-pub fn duration_options(name: &str, help: &str, bucket_count: usize) -> prometheus::Result<HistogramOpts> {
+pub fn duration_histogram_options(
+    name: &str,
+    help: &str,
+    bucket_count: usize,
+) -> prometheus::Result<HistogramOpts> {
     Ok(HistogramOpts::new(name, help).buckets(exponential_buckets(0.001, 2.0, bucket_count)?))
 }
 
@@ -201,7 +202,7 @@ fn time_histogram(
     help: &str,
     bucket_count: usize,
 ) -> prometheus::Result<Histogram> {
-    register_metric(registry, Histogram::with_opts(duration_options(name, help, bucket_count)?)?)
+    register_metric(registry, Histogram::with_opts(duration_histogram_options(name, help, bucket_count)?)?)
 }
 
 fn size_histogram(

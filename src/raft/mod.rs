@@ -41,7 +41,7 @@ mod tasks;
 mod types;
 
 pub use latency::FollowerLatency;
-pub use leader::timeouts::Timeouts;
+pub use leader::timeouts::RaftTimeouts;
 pub use membership::bootstrap::{
     BOOTSTRAP_GRACE_PERIOD, BootstrapConfig, RaftBootstrapError, join_or_bootstrap,
 };

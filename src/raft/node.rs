@@ -12,7 +12,7 @@ use tokio_util::bytes::Bytes;
 
 use super::leader::read_index::UnconfirmedRead;
 use super::leader::ticker::HousekeepingTimer;
-use super::leader::timeouts::Timeouts;
+use super::leader::timeouts::RaftTimeouts;
 use super::log::compaction;
 use super::log::store::LogStore;
 use super::membership::join_record::JoinRecord;
@@ -23,7 +23,7 @@ use super::peer::connection_limits::PeerConnections;
 use super::peer::identity::{PeerIdentity, RejectionReason};
 use super::peer::network::{PeerNetwork, TrafficClass};
 use super::peer::registry::PeerRegistry;
-use super::peer::round_trips::DISTANT_ROUND_TRIP;
+use super::peer::round_trips::MIN_RTT_FOR_PIPELINING;
 use super::peer::wire::{PeerRequest, PeerResponse};
 use super::revocation::CertificateRevocations;
 use super::settings::RaftSettings;
@@ -33,7 +33,7 @@ use super::statistics::RaftStatistics;
 use super::storage::{IDENTITY_KEY, Storage};
 use super::tasks::NodeTasks;
 use super::types::{BatchId, Peer, Proposal, RaftVote};
-use crate::clock::{Stamp, wall_nanos};
+use crate::clock::{LogTimestamp, wall_nanos};
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -129,7 +129,8 @@ impl RaftNode {
         let compacting =
             compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.clone(), timer.clone());
         tasks.spawn(&signal, "log compaction", compacting);
-        let watcher = revocations.clone().track(state.clone(), peers.dialer().clone(), timer.clone());
+        let watcher =
+            revocations.clone().sync_with_keyspace(state.clone(), peers.dialer().clone(), timer.clone());
         tasks.spawn(&signal, "revocation tracking", watcher);
         Ok(Arc::new(Self {
             identity,
@@ -172,14 +173,14 @@ impl RaftNode {
     }
 
     /// Returns the Raft timeouts, adjusted to the current round-trip time to the farthest voter.
-    pub fn timeouts(&self) -> Timeouts {
-        Timeouts { election: self.election_timeout, round_trip: self.peers.round_trips().to_farthest_voter() }
+    pub fn timeouts(&self) -> RaftTimeouts {
+        RaftTimeouts { election: self.election_timeout, round_trip: self.peers.round_trips().max_voter_rtt() }
     }
 
     /// Whether to pipeline requests because the round trip to some voter is long. Returns `false` while there is no
     /// leader, because more requests in flight would only cause more retries.
     pub fn should_pipeline(&self) -> bool {
-        self.timeouts().round_trip >= DISTANT_ROUND_TRIP && self.acting_leader().is_some()
+        self.timeouts().round_trip >= MIN_RTT_FOR_PIPELINING && self.healthy_leader().is_some()
     }
 
     pub(super) fn vote(&self) -> RaftVote {
@@ -224,9 +225,10 @@ impl RaftNode {
         &self.revocations
     }
 
-    /// Advances the leader's cluster clock and returns it, in nanoseconds. The clock pauses without a quorum, because
-    /// clients cannot refresh their keys. Call this at least every [`crate::clock::MAX_CLOCK_STEP`] while leading, or
-    /// time is lost.
+    /// Advances the cluster clock, which measures TTLs, and returns its value in nanoseconds. The clock pauses while the
+    /// leader has no quorum, because clients cannot refresh their keys then.
+    ///
+    /// The leader must call this at least once per [`crate::clock::MAX_CLOCK_STEP`], or the clock runs slow.
     pub fn advance_clock(&self) -> i64 {
         let has_quorum = self.quorum_ack_age() < self.timeouts().clock_pause_timeout();
         let (mut clock, now) = (self.state.clock(), Instant::now());
@@ -316,7 +318,7 @@ impl RaftNode {
                 Some(leader) if leader == self.identity.member => {
                     let answer = tokio::time::timeout(remaining, self.respond_as_leader(request())).await;
                     return answer
-                        .map(|answer| response_outcome(sent_before, answer))
+                        .map(|answer| adjust_response_after_retry(sent_before, answer))
                         .map_err(|_| NodeError::TimedOut);
                 }
                 Some(leader) => {
@@ -331,7 +333,7 @@ impl RaftNode {
                         let connected = tokio::time::timeout(remaining, channel.get_or_connect()).await;
                         let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
                         if let Err(error) = connected {
-                            return unreachable_outcome(was_sent, error);
+                            return leader_unreachable_result(was_sent, error);
                         }
                         was_sent = true;
                         let answer = channel.call(&request, remaining).await;
@@ -341,7 +343,7 @@ impl RaftNode {
                             return Err(NodeError::Stopped("it was removed from its cluster".into()));
                         }
                         let failed = |error: io::Error| PeerResponse::Failed(error.to_string());
-                        Ok(response_outcome(sent_before, answer.unwrap_or_else(failed)))
+                        Ok(adjust_response_after_retry(sent_before, answer.unwrap_or_else(failed)))
                     };
                     tokio::select! {
                         answer = answer => return answer,
@@ -392,9 +394,10 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Stamps and proposes a batch, and responds once it is applied locally.
+    /// Adds the leader's timestamp to a batch of commands and proposes it. Returns once this node has applied the batch.
     pub(super) async fn propose_as_leader(&self, batch_id: BatchId, commands: Bytes) -> PeerResponse {
-        // Without a quorum the entry could be neither committed nor withdrawn.
+        // Refuse the proposal if the quorum is lost. An appended entry could not be committed now, but might still take
+        // effect later.
         if self.has_lost_quorum() {
             return PeerResponse::NoQuorum;
         }
@@ -403,7 +406,7 @@ impl RaftNode {
         }
         // The request may have reached a follower, which must not advance the cluster clock.
         let clock = if self.is_leader() { self.advance_clock() } else { self.read_clock() };
-        let at = Stamp { clock, wall: wall_nanos() };
+        let at = LogTimestamp { clock, wall: wall_nanos() };
         match self.raft.client_write(Proposal { at, ticket: batch_id, commands }).await {
             Ok(_) => PeerResponse::Proposed,
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
@@ -416,8 +419,9 @@ impl RaftNode {
     /// Returns the read index once a quorum has confirmed this node's leadership.
     pub(super) async fn read_index_as_leader(&self) -> PeerResponse {
         let read = match self.raft.with_raft_state(UnconfirmedRead::from_state).await {
-            // Serve no reads in a term in which a leadership transfer began. Only an election ends a failed transfer in
-            // openraft, and the heartbeats that confirm reads would prevent that election.
+            // Refuse reads for the rest of the term once a leadership transfer has begun. If the transfer fails,
+            // openraft recovers only through a new election. The heartbeats sent for reads would keep followers from
+            // starting that election.
             Ok(Some(read)) if read.term() > self.transfer_term.load(Ordering::Acquire) => read,
             Ok(_) => return PeerResponse::NotLeader(self.leader()),
             Err(error) => return PeerResponse::Failed(error.to_string()),
@@ -465,9 +469,9 @@ impl RaftNode {
     }
 }
 
-/// Replaces a `NoQuorum` response with `Failed`, which means that the outcome is unknown, if `sent_before` is set. In
-/// that case a previous leader received the request and may have proposed it.
-fn response_outcome(sent_before: bool, answer: PeerResponse) -> PeerResponse {
+/// Adjusts the leader's response to a retried request. `sent_before` means that a previous leader received the request
+/// and may have proposed it. `NoQuorum` ("not applied") is then replaced with `Failed` ("outcome unknown").
+fn adjust_response_after_retry(sent_before: bool, answer: PeerResponse) -> PeerResponse {
     match answer {
         PeerResponse::NoQuorum if sent_before => {
             PeerResponse::Failed("the leader has lost its quorum".into())
@@ -476,9 +480,9 @@ fn response_outcome(sent_before: bool, answer: PeerResponse) -> PeerResponse {
     }
 }
 
-/// Builds the result for an unreachable leader. If `was_sent` is set, a previous leader received the request, so the
-/// result is `Failed`, which means that the outcome is unknown.
-fn unreachable_outcome(was_sent: bool, error: io::Error) -> Result<PeerResponse, NodeError> {
+/// Returns the result of a request that could not reach the current leader. If a previous leader received the request
+/// (`was_sent`), the result is `Failed`, which means that the outcome is unknown.
+fn leader_unreachable_result(was_sent: bool, error: io::Error) -> Result<PeerResponse, NodeError> {
     if was_sent {
         return Ok(PeerResponse::Failed(format!("the leader cannot be reached: {error}")));
     }
@@ -491,14 +495,14 @@ mod tests {
     use crate::format::MIN_VERSION;
     use crate::keyspace::auth::AuthState;
     use crate::keyspace::{Command, batch};
-    use crate::raft::node_test::alone;
+    use crate::raft::node_test::start_single_node;
     use crate::raft::offline::data_dir::NoopObserver;
     use crate::raft::state::machine::AppliedBatch;
 
     /// An observer that panics in the apply task.
-    struct Clumsy;
+    struct PanickingObserver;
 
-    impl ApplyObserver for Clumsy {
+    impl ApplyObserver for PanickingObserver {
         fn on_applied(&self, _: AppliedBatch) {
             panic!("on purpose");
         }
@@ -513,36 +517,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_outlives_a_node_that_was_stopped() {
+    async fn stopped_node_releases_its_tasks_and_files() {
         let directory = tempfile::tempdir().unwrap();
-        let node = alone(directory.path(), Arc::new(NoopObserver)).await;
+        let node = start_single_node(directory.path(), Arc::new(NoopObserver)).await;
         expire(&node, Duration::from_secs(30)).await.unwrap();
         let raft = node.raft().clone();
         node.stop().await;
-        assert_eq!(Arc::strong_count(&node), 1, "a task has the node still");
+        assert_eq!(Arc::strong_count(&node), 1, "a task still references the node");
         drop(node);
         // Reopening succeeds only if all files of the data directory were closed.
         drop(raft);
-        let again = alone(directory.path(), Arc::new(NoopObserver)).await;
+        let again = start_single_node(directory.path(), Arc::new(NoopObserver)).await;
         again.stop().await;
     }
 
     #[tokio::test]
-    async fn a_replica_that_panicked_stops_its_node() {
+    async fn panic_during_apply_stops_the_node() {
         let directory = tempfile::tempdir().unwrap();
-        let node = alone(directory.path(), Arc::new(Clumsy)).await;
+        let node = start_single_node(directory.path(), Arc::new(PanickingObserver)).await;
         let (reason, proposed) = tokio::join!(node.wait_for_failure(), expire(&node, Duration::from_secs(1)));
         assert_eq!(reason, "the state machine panicked");
-        assert!(proposed.is_err(), "nothing is acknowledged that was not told");
+        assert!(proposed.is_err(), "the proposal fails if the observer panics");
         node.stop().await;
     }
 
     #[test]
-    fn what_an_earlier_leader_may_have_taken_is_not_said_to_be_unproposed_when_the_next_one_cannot_take_it() {
+    fn outcome_stays_unknown_if_an_earlier_leader_may_have_the_proposal() {
         let refused = || io::ErrorKind::ConnectionRefused.into();
-        assert!(matches!(unreachable_outcome(false, refused()), Err(NodeError::Unreached(_))));
-        assert!(matches!(unreachable_outcome(true, refused()), Ok(PeerResponse::Failed(_))));
-        assert!(matches!(response_outcome(false, PeerResponse::NoQuorum), PeerResponse::NoQuorum));
-        assert!(matches!(response_outcome(true, PeerResponse::NoQuorum), PeerResponse::Failed(_)));
+        assert!(matches!(leader_unreachable_result(false, refused()), Err(NodeError::Unreached(_))));
+        assert!(matches!(leader_unreachable_result(true, refused()), Ok(PeerResponse::Failed(_))));
+        assert!(matches!(adjust_response_after_retry(false, PeerResponse::NoQuorum), PeerResponse::NoQuorum));
+        assert!(matches!(adjust_response_after_retry(true, PeerResponse::NoQuorum), PeerResponse::Failed(_)));
     }
 }

@@ -15,7 +15,7 @@ use super::storage::Storage;
 use super::types::Peer;
 use crate::keyspace::HistoryLimits;
 
-pub fn tuning() -> RaftSettings {
+pub fn test_raft_settings() -> RaftSettings {
     RaftSettings {
         heartbeat_interval: Duration::from_millis(10),
         election_timeout: Duration::from_millis(50),
@@ -26,16 +26,16 @@ pub fn tuning() -> RaftSettings {
 }
 
 /// Starts a single-member cluster.
-pub async fn alone(directory: &Path, observer: Arc<dyn ApplyObserver>) -> Arc<RaftNode> {
-    among(1, directory, observer, &tuning()).await
+pub async fn start_single_node(directory: &Path, observer: Arc<dyn ApplyObserver>) -> Arc<RaftNode> {
+    start_first_member(1, directory, observer, &test_raft_settings()).await
 }
 
 /// Starts the first of `count` members. The others are unreachable.
-pub async fn among(
+pub async fn start_first_member(
     count: u64,
     directory: &Path,
     observer: Arc<dyn ApplyObserver>,
-    tuning: &RaftSettings,
+    settings: &RaftSettings,
 ) -> Arc<RaftNode> {
     let identity = MemberIdentity { member: 1, cluster: 1 };
     let peer = |id| (id, Peer { name: String::new(), peer_urls: Vec::new() });
@@ -44,5 +44,5 @@ pub async fn among(
     let folders = BTreeMap::from([(1, storage.data_dir_id)]);
     let admission = JoinRecord { identity, incarnation: 7, folders, founds: true, founders: members };
     storage.save_join_record(admission).unwrap();
-    RaftNode::start(storage, tuning, observer).await.unwrap()
+    RaftNode::start(storage, settings, observer).await.unwrap()
 }

@@ -22,27 +22,28 @@ use tokio_util::codec::FramedRead;
 
 use super::membership::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};
 use super::membership::progress::{MemberProgress, ReplicationProgress};
-use super::peer::handshake::{Hello, HelloResponse, PREFACE, check_preface};
+use super::peer::handshake::{HandshakeRequest, HandshakeResponse, PREFACE, check_preface};
 use super::peer::identity::{PeerIdentity, PeerRejection, RejectionReason};
 use super::peer::wire::{self, BootstrapInfo, ClusterInfo, PeerRequest, PeerResponse};
 use super::types::{BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftVote};
-use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, DecodeError, MIN_VERSION, Version, with_encoding_version};
 use crate::keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
 use crate::keyspace::{
     Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
 };
 
-const RECORDED: Version = Version::new(0, 1);
+const RECORDED_VERSION: Version = Version::new(0, 1);
 
-const ANEW: &str = "what a released version wrote must be read for ever; if this version is not released yet, \
+const RERECORD_HINT: &str = "what a released version wrote must be read for ever; if this version is not released yet, \
                     record it anew (see the page of this file)";
 
 /// Pairs of label and encoded bytes.
 type Lines = Vec<(String, Vec<u8>)>;
 
 fn path(name: &str) -> PathBuf {
-    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(RECORDED.to_string());
+    let directory =
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(RECORDED_VERSION.to_string());
     directory.join(format!("{name}.txt"))
 }
 
@@ -63,7 +64,7 @@ fn recorded(name: &str) -> Lines {
 
 fn record(name: &str, lines: impl IntoIterator<Item = (String, Vec<u8>)>) {
     let lines = lines.into_iter().map(|(label, bytes)| format!("{label} {}\n", hex(&bytes)));
-    std::fs::create_dir_all(path(name).parent().expect("it has a folder")).expect("a folder");
+    std::fs::create_dir_all(path(name).parent().expect("it has a folder")).expect("create the directory");
     std::fs::write(path(name), lines.collect::<String>()).expect("a file");
 }
 
@@ -77,35 +78,36 @@ fn labelled<T: Debug>(values: Vec<T>) -> Vec<(String, T)> {
     values.into_iter().enumerate().map(label).collect()
 }
 
-fn written<T: Serialize>(value: &T) -> Vec<u8> {
-    with_encoding_version(RECORDED, || format::encode(value).expect("it can be encoded"))
+fn encode_recorded<T: Serialize>(value: &T) -> Vec<u8> {
+    with_encoding_version(RECORDED_VERSION, || format::encode(value).expect("it can be encoded"))
 }
 
 /// Checks that the recording decodes to `values` and that `values` encode to the recording.
-fn compare<T: Serialize + DeserializeOwned + Debug>(name: &str, values: Vec<T>) {
+fn assert_matches_recording<T: Serialize + DeserializeOwned + Debug>(name: &str, values: Vec<T>) {
     let recorded = recorded(name);
     let values = labelled(values);
-    assert_eq!(recorded.len(), values.len(), "{name}: {ANEW}");
+    assert_eq!(recorded.len(), values.len(), "{name}: {RERECORD_HINT}");
     for ((label, bytes), (expected, value)) in recorded.iter().zip(&values) {
-        assert_eq!(label, expected, "{name}: {ANEW}");
-        let read: T = format::decode(bytes).unwrap_or_else(|error| panic!("{name} {label}: {error}; {ANEW}"));
-        assert_eq!(format!("{read:?}"), format!("{value:?}"), "{name}: {ANEW}");
-        assert_eq!(hex(&written(value)), hex(bytes), "{name} {label}: {ANEW}");
+        assert_eq!(label, expected, "{name}: {RERECORD_HINT}");
+        let read: T =
+            format::decode(bytes).unwrap_or_else(|error| panic!("{name} {label}: {error}; {RERECORD_HINT}"));
+        assert_eq!(format!("{read:?}"), format!("{value:?}"), "{name}: {RERECORD_HINT}");
+        assert_eq!(hex(&encode_recorded(value)), hex(bytes), "{name} {label}: {RERECORD_HINT}");
     }
 }
 
 /// Checks only that the recording re-encodes unchanged, since its values depend on past keyspace behavior.
-fn reread<T: Serialize + DeserializeOwned>(name: &str) {
+fn assert_round_trip<T: Serialize + DeserializeOwned>(name: &str) {
     for (label, bytes) in recorded(name) {
         let read: T =
-            format::decode(&bytes).unwrap_or_else(|error| panic!("{name} {label}: {error}; {ANEW}"));
-        assert_eq!(hex(&written(&read)), hex(&bytes), "{name} {label}: {ANEW}");
+            format::decode(&bytes).unwrap_or_else(|error| panic!("{name} {label}: {error}; {RERECORD_HINT}"));
+        assert_eq!(hex(&encode_recorded(&read)), hex(&bytes), "{name} {label}: {RERECORD_HINT}");
     }
 }
 
 /// Checks that `values` covers every variant. `more` is the number of variants that only debug builds have.
-fn complete<T: Serialize + DeserializeOwned>(name: &str, values: &[T], more: u8) {
-    let kinds: BTreeSet<u8> = values.iter().map(|value| written(value)[0]).collect();
+fn assert_all_variants<T: Serialize + DeserializeOwned>(name: &str, values: &[T], more: u8) {
+    let kinds: BTreeSet<u8> = values.iter().map(|value| encode_recorded(value)[0]).collect();
     let count = u8::try_from(kinds.len()).expect("few kinds");
     assert!(kinds.iter().copied().eq(0..count), "{name}: {kinds:?}");
     let unknown = format::decode::<T>(&[count + more]).err();
@@ -180,7 +182,7 @@ fn auth_commands() -> Vec<AuthCommand> {
 }
 
 fn restore_steps() -> Vec<RestoreStep> {
-    let head = KeyspaceRecord::Head { index: 5, now: Stamp::default(), members: Default::default() };
+    let head = KeyspaceRecord::Head { index: 5, now: LogTimestamp::default(), members: Default::default() };
     let records = format::record::push(Vec::new(), &head).expect("it can be encoded").into();
     vec![
         RestoreStep::Begin { id: 9, version: MIN_VERSION },
@@ -193,7 +195,7 @@ fn restore_steps() -> Vec<RestoreStep> {
 /// Returns records of every kind, from a keyspace that has applied every command.
 fn records() -> Vec<KeyspaceRecord> {
     let mut keyspace = Keyspace::new(3);
-    let at = |seconds: i64| Stamp {
+    let at = |seconds: i64| LogTimestamp {
         clock: seconds * NANOS_PER_SECOND,
         wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND,
     };
@@ -225,17 +227,17 @@ fn peer() -> Peer {
     Peer { name: "n1".into(), peer_urls: vec!["http://10.0.0.1:2380".into()] }
 }
 
-fn ticket() -> BatchId {
+fn batch_id() -> BatchId {
     BatchId { node: 1, session: 1_790_000_000_000_000_000, seq: 5 }
 }
 
 fn entries() -> Vec<RaftEntry> {
-    let commands = Bytes::from(batch::encode(&commands(), RECORDED).expect("they can be encoded"));
-    let at = Stamp { clock: 12, wall: 34 };
+    let commands = Bytes::from(batch::encode(&commands(), RECORDED_VERSION).expect("they can be encoded"));
+    let at = LogTimestamp { clock: 12, wall: 34 };
     let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer()), (2, peer())]));
     let payloads = [
         EntryPayload::Blank,
-        EntryPayload::Normal(Proposal { at, ticket: ticket(), commands }),
+        EntryPayload::Normal(Proposal { at, ticket: batch_id(), commands }),
         EntryPayload::Membership(membership.expect("a membership")),
     ];
     (7..).zip(payloads).map(|(index, payload)| RaftEntry { log_id: log_id(index), payload }).collect()
@@ -256,14 +258,14 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::Transfer(TransferLeaderRequest::new(vote, 2, Some(log_id(9)))),
         PeerRequest::Chunk { id: 8, offset: 1 << 20, data: Bytes::from_static(b"piece") },
         PeerRequest::Install { id: 8, vote, length: 5 },
-        PeerRequest::Propose { ticket: ticket(), commands: Bytes::from_static(b"commands") },
+        PeerRequest::Propose { ticket: batch_id(), commands: Bytes::from_static(b"commands") },
         PeerRequest::ReadIndex,
         PeerRequest::Introduce { peer_urls: peer().peer_urls },
         PeerRequest::Belong,
         PeerRequest::Progress,
         PeerRequest::MoveLeader { to: Some(2) },
         PeerRequest::Inquire { cluster: 5, member: 1, folder: 11, peer_urls: peer().peer_urls },
-        PeerRequest::Enter { member: 1, folder: 11, run: 1_790_000_000_000_000_000, ticket: ticket() },
+        PeerRequest::Enter { member: 1, folder: 11, run: 1_790_000_000_000_000_000, ticket: batch_id() },
     ]
 }
 
@@ -288,13 +290,16 @@ fn responses() -> Vec<PeerResponse> {
         PeerResponse::Failed("why".into()),
         PeerResponse::Introduced(ClusterInfo { cluster: 5, member: Some(1), members }),
         PeerResponse::Belongs,
-        PeerResponse::Dismissed(dismissal()),
+        PeerResponse::Dismissed(peer_rejection()),
         PeerResponse::Progress(progress),
         PeerResponse::Moved(Ok(2)),
         PeerResponse::Moved(Err("why".into())),
         PeerResponse::Unknown { kind: 99, version: MIN_VERSION },
         PeerResponse::Word { cluster: 5, word: BootstrapState::Blank { folder: 22 } },
-        PeerResponse::Word { cluster: 5, word: BootstrapState::Bound { charter: charter(), begun: true } },
+        PeerResponse::Word {
+            cluster: 5,
+            word: BootstrapState::Bound { charter: bootstrap_proposal(), begun: true },
+        },
         PeerResponse::Word {
             cluster: 5,
             word: BootstrapState::Founded {
@@ -303,47 +308,47 @@ fn responses() -> Vec<PeerResponse> {
                 seat: Some(1),
             },
         },
-        PeerResponse::Entered(BootstrapInfo { incarnation: 77, folders: folders() }),
+        PeerResponse::Entered(BootstrapInfo { incarnation: 77, folders: data_dir_ids() }),
         PeerResponse::NotEntered(DataDirStatus::Other),
         PeerResponse::NoQuorum,
     ]
 }
 
-fn folders() -> BTreeMap<u64, u64> {
+fn data_dir_ids() -> BTreeMap<u64, u64> {
     BTreeMap::from([(1, 11), (2, 22)])
 }
 
-fn charter() -> BootstrapProposal {
-    BootstrapProposal { incarnation: 77, by: 1, folders: folders() }
+fn bootstrap_proposal() -> BootstrapProposal {
+    BootstrapProposal { incarnation: 77, by: 1, folders: data_dir_ids() }
 }
 
-fn dismissal() -> PeerRejection {
+fn peer_rejection() -> PeerRejection {
     PeerRejection { refusal: RejectionReason::OtherFounding(77), by: 2, leading: true }
 }
 
-fn card() -> PeerIdentity {
+fn peer_identity() -> PeerIdentity {
     let run = 1_790_000_000_000_000_000;
     PeerIdentity { cluster: 5, member: 1, incarnation: 77, folder: 11, run, previous: 0 }
 }
 
-fn hello() -> Hello {
-    let (lowest, highest) = (RECORDED, RECORDED);
-    Hello { card: card(), to: 2, lowest, highest, reached: RECORDED }
+fn hello() -> HandshakeRequest {
+    let (lowest, highest) = (RECORDED_VERSION, RECORDED_VERSION);
+    HandshakeRequest { card: peer_identity(), to: 2, lowest, highest, reached: RECORDED_VERSION }
 }
 
-fn welcomes() -> Vec<HelloResponse> {
+fn hello_responses() -> Vec<HandshakeResponse> {
     let reason = "the cluster is at version 0.2".to_string();
     vec![
-        HelloResponse::Agreed { version: RECORDED, card: card() },
-        HelloResponse::Refused { why: reason, needed: Some(Version::new(0, 2)) },
-        HelloResponse::Unwelcome(dismissal()),
+        HandshakeResponse::Agreed { version: RECORDED_VERSION, card: peer_identity() },
+        HandshakeResponse::Refused { why: reason, needed: Some(Version::new(0, 2)) },
+        HandshakeResponse::Unwelcome(peer_rejection()),
     ]
 }
 
 /// Encodes `messages` as frames, numbered from `from`.
 fn framed<T: Serialize + Debug>(from: u64, messages: Vec<T>) -> Lines {
     let frame = |(number, (label, message)): (u64, (String, T))| {
-        let frame = wire::encode(number, &message, RECORDED).expect("it can be encoded");
+        let frame = wire::encode(number, &message, RECORDED_VERSION).expect("it can be encoded");
         let length = u32::try_from(frame.len()).expect("a small frame");
         (label, [&length.to_be_bytes(), &frame[..]].concat())
     };
@@ -355,28 +360,28 @@ fn conversation() -> [(&'static str, Lines); 2] {
     let mut calling = vec![("preface".to_string(), PREFACE.to_vec())];
     calling.extend(framed(0, vec![hello()]));
     calling.extend(framed(1, requests()));
-    let mut called = framed(0, welcomes());
+    let mut called = framed(0, hello_responses());
     called.extend(framed(1, responses()));
     [("calling", calling), ("called", called)]
 }
 
 #[test]
-fn commands_of_all_versions_are_read() {
-    complete("commands", &commands(), u8::from(cfg!(debug_assertions)));
-    complete("commands on users and roles", &auth_commands(), 0);
-    complete("steps of a restore", &restore_steps(), 0);
-    compare("commands", commands());
+fn recorded_commands_decode() {
+    assert_all_variants("commands", &commands(), u8::from(cfg!(debug_assertions)));
+    assert_all_variants("commands on users and roles", &auth_commands(), 0);
+    assert_all_variants("steps of a restore", &restore_steps(), 0);
+    assert_matches_recording("commands", commands());
 }
 
 #[test]
-fn records_of_snapshots_and_backups_of_all_versions_are_read() {
-    complete("records", &records(), 0);
-    reread::<KeyspaceRecord>("records");
+fn recorded_snapshot_and_backup_records_decode() {
+    assert_all_variants("records", &records(), 0);
+    assert_round_trip::<KeyspaceRecord>("records");
 }
 
 #[test]
-fn entries_of_the_log_of_all_versions_are_read_down_to_their_commands() {
-    compare("entries", entries());
+fn recorded_log_entries_decode_with_their_commands() {
+    assert_matches_recording("entries", entries());
     for (label, bytes) in recorded("entries") {
         let entry: RaftEntry = format::decode(&bytes).expect("an entry");
         if let EntryPayload::Normal(proposal) = entry.payload {
@@ -398,32 +403,32 @@ async fn read_stream<T: DeserializeOwned>(mut stream: &[u8], greetings: usize) -
             continue;
         }
         let (_, message) = wire::decode(frame.expect("a frame")).expect("a message");
-        messages.push(message.unwrap_or_else(|error| panic!("message {number}: {error}; {ANEW}")));
+        messages.push(message.unwrap_or_else(|error| panic!("message {number}: {error}; {RERECORD_HINT}")));
     }
     messages
 }
 
 #[tokio::test]
-async fn conversations_of_all_versions_are_understood() {
-    complete("requests", &requests(), 0);
-    complete("answers", &responses(), 0);
-    complete("answers to a hello", &welcomes(), 0);
+async fn recorded_peer_messages_decode() {
+    assert_all_variants("requests", &requests(), 0);
+    assert_all_variants("answers", &responses(), 0);
+    assert_all_variants("answers to a hello", &hello_responses(), 0);
     let streams = conversation().map(|(name, written)| {
         let recorded = recorded(name);
-        assert_eq!(recorded, written, "{name}: {ANEW}");
+        assert_eq!(recorded, written, "{name}: {RERECORD_HINT}");
         recorded.into_iter().flat_map(|(_, bytes)| bytes).collect::<Vec<u8>>()
     });
     let [calling, called] = &streams;
     check_preface(calling.first_chunk().expect("a preface")).expect("the protocol of this version");
     let (_, greeting) = &framed(0, vec![hello()])[0];
-    let hellos: Vec<Hello> = read_stream(&calling[PREFACE.len()..][..greeting.len()], 0).await;
+    let hellos: Vec<HandshakeRequest> = read_stream(&calling[PREFACE.len()..][..greeting.len()], 0).await;
     assert_eq!(hellos, [hello()]);
-    let greeting = framed(0, welcomes()).iter().map(|(_, bytes)| bytes.len()).sum();
-    let read: Vec<HelloResponse> = read_stream(&called[..greeting], 0).await;
-    assert_eq!(read, welcomes());
+    let greeting = framed(0, hello_responses()).iter().map(|(_, bytes)| bytes.len()).sum();
+    let read: Vec<HandshakeResponse> = read_stream(&called[..greeting], 0).await;
+    assert_eq!(read, hello_responses());
     let read: Vec<PeerRequest> = read_stream(calling, 1).await;
     assert_eq!(format!("{read:?}"), format!("{:?}", requests()));
-    let read: Vec<PeerResponse> = read_stream(called, welcomes().len()).await;
+    let read: Vec<PeerResponse> = read_stream(called, hello_responses().len()).await;
     assert_eq!(format!("{read:?}"), format!("{:?}", responses()));
 }
 
@@ -432,7 +437,7 @@ async fn conversations_of_all_versions_are_understood() {
 #[ignore = "it writes tests/data anew, which only a version may that is not released"]
 fn record_what_this_version_writes() {
     fn lines<T: Serialize + Debug>(values: Vec<T>) -> Lines {
-        labelled(values).into_iter().map(|(label, value)| (label, written(&value))).collect()
+        labelled(values).into_iter().map(|(label, value)| (label, encode_recorded(&value))).collect()
     }
     record("commands", lines(commands()));
     record("records", lines(records()));

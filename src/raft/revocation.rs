@@ -12,7 +12,7 @@ use super::peer::dial::Dialer;
 use super::state::machine::StateMachine;
 use crate::ids::AdmissionId;
 use crate::keyspace::Key;
-use crate::model::certificate::{AUTHORITY, AuthorityRecord, REVOCATIONS, parse_admission_key};
+use crate::model::certificate::{AuthorityRecord, CA_RECORD_KEY, REVOCATIONS_DIR, parse_admission_key};
 use crate::trust::Certificate;
 use crate::trust::authority::TrustedAuthorities;
 
@@ -23,8 +23,8 @@ struct RevocationState {
     revoked: BTreeSet<AdmissionId>,
     /// The cluster's own CAs; empty with external certificates.
     authorities: TrustedAuthorities,
-    /// Whether `authorities` is outdated, which shows in that it lacks the CA of this node's own certificate. Until the
-    /// node applies the CA change, it cannot tell a new CA from a removed one.
+    /// Whether the local CA list (`authorities`) is outdated. This is assumed if the list lacks the CA that signed this
+    /// node's own certificate. While the list is outdated, an unlisted CA may be new rather than removed.
     is_behind: bool,
 }
 
@@ -35,11 +35,11 @@ pub struct CertificateRevocations(Arc<watch::Sender<RevocationState>>);
 async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> RevocationState {
     let (revoked, trusted) = {
         let replica = state.read();
-        let keys = replica.keyspace.descendants(REVOCATIONS.as_bytes());
+        let keys = replica.keyspace.descendants(REVOCATIONS_DIR.as_bytes());
         let revoked: BTreeSet<AdmissionId> = keys
             .filter_map(|node| parse_admission_key(std::str::from_utf8(node.key.as_bytes()).ok()?))
             .collect();
-        let trusted = Key::parse(AUTHORITY.as_bytes()).and_then(|key| replica.keyspace.find(&key).ok());
+        let trusted = Key::parse(CA_RECORD_KEY.as_bytes()).and_then(|key| replica.keyspace.find(&key).ok());
         (revoked, trusted.map(|node| node.value().to_vec()))
     };
     let trusted = trusted.and_then(|value| serde_json::from_slice::<AuthorityRecord>(&value).ok());
@@ -47,19 +47,21 @@ async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> Revocat
         trusted.map(|trusted| TrustedAuthorities::from_pem(&trusted.certificates)).unwrap_or_default();
     let own = if authorities.is_empty() { None } else { dialer.client_certificate().await };
     let latest = RevocationState { revoked, authorities, is_behind: false };
-    RevocationState { is_behind: own.is_some_and(|own| latest.predates(&own)), ..latest }
+    RevocationState { is_behind: own.is_some_and(|own| latest.is_older_than_issuer_of(&own)), ..latest }
 }
 
-/// Returns the id under which the certificate and its renewals are revoked. The id is stored in the organizational unit.
+/// Returns the id that a certificate shares with all its renewals. Revocations refer to this id. It is stored in the
+/// certificate's organizational unit field.
 fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
     certificate.organizational_unit.as_ref()?.parse().ok()
 }
 
 impl RevocationState {
-    /// Whether this state is older than the CA of `own`, the certificate of this node.
-    fn predates(&self, own: &Certificate) -> bool {
-        // If this node's own certificate is revoked, its CA is missing because the node was excluded from the rotation.
-        // The local state is then up to date.
+    /// Returns whether the local CA list is outdated, because it does not yet include the CA that signed this node's
+    /// certificate `own`.
+    fn is_older_than_issuer_of(&self, own: &Certificate) -> bool {
+        // A revoked node does not take part in a CA rotation. Its CA is then missing from the list because the CA was
+        // removed, not because the list is outdated.
         let is_left_out = parse_admission_id(own).is_some_and(|admission| self.revoked.contains(&admission));
         self.authorities.is_from_removed_ca(own) && !is_left_out
     }
@@ -77,7 +79,12 @@ impl RevocationState {
 
 impl CertificateRevocations {
     /// Keeps this view in sync with the keyspace. `dialer` supplies this node's own certificate.
-    pub(super) async fn track(self, state: StateMachine, dialer: Dialer, timer: HousekeepingTimer) {
+    pub(super) async fn sync_with_keyspace(
+        self,
+        state: StateMachine,
+        dialer: Dialer,
+        timer: HousekeepingTimer,
+    ) {
         let mut cluster = state.signals().watch_cluster();
         loop {
             let latest = read_revocation_state(&state, &dialer).await;
@@ -86,12 +93,13 @@ impl CertificateRevocations {
             tokio::select! {
                 // Cannot fail: `state` holds the sender.
                 _ = cluster.changed() => {}
-                () = self.wait_for_own_ca_change(&state, &dialer, &timer), if self.expects_certificates() => {}
+                () = self.wait_for_own_ca_change(&state, &dialer, &timer), if self.has_cluster_ca() => {}
             }
         }
     }
 
-    /// Waits until a new certificate of this node changes `is_behind`. Checks the files only while entries are applied.
+    /// Waits until this node's certificate is replaced in a way that changes whether the local CA list counts as
+    /// outdated (`is_behind`). The certificate file is checked only after new log entries are applied.
     async fn wait_for_own_ca_change(&self, state: &StateMachine, dialer: &Dialer, timer: &HousekeepingTimer) {
         let mut applied = state.watch_applied();
         applied.mark_changed();
@@ -99,14 +107,14 @@ impl CertificateRevocations {
             timer.tick().await;
             let own = dialer.client_certificate().await;
             let current = self.0.borrow();
-            if own.is_some_and(|own| current.predates(&own)) != current.is_behind {
+            if own.is_some_and(|own| current.is_older_than_issuer_of(&own)) != current.is_behind {
                 return;
             }
         }
     }
 
     /// Whether `certificate` is revoked or from a removed CA, according to the locally applied state.
-    pub fn rejects(&self, certificate: Option<&Certificate>) -> bool {
+    pub fn is_rejected(&self, certificate: Option<&Certificate>) -> bool {
         let Some(presented) = certificate else { return false };
         let current = self.0.borrow();
         current.is_revoked(presented) || current.is_from_removed_ca(presented)
@@ -117,7 +125,7 @@ impl CertificateRevocations {
     }
 
     /// Whether the cluster has its own CA, so that all its machines and users have certificates.
-    pub fn expects_certificates(&self) -> bool {
+    pub fn has_cluster_ca(&self) -> bool {
         !self.0.borrow().authorities.is_empty()
     }
 

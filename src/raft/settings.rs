@@ -21,7 +21,6 @@ pub struct RaftSettings {
     pub election_timeout: Duration,
     /// Log entries between snapshots. If `None`, `log::compaction` decides by the size of the log.
     pub snapshot_count: Option<u64>,
-    /// Limits of the event history.
     pub history: HistoryLimits,
     pub dialer: Dialer,
 }

@@ -105,7 +105,7 @@ impl RaftStatistics {
     }
 
     /// Returns the time of the last leader change and the time elapsed since.
-    pub fn leading_since(&self) -> (Timestamp, Duration) {
+    pub fn last_leader_change(&self) -> (Timestamp, Duration) {
         let leading = lock(&self.leading);
         (leading.wall, leading.at.elapsed())
     }

@@ -17,11 +17,9 @@ pub struct RaftStatus {
     pub leader: Option<u64>,
     pub is_leader: bool,
     pub is_learner: bool,
-    /// Last log index.
     pub last_log: u64,
     /// Commit index known to this member.
     pub committed: u64,
-    /// Last applied index.
     pub applied: u64,
     /// Last index in the newest snapshot.
     pub snapshot: u64,
@@ -56,7 +54,7 @@ impl RaftNode {
             .values()
             .map(|r| format!("member {:x} rejects this member: {}", r.by, r.refusal))
             .collect();
-        let leader = match (self.leader(), self.acting_leader()) {
+        let leader = match (self.leader(), self.healthy_leader()) {
             (_, Some(leader)) => format!("leader {leader:x} has not responded yet"),
             (Some(leader), None) => format!("lost contact with leader {leader:x}"),
             (None, None) => "a majority of the members must be reachable to elect a leader".into(),

@@ -64,7 +64,7 @@ impl Storage {
         let metrics = RaftLayerMetrics::new().map_err(io::Error::other)?;
         let log = LogStore::open(data_dir, identity.is_some(), metrics.clone())?;
         let newest = snapshot_dir.newest_path()?;
-        if identity.is_none() && (newest.is_some() || !log.is_untouched()) {
+        if identity.is_none() && (newest.is_some() || !log.is_uninitialized()) {
             let message = format!("damaged {}/state: the member identity is missing", data_dir.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
@@ -154,7 +154,8 @@ pub(super) fn create_dir_durably(data_dir: &Path) -> io::Result<()> {
     for directory in data_dir.ancestors().take(created_count.max(1)) {
         let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
         match File::open(parent.unwrap_or(Path::new("."))) {
-            // If the parent is unreadable, another user created the directory.
+            // Skip the sync if the parent is unreadable and the data directory already existed. Another user created the
+            // directory in that case.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied && created_count == 0 => {}
             opened => opened?.sync_all()?,
         }
@@ -165,13 +166,13 @@ pub(super) fn create_dir_durably(data_dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::node_test::alone;
+    use crate::raft::node_test::start_single_node;
     use crate::raft::offline::data_dir::NoopObserver;
 
     #[tokio::test]
-    async fn whoever_finds_the_folder_in_use_leaves_it_as_it_is() {
+    async fn locked_data_directory_is_left_untouched() {
         let root = tempfile::tempdir().unwrap();
-        let node = alone(root.path(), Arc::new(NoopObserver)).await;
+        let node = start_single_node(root.path(), Arc::new(NoopObserver)).await;
         let unfinished = root.path().join("snapshots/incoming-1.part");
         std::fs::write(&unfinished, "half").unwrap();
         let refused = Storage::open(root.path()).err().unwrap();
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_folder_is_made_with_those_above_it_and_a_folder_that_is_there_will_do() {
+    fn directory_creation_is_recursive_and_idempotent() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("a/b/c");
         for _ in 0..2 {

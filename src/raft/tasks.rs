@@ -26,7 +26,6 @@ impl PanicSignal {
         PanicGuard { signal: self.clone(), task_name }
     }
 
-    /// Whether a supervised task has panicked.
     pub fn is_raised(&self) -> bool {
         self.0.borrow().is_some()
     }
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_task_that_panics_raises_the_alarm_and_one_that_ends_does_not() {
+    async fn only_a_panicking_task_triggers_the_panic_signal() {
         let (tasks, signal) = (NodeTasks::default(), PanicSignal::default());
         tasks.spawn(&signal, "the quiet one", async {});
         tasks.spawn(&signal, "the loud one", async {
@@ -113,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tasks_that_would_wait_for_ever_end() {
+    async fn shutdown_cancels_pending_tasks() {
         let (tasks, signal) = (NodeTasks::default(), PanicSignal::default());
         let (alive, mut gone) = tokio::sync::mpsc::channel::<()>(1);
         tasks.spawn(&signal, "the waiting one", async move {

@@ -7,7 +7,7 @@ use openraft::{LogId, StoredMembership, Vote};
 use serde::{Deserialize, Serialize};
 use tokio_util::bytes::Bytes;
 
-use crate::clock::Stamp;
+use crate::clock::LogTimestamp;
 
 openraft::declare_raft_types!(
     /// Muster's type parameters for openraft.
@@ -54,7 +54,7 @@ pub struct BatchId {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// Time at which the leader proposed the batch.
-    pub at: Stamp,
+    pub at: LogTimestamp,
     pub ticket: BatchId,
     /// The encoded commands (see [`crate::keyspace::batch`]).
     #[serde(with = "crate::format::byte_string")]

@@ -6,13 +6,13 @@ use super::RebootError;
 use super::lock::RebootLock;
 use crate::client::{Client, DeleteOptions};
 use crate::ids::MachineId;
-use crate::model::REBOOT;
+use crate::model::REBOOT_DIR;
 use crate::model::reboot::{RebootGroup, group_of};
 
 /// Deletes a machine's records and releases its slots in every group.
 pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), RebootError> {
     let failed = RebootError::store("remove the machine's reboot records");
-    let all = client.read_tree(REBOOT).await.map_err(RebootError::store("list the reboot records"))?;
+    let all = client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("list the reboot records"))?;
     let groups: BTreeSet<RebootGroup> = all.files.keys().filter_map(|key| group_of(key)).collect();
     for group in groups {
         for key in [

@@ -161,31 +161,33 @@ mod tests {
         request.body(Bytes::copy_from_slice(body.as_bytes())).unwrap()
     }
 
-    const GOOD: &str = r#"{"client_params":{"id":"e0f3745b108f471cbd4883c6fbed8cdd","group":"default"}}"#;
+    const VALID_BODY: &str =
+        r#"{"client_params":{"id":"e0f3745b108f471cbd4883c6fbed8cdd","group":"default"}}"#;
 
     #[test]
-    fn a_request_of_zincatis_is_understood() {
-        let (action, caller) = parse_request(&request("POST", "/v1/pre-reboot", true, GOOD), "").unwrap();
+    fn zincati_request_is_parsed() {
+        let (action, caller) =
+            parse_request(&request("POST", "/v1/pre-reboot", true, VALID_BODY), "").unwrap();
         assert_eq!(
             (action, caller.id.as_str()),
             (FleetLockAction::PreReboot, "e0f3745b108f471cbd4883c6fbed8cdd")
         );
         let secret =
-            parse_request(&request("POST", "/s3cret/v1/steady-state", true, GOOD), "/s3cret").unwrap();
+            parse_request(&request("POST", "/s3cret/v1/steady-state", true, VALID_BODY), "/s3cret").unwrap();
         assert_eq!(secret.0, FleetLockAction::SteadyState);
         assert_eq!(
-            parse_request(&request("POST", "/v1/pre-reboot", true, GOOD), "/s3cret").unwrap_err().kind,
+            parse_request(&request("POST", "/v1/pre-reboot", true, VALID_BODY), "/s3cret").unwrap_err().kind,
             "not_found"
         );
     }
 
     #[test]
-    fn what_is_wrong_has_a_kind_and_words() {
-        let group = |group: &str| GOOD.replace("default", group);
+    fn invalid_request_gives_status_kind_and_message() {
+        let group = |group: &str| VALID_BODY.replace("default", group);
         for (request, status, kind) in [
             (request("GET", "/", false, ""), 404, "not_found"),
-            (request("GET", "/v1/pre-reboot", true, GOOD), 405, "method_not_allowed"),
-            (request("POST", "/v1/pre-reboot", false, GOOD), 400, "missing_header"),
+            (request("GET", "/v1/pre-reboot", true, VALID_BODY), 405, "method_not_allowed"),
+            (request("POST", "/v1/pre-reboot", false, VALID_BODY), 400, "missing_header"),
             (request("POST", "/v1/pre-reboot", true, "{}"), 400, "invalid_client_identity"),
             (request("POST", "/v1/pre-reboot", true, &group("a b")), 400, "invalid_client_identity"),
             (request("POST", "/v1/pre-reboot", true, &group("")), 400, "invalid_client_identity"),

@@ -30,7 +30,7 @@ impl RebootCandidate {
     /// Returns the first time from `now` on at which the machine may take a slot.
     fn earliest_start(&self, now: Timestamp) -> Option<Timestamp> {
         let not_before = self.paused_until.map_or(self.since, |until| until.max(self.since));
-        window::next_allowed(&self.windows, &self.blackouts, now.max(not_before.into()))
+        window::next_allowed_time(&self.windows, &self.blackouts, now.max(not_before.into()))
     }
 }
 
@@ -122,14 +122,14 @@ mod tests {
         }
     }
 
-    fn told(reboots: &[PlannedReboot]) -> Vec<String> {
+    fn start_times(reboots: &[PlannedReboot]) -> Vec<String> {
         let time = |time: &Timestamp| time.strftime("%dT%H:%M").to_string();
         let down = |turn: &PlannedReboot| turn.downtime.as_ref().map_or("-".into(), |(from, _)| time(from));
         reboots.iter().map(|turn| format!("{} {}", turn.id, down(turn))).collect()
     }
 
     #[test]
-    fn machines_go_in_their_order_as_far_as_slots_and_windows_allow() {
+    fn forecast_respects_queue_order_slots_and_windows() {
         let all = [
             candidate("a", 3, None),
             candidate("b", 1, Some("Sun 02:00")),
@@ -139,10 +139,10 @@ mod tests {
         ];
         let week = at("27T00:00");
         let reboots = forecast(&all, 1, 1, at("18T12:00"), week);
-        assert_eq!(told(&reboots), ["c 18T12:00", "a 18T12:10", "b 20T02:00", "d 20T02:10", "e -"]);
+        assert_eq!(start_times(&reboots), ["c 18T12:00", "a 18T12:10", "b 20T02:00", "d 20T02:10", "e -"]);
         let reboots = forecast(&all, 2, 1, at("18T12:00"), week);
-        assert_eq!(told(&reboots), ["a 18T12:00", "c 18T12:00", "b 20T02:00", "d 20T02:00", "e -"]);
-        assert_eq!(told(&forecast(&all[1..2], 1, 1, at("18T12:00"), at("19T00:00"))), ["b -"]);
+        assert_eq!(start_times(&reboots), ["a 18T12:00", "c 18T12:00", "b 20T02:00", "d 20T02:00", "e -"]);
+        assert_eq!(start_times(&forecast(&all[1..2], 1, 1, at("18T12:00"), at("19T00:00"))), ["b -"]);
     }
 
     #[test]
@@ -156,27 +156,27 @@ mod tests {
             candidate("d", 4, None),
         ];
         let reboots = forecast(&all, 2, 1, at("18T12:00"), at("19T00:00"));
-        assert_eq!(told(&reboots), ["a 18T12:00", "c 18T12:00", "b 18T12:10", "d 18T12:10"]);
+        assert_eq!(start_times(&reboots), ["a 18T12:00", "c 18T12:00", "b 18T12:10", "d 18T12:10"]);
     }
 
     #[test]
-    fn one_that_is_to_reboot_later_keeps_nobody_waiting() {
+    fn future_request_does_not_block_others() {
         let later = RebootCandidate { since: RecordTime::new(at("20T03:00")), ..candidate("b", 1, None) };
         let reboots =
             forecast(&[later.clone(), candidate("a", 3, None)], 1, 1, at("18T12:00"), at("27T00:00"));
-        assert_eq!(told(&reboots), ["a 18T12:00", "b 20T03:00"]);
-        assert_eq!(told(&forecast(&[later], 1, 1, at("18T12:00"), at("19T00:00"))), ["b -"]);
+        assert_eq!(start_times(&reboots), ["a 18T12:00", "b 20T03:00"]);
+        assert_eq!(start_times(&forecast(&[later], 1, 1, at("18T12:00"), at("19T00:00"))), ["b -"]);
     }
 
     #[test]
-    fn whoever_holds_the_lock_is_waited_for() {
+    fn lock_holder_reboots_first() {
         let holder = RebootCandidate { holds_slot: true, ..candidate("z", 9, None) };
         let reboots = forecast(&[candidate("a", 1, None), holder], 1, 1, at("18T12:00"), at("19T00:00"));
-        assert_eq!(told(&reboots), ["z 18T12:00", "a 18T12:10"]);
+        assert_eq!(start_times(&reboots), ["z 18T12:00", "a 18T12:10"]);
     }
 
     #[test]
-    fn a_turn_comes_after_pauses_and_blackout_dates() {
+    fn forecast_respects_pauses_and_blackout_dates() {
         let all = [
             RebootCandidate {
                 paused_until: Some(RecordTime::new(at("19T08:00"))),
@@ -184,6 +184,9 @@ mod tests {
             },
             RebootCandidate { blackouts: vec!["12-18..20".parse().unwrap()], ..candidate("b", 2, None) },
         ];
-        assert_eq!(told(&forecast(&all, 1, 1, at("18T12:00"), at("27T00:00"))), ["a 19T08:00", "b 21T00:00"]);
+        assert_eq!(
+            start_times(&forecast(&all, 1, 1, at("18T12:00"), at("27T00:00"))),
+            ["a 19T08:00", "b 21T00:00"]
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 /// Prefix of every error of [`check_quorum`].
-pub const QUORUM_AT_RISK: &str = "the store would lose its quorum";
+pub const QUORUM_ERROR_PREFIX: &str = "the store would lose its quorum";
 
 /// Result of probing a store member from this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,7 +11,8 @@ pub struct StoreMemberHealth {
     pub id: String,
     pub name: String,
     pub is_local: bool,
-    /// The member's host name did not resolve, so it may be local although `is_local` is false.
+    /// Whether the member's host name failed to resolve. If so, the member may run on this machine even if `is_local` is
+    /// false.
     pub unresolved: bool,
     /// The member's `/health` reported true.
     pub healthy: bool,
@@ -65,7 +66,7 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
         (None, None) => String::new(),
     };
     Err(format!(
-        "{QUORUM_AT_RISK}: {remaining} of {} members would remain, {majority} are needed{detail}{advice}",
+        "{QUORUM_ERROR_PREFIX}: {remaining} of {} members would remain, {majority} are needed{detail}{advice}",
         members.len()
     ))
 }
@@ -145,18 +146,18 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_leaving_counts_as_gone_though_it_still_answers() {
+    fn leaving_member_counts_as_unavailable() {
         assert!(check_quorum(&members(&["a+", "b+", "c+"]), &away(&["c"])).is_err());
         assert!(check_quorum(&members(&["a+", "b+", "c+", "d+", "e+"]), &away(&["c"])).is_ok());
     }
 
     #[test]
-    fn an_own_member_that_is_already_down_takes_nothing_away() {
+    fn unhealthy_local_member_may_reboot() {
         assert_eq!(check_quorum(&members(&["a-", "b+", "c+"]), &away(&[])), Ok(()));
     }
 
     #[test]
-    fn one_and_two_members_have_nobody_to_spare() {
+    fn clusters_of_one_or_two_cannot_spare_a_member() {
         assert!(check_quorum(&members(&["a+"]), &away(&[])).is_err());
         assert!(check_quorum(&members(&["a+", "b+"]), &away(&[])).is_err());
     }
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_system_is_well_when_it_runs_or_is_as_it_was() {
+    fn system_is_healthy_if_running_or_degraded_as_before() {
         assert!(check_system_state(Some("running"), "running").is_ok());
         assert!(check_system_state(Some("degraded"), "running").is_ok());
         assert!(check_system_state(Some("degraded"), "degraded").is_ok());
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_well_when_its_copy_has_reached_the_others() {
+    fn local_member_is_healthy_once_caught_up() {
         let mut all = members(&["a+", "b+", "c-"]);
         assert_eq!(check_local_member(&all), Ok(()));
         all[0].index = Some(9);
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_alone_has_nobody_to_catch_up_with() {
+    fn single_member_needs_no_catch_up() {
         assert_eq!(check_local_member(&members(&["a+"])), Ok(()));
         assert!(check_local_member(&members(&["a+", "b-"])).unwrap_err().contains("no other store member"));
         assert_eq!(check_local_member(&[]), Ok(()));

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_run_in_the_order_of_their_names_and_what_is_none_is_left_out() {
+    fn only_hook_executables_are_listed_in_name_order() {
         let directory = tempfile::tempdir().unwrap();
         for (name, mode) in
             [("20-b", 0o755), ("10-a", 0o700), ("README", 0o644), (".x", 0o755), ("10-a.dpkg-old", 0o755)]

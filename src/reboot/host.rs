@@ -21,7 +21,6 @@ const MIN_SOFT_REBOOT_VERSION: u32 = 254;
 
 /// Operations on the local machine. A trait, so that tests can simulate instant reboots.
 pub trait RebootHost: Send + Sync {
-    /// Returns the kernel's boot id.
     fn boot_id(&self) -> Result<String, RebootError>;
 
     /// Returns when userspace started, in microseconds of the kernel's clock. A soft-reboot changes this value.
@@ -96,7 +95,7 @@ impl RebootHost for SystemdRebootHost {
 
     async fn other_reboot_managers(&self) -> Vec<String> {
         match systemd1::active_units(&self.bus, &other_managers::MANAGER_UNITS).await {
-            Ok(active) => other_managers::find(&active, read_config),
+            Ok(active) => other_managers::find_reboot_managers(&active, read_config),
             Err(error) => {
                 tracing::warn!(%error, "cannot check for other reboot managers");
                 Vec::new()

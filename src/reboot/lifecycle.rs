@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_reboot_ends_where_it_began() {
+    fn full_reboot_returns_to_idle() {
         let first =
             [RebootEvent::Requested, RebootEvent::WindowOpened, RebootEvent::Granted, RebootEvent::Drained];
         assert_eq!(walk(RebootPhase::Idle, &first), Ok(RebootPhase::Leaving));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leads_to_leaving_but_the_lock_and_the_drain() {
+    fn leaving_is_reached_only_through_draining() {
         for phase in PHASES {
             for event in [
                 RebootEvent::Requested,
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_is_not_given_back_before_the_machine_is_well() {
+    fn lock_is_held_until_the_machine_is_healthy() {
         for phase in [RebootPhase::Leaving, RebootPhase::Back, RebootPhase::Checking] {
             assert!(next_phase(phase, RebootEvent::Released).is_err());
         }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reboot_that_is_no_longer_wanted_gives_back_what_it_may_hold() {
+    fn withdrawn_request_releases_the_lock() {
         for phase in [
             RebootPhase::WaitingForWindow,
             RebootPhase::WaitingForLock,
@@ -142,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_whose_lock_an_operator_takes_away_waits_again() {
+    fn lost_lock_returns_to_waiting() {
         assert_eq!(next_phase(RebootPhase::Draining, RebootEvent::LockLost), Ok(RebootPhase::WaitingForLock));
         assert_eq!(next_phase(RebootPhase::Leaving, RebootEvent::LockLost), Ok(RebootPhase::WaitingForLock));
         assert!(next_phase(RebootPhase::Checking, RebootEvent::LockLost).is_err());
     }
 
     #[test]
-    fn a_machine_that_may_not_go_down_waits_again_and_only_then() {
+    fn inhibitor_applies_only_while_draining_or_leaving() {
         for phase in PHASES {
             let may_go = matches!(phase, RebootPhase::Draining | RebootPhase::Leaving);
             assert_eq!(
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_late_waits_for_the_next_window_and_who_is_down_does_not() {
+    fn closed_window_returns_to_waiting_before_the_reboot() {
         for phase in [RebootPhase::WaitingForLock, RebootPhase::Draining, RebootPhase::Leaving] {
             assert_eq!(next_phase(phase, RebootEvent::Closed), Ok(RebootPhase::WaitingForWindow));
         }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_illegal_event_names_both_sides() {
+    fn invalid_transition_names_event_and_phase() {
         let error = next_phase(RebootPhase::Idle, RebootEvent::Granted).unwrap_err();
         assert_eq!(error.to_string(), "invalid reboot event Granted in phase idle");
     }

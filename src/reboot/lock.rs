@@ -38,7 +38,6 @@ impl RebootLock {
         Self { client, group: group.clone(), key: group.semaphore_key() }
     }
 
-    /// Returns the semaphore's key in the store.
     pub fn key(&self) -> &str {
         &self.key
     }

@@ -12,13 +12,14 @@ use super::health::StoreMemberHealth;
 use crate::client::{Client, ClientError, GetOptions, MemberInfo};
 use crate::model::reboot::RebootGroup;
 
-/// Timeout of one probe; a slower member counts as unhealthy. A health check over a new TLS connection takes five round
-/// trips, which is 2 s to the most distant supported member.
+/// Timeout for probing one store member. A slower member counts as unhealthy. A probe over a new TLS connection needs
+/// five round trips, which take 2 s at the highest supported latency.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Probes every member. A member is local if a client URL points to loopback or to one of `addresses`.
+/// Probes the health and index of every store member. A member counts as local if one of its client URLs points to
+/// loopback or to one of `addresses`.
 ///
-/// Remote members are probed first, so that a local member that has caught up reports at least their index.
+/// The local member is probed last. Otherwise writes between the probes would make it appear to lag.
 ///
 /// # Errors
 /// The member list cannot be read. An unreachable member is not an error.
@@ -99,8 +100,9 @@ async fn fetch_local_index(client: &Client, endpoint: &Url) -> Option<u64> {
     }
 }
 
-/// Returns whether a member's client URL points to loopback or to one of `addresses`. If its host name does not resolve,
-/// returns `Some(false)` if the member's ports are closed on this machine, and `None` otherwise.
+/// Returns whether a store member runs on this machine, or `None` if that is unknown. A member is local if its client
+/// URL points to loopback or to one of `addresses`. If its host name does not resolve, the result is unknown unless the
+/// member's ports are closed on this machine.
 async fn is_local(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
     match resolves_to(&member.client_urls, |address| address.is_loopback() || addresses.contains(address))
         .await
@@ -110,7 +112,8 @@ async fn is_local(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<b
     }
 }
 
-/// Whether a connection to one of the member's ports succeeds or times out at any of `addresses`.
+/// Returns whether the member may be listening at one of `addresses`. Tries to connect to the member's ports, and counts
+/// both success and a timeout as yes.
 async fn may_listen_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> bool {
     let mut attempts = Vec::new();
     for text in member.client_urls.iter().chain(&member.peer_urls) {
@@ -126,7 +129,8 @@ async fn has_address_in(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Op
     resolves_to(&member.client_urls, |address| !address.is_loopback() && addresses.contains(address)).await
 }
 
-/// Whether any of `urls` resolves to an address that satisfies `predicate`. Returns `None` if none does and a lookup failed.
+/// Returns whether any of `urls` resolves to an address that satisfies `predicate`. Returns `None` if no match was found
+/// but a DNS lookup failed.
 async fn resolves_to(urls: &[String], predicate: impl Fn(&IpAddr) -> bool) -> Option<bool> {
     let mut all_resolved = true;
     for url in urls.iter().filter_map(|text| Url::parse(text).ok()) {

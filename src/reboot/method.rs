@@ -22,11 +22,12 @@ pub struct RebootCapabilities {
     pub kexec: bool,
 }
 
-/// Returns the method and the reason for it: `configured` if configured, otherwise the fastest that covers `scope`.
+/// Chooses the reboot method, and returns it with the reason for the choice. Uses `configured` if it is set. Otherwise
+/// uses the fastest method that restarts everything in `scope`.
 ///
 /// # Errors
 /// The machine does not support the configured method.
-pub fn choose(
+pub fn choose_reboot_method(
     configured: Option<RebootMethod>,
     scope: RebootScope,
     capabilities: RebootCapabilities,
@@ -51,8 +52,8 @@ pub fn choose(
     }
 }
 
-/// Derives the scope from a level in SUSE's `/run/reboot-needed` or from the packages in Debian's
-/// `/run/reboot-required.pkgs`.
+/// Determines which part of the system must restart. `text` is the content of SUSE's `/run/reboot-needed`, or the
+/// package list in Debian's `/run/reboot-required.pkgs`.
 pub fn parse_scope(text: &str) -> RebootScope {
     let words: Vec<&str> = text.split_whitespace().collect();
     match words.as_slice() {
@@ -82,7 +83,7 @@ mod tests {
     const ALL: RebootCapabilities = RebootCapabilities { soft_reboot: true, kexec: true };
 
     #[test]
-    fn files_say_what_has_changed() {
+    fn scope_is_parsed_from_the_trigger_file() {
         assert_eq!(parse_scope("soft-reboot\n"), RebootScope::Userspace);
         assert_eq!(parse_scope("kexec"), RebootScope::Kernel);
         assert_eq!(parse_scope("libc6\ndbus\n"), RebootScope::Userspace);
@@ -93,8 +94,8 @@ mod tests {
     }
 
     #[test]
-    fn auto_takes_the_cheapest_that_does() {
-        let method = |scope, capabilities| choose(None, scope, capabilities).unwrap().0;
+    fn auto_chooses_the_cheapest_sufficient_method() {
+        let method = |scope, capabilities| choose_reboot_method(None, scope, capabilities).unwrap().0;
         let none = RebootCapabilities::default();
         assert_eq!(method(RebootScope::Userspace, ALL), RebootMethod::SoftReboot);
         assert_eq!(
@@ -110,13 +111,27 @@ mod tests {
     }
 
     #[test]
-    fn what_a_machine_cannot_do_is_refused() {
+    fn unsupported_method_is_rejected() {
         assert!(
-            choose(Some(RebootMethod::SoftReboot), RebootScope::All, RebootCapabilities::default()).is_err()
+            choose_reboot_method(
+                Some(RebootMethod::SoftReboot),
+                RebootScope::All,
+                RebootCapabilities::default()
+            )
+            .is_err()
         );
-        assert!(choose(Some(RebootMethod::Kexec), RebootScope::All, RebootCapabilities::default()).is_err());
+        assert!(
+            choose_reboot_method(Some(RebootMethod::Kexec), RebootScope::All, RebootCapabilities::default())
+                .is_err()
+        );
         assert_eq!(
-            choose(Some(RebootMethod::PowerOff), RebootScope::All, RebootCapabilities::default()).unwrap().0,
+            choose_reboot_method(
+                Some(RebootMethod::PowerOff),
+                RebootScope::All,
+                RebootCapabilities::default()
+            )
+            .unwrap()
+            .0,
             RebootMethod::PowerOff
         );
     }

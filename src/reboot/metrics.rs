@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_waits_is_told_of_with_its_group() {
+    fn waiting_machine_is_exported_with_its_group() {
         let local_id: MachineId = "m1".parse().unwrap();
         let status = serde_json::json!({
             "machine": "m1", "present": true, "holds": false, "phase": "waiting-for-lock", "since": "2026-01-31T12:00:00Z",

@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 
 /// Units that may reboot the machine if active.
 pub const MANAGER_UNITS: [&str; 7] = [
-    LOCKSMITH,
-    ZINCATI,
-    REBOOTMGR,
+    LOCKSMITH_UNIT,
+    ZINCATI_UNIT,
+    REBOOTMGR_UNIT,
     "apt-daily-upgrade.timer",
     "dnf-automatic.timer",
     "dnf-automatic-install.timer",
     "dnf5-automatic.timer",
 ];
-const LOCKSMITH: &str = "locksmithd.service";
-const ZINCATI: &str = "zincati.service";
-const REBOOTMGR: &str = "rebootmgr.service";
+const LOCKSMITH_UNIT: &str = "locksmithd.service";
+const ZINCATI_UNIT: &str = "zincati.service";
+const REBOOTMGR_UNIT: &str = "rebootmgr.service";
 
 /// Configuration files and directories of the other reboot managers.
 pub const MANAGER_CONFIGS: [&str; 5] = [
@@ -27,7 +27,7 @@ pub const MANAGER_CONFIGS: [&str; 5] = [
 
 /// Returns the names of the managers that are set to reboot the machine. `active` is the active subset of
 /// [`MANAGER_UNITS`]; `read_config` reads a path from [`MANAGER_CONFIGS`].
-pub fn find(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> Vec<String> {
+pub fn find_reboot_managers(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> Vec<String> {
     let is_active = |unit: &str| active.contains(unit);
     let [zincati, rebootmgr, apt, dnf, dnf5] = MANAGER_CONFIGS.map(read_config);
     // Zincati with FleetLock uses the shared lock, so it does not conflict.
@@ -36,14 +36,17 @@ pub fn find(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> 
     let reboots = |text: &str| last_config_value(text, "reboot").is_some_and(|when| when.starts_with("when"));
     let is_dnf_active = MANAGER_UNITS.iter().any(|unit| unit.starts_with("dnf") && is_active(unit));
     let found = [
-        (LOCKSMITH, is_active(LOCKSMITH)),
-        (ZINCATI, is_active(ZINCATI) && !uses_fleetlock),
+        (LOCKSMITH_UNIT, is_active(LOCKSMITH_UNIT)),
+        (ZINCATI_UNIT, is_active(ZINCATI_UNIT) && !uses_fleetlock),
         (
-            REBOOTMGR,
-            is_active(REBOOTMGR)
+            REBOOTMGR_UNIT,
+            is_active(REBOOTMGR_UNIT)
                 && last_config_value(&rebootmgr, "strategy").is_none_or(|strategy| strategy != "off"),
         ),
-        ("unattended-upgrades (Automatic-Reboot)", is_active("apt-daily-upgrade.timer") && apt_reboots(&apt)),
+        (
+            "unattended-upgrades (Automatic-Reboot)",
+            is_active("apt-daily-upgrade.timer") && is_apt_reboot_enabled(&apt),
+        ),
         ("dnf-automatic (reboot)", is_dnf_active && (reboots(&dnf) || reboots(&dnf5))),
     ];
     found.into_iter().filter(|(_, reboots)| *reboots).map(|(name, _)| name.into()).collect()
@@ -56,7 +59,7 @@ fn last_config_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 }
 
 /// Whether the apt.conf(5) text enables reboots by unattended-upgrades. The last setting wins.
-fn apt_reboots(text: &str) -> bool {
+fn is_apt_reboot_enabled(text: &str) -> bool {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with("//") && !line.starts_with('#'));
     let mut words = lines.filter_map(|line| line.strip_prefix("Unattended-Upgrade::Automatic-Reboot "));
     let last = words.next_back().map(|word| word.trim().trim_matches([';', '"', ' ']).to_lowercase());
@@ -67,36 +70,46 @@ fn apt_reboots(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn found(active: &[&str], place: &str, text: &str) -> Vec<String> {
+    fn managers_with(active: &[&str], place: &str, text: &str) -> Vec<String> {
         let active = active.iter().map(ToString::to_string).collect();
-        find(&active, |asked| if asked == place { text.into() } else { String::new() })
+        find_reboot_managers(
+            &active,
+            |requested| if requested == place { text.into() } else { String::new() },
+        )
     }
 
     #[test]
-    fn who_runs_and_reboots_is_named() {
-        assert_eq!(found(&[], "", ""), Vec::<String>::new());
-        assert_eq!(found(&[LOCKSMITH, ZINCATI, REBOOTMGR], "", ""), [LOCKSMITH, ZINCATI, REBOOTMGR]);
-        let apt = |text| found(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text);
+    fn active_reboot_managers_are_reported() {
+        assert_eq!(managers_with(&[], "", ""), Vec::<String>::new());
+        assert_eq!(
+            managers_with(&[LOCKSMITH_UNIT, ZINCATI_UNIT, REBOOTMGR_UNIT], "", ""),
+            [LOCKSMITH_UNIT, ZINCATI_UNIT, REBOOTMGR_UNIT]
+        );
+        let apt = |text| managers_with(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text);
         assert_eq!(
             apt("Unattended-Upgrade::Automatic-Reboot \"true\";"),
             ["unattended-upgrades (Automatic-Reboot)"]
         );
-        let dnf = found(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "[commands]\nreboot = when-needed");
+        let dnf =
+            managers_with(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "[commands]\nreboot = when-needed");
         assert_eq!(dnf, ["dnf-automatic (reboot)"]);
     }
 
     #[test]
-    fn who_runs_and_does_not_reboot_is_not() {
+    fn managers_that_do_not_reboot_independently_are_ignored() {
         let none = Vec::<String>::new();
-        assert_eq!(found(&[ZINCATI], MANAGER_CONFIGS[0], "[updates]\nstrategy = \"fleet_lock\""), none);
-        assert_eq!(found(&[REBOOTMGR], MANAGER_CONFIGS[1], "[rebootmgr]\nstrategy=off"), none);
-        assert_eq!(found(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "reboot = never"), none);
+        assert_eq!(
+            managers_with(&[ZINCATI_UNIT], MANAGER_CONFIGS[0], "[updates]\nstrategy = \"fleet_lock\""),
+            none
+        );
+        assert_eq!(managers_with(&[REBOOTMGR_UNIT], MANAGER_CONFIGS[1], "[rebootmgr]\nstrategy=off"), none);
+        assert_eq!(managers_with(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "reboot = never"), none);
         for text in [
             "//Unattended-Upgrade::Automatic-Reboot \"true\";",
             "Unattended-Upgrade::Automatic-Reboot \"true\";\nUnattended-Upgrade::Automatic-Reboot \"false\";",
             "Unattended-Upgrade::Automatic-Reboot-Time \"02:00\";",
         ] {
-            assert_eq!(found(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text), none, "{text}");
+            assert_eq!(managers_with(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text), none, "{text}");
         }
     }
 }

@@ -18,7 +18,7 @@ pub struct OutdatedProcess {
 }
 
 /// Scans `/proc`. Skips other PID namespaces, because containers have their own files.
-pub fn find() -> io::Result<Vec<OutdatedProcess>> {
+pub fn find_outdated_processes() -> io::Result<Vec<OutdatedProcess>> {
     let own_namespace = std::fs::read_link("/proc/self/ns/pid")?;
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_programs_and_libraries_count_and_nothing_else() {
+    fn only_replaced_executables_and_libraries_count() {
         let line = |permissions: &str, file: &str| {
             format!(
                 "7f0000-7f1000 rw-p 0 fd:01 1 /etc/x\n7f2000-7f3000 {permissions} 00000000 fd:01 917 {file}"

@@ -14,20 +14,21 @@ use crate::ids::MachineId;
 use crate::model::reboot::{
     HandledTriggers, RebootGroup, RebootPhase, RebootRecord, RebootRequest, RequiredReboot,
 };
-use crate::model::{MACHINES, RecordTime};
+use crate::model::{MACHINES_DIR, RecordTime};
 
-/// Pseudo-phase: the machine holds a slot without a record or request, as after `muster reboot lock`.
+/// Phase name that is displayed for a machine that holds the reboot lock without rebooting, as after `muster reboot
+/// lock`.
 const PHASE_LOCKED: &str = "locked";
-/// Pseudo-phase: the coordinator has not picked up the request yet.
+/// Phase name that is displayed for a machine whose rebootd has not picked up its reboot request yet.
 const PHASE_REQUESTED: &str = "requested";
-/// `waits_for` text in the `requested` pseudo-phase.
+/// Hint that is displayed for a machine whose rebootd has not picked up its reboot request.
 const UNANSWERED_REQUEST_HINT: &str =
     "rebootd has not picked up the request; check that it is running and configured for this group";
 /// Seconds that rebootd normally has to pick up a new request.
 const PICKUP_GRACE_SECONDS: u64 = 10;
-/// Pseudo-phase: a trigger is present but ignored because of an earlier reboot.
-const PHASE_ANSWERED: &str = "answered";
-/// Number of machines ahead that a queued machine's reason names.
+/// Phase name that is displayed for a machine that ignores a reboot trigger, because it has already rebooted.
+const PHASE_TRIGGER_IGNORED: &str = "answered";
+/// Maximum number of machines that are named in the status text "queued behind …".
 const MAX_NAMED_MACHINES: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -49,7 +50,7 @@ pub struct RebootGroupStatus {
     /// End of the group's pause, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_until: Option<RecordTime>,
-    /// End times of the timed entries in `pauses`.
+    /// End time of each machine's pause. A pause without an end has no entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pauses_until: BTreeMap<MachineId, RecordTime>,
     /// Machines that need a reboot but have `strategy = "off"` and no request.
@@ -61,7 +62,8 @@ pub struct RebootGroupStatus {
     /// Other reboot managers found on each machine.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub rivals: BTreeMap<MachineId, Vec<String>>,
-    /// Machines with a slot, a pending reboot or an ignored trigger. Holders come first, then oldest first.
+    /// Machines that hold the reboot lock, have a pending reboot or ignore a reboot trigger. Lock holders come first,
+    /// followed by the others in order of request time.
     pub machines: Vec<MachineRebootStatus>,
 }
 
@@ -97,7 +99,7 @@ impl MachineRebootStatus {
 
     /// Whether a reboot is requested or in progress.
     pub fn is_pending(&self) -> bool {
-        self.phase != PHASE_LOCKED && self.phase != PHASE_ANSWERED
+        self.phase != PHASE_LOCKED && self.phase != PHASE_TRIGGER_IGNORED
     }
 }
 
@@ -124,7 +126,8 @@ impl RebootGroupStatus {
             records.machine_pauses()
         )?;
         let mut overview = Self::new(group, &snapshot.semaphore, &reboots, &requests, &handled, &present);
-        // Machines far back in the queue notice a pause only when they move up.
+        // Show the pause for all queued machines. Machines far back in the queue do not record a pause until they move
+        // up.
         for status in overview.machines.iter_mut().filter(|status| is_queued(status, &reboots)) {
             if let Some(pause) = paused.as_ref().or(pauses.get(&status.machine).map(|(pause, _)| pause)) {
                 status.waits_for = Some(format!("reboots are paused: {}", pause.reason));
@@ -179,7 +182,7 @@ impl RebootGroupStatus {
                 (Some(record), _) => record.phase.to_string(),
                 (None, Some(_)) => PHASE_REQUESTED.into(),
                 (None, None) if holds => PHASE_LOCKED.into(),
-                (None, None) => PHASE_ANSWERED.into(),
+                (None, None) => PHASE_TRIGGER_IGNORED.into(),
             };
             MachineRebootStatus {
                 present: present.contains(id),
@@ -200,7 +203,7 @@ impl RebootGroupStatus {
         };
         let mut machines: Vec<MachineRebootStatus> = all.into_iter().map(status).collect();
         machines.sort_by(|a, b| (!a.holds, a.since, &a.machine).cmp(&(!b.holds, b.since, &b.machine)));
-        explain_queue(machines.iter_mut().filter(|status| is_queued(status, reboots)), semaphore);
+        set_queue_wait_reasons(machines.iter_mut().filter(|status| is_queued(status, reboots)), semaphore);
         let (available, max) = (semaphore.free_slots(), semaphore.max());
         Self { group: group.as_str().to_string(), available, max, machines, ..Self::default() }
     }
@@ -213,9 +216,12 @@ pub fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, Ind
         && record.is_some_and(|(record, _)| record.phase == RebootPhase::WaitingForLock && record.ready)
 }
 
-/// Sets the current reason of each machine in `queue`. The machines do not store it, because it changes for all of them
-/// with every reboot.
-fn explain_queue<'a>(queue: impl Iterator<Item = &'a mut MachineRebootStatus>, semaphore: &RebootSemaphore) {
+/// Fills in the text that says what each machine in the reboot queue is waiting for. The text is computed here and not
+/// stored, because every reboot would change it for all waiting machines.
+fn set_queue_wait_reasons<'a>(
+    queue: impl Iterator<Item = &'a mut MachineRebootStatus>,
+    semaphore: &RebootSemaphore,
+) {
     let mut first: Vec<String> = Vec::new();
     for (ahead, status) in queue.enumerate() {
         if let Err(full) = semaphore.clone().acquire(&status.machine) {
@@ -241,7 +247,7 @@ async fn present_machines(
     if let Some(snapshot) = records.snapshot() {
         return Ok(snapshot.machines.keys().cloned().collect());
     }
-    match client.get(MACHINES, &GetOptions::linearizable()).await {
+    match client.get(MACHINES_DIR, &GetOptions::linearizable()).await {
         Ok(response) => {
             let names = response.node.nodes.iter().filter(|node| node.dir && node.ttl.is_some());
             Ok(names.filter_map(|node| node.key.rsplit('/').next()?.parse().ok()).collect())
@@ -284,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_come_first_and_everybody_says_where_they_stand() {
+    fn overview_lists_holders_first_with_each_phase() {
         let mut semaphore = RebootSemaphore::default();
         semaphore.set_max(2).unwrap();
         semaphore.acquire(&id("d")).unwrap();
@@ -321,7 +327,7 @@ mod tests {
             &handled,
             &present,
         );
-        let told: Vec<_> = overview
+        let rows: Vec<_> = overview
             .machines
             .iter()
             .map(|status| {
@@ -329,7 +335,7 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            told,
+            rows,
             [
                 ("d", true, "locked", None),
                 ("c", true, "checking", None),
@@ -341,7 +347,7 @@ mod tests {
         assert_eq!((overview.available, overview.max), (0, 2));
     }
     #[test]
-    fn a_request_that_is_renewed_in_time_gives_the_reason() {
+    fn new_request_replaces_the_reason_until_leaving() {
         let request = RebootRequest { reason: "firmware".into(), ..RebootRequest::default() };
         for (phase, reboots_for) in [
             (RebootPhase::WaitingForLock, "firmware"),

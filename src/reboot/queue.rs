@@ -1,11 +1,11 @@
-//! Orders the machines that wait for the lock, longest wait first.
+//! Orders the machines that wait for the reboot lock. The machine that has waited longest goes first.
 //!
-//! A listing of all records is large, so a machine lists them when it starts to wait and again before it takes a slot.
-//! In between it estimates its position. It watches the record of one *predecessor*, halfway to the head of the queue,
-//! and so wakes about log2(N) times in all. Because predecessors can die, it also polls the lock, less often the further
-//! back it is.
+//! Reading the whole queue is expensive. A machine reads it only when it starts to wait and before it takes the lock,
+//! and estimates its position in between. To update the estimate, it watches one *predecessor*: the machine halfway
+//! between itself and the head of the queue. It therefore wakes about log2(N) times. It also polls the lock in case the
+//! predecessor dies. Machines further back poll less often.
 //!
-//! The estimate only decides when to try. The semaphore alone limits how many machines reboot.
+//! The estimate decides only when a machine tries to take the lock. The lock itself limits how many machines reboot.
 //! Times are offsets on a monotonic clock.
 
 use std::collections::BTreeMap;
@@ -17,37 +17,38 @@ use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::reboot::{RebootPhase, RebootRecord};
 
-/// Shortest time for which a free slot is reserved for the machines ahead. If they do not take it in time, they are
-/// assumed to be dead.
+/// Minimum time for which a machine leaves a free slot of the reboot lock to the machines ahead of it in the queue.
+/// After this time, it assumes that they are dead.
 const QUEUE_PRIORITY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that each machine ahead adds to the poll interval and to the reservation. Both grow alike, so that every live
-/// machine ahead sees a free slot before its reservation ends.
+/// Extra delay per position in the reboot queue. It lengthens both a machine's poll interval and the time for which the
+/// machine leaves a free slot to others. Machines ahead therefore see a free slot before a machine behind them takes it.
 const DELAY_PER_POSITION: Duration = Duration::from_millis(500);
 const MAX_POSITION_DELAY: Duration = Duration::from_secs(60);
-/// Time for which a slot must stay free before a waiting machine rewrites its record to show that it is alive.
-const LIVENESS_PROOF_DELAY: Duration = Duration::from_secs(1);
-/// Number of machines that watch the lock while it is full.
-const FRONT_LENGTH: usize = 3;
+/// Time after which a waiting machine rewrites its record if a slot of the reboot lock stays free. The write shows the
+/// machines behind it that it is alive.
+const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
+/// Number of machines at the front of the reboot queue that watch the lock. The other machines poll it.
+const LOCK_WATCHER_COUNT: usize = 3;
 
-/// Sort key of the queue.
+/// Sort key of the reboot queue: the time of the request, and then the machine id.
 pub type QueueKey = (RecordTime, MachineId);
 
-/// What a reboot record says about its machine's place in the queue.
+/// State of a machine in the queue for the reboot lock, derived from its reboot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QueueState {
-    /// Waits only for a slot, or has not run its checks yet.
+pub enum RebootQueueState {
+    /// The machine waits only for the lock, or has not checked its preconditions yet.
     Queued,
-    /// Failed a check and will repeat it.
+    /// A precondition of the reboot has failed, and the machine will check it again.
     Blocked,
-    /// Paused or outside its window.
+    /// Reboots of the machine are paused, or its reboot window is closed.
     Suspended,
     Rebooting,
     /// The reboot is finished or cancelled.
     Left,
 }
 
-impl QueueState {
-    pub fn of(record: &RebootRecord) -> Self {
+impl RebootQueueState {
+    pub fn from_record(record: &RebootRecord) -> Self {
         use RebootPhase::*;
         match record.phase {
             WaitingForWindow | WaitingForLock if record.ready || record.waits_for.is_none() => Self::Queued,
@@ -61,39 +62,42 @@ impl QueueState {
 
 /// One machine's estimate of its position in the queue.
 #[derive(Debug, Default)]
-pub struct QueuePosition {
-    is_listed: bool,
-    /// Machines ahead, in queue order, with the modified index of each record.
+pub struct RebootQueuePosition {
+    is_loaded: bool,
+    /// The machines that are ahead of this machine in the reboot queue, in order. Each has the modified index of its
+    /// record.
     ahead: Vec<Indexed<QueueKey>>,
-    /// The machine ahead that was last seen to take a slot. Machines still queued before it have missed their turn.
+    /// Queue key of the last machine that was seen taking the lock. Waiting machines with a smaller key have missed
+    /// their turn.
     last_served: Option<QueueKey>,
     free_slots: usize,
     /// Modified index of the lock.
     lock_index: u64,
-    /// Time since which a slot has been free while the queue has not advanced.
+    /// Start of the current period in which the lock has had a free slot and the queue has not advanced.
     free_since: Option<Duration>,
 }
 
-impl QueuePosition {
-    pub fn is_listed(&self) -> bool {
-        self.is_listed
+impl RebootQueuePosition {
+    pub fn is_loaded(&self) -> bool {
+        self.is_loaded
     }
 
-    /// Replaces the estimate with the machines in `records` that sort before `own` and are in one of `states`.
+    /// Rebuilds the list of machines that are ahead in the queue from `records`. `own` is this machine's queue key. Only
+    /// machines in one of `states` are counted.
     pub fn load(
         &mut self,
         records: &BTreeMap<MachineId, Indexed<RebootRecord>>,
         own: &QueueKey,
-        states: &[QueueState],
+        states: &[RebootQueueState],
     ) {
         self.ahead = records
             .iter()
-            .filter(|(_, (record, _))| states.contains(&QueueState::of(record)))
+            .filter(|(_, (record, _))| states.contains(&RebootQueueState::from_record(record)))
             .map(|(id, (record, index))| ((record.since, id.clone()), *index))
             .filter(|(key, _)| key < own)
             .collect();
         self.ahead.sort();
-        self.is_listed = true;
+        self.is_loaded = true;
     }
 
     /// Updates the estimate from a read of the lock, whose modified index is `lock_index`.
@@ -124,7 +128,8 @@ impl QueuePosition {
         self.ahead.retain(|(other, _)| other != key);
     }
 
-    /// Restarts the reservation of a free slot. Call after a period in which the lock was not observed.
+    /// Restarts the timer that measures how long a slot of the lock has been free. Call this after a period in which the
+    /// lock was not observed.
     pub fn reset_reservation(&mut self) {
         self.free_since = None;
     }
@@ -133,12 +138,14 @@ impl QueuePosition {
         self.ahead.iter().any(|(other, _)| other == key)
     }
 
-    /// Returns the number of machines ahead that have not missed their turn.
+    /// Returns this machine's position in the reboot queue, where 0 is the head. Machines that have missed their turn
+    /// are not counted.
     fn rank(&self) -> usize {
         self.ahead.iter().filter(|(key, _)| Some(key) > self.last_served.as_ref()).count()
     }
 
-    /// Returns the machine whose record to watch, or `None` at the head of the queue.
+    /// Returns the machine to watch for progress, which is halfway between this machine and the head of the queue.
+    /// Returns `None` if no machine is ahead.
     pub fn predecessor(&self) -> Option<QueueKey> {
         self.ahead.iter().nth_back(self.rank() / 2).map(|(key, _)| key.clone())
     }
@@ -148,7 +155,7 @@ impl QueuePosition {
     }
 
     pub fn is_near_front(&self) -> bool {
-        self.rank() < self.free_slots + FRONT_LENGTH
+        self.rank() < self.free_slots + LOCK_WATCHER_COUNT
     }
 
     pub fn poll_interval(&self) -> Duration {
@@ -156,25 +163,27 @@ impl QueuePosition {
     }
 
     /// Returns the time from which this machine may take a slot, or `None` if the lock is full.
-    pub fn turn_at(&self) -> Option<Duration> {
+    pub fn may_acquire_at(&self) -> Option<Duration> {
         let free_since = self.free_since?;
         if self.ahead.len() < self.free_slots {
             return Some(free_since);
         }
         let reservation = |rank| QUEUE_PRIORITY_TIMEOUT + position_delay(rank);
-        // Live machines ahead may be waiting for dead ones themselves, so let their reservations run out first.
+        // Wait longer if machines ahead have shown that they are alive. They may themselves be waiting for dead machines
+        // to time out.
         let alive = self.ahead.iter().filter(|(_, index)| *index > self.lock_index).count();
         let extension = if alive >= self.free_slots { reservation(self.ahead.len()) } else { Duration::ZERO };
         Some(free_since + reservation(self.rank()) + extension)
     }
 
-    pub fn is_turn(&self, now: Duration) -> bool {
-        self.turn_at().is_some_and(|at| at <= now)
+    pub fn may_acquire(&self, now: Duration) -> bool {
+        self.may_acquire_at().is_some_and(|at| at <= now)
     }
 
-    /// Returns the time at which this machine must rewrite its record, last written at `record_index`, to keep its place.
-    pub fn liveness_proof_at(&self, record_index: u64) -> Option<Duration> {
-        self.free_since.filter(|_| record_index < self.lock_index).map(|since| since + LIVENESS_PROOF_DELAY)
+    /// Returns the time at which this machine must rewrite its reboot record, to show that it is alive and keep its
+    /// place in the queue. `record_index` is the record's modified index. Returns `None` if no write is needed.
+    pub fn keepalive_due_at(&self, record_index: u64) -> Option<Duration> {
+        self.free_since.filter(|_| record_index < self.lock_index).map(|since| since + KEEPALIVE_DELAY)
     }
 }
 
@@ -203,10 +212,10 @@ mod tests {
         (0..count).map(key).map(|(since, id)| (id, (record(since), 1))).collect()
     }
 
-    fn position(records: &Records, number: i64, free_slots: i64) -> QueuePosition {
-        let (mut position, mut semaphore) = (QueuePosition::default(), RebootSemaphore::default());
+    fn position(records: &Records, number: i64, free_slots: i64) -> RebootQueuePosition {
+        let (mut position, mut semaphore) = (RebootQueuePosition::default(), RebootSemaphore::default());
         semaphore.set_max(free_slots).unwrap();
-        position.load(records, &key(number), &[QueueState::Queued]);
+        position.load(records, &key(number), &[RebootQueueState::Queued]);
         position.observe_lock(&semaphore, LOCK_INDEX, Duration::ZERO);
         position
     }
@@ -215,7 +224,8 @@ mod tests {
     fn the_longest_waiting_unblocked_machines_get_the_free_slots() {
         let mut records = queued(4);
         records.get_mut(&key(0).1).unwrap().0.waits_for = Some("an inhibitor".into());
-        let turns = |slots| [1, 2, 3].map(|number| position(&records, number, slots).is_turn(Duration::ZERO));
+        let turns =
+            |slots| [1, 2, 3].map(|number| position(&records, number, slots).may_acquire(Duration::ZERO));
         assert_eq!((turns(1), turns(2)), ([true, false, false], [true, true, false]));
     }
 
@@ -224,21 +234,23 @@ mod tests {
         let mut position = position(&queued(1000), 999, 1);
         let mut watched = 0;
         while let Some(predecessor) = position.predecessor() {
-            assert!(!position.is_turn(Duration::ZERO));
+            assert!(!position.may_acquire(Duration::ZERO));
             position.advance_past(predecessor, Duration::ZERO);
             watched += 1;
         }
-        assert_eq!((watched, position.is_turn(Duration::ZERO)), (10, true));
+        assert_eq!((watched, position.may_acquire(Duration::ZERO)), (10, true));
     }
 
     #[test]
     fn a_live_machine_behind_dead_ones_keeps_its_place_even_if_it_polls_late() {
         let mut records = queued(22);
         let first = position(&records, 20, 1);
-        let latest_proof = first.poll_interval() + first.liveness_proof_at(1).unwrap();
-        assert!(!position(&records, 21, 1).is_turn(latest_proof));
+        let latest_proof = first.poll_interval() + first.keepalive_due_at(1).unwrap();
+        assert!(!position(&records, 21, 1).may_acquire(latest_proof));
         records.get_mut(&key(20).1).unwrap().1 = LOCK_INDEX + 1;
-        assert!(!position(&records, 21, 1).is_turn(first.poll_interval() + first.turn_at().unwrap()));
+        assert!(
+            !position(&records, 21, 1).may_acquire(first.poll_interval() + first.may_acquire_at().unwrap())
+        );
     }
 
     #[test]
@@ -247,11 +259,11 @@ mod tests {
         let (mut position, mut held) = (position(&records, 21, 1), RebootSemaphore::default());
         held.acquire(&key(20).1).unwrap();
         position.observe_lock(&held, LOCK_INDEX, Duration::ZERO);
-        assert_eq!(position.turn_at(), None);
+        assert_eq!(position.may_acquire_at(), None);
         records.remove(&key(20).1);
-        position.load(&records, &key(21), &[QueueState::Queued]);
+        position.load(&records, &key(21), &[RebootQueueState::Queued]);
         position.observe_lock(&RebootSemaphore::default(), LOCK_INDEX, Duration::ZERO);
-        assert_eq!(position.turn_at(), Some(QUEUE_PRIORITY_TIMEOUT));
+        assert_eq!(position.may_acquire_at(), Some(QUEUE_PRIORITY_TIMEOUT));
     }
 
     #[test]
@@ -261,9 +273,9 @@ mod tests {
         semaphore.set_max(2).unwrap();
         semaphore.acquire(&key(0).1).unwrap();
         position.observe_lock(&semaphore, LOCK_INDEX, Duration::ZERO);
-        let turn_at = position.turn_at().unwrap();
-        position.load(&records, &key(2), &[QueueState::Queued]);
+        let turn_at = position.may_acquire_at().unwrap();
+        position.load(&records, &key(2), &[RebootQueueState::Queued]);
         position.observe_lock(&semaphore, LOCK_INDEX, turn_at);
-        assert!(position.is_turn(turn_at));
+        assert!(position.may_acquire(turn_at));
     }
 }

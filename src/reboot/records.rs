@@ -14,7 +14,7 @@ use crate::model::reboot::{
     parse_rebootd_info_key,
 };
 use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::model::{MACHINES, REBOOT, machine_info_key};
+use crate::model::{MACHINES_DIR, REBOOT_DIR, machine_info_key};
 
 /// A record and the index of its last change.
 pub type Indexed<T> = (T, u64);
@@ -36,7 +36,7 @@ impl RecordSnapshot {
 /// Returns the unparsed `MachineInfo` of each machine in a copy of the machines directory.
 pub fn raw_machine_infos(machines: &DirectoryTree) -> BTreeMap<MachineId, String> {
     let infos = machines.files.iter().filter_map(|(key, file)| {
-        let id: MachineId = key.strip_prefix(MACHINES)?.split('/').nth(1)?.parse().ok()?;
+        let id: MachineId = key.strip_prefix(MACHINES_DIR)?.split('/').nth(1)?.parse().ok()?;
         (*key == machine_info_key(&id)).then(|| (id, file.value.clone()))
     });
     infos.collect()
@@ -104,7 +104,7 @@ impl RebootRecords {
         for id in machines {
             match self.read_reboot(&id).await {
                 Ok(Some(record)) => drop(records.insert(id, record)),
-                // The listing before each reboot logs unreadable records.
+                // Skip an unreadable record silently. It is logged when all records are read before each reboot.
                 Ok(None) | Err(RebootError::Record { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -114,7 +114,7 @@ impl RebootRecords {
 
     /// Returns this group and all others that have a directory in the store.
     pub(super) async fn list_groups(&self) -> Result<BTreeSet<RebootGroup>, RebootError> {
-        let (response, _) = self.read(REBOOT, "list the reboot groups").await?;
+        let (response, _) = self.read(REBOOT_DIR, "list the reboot groups").await?;
         let directories =
             response.into_iter().flat_map(|response| response.node.nodes).filter(|node| node.dir);
         let groups = directories.filter_map(|node| group_of(&format!("{}/", node.key)));
@@ -220,9 +220,9 @@ impl RebootRecords {
         Ok(info)
     }
 
-    /// Returns the machine's group if it is registered in another group and not in this one.
+    /// Returns the reboot group that machine `id` belongs to, if that differs from this group.
     pub async fn other_group(&self, id: &MachineId) -> Result<Option<RebootGroup>, RebootError> {
-        let all = self.client.read_tree(REBOOT).await.map_err(RebootError::store("list the groups"))?;
+        let all = self.client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("list the groups"))?;
         let own = all.files.keys().filter(|key| parse_rebootd_info_key(key).as_ref() == Some(id));
         let groups: Vec<RebootGroup> = own.filter_map(|key| group_of(key)).collect();
         Ok(groups
@@ -261,7 +261,6 @@ impl RebootRecords {
         Ok(None)
     }
 
-    /// Returns the pauses of individual machines.
     pub async fn machine_pauses(&self) -> Result<BTreeMap<MachineId, Indexed<RebootPause>>, RebootError> {
         self.list(&self.group.machine_pauses_dir(), |text| serde_json::from_str(text)).await
     }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::ids::MachineId;
 
-/// The lock holders and their maximum number.
+/// State of the reboot lock: the machines that hold it, and how many may hold it at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RebootSemaphore {
     max: i64,
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_is_locksmiths() {
+    fn json_matches_locksmith() {
         let mut semaphore = RebootSemaphore::parse(r#"{"semaphore":1,"max":1,"holders":null}"#).unwrap();
         assert_eq!(semaphore, RebootSemaphore::default());
         assert_eq!(semaphore.acquire(&id("b")).unwrap(), SemaphoreChange::Changed);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn repeats_are_harmless() {
+    fn acquire_and_release_are_idempotent() {
         let mut semaphore = RebootSemaphore::default();
         assert_eq!(semaphore.acquire(&id("a")).unwrap(), SemaphoreChange::Changed);
         assert_eq!(semaphore.acquire(&id("a")).unwrap(), SemaphoreChange::Unchanged);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_smaller_maximum_evicts_nobody_and_lets_nobody_in() {
+    fn lower_maximum_keeps_holders_and_blocks_new_ones() {
         let mut semaphore =
             RebootSemaphore::parse(r#"{"semaphore":0,"max":3,"holders":["a","b","c"]}"#).unwrap();
         assert_eq!(semaphore.set_max(1).unwrap(), SemaphoreChange::Changed);
@@ -202,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn what_others_write_is_read_and_kept() {
+    fn unknown_fields_are_preserved() {
         let mut semaphore = RebootSemaphore::parse(r#"{"max":2,"ttl":5,"by":{"x":[1]}}"#).unwrap();
         semaphore.acquire(&id("a")).unwrap();
         assert_eq!(semaphore.to_json(), r#"{"semaphore":1,"max":2,"holders":["a"],"by":{"x":[1]},"ttl":5}"#);
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_json_is_rejected() {
         for bad in [
             "",
             "{}",
@@ -218,12 +218,12 @@ mod tests {
             r#"{"semaphore":1,"max":1,"holders":["a/b"]}"#,
             r#"{"semaphore":"1","max":1,"holders":[]}"#,
         ] {
-            assert!(RebootSemaphore::parse(bad).is_err(), "{bad} was taken");
+            assert!(RebootSemaphore::parse(bad).is_err(), "{bad} was accepted");
         }
     }
 
     #[test]
-    fn a_maximum_of_zero_set_by_locksmith_is_read_and_lets_nobody_in() {
+    fn maximum_of_zero_from_locksmith_blocks_acquisition() {
         let mut semaphore = RebootSemaphore::parse(r#"{"semaphore":0,"max":0,"holders":[]}"#).unwrap();
         assert!(semaphore.acquire(&id("a")).is_err());
         semaphore.set_max(1).unwrap();

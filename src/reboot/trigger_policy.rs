@@ -24,7 +24,7 @@ pub enum TriggerDecision {
 
 /// Decides whether `trigger` causes a reboot. `last` is the record of the last triggered reboot, `min_uptime` is a lower
 /// bound for the uptime, and `recent_reboots` counts the triggered reboots in the last 24 hours.
-pub fn evaluate(
+pub fn decide_on_trigger(
     last: Option<&HandledTriggers>,
     trigger: &TriggerFingerprint,
     boot_id: &str,
@@ -50,52 +50,56 @@ mod tests {
         TriggerFingerprint { content: content.into(), modified }
     }
 
-    fn last(left: Vec<TriggerFingerprint>) -> HandledTriggers {
+    fn handled_triggers(left: Vec<TriggerFingerprint>) -> HandledTriggers {
         let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
         HandledTriggers { boot_id: "b".into(), since, left, says: None, times: Vec::new() }
     }
 
-    const LONG: Duration = Duration::from_secs(2 * 60 * 60);
+    const LONG_UPTIME: Duration = Duration::from_secs(2 * 60 * 60);
 
     #[test]
-    fn a_file_is_obeyed_if_nothing_is_known() {
-        assert_eq!(evaluate(None, &file("x", 1), "b", Duration::ZERO, 0), TriggerDecision::Reboot);
+    fn first_trigger_causes_a_reboot() {
+        assert_eq!(decide_on_trigger(None, &file("x", 1), "b", Duration::ZERO, 0), TriggerDecision::Reboot);
     }
 
     #[test]
-    fn a_file_that_outlived_the_reboot_for_it_is_never_obeyed_again() {
-        let last = last(vec![file("x", 1)]);
-        for (boot, min_uptime) in [("b", Duration::ZERO), ("b", LONG), ("another", LONG)] {
+    fn handled_trigger_never_causes_another_reboot() {
+        let last = handled_triggers(vec![file("x", 1)]);
+        for (boot, min_uptime) in [("b", Duration::ZERO), ("b", LONG_UPTIME), ("another", LONG_UPTIME)] {
             assert_eq!(
-                evaluate(Some(&last), &file("x", 1), boot, min_uptime, 0),
+                decide_on_trigger(Some(&last), &file("x", 1), boot, min_uptime, 0),
                 TriggerDecision::AlreadyHandled
             );
         }
     }
 
     #[test]
-    fn a_new_file_is_obeyed_but_not_right_after_a_reboot_for_one() {
-        let gone = last(Vec::new());
-        let stayed = last(vec![file("x", 1)]);
+    fn new_trigger_waits_for_the_minimum_interval() {
+        let gone = handled_triggers(Vec::new());
+        let stayed = handled_triggers(vec![file("x", 1)]);
         for (last, file) in [(&gone, file("x", 1)), (&stayed, file("x", 2)), (&stayed, file("y", 1))] {
             assert_eq!(
-                evaluate(Some(last), &file, "b", Duration::ZERO, 0),
+                decide_on_trigger(Some(last), &file, "b", Duration::ZERO, 0),
                 TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL)
             );
             assert_eq!(
-                evaluate(Some(last), &file, "b", MIN_REBOOT_INTERVAL / 4, 0),
+                decide_on_trigger(Some(last), &file, "b", MIN_REBOOT_INTERVAL / 4, 0),
                 TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL * 3 / 4)
             );
-            assert_eq!(evaluate(Some(last), &file, "b", MIN_REBOOT_INTERVAL, 0), TriggerDecision::Reboot);
+            assert_eq!(
+                decide_on_trigger(Some(last), &file, "b", MIN_REBOOT_INTERVAL, 0),
+                TriggerDecision::Reboot
+            );
             // The machine has rebooted again for another reason.
-            assert_eq!(evaluate(Some(last), &file, "c", Duration::ZERO, 0), TriggerDecision::Reboot);
+            assert_eq!(decide_on_trigger(Some(last), &file, "c", Duration::ZERO, 0), TriggerDecision::Reboot);
         }
     }
 
     #[test]
-    fn there_is_an_end_to_signs_that_are_new_each_time() {
-        let gone = last(Vec::new());
-        let judged = |recent_reboots| evaluate(Some(&gone), &file("x", 1), "b", LONG, recent_reboots);
+    fn triggered_reboots_have_a_daily_limit() {
+        let gone = handled_triggers(Vec::new());
+        let judged =
+            |recent_reboots| decide_on_trigger(Some(&gone), &file("x", 1), "b", LONG_UPTIME, recent_reboots);
         assert_eq!(
             (judged(MAX_REBOOTS_PER_DAY - 1), judged(MAX_REBOOTS_PER_DAY)),
             (TriggerDecision::Reboot, TriggerDecision::DailyLimit)

@@ -13,9 +13,9 @@ use crate::model::{self, replicas};
 
 pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
-/// Applies `update` to each unit's record, starting from the snapshot `records`. Returns the new generation or the error
-/// for each unit.
-pub async fn change_all(
+/// Applies `update` to each unit's record by compare-and-swap. The first attempt uses the already loaded `records`.
+/// Returns the new generation or an error for each unit.
+pub async fn update_unit_records(
     client: &Client,
     units: &[UnitName],
     records: &DirectoryTree,
@@ -39,16 +39,16 @@ pub async fn change_all(
         let generation = match done.get(unit) {
             Some(generation) => Ok(*generation),
             // An individual retry either succeeds or yields the specific error.
-            None => change(client, unit, &update).await,
+            None => update_unit_record(client, unit, &update).await,
         };
         results.push((unit.clone(), generation));
     }
     results
 }
 
-/// Deletes each unit's record, starting from the snapshot `records`. Returns the file hash or the error for each unit;
-/// the hash is `None` for a corrupt record.
-pub async fn delete_all(
+/// Deletes each unit's record by compare-and-swap. The first attempt uses the already loaded `records`. Returns each
+/// unit's file hash or an error. The hash is `None` if the record was corrupt.
+pub async fn delete_unit_records(
     client: &Client,
     units: &[UnitName],
     records: &DirectoryTree,
@@ -82,16 +82,16 @@ pub async fn delete_all(
 }
 
 /// Applies `update` to a unit's record by compare-and-swap and returns the new generation.
-pub async fn change(
+pub async fn update_unit_record(
     client: &Client,
     unit: &UnitName,
     update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    change_cached(client, unit, None, update).await
+    update_cached_record(client, unit, None, update).await
 }
 
-/// Like [`change`], but uses the recently read record `cached` for the first attempt.
-pub async fn change_cached(
+/// Like [`update_unit_record`], but uses the recently read record `cached` for the first attempt.
+pub async fn update_cached_record(
     client: &Client,
     unit: &UnitName,
     cached: Option<StoredUnit>,
@@ -100,9 +100,13 @@ pub async fn change_cached(
     update_record(client, unit, cached, |record| next_generation(record, &mut update)).await
 }
 
-/// Sets a template's replica count and returns its generation. The generation is not incremented, so the remaining
-/// replicas are undisturbed.
-pub async fn scale(client: &Client, template: &UnitName, count: u32) -> Result<u64, RegistryError> {
+/// Sets a template's replica count, and returns the generation of its record. The generation stays the same, so that
+/// agents do not treat the change as a new request for the existing replicas.
+pub async fn set_replica_count(
+    client: &Client,
+    template: &UnitName,
+    count: u32,
+) -> Result<u64, RegistryError> {
     update_record(client, template, None, |record| record.scale = Some(count)).await
 }
 
@@ -143,7 +147,7 @@ async fn missing_record_error(client: &Client, unit: &UnitName) -> Result<Regist
     Ok(replica_error(client, unit).await?.unwrap_or_else(|| RegistryError::UnknownUnit(unit.clone())))
 }
 
-/// Returns an error that points to the template if `unit` is one of its replicas.
+/// If `unit` is a replica of a template with `Replicas=`, returns an error that refers the user to the template.
 pub(super) async fn replica_error(
     client: &Client,
     unit: &UnitName,

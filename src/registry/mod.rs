@@ -6,10 +6,14 @@ mod settings;
 mod submit;
 mod text;
 
-pub use change::{change, change_all, change_cached, delete_all, scale};
+pub use change::{
+    delete_unit_records, set_replica_count, update_cached_record, update_unit_record, update_unit_records,
+};
 pub use settings::update_machine_settings;
-pub use submit::{create_unit, delete_unused_texts, replace_text};
-pub use text::{ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_text};
+pub use submit::{create_unit, delete_unused_unit_files, replace_unit_file};
+pub use text::{
+    ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_stored_unit_file,
+};
 
 use crate::client::ClientError;
 use crate::ids::UnitName;

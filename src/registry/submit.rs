@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use super::RegistryError;
-use super::change::{change, record_to_json, replica_error};
+use super::change::{record_to_json, replica_error, update_unit_record};
 use super::text::{self, ParsedUnit};
 use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::ids::UnitName;
 use crate::model::tree::VersionedValue;
 use crate::model::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
-use crate::model::{self, UNITS, lint, unitfile};
+use crate::model::{self, UNITS_DIR, lint, unitfile};
 
-/// Rejects `OnPartition=stop` unless the store is Muster. The policy relies on TTLs, which other stores measure with
-/// clocks that can jump.
+/// Rejects `OnPartition=stop` if the store is not a Muster store. The option is safe only if keys never expire early,
+/// and other stores measure TTLs with clocks that can jump.
 async fn require_monotonic_ttl(
     client: &Client,
     unit: &UnitName,
@@ -30,7 +30,10 @@ async fn lint_if_new(client: &Client, unit: &UnitName, source: &str) -> Result<(
     let Err(error) = lint::check_unit_file(source) else { return Ok(()) };
     for name in std::iter::once(unit.clone()).chain(unit.template()) {
         if let Some(stored) = text::read_record(client, &name).await?
-            && unitfile::is_equivalent(source, &text::read_text(client, &name, &stored.record.hash).await?)
+            && unitfile::is_equivalent(
+                source,
+                &text::read_stored_unit_file(client, &name, &stored.record.hash).await?,
+            )
         {
             return Ok(());
         }
@@ -44,7 +47,8 @@ pub async fn create_unit(
     unit: &UnitName,
     text: ParsedUnit,
 ) -> Result<Option<u64>, RegistryError> {
-    // The new record would override a replica that may be running.
+    // Refuse to create a stopped unit with a replica's name. Its record would override the replica, which may be
+    // running.
     if text.record.desired < DesiredUnitState::Launched
         && let Some(refusal) = replica_error(client, unit).await?
     {
@@ -54,7 +58,7 @@ pub async fn create_unit(
     require_monotonic_ttl(client, unit, &text.record).await?;
     // Use the store index as the first generation. It exceeds the generations of earlier units with this name, so their
     // stale state reports cannot match the new unit.
-    let generation = text::store_text(client, &text.text).await?;
+    let generation = text::store_unit_file(client, &text.text).await?;
     let record = UnitRecord { generation, ..text.record };
     let put =
         PutOptions { value: Some(record_to_json(&record)?), prev_exist: Some(false), ..Default::default() };
@@ -63,12 +67,12 @@ pub async fn create_unit(
         Err(error) if error.is_already_exists() => None,
         Err(error) => return Err(error.into()),
     };
-    text::ensure_text(client, &text.text).await?;
+    text::ensure_unit_file(client, &text.text).await?;
     Ok(created)
 }
 
 /// Replaces a unit's file and applies `update` to its record in one update. Returns the new generation.
-pub async fn replace_text(
+pub async fn replace_unit_file(
     client: &Client,
     unit: &UnitName,
     text: &ParsedUnit,
@@ -76,9 +80,9 @@ pub async fn replace_text(
 ) -> Result<u64, RegistryError> {
     lint_if_new(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
-    text::store_text(client, &text.text).await?;
+    text::store_unit_file(client, &text.text).await?;
     let mut old_hash = String::new();
-    let generation = change(client, unit, |record| {
+    let generation = update_unit_record(client, unit, |record| {
         old_hash = std::mem::replace(&mut record.hash, text.record.hash.clone());
         if record.options.replicas != text.record.options.replicas {
             record.scale = None;
@@ -89,19 +93,23 @@ pub async fn replace_text(
         update(record);
     })
     .await?;
-    text::ensure_text(client, &text.text).await?;
-    delete_unused_texts(client, BTreeSet::from([old_hash])).await?;
+    text::ensure_unit_file(client, &text.text).await?;
+    delete_unused_unit_files(client, BTreeSet::from([old_hash])).await?;
     Ok(generation)
 }
 
-/// Deletes the unit files in `hashes` that no record references. Restores a file that gains a reference in the meantime.
-pub async fn delete_unused_texts(client: &Client, hashes: BTreeSet<String>) -> Result<(), RegistryError> {
+/// Deletes the unit files in `hashes` that no unit uses. If another client starts using a file during the deletion, the
+/// file is written again.
+pub async fn delete_unused_unit_files(
+    client: &Client,
+    hashes: BTreeSet<String>,
+) -> Result<(), RegistryError> {
     let referenced_hashes = async || {
-        let units = client.read_tree(UNITS).await?.files;
+        let units = client.read_tree(UNITS_DIR).await?.files;
         let hash = |file: &VersionedValue| {
             serde_json::from_str::<UnitRecord>(&file.value).ok().map(|record| record.hash)
         };
-        // A corrupt record could reference any file.
+        // If a record is corrupt, return `None` so that nothing is deleted. That record could refer to any file.
         Ok::<_, RegistryError>(units.values().map(hash).collect::<Option<BTreeSet<String>>>())
     };
     let Some(referenced) = referenced_hashes().await? else { return Ok(()) };
@@ -121,7 +129,7 @@ pub async fn delete_unused_texts(client: &Client, hashes: BTreeSet<String>) -> R
     let referenced = referenced_hashes().await?;
     for (hash, text) in removed {
         if referenced.as_ref().is_none_or(|referenced| referenced.contains(hash)) {
-            text::store_text(client, &text).await?;
+            text::store_unit_file(client, &text).await?;
         }
     }
     Ok(())

@@ -56,7 +56,11 @@ pub async fn read_raw_record(
 }
 
 /// Reads the unit file with this hash. Fails with `Corrupt` if it is missing.
-pub async fn read_text(client: &Client, unit: &UnitName, hash: &str) -> Result<String, RegistryError> {
+pub async fn read_stored_unit_file(
+    client: &Client,
+    unit: &UnitName,
+    hash: &str,
+) -> Result<String, RegistryError> {
     match client.get(&model::unit_file_key(hash), &GetOptions::linearizable()).await {
         Ok(response) => Ok(response.node.value.unwrap_or_default()),
         Err(error) if error.is_not_found() => Err(RegistryError::Corrupt(format!(
@@ -73,8 +77,8 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryE
     let options = UnitOptions::parse(unit, &text).map_err(validation_error)?;
     heartbeat_options::parse_options(unit, &text).map_err(validation_error)?;
     let (partition, stop_within) = partition::parse_policy(unit, &text).map_err(validation_error)?;
-    let template =
-        socket::accept_template(unit, &text).map_err(|error| RegistryError::Refused(error.to_string()))?;
+    let template = socket::per_connection_template(unit, &text)
+        .map_err(|error| RegistryError::Refused(error.to_string()))?;
     let record = UnitRecord {
         hash: unitfile::hash(&text),
         options,
@@ -90,7 +94,7 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryE
 }
 
 /// Stores a unit file under its hash and returns the store index.
-pub(super) async fn store_text(client: &Client, text: &str) -> Result<u64, ClientError> {
+pub(super) async fn store_unit_file(client: &Client, text: &str) -> Result<u64, ClientError> {
     let put = PutOptions { value: Some(text.into()), prev_exist: Some(false), ..Default::default() };
     match client.put(&model::unit_file_key(&unitfile::hash(text)), &put).await {
         Ok(response) => Ok(response.index),
@@ -99,11 +103,11 @@ pub(super) async fn store_text(client: &Client, text: &str) -> Result<u64, Clien
     }
 }
 
-/// Stores a unit file again if it is missing. Another client may have deleted it as unused before its record was
-/// written.
-pub(super) async fn ensure_text(client: &Client, text: &str) -> Result<(), ClientError> {
+/// Writes a unit file to the store again if it is missing. Until a unit record refers to the file, another client may
+/// delete the file as unused.
+pub(super) async fn ensure_unit_file(client: &Client, text: &str) -> Result<(), ClientError> {
     match client.get(&model::unit_file_key(&unitfile::hash(text)), &GetOptions::linearizable()).await {
-        Err(error) if error.is_not_found() => store_text(client, text).await.map(drop),
+        Err(error) if error.is_not_found() => store_unit_file(client, text).await.map(drop),
         other => other.map(drop),
     }
 }
@@ -113,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_example_is_taken_and_every_option_has_one() {
+    fn examples_are_valid_and_cover_every_option() {
         let mut texts = String::new();
         let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
         for entry in std::fs::read_dir(directory).unwrap() {

@@ -1,7 +1,8 @@
-//! Derives each machine's assignments from the placements, unit records and reported states. A pure function like
-//! [`plan`](super::plan()), called after the placements are written.
+//! Computes the assignments, which tell each machine what to do with each unit. This pure computation runs after the
+//! placements from [`plan`](super::plan()) have been written.
 //!
-//! Machines act only on assignments, so a unit that must leave a machine keeps an assignment there until it is gone.
+//! Agents act only on assignments. To remove a unit from a machine, the scheduler therefore keeps an assignment there
+//! until the unit is gone.
 
 use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,10 +29,10 @@ pub struct AssignmentChange {
 /// Evidence that a machine no longer runs a unit that it was instructed to stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopEvidence {
-    /// The machine is registered and reports no state for the unit. A machine always writes a state before it starts
-    /// such a unit.
+    /// The machine is registered and reports no state for the unit. This proves that the unit is stopped, because a
+    /// machine always writes a state before it starts an `OnPartition=stop` unit.
     NoUnitState(MachineId),
-    /// The machine has had no lease guard for longer than the unit's stop timeout.
+    /// The machine's lease key has been missing for longer than the unit takes to stop.
     NoLeaseGuard(MachineId),
 }
 
@@ -39,16 +40,16 @@ pub enum StopEvidence {
 pub struct AssignmentChanges {
     /// Changes to write now, sorted by machine and unit.
     pub now: Vec<AssignmentChange>,
-    /// `OnPartition=stop` units that must stop elsewhere before they can be assigned. Each value is the machine that may
-    /// still run the unit and, if known, the longest remaining wait.
+    /// `OnPartition=stop` units that cannot start until they have stopped on their previous machine. Each value has that
+    /// machine and, if known, the maximum remaining wait.
     pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
 }
 
 /// Decision about an assignment that remains on a machine where the unit is no longer placed.
-enum LeftoverAssignment {
+enum StaleAssignmentAction {
     Write(AssignmentRecord),
     Delete,
-    /// Delete the assignment once the store confirms [`StopEvidence::NoUnitState`].
+    /// Delete the assignment once a linearizable read confirms that the machine reports no state for the unit.
     DeleteIfUnreported,
     Keep,
 }
@@ -101,7 +102,8 @@ pub fn plan_assignments_for<'a>(
     Some(diff_assignments(cluster, &wanted, all))
 }
 
-/// `all` must have every machine on which one of its units is wanted, assigned or reported.
+/// Returns the changes that turn the stored assignments into `wanted`, for the machine and unit pairs in `all`. For each
+/// of its units, `all` must include every machine on which the unit is wanted, assigned or reported.
 fn diff_assignments(
     cluster: &ClusterState,
     wanted: &DesiredAssignments<'_>,
@@ -123,17 +125,17 @@ fn diff_assignments(
                 return None;
             }
             Some(record) => Some(match before.flatten() {
-                Some(before) => record.clone().replacing(before),
+                Some(before) => record.clone().with_previous_stop_time(before),
                 None => record.clone(),
             }),
-            None => match leftover_assignment(cluster, id, unit, before.flatten()) {
-                LeftoverAssignment::Write(record) => Some(record),
-                LeftoverAssignment::Delete => None,
-                LeftoverAssignment::DeleteIfUnreported => {
+            None => match stale_assignment_action(cluster, id, unit, before.flatten()) {
+                StaleAssignmentAction::Write(record) => Some(record),
+                StaleAssignmentAction::Delete => None,
+                StaleAssignmentAction::DeleteIfUnreported => {
                     evidence.push(StopEvidence::NoUnitState(id.clone()));
                     None
                 }
-                LeftoverAssignment::Keep => return None,
+                StaleAssignmentAction::Keep => return None,
             },
         };
         let is_unchanged = match (&record, before) {
@@ -171,7 +173,8 @@ enum StopStatus {
     Stopped,
     /// The unit has stopped if the store confirms this evidence.
     StoppedIf(StopEvidence),
-    /// The unit may run for at most this long; `None` means until the machine reports otherwise.
+    /// The unit may still be running, for at most the given time. `None` means that there is no bound, so the machine
+    /// must report the stop.
     MayRunFor(Option<Duration>),
 }
 
@@ -188,7 +191,7 @@ fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopS
         return StopStatus::StoppedIf(StopEvidence::NoUnitState(id.clone()));
     }
     let limit = assigned.as_ref().and_then(|assigned| {
-        Some(Duration::from_secs(assigned.stop_bound_seconds()?) + partition::STOP_GRACE_PERIOD)
+        Some(Duration::from_secs(assigned.max_stop_seconds()?) + partition::STOP_GRACE_PERIOD)
     });
     match (limit, cluster.unguarded.get(id)) {
         (Some(limit), Some(since)) if since >= &limit && is_revoked => {
@@ -237,7 +240,8 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     wanted
 }
 
-/// Returns the assignment for the machine where a unit is placed. `triggered` caches [`triggered_units`].
+/// Builds a unit's assignment for the machine on which the unit is placed. `triggered` holds the lazily computed result
+/// of [`triggered_units`].
 fn placed_assignment(
     cluster: &ClusterState,
     unit: &UnitName,
@@ -254,8 +258,8 @@ fn placed_assignment(
     AssignmentRecord { desired, triggered, ..assigned }
 }
 
-/// Returns the units that a launched timer, path or socket may activate: the service of the same name, and units linked
-/// to it by `MachineOf=`. This is an estimate, because the scheduler does not read `Unit=` from unit files.
+/// Returns the units that a started timer, path or socket may activate. The scheduler does not read `Unit=` from unit
+/// files, so it assumes the service of the same name and all units linked by `MachineOf=`.
 fn triggered_units(cluster: &ClusterState) -> BTreeSet<UnitName> {
     let is_launched_trigger = |unit: &UnitName| {
         is_trigger(unit)
@@ -287,9 +291,9 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
     }
 }
 
-/// Returns whether a moved unit may keep running on its previous machine until it runs on the new one. This also applies
-/// to a finished oneshot service that a timer or other trigger is running again.
-fn may_outlast_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
+/// Returns whether a unit that is moving may keep running on its old machine until it has started on the new machine. A
+/// finished oneshot service qualifies too, while a timer, path or socket is running it again.
+fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
         || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
@@ -297,9 +301,9 @@ fn may_outlast_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord
         && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 
-/// Returns whether a loaded unit must stay on the machine for a timer, path or socket that runs there. The two units
-/// must be linked by `MachineOf=`.
-fn serves_trigger(
+/// Returns whether `unit` must stay loaded on machine `id`, because a timer, path or socket that runs there may activate
+/// it. This is assumed if either of the two units names the other in `MachineOf=`.
+fn is_needed_by_trigger(
     cluster: &ClusterState,
     id: &MachineId,
     unit: &UnitName,
@@ -337,23 +341,22 @@ fn revoked_assignment(current: Option<&AssignmentRecord>) -> AssignmentRecord {
     }
 }
 
-/// Decides what to do with the assignment of a unit that no longer belongs on a machine, but is still reported by it or
-/// assigned to it.
-fn leftover_assignment(
+/// Decides whether to update, delete or keep a unit's assignment on a machine from which the unit must be removed.
+fn stale_assignment_action(
     cluster: &ClusterState,
     id: &MachineId,
     unit: &UnitName,
     assigned: Option<&AssignmentRecord>,
-) -> LeftoverAssignment {
+) -> StaleAssignmentAction {
     if cluster.unreadable.contains(unit) {
-        return LeftoverAssignment::Keep;
+        return StaleAssignmentAction::Keep;
     }
     let revoked = || revoked_assignment(assigned);
     let machine = cluster.machines.get(id);
     let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
     let leaving = match record {
         // A global unit depends on the machine's metadata, which is unknown while the machine is absent.
-        Some(record) if record.options.global && machine.is_none() => return LeftoverAssignment::Keep,
+        Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
         Some(record) if !record.options.global => {
             match cluster
                 .schedule
@@ -361,7 +364,7 @@ fn leftover_assignment(
                 .and_then(|placement| Some((placement, placement.machine.as_ref()?)))
             {
                 // Prefer a brief overlap of two copies to downtime, if the unit allows it.
-                Some((placement, to)) if may_outlast_move(cluster, unit, record) => AssignmentRecord {
+                Some((placement, to)) if may_run_during_move(cluster, unit, record) => AssignmentRecord {
                     desired: DesiredUnitState::Launched,
                     generation: placement.generation,
                     moved_to: Some(to.clone()),
@@ -370,11 +373,11 @@ fn leftover_assignment(
                 Some(_) => revoked(),
                 // The unit has no new machine yet, but it does not need to run.
                 None if record.desired == DesiredUnitState::Loaded
-                    && !serves_trigger(cluster, id, unit, assigned) =>
+                    && !is_needed_by_trigger(cluster, id, unit, assigned) =>
                 {
                     revoked()
                 }
-                None => return LeftoverAssignment::Keep,
+                None => return StaleAssignmentAction::Keep,
             }
         }
         _ => revoked(),
@@ -382,17 +385,18 @@ fn leftover_assignment(
     let has_stopped = machine.is_some_and(|machine| !machine.agent_stopped)
         && cluster.reported.get(unit).is_none_or(|machines| !machines.contains(id));
     if !has_stopped {
-        return LeftoverAssignment::Write(leaving);
+        return StaleAssignmentAction::Write(leaving);
     }
     let is_guarded = assigned.is_some_and(|assigned| assigned.stop_within.is_some())
         || record.is_some_and(|record| record.partition == PartitionPolicy::Stop);
-    // The machine may be starting the unit right now, and only the assignment records that.
+    // Revoke the assignment of an `OnPartition=stop` unit before deleting it. The machine may be starting the unit right
+    // now without having reported a state.
     match assigned {
-        _ if !is_guarded => LeftoverAssignment::Delete,
+        _ if !is_guarded => StaleAssignmentAction::Delete,
         Some(assigned) if assigned.desired == DesiredUnitState::Inactive => {
-            LeftoverAssignment::DeleteIfUnreported
+            StaleAssignmentAction::DeleteIfUnreported
         }
-        _ => LeftoverAssignment::Write(revoked()),
+        _ => StaleAssignmentAction::Write(revoked()),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::model::options::UnitOptions;
-use crate::model::unit::{PartitionPolicy, ScheduleRecord};
+use crate::model::unit::{PartitionPolicy, PlacementRecord};
 use crate::schedule::cluster::MachineState;
 
 fn unit(name: &str) -> UnitName {
@@ -29,7 +29,7 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         scale: None,
     };
     cluster.units.insert(unit("a.service"), record);
-    let placement = ScheduleRecord {
+    let placement = PlacementRecord {
         machine: on.map(id),
         generation: 7,
         reason: String::new(),
@@ -42,7 +42,7 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
     cluster
 }
 
-fn told(desired: DesiredUnitState, moved_to: Option<&str>) -> AssignmentRecord {
+fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> AssignmentRecord {
     let (generation, request, verb) = (7, 3, UnitJobType::Start);
     AssignmentRecord {
         hash: "h".into(),
@@ -68,64 +68,67 @@ fn apply(cluster: &mut ClusterState) -> Vec<(String, Option<AssignmentRecord>)> 
             None => drop(known.remove(&unit)),
         }
     }
-    assert_eq!(plan_assignments(cluster).now, [], "what was told once is not told again");
+    assert_eq!(plan_assignments(cluster).now, [], "a second plan has no changes");
     list
 }
 
-fn reports(cluster: &mut ClusterState, machines: &[&str]) {
+fn set_reported_by(cluster: &mut ClusterState, machines: &[&str]) {
     let machines = machines.iter().map(|name| id(name)).collect();
     cluster.reported.insert(unit("a.service"), machines);
 }
 
 #[test]
-fn a_template_that_a_socket_needs_is_where_the_socket_is() {
+fn accept_template_is_assigned_with_its_socket() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     let template =
         UnitRecord { desired: DesiredUnitState::Inactive, ..cluster.units[&unit("a.service")].clone() };
     cluster.units.insert(unit("b@.service"), template);
     assert_eq!(plan_assignments(&cluster).now.len(), 1, "nobody needs it yet");
     cluster.units.get_mut(&unit("a.service")).unwrap().template = Some(unit("b@.service"));
-    let told = plan_assignments(&cluster).now;
+    let changes = plan_assignments(&cluster).now;
     let of = |change: &AssignmentChange| {
         (change.unit.to_string(), change.record.as_ref().map(|record| record.desired))
     };
     let expected = [("a.service", DesiredUnitState::Launched), ("b@.service", DesiredUnitState::Loaded)];
     assert_eq!(
-        told.iter().map(of).collect::<Vec<_>>(),
+        changes.iter().map(of).collect::<Vec<_>>(),
         expected.map(|(name, desired)| (name.into(), Some(desired)))
     );
 }
 
 #[test]
-fn a_machine_is_told_what_is_placed_there_and_nobody_else_is() {
+fn unit_is_assigned_only_where_it_is_placed() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Launched, None)))]);
+    assert_eq!(
+        apply(&mut cluster),
+        [("m1".into(), Some(assignment_record(DesiredUnitState::Launched, None)))]
+    );
     cluster.units.get_mut(&unit("a.service")).unwrap().desired = DesiredUnitState::Loaded;
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Loaded, None)))]);
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(assignment_record(DesiredUnitState::Loaded, None)))]);
 }
 
 #[test]
-fn a_unit_that_moves_is_told_to_both_until_the_old_machine_has_nothing_of_it() {
+fn moving_unit_keeps_its_old_assignment_while_reported_there() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     apply(&mut cluster);
-    reports(&mut cluster, &["m1"]);
+    set_reported_by(&mut cluster, &["m1"]);
     cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     let both = [
-        ("m1".into(), Some(told(DesiredUnitState::Launched, Some("m2")))),
-        ("m2".into(), Some(told(DesiredUnitState::Launched, None))),
+        ("m1".into(), Some(assignment_record(DesiredUnitState::Launched, Some("m2")))),
+        ("m2".into(), Some(assignment_record(DesiredUnitState::Launched, None))),
     ];
     assert_eq!(apply(&mut cluster), both);
-    reports(&mut cluster, &["m1", "m2"]);
+    set_reported_by(&mut cluster, &["m1", "m2"]);
     assert_eq!(apply(&mut cluster), []);
-    reports(&mut cluster, &["m2"]);
+    set_reported_by(&mut cluster, &["m2"]);
     assert_eq!(apply(&mut cluster), [("m1".into(), None)]);
 }
 
 #[test]
-fn a_copy_that_was_kept_elsewhere_is_stopped_with_the_unit() {
+fn stopping_a_unit_also_stops_stray_copies() {
     let mut cluster = cluster(DesiredUnitState::Loaded, Some("m2"));
-    reports(&mut cluster, &["m1"]);
-    let gone = AssignmentRecord {
+    set_reported_by(&mut cluster, &["m1"]);
+    let inactive = AssignmentRecord {
         hash: String::new(),
         desired: DesiredUnitState::Inactive,
         generation: 0,
@@ -136,29 +139,38 @@ fn a_copy_that_was_kept_elsewhere_is_stopped_with_the_unit() {
         triggered: false,
         moved_to: None,
     };
-    let both = [("m1".into(), Some(gone)), ("m2".into(), Some(told(DesiredUnitState::Loaded, None)))];
+    let both = [
+        ("m1".into(), Some(inactive)),
+        ("m2".into(), Some(assignment_record(DesiredUnitState::Loaded, None))),
+    ];
     assert_eq!(apply(&mut cluster), both);
 }
 
 #[test]
-fn what_waits_for_a_machine_goes_on_where_it_runs_unless_it_is_to_stop() {
+fn unplaced_unit_keeps_running_unless_stopped() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     apply(&mut cluster);
-    reports(&mut cluster, &["m1"]);
+    set_reported_by(&mut cluster, &["m1"]);
     cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = None;
     assert_eq!(apply(&mut cluster), []);
     cluster.units.get_mut(&unit("a.service")).unwrap().desired = DesiredUnitState::Loaded;
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Inactive, None)))]);
+    assert_eq!(
+        apply(&mut cluster),
+        [("m1".into(), Some(assignment_record(DesiredUnitState::Inactive, None)))]
+    );
 }
 
 #[test]
-fn a_destroyed_unit_is_told_until_it_is_gone_also_to_a_machine_that_is_absent() {
+fn destroyed_unit_stays_inactive_until_its_machine_confirms() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     apply(&mut cluster);
     let m1 = cluster.machines.remove(&id("m1")).unwrap();
     cluster.units.clear();
     cluster.schedule.clear();
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Inactive, None)))]);
+    assert_eq!(
+        apply(&mut cluster),
+        [("m1".into(), Some(assignment_record(DesiredUnitState::Inactive, None)))]
+    );
     // The machine returns, but its agent has not reported its units yet.
     cluster.machines.insert(id("m1"), MachineState { agent_stopped: true, ..m1.clone() });
     assert_eq!(apply(&mut cluster), []);
@@ -167,17 +179,17 @@ fn a_destroyed_unit_is_told_until_it_is_gone_also_to_a_machine_that_is_absent() 
 }
 
 #[test]
-fn nothing_is_told_of_a_unit_whose_record_cannot_be_read() {
+fn unit_with_an_unreadable_record_keeps_its_assignments() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     apply(&mut cluster);
-    reports(&mut cluster, &["m1", "m2"]);
+    set_reported_by(&mut cluster, &["m1", "m2"]);
     cluster.units.clear();
     cluster.unreadable.insert(unit("a.service"));
     assert_eq!(apply(&mut cluster), []);
 }
 
 #[test]
-fn a_global_unit_is_told_to_every_machine_that_may_run_it() {
+fn global_unit_is_assigned_to_every_eligible_machine() {
     let mut cluster = cluster(DesiredUnitState::Launched, None);
     cluster.schedule.clear();
     let record = cluster.units.get_mut(&unit("a.service")).unwrap();
@@ -185,20 +197,20 @@ fn a_global_unit_is_told_to_every_machine_that_may_run_it() {
     record.options.machine_metadata.insert("role".into(), vec!["web".into()]);
     let web = || BTreeMap::from([("role".to_string(), "web".to_string())]);
     cluster.machines.get_mut(&id("m1")).unwrap().metadata = web();
-    let here = AssignmentRecord { generation: 3, ..told(DesiredUnitState::Launched, None) };
+    let here = AssignmentRecord { generation: 3, ..assignment_record(DesiredUnitState::Launched, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(here.clone()))]);
-    reports(&mut cluster, &["m1"]);
+    set_reported_by(&mut cluster, &["m1"]);
     // The unit is removed from a machine that no longer matches, but not while that machine is absent.
     let m1 = cluster.machines.remove(&id("m1")).unwrap();
     cluster.machines.get_mut(&id("m2")).unwrap().metadata = web();
     assert_eq!(apply(&mut cluster), [("m2".into(), Some(here.clone()))]);
     cluster.machines.insert(id("m1"), MachineState { metadata: BTreeMap::new(), ..m1 });
-    let gone = AssignmentRecord { desired: DesiredUnitState::Inactive, ..here };
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
+    let inactive = AssignmentRecord { desired: DesiredUnitState::Inactive, ..here };
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
 }
 
 /// An `OnPartition=stop` unit that is assigned to the partitioned m1 and now placed on m2.
-fn cut_off() -> ClusterState {
+fn partitioned_cluster() -> ClusterState {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     let record = cluster.units.get_mut(&unit("a.service")).unwrap();
     (record.partition, record.stop_within) = (PartitionPolicy::Stop, Some(20));
@@ -216,11 +228,12 @@ fn max_stop_wait(cluster: &ClusterState) -> Option<u64> {
 }
 
 #[test]
-fn a_unit_that_must_not_run_twice_is_told_to_nobody_else_before_its_machine_has_stopped_it_for_certain() {
-    let mut cluster = cut_off();
+fn guarded_unit_is_reassigned_only_after_its_stop_deadline() {
+    let mut cluster = partitioned_cluster();
     assert_eq!(max_stop_wait(&cluster), None, "it has a guard still");
-    let gone = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
+    let inactive =
+        AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
     for (seconds, left) in [(0, 25), (24, 1)] {
         cluster.unguarded.insert(id("m1"), Duration::from_secs(seconds));
         assert_eq!(max_stop_wait(&cluster), Some(left));
@@ -232,21 +245,23 @@ fn a_unit_that_must_not_run_twice_is_told_to_nobody_else_before_its_machine_has_
 }
 
 #[test]
-fn such_a_unit_moves_between_living_machines_by_stopping_first() {
-    let mut cluster = cut_off();
+fn guarded_unit_stops_before_it_moves() {
+    let mut cluster = partitioned_cluster();
     cluster.machines.insert(id("m1"), MachineState { hostname: "m1".into(), ..MachineState::default() });
-    reports(&mut cluster, &["m1"]);
-    let gone = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
+    set_reported_by(&mut cluster, &["m1"]);
+    let inactive =
+        AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
     assert_eq!(max_stop_wait(&cluster), None);
-    reports(&mut cluster, &[]);
-    let here = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Launched, None) };
+    set_reported_by(&mut cluster, &[]);
+    let here =
+        AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Launched, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), None), ("m2".into(), Some(here))]);
 }
 
 #[test]
-fn whoever_destroys_such_a_unit_and_makes_it_again_shortens_nothing() {
-    let mut cluster = cut_off();
+fn recreating_a_guarded_unit_does_not_shorten_the_wait() {
+    let mut cluster = partitioned_cluster();
     let (again, placed) = (cluster.units.clone(), cluster.schedule.clone());
     (cluster.units, cluster.schedule) = Default::default();
     apply(&mut cluster);
@@ -255,7 +270,7 @@ fn whoever_destroys_such_a_unit_and_makes_it_again_shortens_nothing() {
 }
 
 #[test]
-fn another_text_for_a_machine_that_is_cut_off_does_not_change_how_long_others_wait() {
+fn update_during_a_partition_does_not_change_the_wait() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     apply(&mut cluster);
     cluster.machines.remove(&id("m1"));
@@ -270,7 +285,7 @@ fn another_text_for_a_machine_that_is_cut_off_does_not_change_how_long_others_wa
 
 /// A partitioned machine stays registered for some seconds, and gets assignments that it never sees.
 #[test]
-fn another_text_for_a_machine_that_may_not_have_heard_of_it_does_not_shorten_how_long_others_wait() {
+fn unacknowledged_update_does_not_shorten_the_wait() {
     for (partition, before, bound) in
         [(PartitionPolicy::Stop, Some(160), Some(165)), (PartitionPolicy::Keep, None, None)]
     {
@@ -287,7 +302,7 @@ fn another_text_for_a_machine_that_may_not_have_heard_of_it_does_not_shorten_how
         // Destroying and recreating the unit does not shorten the wait either.
         let (again, placed) = (cluster.units.clone(), cluster.schedule.clone());
         (cluster.units, cluster.schedule) = Default::default();
-        reports(&mut cluster, &["m1"]);
+        set_reported_by(&mut cluster, &["m1"]);
         apply(&mut cluster);
         (cluster.units, cluster.schedule) = (again, placed);
         apply(&mut cluster);
@@ -301,7 +316,7 @@ fn another_text_for_a_machine_that_may_not_have_heard_of_it_does_not_shorten_how
 
 /// An `OnPartition=stop` unit that is assigned to m1, not reported yet, and now placed on m2.
 fn moved_before_first_report() -> ClusterState {
-    let mut cluster = cut_off();
+    let mut cluster = partitioned_cluster();
     cluster.machines.insert(id("m1"), MachineState::default());
     cluster
 }
@@ -313,7 +328,8 @@ fn an_unreported_guarded_assignment_is_revoked_first_and_deleted_only_with_a_pro
         if is_destroyed {
             (cluster.units, cluster.schedule) = Default::default();
         }
-        let revoked = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
+        let revoked =
+            AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
         let change = |record, after| AssignmentChange {
             machine: id("m1"),
             unit: unit("a.service"),
@@ -333,7 +349,7 @@ fn an_unreported_guarded_assignment_is_revoked_first_and_deleted_only_with_a_pro
 fn a_guarded_unit_waits_for_a_machine_that_reports_it_without_an_assignment() {
     let mut cluster = moved_before_first_report();
     cluster.assignments.clear();
-    reports(&mut cluster, &["m1"]);
+    set_reported_by(&mut cluster, &["m1"]);
     assert_eq!(max_stop_wait(&cluster), None);
 }
 
@@ -341,25 +357,31 @@ fn a_guarded_unit_waits_for_a_machine_that_reports_it_without_an_assignment() {
 fn an_unplaced_service_stays_loaded_while_its_timer_runs() {
     let mut cluster = cluster(DesiredUnitState::Loaded, Some("m1"));
     apply(&mut cluster);
-    reports(&mut cluster, &["m1"]);
+    set_reported_by(&mut cluster, &["m1"]);
     cluster.units.get_mut(&unit("a.service")).unwrap().options.machine_of = vec![unit("a.timer")];
     cluster.running.insert(unit("a.timer"), [id("m1")].into());
     cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = None;
     assert_eq!(apply(&mut cluster), []);
     cluster.running.clear();
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Inactive, None)))]);
+    assert_eq!(
+        apply(&mut cluster),
+        [("m1".into(), Some(assignment_record(DesiredUnitState::Inactive, None)))]
+    );
 }
 
 #[test]
 fn a_triggered_run_completes_on_the_machine_that_the_job_leaves() {
     let mut cluster = cluster(DesiredUnitState::Loaded, Some("m1"));
     apply(&mut cluster);
-    reports(&mut cluster, &["m1"]);
+    set_reported_by(&mut cluster, &["m1"]);
     cluster.running.insert(unit("a.service"), [id("m1")].into());
     cluster.starting.insert((unit("a.service"), id("m1")));
     let placement = cluster.schedule.get_mut(&unit("a.service")).unwrap();
     (placement.machine, placement.finished) = (Some(id("m2")), Some(3));
-    let (old, new) = (told(DesiredUnitState::Launched, Some("m2")), told(DesiredUnitState::Loaded, None));
+    let (old, new) = (
+        assignment_record(DesiredUnitState::Launched, Some("m2")),
+        assignment_record(DesiredUnitState::Loaded, None),
+    );
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(old)), ("m2".into(), Some(new))]);
 }
 
@@ -374,14 +396,14 @@ fn a_trigger_may_start_a_guarded_job_on_one_machine_at_a_time() {
     let assigned = |machine: &str, desired, triggered| {
         (
             machine.to_string(),
-            Some(AssignmentRecord { stop_within: Some(20), triggered, ..told(desired, None) }),
+            Some(AssignmentRecord { stop_within: Some(20), triggered, ..assignment_record(desired, None) }),
         )
     };
     assert_eq!(apply(&mut cluster), [assigned("m1", DesiredUnitState::Loaded, true)]);
-    reports(&mut cluster, &["m1"]);
+    set_reported_by(&mut cluster, &["m1"]);
     cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     assert_eq!(apply(&mut cluster), [assigned("m1", DesiredUnitState::Inactive, false)]);
-    reports(&mut cluster, &[]);
+    set_reported_by(&mut cluster, &[]);
     assert_eq!(apply(&mut cluster), [("m1".into(), None), assigned("m2", DesiredUnitState::Loaded, true)]);
     cluster.units.get_mut(&unit("cron.timer")).unwrap().desired = DesiredUnitState::Loaded;
     assert_eq!(apply(&mut cluster), [assigned("m2", DesiredUnitState::Loaded, false)]);

@@ -39,11 +39,12 @@ pub fn all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
 
 struct Balancer<'a> {
     planner: Planner<'a>,
-    /// For each machine, the units that are safe to move: they run there, may briefly run twice, and no `MachineOf=`
-    /// names them.
+    /// For each machine, the indexes of the units that are safe to move. Such a unit is running, may briefly run on two
+    /// machines, and is not named in any `MachineOf=`.
     movable: Vec<Vec<usize>>,
     globals: Vec<usize>,
-    /// The last move may have evicted a unit or made room for a global one, which `planner` does not reflect.
+    /// Whether `planner` may be out of date. It does not reflect the side effects of a move, such as evicting another
+    /// unit or making room for a global unit.
     is_stale: bool,
 }
 
@@ -51,7 +52,7 @@ impl<'a> Balancer<'a> {
     fn new(cluster: &'a ClusterState) -> Self {
         let mut planner = Planner::new(cluster);
         planner.keep_valid_placements();
-        planner.add_globals();
+        planner.add_global_units();
         let followed: BTreeSet<&UnitName> =
             cluster.units.values().flat_map(|record| &record.options.machine_of).collect();
         let mut movable = vec![Vec::new(); cluster.machines.len()];
@@ -68,14 +69,15 @@ impl<'a> Balancer<'a> {
         Self { globals: planner.global_units(), planner, movable, is_stale: false }
     }
 
-    /// Moves one unit off the most loaded machine that can give one away.
+    /// Plans the next rebalancing move. Tries the machines in order of decreasing load, and moves the first unit that
+    /// fits on a less loaded machine.
     fn next_move(&mut self) -> Option<PlacementAction> {
         let planner = &mut self.planner;
         // With a difference below two, a move would not improve the balance.
-        let lowest = planner.loads.retain_lowest(&mut planner.machines.open.clone());
+        let lowest = planner.loads.retain_lowest(&mut planner.machines.schedulable.clone());
         for load in (lowest + 2..=planner.loads.upper_bound()).rev() {
             let sources = planner.loads.above(load - 1).difference(planner.loads.above(load));
-            let targets = planner.machines.open.difference(planner.loads.above(load - 2));
+            let targets = planner.machines.schedulable.difference(planner.loads.above(load - 2));
             for from in sources.iter() {
                 let with_target =
                     |unit: &usize| Some((*unit, planner.rebalance_target(*unit, from, &targets)?));
@@ -126,7 +128,7 @@ pub(super) fn starting_or_moving_units(cluster: &ClusterState) -> Vec<UnitName> 
 mod tests {
     use super::super::cluster::MachineState;
     use super::*;
-    use crate::model::unit::{ScheduleRecord, UnitRecord};
+    use crate::model::unit::{PlacementRecord, UnitRecord};
 
     /// Builds machines with the given numbers of running units.
     fn cluster(loads: &[(&str, usize)]) -> ClusterState {
@@ -142,7 +144,7 @@ mod tests {
                 let record: UnitRecord = serde_json::from_str(record).unwrap();
                 let placement =
                     format!(r#"{{"machine":"{name}","generation":7,"reason":"","since":"","request":1}}"#);
-                let placement: ScheduleRecord = serde_json::from_str(&placement).unwrap();
+                let placement: PlacementRecord = serde_json::from_str(&placement).unwrap();
                 cluster.units.insert(unit.clone(), record);
                 cluster.schedule.insert(unit.clone(), placement);
                 cluster.running.insert(unit, [id.clone()].into());
@@ -160,15 +162,15 @@ mod tests {
     }
 
     #[test]
-    fn the_fullest_gives_to_the_emptiest_until_they_are_even() {
+    fn units_move_from_most_to_least_loaded_until_even() {
         let uneven = cluster(&[("m1", 5), ("m2", 0), ("m3", 1)]);
-        assert!(units_in_transition(&uneven).is_empty(), "nothing is moved for that alone");
+        assert!(units_in_transition(&uneven).is_empty(), "imbalance alone puts no unit in transition");
         assert_eq!(moves(&uneven), ["m1-0.service to m2", "m1-1.service to m2", "m1-2.service to m3"]);
         assert_eq!(moves(&cluster(&[("m1", 2), ("m2", 1)])), Vec::<String>::new());
     }
 
     #[test]
-    fn what_must_stay_stays() {
+    fn guarded_units_colocation_and_cordons_prevent_moves() {
         let mut uneven = cluster(&[("m1", 3), ("m2", 0)]);
         let unit = |number: usize| format!("m1-{number}.service").parse::<UnitName>().unwrap();
         uneven.units.get_mut(&unit(0)).unwrap().partition = PartitionPolicy::Stop;
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_where_it_likes_it_less() {
+    fn unit_never_moves_to_a_less_preferred_machine() {
         let mut uneven = cluster(&[("m1", 3), ("m2", 0)]);
         for record in uneven.units.values_mut() {
             record.options.taste.set_option("Prefer", "disk=ssd:1").unwrap();
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn one_move_at_a_time() {
+    fn unit_is_in_transition_until_it_has_started() {
         let mut uneven = cluster(&[("m1", 5), ("m2", 0)]);
         let unit: UnitName = "m1-0.service".parse().unwrap();
         uneven.schedule.get_mut(&unit).unwrap().machine = Some("m2".parse().unwrap());
@@ -209,11 +211,11 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_unit_that_has_to_go_and_fits_nowhere() {
+    fn unplaceable_unit_does_not_block_rebalancing() {
         let mut uneven = cluster(&[("m1", 5), ("m2", 0)]);
         let unit: UnitName = "m1-0.service".parse().unwrap();
         uneven.units.get_mut(&unit).unwrap().options.machine_id = Some("m9".into());
-        assert_eq!(units_in_transition(&uneven), [unit.clone()].into(), "that is to be noted");
+        assert_eq!(units_in_transition(&uneven), [unit.clone()].into(), "the placement is not updated yet");
         for action in plan(&uneven) {
             let PlacementAction::Wait { unit, reason } = action else { panic!("{action:?}") };
             let placement = uneven.schedule.get_mut(&unit).unwrap();

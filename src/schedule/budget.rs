@@ -1,15 +1,15 @@
-//! Disruption budgets in the store. A caller reserves slots by compare-and-swap before it takes units or machines down.
-//! The engine releases the slots after recovery.
+//! Reads and updates the disruption budgets in the store. Before a caller takes units or machines down, it reserves
+//! budget slots by compare-and-swap. The scheduler releases the slots when the units or machines are available again.
 
 use std::collections::BTreeMap;
 
 use super::cluster::{ClusterEntries, ClusterState};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
-use crate::model::budget::{BUDGETS, Budget, BudgetMembers, BudgetSlot, parse_budget_key, record_key};
+use crate::model::budget::{BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, parse_budget_key, record_key};
 use crate::model::tree::DirectoryTree;
 use crate::model::unit::DesiredUnitState;
-use crate::model::{MACHINE_SETTINGS, MACHINES, REBOOT, SCHEDULE, UNITS};
+use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR};
 
 const MAX_CAS_ATTEMPTS: usize = 32;
 
@@ -74,7 +74,7 @@ pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
 }
 
 /// Returns the machines that match a budget but are not in its `known` list yet.
-pub fn uncounted_machines(cluster: &ClusterState, budget: &Budget) -> Vec<MachineId> {
+pub fn newly_covered_machines(cluster: &ClusterState, budget: &Budget) -> Vec<MachineId> {
     let counted = cluster
         .machines
         .iter()
@@ -85,11 +85,11 @@ pub fn uncounted_machines(cluster: &ClusterState, budget: &Budget) -> Vec<Machin
 /// Reads the current cluster state from the store, without assignments.
 pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
     let (units, schedule, machines, settings, reboots) = tokio::try_join!(
-        client.read_tree(UNITS),
-        client.read_tree(SCHEDULE),
-        client.read_tree(MACHINES),
-        client.read_tree(MACHINE_SETTINGS),
-        client.read_tree(REBOOT)
+        client.read_tree(UNITS_DIR),
+        client.read_tree(PLACEMENTS_DIR),
+        client.read_tree(MACHINES_DIR),
+        client.read_tree(MACHINE_SETTINGS_DIR),
+        client.read_tree(REBOOT_DIR)
     )?;
     let (cluster, _) = ClusterState::read(&ClusterEntries {
         units: &units.files,
@@ -102,9 +102,10 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
     Ok(cluster)
 }
 
-/// Reserves `slots` in every budget that covers any of them. If one budget fails, rolls back the others.
+/// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes
+/// the reservations in the other budgets.
 pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
-    let all = client.read_tree(BUDGETS).await?;
+    let all = client.read_tree(BUDGETS_DIR).await?;
     let mut reserved = Vec::new();
     for name in budget_names(&all) {
         match update_budget(client, &name, slots, BudgetChange::Reserve).await {
@@ -128,7 +129,7 @@ pub fn budget_names(all: &DirectoryTree) -> Vec<String> {
 
 /// Removes a machine that has left the cluster from all budgets.
 pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), BudgetError> {
-    for name in budget_names(&client.read_tree(BUDGETS).await?) {
+    for name in budget_names(&client.read_tree(BUDGETS_DIR).await?) {
         update_budget(client, &name, &[], BudgetChange::RemoveMachine(id)).await?;
     }
     Ok(())
@@ -159,9 +160,10 @@ async fn update_budget(
         let mut budget: Budget = serde_json::from_str(text).map_err(unreadable)?;
         let changed = match change {
             BudgetChange::Reserve => {
-                // Read the cluster after the budget: a disruption in between changes the budget and fails the swap.
+                // Read the cluster after the budget. If another client reserves a slot between the two reads, the
+                // compare-and-swap fails.
                 let cluster = read_cluster(client).await?;
-                budget.known.extend(uncounted_machines(&cluster, &budget));
+                budget.known.extend(newly_covered_machines(&cluster, &budget));
                 let reserved = budget.reserve_slots(&budget_members(&cluster, name, &budget), slots);
                 reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })?
             }

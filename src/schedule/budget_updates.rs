@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::budget::{budget_members, is_unit_running, uncounted_machines};
+use super::budget::{budget_members, is_unit_running, newly_covered_machines};
 use super::cluster::ClusterState;
 use super::plan::PlacementAction;
 use super::runs::{self, RunStep, RunsSnapshot};
@@ -21,11 +21,11 @@ pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 pub struct BudgetUpdates {
     /// Changed budgets, by name.
     pub budgets: BTreeMap<String, Budget>,
-    /// Placement actions that the budgets allow. Each has the names of the budgets that must be stored before it is
-    /// applied.
+    /// Placement actions that the disruption budgets allow. Each action comes with the names of the budgets in which it
+    /// reserved slots. Those budgets must be written before the action is applied.
     pub actions: Vec<(PlacementAction, BTreeSet<String>)>,
-    /// Steps of `muster run` commands that the budgets allow. Each has the names of the budgets that must be stored
-    /// before it is applied.
+    /// Steps of `muster run` commands that the disruption budgets allow. Each step comes with the names of the budgets
+    /// in which it reserved slots. Those budgets must be written before the step is applied.
     pub steps: Vec<(RunStep, BTreeSet<String>)>,
 }
 
@@ -80,7 +80,8 @@ struct WorkingBudgets {
 }
 
 impl WorkingBudgets {
-    /// Copies the budgets, releases finished slots and updates the known machines.
+    /// Creates a working copy of the disruption budgets. Releases the slots of disruptions that have ended, and updates
+    /// the list of machines that each budget covers.
     fn open(
         cluster: &ClusterState,
         budgets: &BTreeMap<String, Budget>,
@@ -99,7 +100,7 @@ impl WorkingBudgets {
             let is_covered =
                 |id: &MachineId| machines.get(id).is_none_or(|one| budget.covers_machine(id, &one.metadata));
             budget.known = all.into_iter().filter(is_covered).collect();
-            budget.known.extend(uncounted_machines(cluster, budget));
+            budget.known.extend(newly_covered_machines(cluster, budget));
         }
         let members = updated
             .iter()
@@ -108,10 +109,11 @@ impl WorkingBudgets {
         Self { budgets: updated, members }
     }
 
-    /// Reserves `slots` in every budget that covers any of them, or in none. Returns the names of the changed budgets.
+    /// Reserves `slots` in each budget that covers the affected units or machines. If one budget refuses, no budget is
+    /// changed. Returns the names of the changed budgets.
     ///
     /// # Errors
-    /// A message that names the exhausted budget.
+    /// Returns a message that names the exhausted budget.
     fn reserve(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
         let mut changed = BTreeMap::new();
         for (name, coverage) in &self.members {
@@ -130,7 +132,8 @@ impl WorkingBudgets {
     }
 }
 
-/// Returns the slot that an action needs if it moves a running unit off a registered machine.
+/// Returns the disruption budget slot that `action` must reserve. Only an action that moves a running unit off an online
+/// machine needs one.
 fn required_slot(cluster: &ClusterState, action: &PlacementAction, now: RecordTime) -> Option<BudgetSlot> {
     let PlacementAction::Place { unit, machine, reason } = action else { return None };
     // A unit that is waiting for a machine has no placement, but keeps running on its previous machine.
@@ -147,8 +150,8 @@ fn required_slot(cluster: &ClusterState, action: &PlacementAction, now: RecordTi
     })
 }
 
-/// Returns whether a budget slot can be released: its unit or machine has recovered, or the budget counts it as
-/// unavailable anyway.
+/// Returns whether a slot in a disruption budget can be released. This is the case if its unit or machine has recovered,
+/// or would count as unavailable even without the slot.
 fn can_release(cluster: &ClusterState, runs: &RunsSnapshot, slot: &BudgetSlot, slot_age: Duration) -> bool {
     match slot.by {
         DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
@@ -194,7 +197,7 @@ mod tests {
     }
 
     /// Builds running units that share a budget with a limit of one.
-    fn scene(units: &[(&str, &str)]) -> (ClusterState, BTreeMap<String, Budget>) {
+    fn cluster_with_budget(units: &[(&str, &str)]) -> (ClusterState, BTreeMap<String, Budget>) {
         let mut cluster = ClusterState {
             may_declare_dead: true,
             reboot_lock_holders: Some(Default::default()),
@@ -225,8 +228,8 @@ mod tests {
     }
 
     #[test]
-    fn of_a_drained_machines_units_as_many_move_at_a_time_as_may_be_away() {
-        let (mut cluster, mut budgets) = scene(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
+    fn drain_moves_units_within_the_budget() {
+        let (mut cluster, mut budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         let updates = apply_budgets(
             &cluster,
@@ -270,8 +273,8 @@ mod tests {
     }
 
     #[test]
-    fn what_has_lost_its_machine_goes_at_once_whatever_the_budget_says() {
-        let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
+    fn failover_ignores_the_budget() {
+        let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.remove(&id("m1"));
         cluster.running.clear();
         let updates = apply_budgets(
@@ -287,8 +290,8 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_given_back_when_they_have_served() {
-        let (mut cluster, mut budgets) = scene(&[("db1", "m1")]);
+    fn slots_are_released_after_the_disruption() {
+        let (mut cluster, mut budgets) = cluster_with_budget(&[("db1", "m1")]);
         let slot = |by, machine: Option<MachineId>| BudgetSlot {
             what: "db1.service".into(),
             by,
@@ -313,7 +316,7 @@ mod tests {
 
     #[test]
     fn unreadable_budgets_block_a_drain_but_not_a_failover() {
-        let (mut cluster, _) = scene(&[("db1", "m1"), ("db2", "m2")]);
+        let (mut cluster, _) = cluster_with_budget(&[("db1", "m1"), ("db2", "m2")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         cluster.machines.remove(&id("m2"));
         cluster.running.remove(&unit("db2"));
@@ -325,7 +328,7 @@ mod tests {
 
     #[test]
     fn running_units_that_waited_for_a_machine_move_within_the_budget() {
-        let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
+        let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         cluster.schedule.values_mut().for_each(|placement| placement.machine = None);
         let updates = apply_budgets(

@@ -11,7 +11,8 @@ use crate::model::tree::VersionedValue;
 pub type ChangedUnits = BTreeMap<UnitName, BTreeSet<MachineId>>;
 
 impl ClusterState {
-    /// Parses the `changed` units again, with the same result as a full read. None of them may be a template.
+    /// Updates the cluster state by parsing only the keys of the `changed` units. The result is the same as after
+    /// parsing all keys. `changed` must not contain templates.
     pub fn reread_units(
         &mut self,
         entries: &ClusterEntries<'_>,
@@ -68,7 +69,8 @@ impl ClusterState {
         }
     }
 
-    /// Replaces the state of `unit` with that in `partial`, except for `starting`.
+    /// Replaces all data about `unit` with the data in the newly parsed state `partial`. The caller must update the
+    /// `starting` field itself.
     fn replace_unit(&mut self, unit: &UnitName, partial: &mut Self) {
         fn put<T>(unit: &UnitName, from: &mut BTreeMap<UnitName, T>, to: &mut BTreeMap<UnitName, T>) {
             to.remove(unit);
@@ -100,7 +102,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::{ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, REBOOT, SCHEDULE, UNITS};
+    use crate::model::{
+        ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR,
+    };
 
     const NAMES: [&str; 5] = ["a.service", "web@1.service", "web@2.service", "web@3.service", "web@.service"];
 
@@ -111,7 +115,9 @@ mod tests {
             let own = store.iter().filter(|(key, _)| key.starts_with(directory));
             own.map(|(key, file)| (key.clone(), file.clone())).collect()
         };
-        let all = [UNITS, SCHEDULE, MACHINES, MACHINE_SETTINGS, ASSIGNMENTS, REBOOT].map(below);
+        let all =
+            [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, ASSIGNMENTS_DIR, REBOOT_DIR]
+                .map(below);
         let [units, schedule, machines, settings, assignments, reboots] = &all;
         with(&ClusterEntries { units, schedule, machines, settings, assignments, reboots })
     }
@@ -155,7 +161,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn what_is_kept_is_the_same_as_what_is_read_as_a_whole(changes in prop::collection::vec(some_change(), 1..60)) {
+        fn incremental_read_equals_a_full_read(changes in prop::collection::vec(some_change(), 1..60)) {
             let mut store = Store::new();
             for id in ["m1", "m2"] {
                 let info = format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b"}}"#);

@@ -9,7 +9,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::machine::{self, MachineInfo, MachineSettings};
 use crate::model::reboot::{self, RebootPhase, RebootRecord};
 use crate::model::tree::VersionedValue;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState, ScheduleRecord, UnitRecord, UnitState};
+use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
 use crate::model::{self, MachineKey, replicas};
 
 /// Snapshot of machines, units, placements and assignments.
@@ -20,14 +20,15 @@ pub struct ClusterState {
     /// Unit records, including those derived for replicas.
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// The current placements.
-    pub schedule: BTreeMap<UnitName, ScheduleRecord>,
+    pub schedule: BTreeMap<UnitName, PlacementRecord>,
     /// Units with an invalid record or placement. The scheduler leaves them unchanged.
     pub unreadable: BTreeSet<UnitName>,
     /// Machines that report each unit as running, regardless of its placement.
     pub running: BTreeMap<UnitName, BTreeSet<MachineId>>,
     /// Units that are starting or about to start. A `oneshot` service is starting for its entire run.
     pub starting: BTreeSet<(UnitName, MachineId)>,
-    /// `oneshot` services that have succeeded, with the machine and the completed request.
+    /// The `oneshot` services that have succeeded. Each value has the machine that ran the service and the generation of
+    /// the unit record at that time.
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
     /// Units that have failed where they are placed.
     pub failed: BTreeMap<UnitName, UnitFailure>,
@@ -35,7 +36,7 @@ pub struct ClusterState {
     pub refused: BTreeMap<UnitName, (MachineId, String)>,
     /// Machines that report any state for each unit.
     pub reported: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Machines without a lease guard key, each with the time that has passed since this scheduler noticed that.
+    /// Machines that have no lease key. Each value is the time since this scheduler first found the key missing.
     pub unguarded: BTreeMap<MachineId, Duration>,
     /// Machines whose reboot has reached the draining phase or a later one.
     pub rebooting: BTreeSet<MachineId>,
@@ -48,7 +49,7 @@ pub struct ClusterState {
     pub may_declare_dead: bool,
 }
 
-/// A failure or lost heartbeat of a unit under its latest placement.
+/// A failure or a lost heartbeat of a unit, which occurred after the unit was last placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitFailure {
     pub machine: MachineId,
@@ -57,7 +58,7 @@ pub struct UnitFailure {
     pub is_heartbeat_lost: bool,
     /// Time from placement to failure. Approximate, because it compares two machines' clocks.
     pub ran_for: Duration,
-    /// Time since the engine first saw the failure.
+    /// Time since the scheduler first saw the failure.
     pub observed_for: Duration,
 }
 
@@ -81,7 +82,7 @@ pub struct MachineState {
 }
 
 impl ClusterState {
-    /// Returns whether a `oneshot` unit has completed its latest request.
+    /// Returns whether a `oneshot` service has run to completion since a user last started it.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
         let (Some(record), Some(placement)) = (self.units.get(unit), self.schedule.get(unit)) else {
             return false;
@@ -93,7 +94,7 @@ impl ClusterState {
         is_reported || placement.finished == Some(record.generation)
     }
 
-    /// Returns whether `machine` has refused or failed the unit's current request.
+    /// Returns whether the unit has failed on `machine`, or was refused by it, since the last user request for the unit.
     pub fn has_failed_on(&self, unit: &UnitName, machine: &MachineId) -> bool {
         let known = self.units.get(unit).zip(self.schedule.get(unit));
         known.is_some_and(|(record, placement)| placement.failures.has_failed_on(record.generation, machine))
@@ -146,7 +147,9 @@ impl ClusterState {
             }
         }
         for (key, file) in entries.reboots {
-            let Some(ActiveReboot { id, evicts_units }) = ActiveReboot::parse(key, file) else { continue };
+            let Some(RebootingMachine { id, evicts_units }) = RebootingMachine::parse(key, file) else {
+                continue;
+            };
             if let Some(machine) = self.machines.get_mut(&id) {
                 machine.will_reboot |= evicts_units;
             }
@@ -154,7 +157,8 @@ impl ClusterState {
         }
     }
 
-    /// Parses the per-unit state. Each unit depends only on its own keys, its template's record and the machines.
+    /// Parses the records, placements, assignments and reported states of the units in `entries`. This also works for a
+    /// subset of the units, because a unit depends only on its own keys, its template and the machines.
     pub(super) fn read_units(&mut self, entries: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
         let mut errors = BTreeMap::new();
         parse_records(entries.units, &mut self.units, &mut errors);
@@ -181,7 +185,8 @@ impl ClusterState {
         for (key, file) in entries.assignments {
             if let Some((id, unit)) = model::parse_assignment_key(key) {
                 let record = serde_json::from_str(&file.value).ok();
-                let record = record.map(|record| clear_superseded(entries.machines, &id, &unit, record));
+                let record =
+                    record.map(|record| clear_previous_stop_time(entries.machines, &id, &unit, record));
                 self.assignments.entry(id).or_default().insert(unit, record);
             }
         }
@@ -209,7 +214,8 @@ impl ClusterState {
         }
     }
 
-    /// Marks the replicas of an unreadable template as unreadable, so that they stay unchanged.
+    /// If a template's record cannot be parsed, marks its replicas as unreadable too, so that the scheduler leaves them
+    /// unchanged.
     fn mark_unreadable_replicas(&mut self) {
         let has_bad_template = |unit: &&UnitName| {
             let template = unit.template().filter(|_| !self.units.contains_key(*unit));
@@ -219,7 +225,8 @@ impl ClusterState {
         self.unreadable.extend(replicas);
     }
 
-    /// Returns whether a reported state belongs to the unit's current placement and request.
+    /// Returns whether the unit state that `machine` reports is up to date with the unit's latest placement and latest
+    /// user request.
     fn is_current_report(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
         let (Some(record), Some(placement)) = (self.units.get(unit), self.schedule.get(unit)) else {
             return false;
@@ -244,9 +251,9 @@ impl ClusterState {
     }
 }
 
-/// Drops the stop timeout carried over from the previous assignment (`earlier`), once the machine has applied the
-/// current assignment.
-fn clear_superseded(
+/// Clears the assignment's `earlier` field once the machine has applied the assignment. That field holds the stop
+/// timeout of the unit's previous version, which no longer runs.
+fn clear_previous_stop_time(
     machines: &BTreeMap<String, VersionedValue>,
     id: &MachineId,
     unit: &UnitName,
@@ -263,13 +270,14 @@ fn clear_superseded(
 
 /// The part of a reboot record that affects scheduling.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct ActiveReboot {
+pub(super) struct RebootingMachine {
     id: MachineId,
     evicts_units: bool,
 }
 
-impl ActiveReboot {
-    /// Returns `None` for other keys and for a reboot that is still waiting. An invalid record counts as active.
+impl RebootingMachine {
+    /// Parses a reboot record. Returns `None` if `key` is not a reboot record, or if the reboot has not started yet. An
+    /// invalid record counts as a reboot in progress.
     pub fn parse(key: &str, file: &VersionedValue) -> Option<Self> {
         let id = reboot::parse_reboot_record_key(key)?;
         let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
@@ -333,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_whose_agent_does_not_know_its_units_yet_or_has_ended_gets_no_new_ones() {
+    fn registering_agent_counts_as_stopped() {
         for (word, stopped) in
             [("", false), (r#","registering":true"#, true), (r#","agent_stopped":true"#, true)]
         {
@@ -350,9 +358,9 @@ mod tests {
             files(&store.iter().filter(|(key, _)| key.starts_with(directory)).copied().collect::<Vec<_>>())
         };
         let (units, schedule, machines) =
-            (below(model::UNITS), below(model::SCHEDULE), below(model::MACHINES));
+            (below(model::UNITS_DIR), below(model::PLACEMENTS_DIR), below(model::MACHINES_DIR));
         let (settings, assignments, reboots) =
-            (below(model::MACHINE_SETTINGS), below(model::ASSIGNMENTS), below(model::REBOOT));
+            (below(model::MACHINE_SETTINGS_DIR), below(model::ASSIGNMENTS_DIR), below(model::REBOOT_DIR));
         ClusterState::read(&ClusterEntries {
             units: &units,
             schedule: &schedule,
@@ -364,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_is_about_to_reboot_keeps_nothing_until_it_is_back() {
+    fn reboot_drains_a_machine_only_while_draining_or_leaving() {
         for (phase, drains, empties) in [
             ("draining", true, true),
             ("leaving", true, true),
@@ -406,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_machine_was_told_before_matters_until_it_has_acted_on_the_latest() {
+    fn earlier_stop_deadline_applies_until_the_update_is_handled() {
         let assignment =
             r#"{"hash":"new","desired":"launched","generation":7,"request":3,"stop_within":4,"earlier":160}"#;
         for (hash, request, bound) in [("old", 2, 160), ("new", 2, 160), ("new", 3, 4)] {
@@ -419,12 +427,12 @@ mod tests {
             ]);
             let assignment =
                 cluster.assignments.values().flat_map(BTreeMap::values).flatten().next().unwrap();
-            assert_eq!(assignment.stop_bound_seconds(), Some(bound), "{hash} {request}");
+            assert_eq!(assignment.max_stop_seconds(), Some(bound), "{hash} {request}");
         }
     }
 
     #[test]
-    fn replicas_are_units_until_their_template_cannot_be_read() {
+    fn unreadable_template_makes_its_replicas_unreadable() {
         let template = r#"{"hash":"x","options":{"replicas":2},"desired":"launched","generation":4}"#;
         let placed = r#"{"machine":"m1","generation":7,"reason":"","since":"","request":4}"#;
         let with = |template: &str| {
@@ -438,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_read_and_broken_ones_are_named_without_harm_to_others() {
+    fn invalid_records_are_reported_and_valid_ones_kept() {
         let (cluster, errors) = read(&[
             ("/muster/units/a.service", r#"{"hash":"x","options":{},"desired":"launched","generation":1}"#),
             ("/muster/units/b.service", "nonsense"),

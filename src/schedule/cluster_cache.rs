@@ -1,11 +1,11 @@
-//! Caches the parsed cluster state between the engine's rounds.
+//! Caches the parsed cluster state between scheduling rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::changed_units::ChangedUnits;
-use super::cluster::{ActiveReboot, ClusterEntries, ClusterState, MachineState};
+use super::cluster::{ClusterEntries, ClusterState, MachineState, RebootingMachine};
 use super::mirrors::StoreMirrors;
-use super::writer::{ReadIndexes, index_entry};
+use super::writer::{ModifiedIndexes, index_entry};
 use crate::client::{ChangeFeed, ChangedFiles, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::run::parse_run_assignment_key;
@@ -15,23 +15,24 @@ use crate::model::{self, MachineKey};
 const MAX_INCREMENTAL_UNITS: usize = 100;
 
 pub(super) struct ClusterCache {
-    /// The parsed cluster state, including the placements that the engine has just written.
+    /// The parsed cluster state, including the placements that the scheduler has just written.
     pub cluster: ClusterState,
     /// Modified indexes of the placement and assignment keys, as of when `cluster` was read.
-    pub indexes: ReadIndexes,
+    pub indexes: ModifiedIndexes,
     /// Parse error of each unit with an invalid record.
     pub record_errors: BTreeMap<UnitName, String>,
     /// The reboot records that `cluster` reflects, by key.
-    reboots: BTreeMap<String, ActiveReboot>,
-    /// Changes of the directories from which `cluster` is parsed.
+    reboots: BTreeMap<String, RebootingMachine>,
+    /// Queues of changed keys for the store directories from which `cluster` is parsed.
     cluster_feeds: Vec<ChangeFeed>,
-    /// Changes of the directories that each full round reads for itself.
+    /// Queues of changed keys for the store directories that are not cached here. Any such change requires a full
+    /// scheduling round.
     other_feeds: [ChangeFeed; 5],
     /// The next refresh must parse everything.
     is_stale: bool,
 }
 
-/// What the changes since the last refresh may affect.
+/// The part of the cluster state that has changed since the cache was last refreshed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ChangeScope {
     Nothing,
@@ -84,12 +85,13 @@ impl ClusterCache {
         (self.cluster, self.record_errors) = ClusterState::read(entries);
         self.indexes = entries.assignments.iter().chain(entries.schedule).map(index_entry).collect();
         let reboots = entries.reboots.iter();
-        self.reboots =
-            reboots.filter_map(|(key, file)| Some((key.clone(), ActiveReboot::parse(key, file)?))).collect();
+        self.reboots = reboots
+            .filter_map(|(key, file)| Some((key.clone(), RebootingMachine::parse(key, file)?)))
+            .collect();
     }
 
-    /// Returns the units that the changed `keys` belong to, or `None` if everything must be parsed again. Ignores changes
-    /// that leave `cluster` the same, such as heartbeats and the notes of machines that wait to reboot.
+    /// Returns the units that the changed `keys` belong to, or `None` if the whole cluster must be parsed again. Ignores
+    /// changes that do not affect scheduling, such as heartbeats and the status texts of waiting reboots.
     fn changed_units(&self, entries: &ClusterEntries<'_>, keys: &BTreeSet<String>) -> Option<ChangedUnits> {
         let mut touched = ChangedUnits::new();
         for key in keys {
@@ -98,7 +100,7 @@ impl ClusterCache {
                 Some((id, MachineKey::Unit(unit))) => (None, Some((id, unit))),
                 None => (model::parse_machine_settings_key(key), model::parse_assignment_key(key)),
             };
-            let reboot = entries.reboots.get(key).and_then(|file| ActiveReboot::parse(key, file));
+            let reboot = entries.reboots.get(key).and_then(|file| RebootingMachine::parse(key, file));
             if reboot.as_ref() != self.reboots.get(key)
                 || machine.is_some_and(|id| self.has_machine_changed(entries, &id))
             {
@@ -134,9 +136,9 @@ fn take_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
     is_complete.then_some(keys)
 }
 
-/// Records the modified indexes of the `touched` keys. Other keys were not parsed again, and their indexes must keep
-/// matching the cached values.
-fn update_indexes(indexes: &mut ReadIndexes, entries: &ClusterEntries<'_>, touched: &ChangedUnits) {
+/// Updates `indexes` with the modified indexes of the placement and assignment keys of the `touched` units. All other
+/// entries stay unchanged, because each index must match the value that was cached with it.
+fn update_indexes(indexes: &mut ModifiedIndexes, entries: &ClusterEntries<'_>, touched: &ChangedUnits) {
     for (unit, machines) in touched {
         let assignments =
             machines.iter().map(|id| (entries.assignments, model::unit_assignment_key(id, unit)));

@@ -38,7 +38,7 @@ pub enum UnmetConstraint {
     /// The unit conflicts with a unit on the machine. Either of the two may declare the `Conflicts=`.
     Conflict {
         with: UnitName,
-        /// The other unit is only loaded, but still conflicts.
+        /// Whether the conflicting unit is loaded but not started. The conflict applies in either case.
         stopped: bool,
     },
     /// The machine has reached the template's `MaxPerMachine=`.
@@ -74,7 +74,7 @@ pub fn eviction_reason(machine: &MachineState) -> Option<UnmetConstraint> {
 }
 
 /// Returns why a machine accepts no new units, or `None` if it accepts them.
-pub fn closed_reason(machine: &MachineState) -> Option<UnmetConstraint> {
+pub fn unschedulable_reason(machine: &MachineState) -> Option<UnmetConstraint> {
     eviction_reason(machine)
         .or(machine.cordon.then_some(UnmetConstraint::Cordoned))
         .or(machine.agent_stopped.then_some(UnmetConstraint::AgentStopped))
@@ -113,8 +113,8 @@ pub fn find_conflict<'a>(
     placed_units.iter().find(|(other, other_rules)| clash(other, other_rules)).map(|(other, _)| *other)
 }
 
-/// Returns the global units that match a machine and do not conflict with `placed_units`. Of two conflicting global units,
-/// the first by name wins.
+/// Returns the global units that should run on a machine. They must match the machine and must not conflict with
+/// `placed_units`. If two global units conflict with each other, the first in name order is chosen.
 pub fn global_units_on<'a>(
     id: &MachineId,
     machine: &MachineState,
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_or_within_a_key_and_and_across_keys() {
+    fn metadata_needs_any_value_of_every_key() {
         let mut options = UnitOptions::default();
         options.machine_metadata.insert("role".into(), vec!["db".into(), "web".into()]);
         options.machine_metadata.insert("zone".into(), vec!["a".into()]);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_named_by_its_id_the_beginning_of_it_or_its_host_name() {
+    fn machine_matches_by_id_prefix_or_hostname() {
         let id: MachineId = "0123456789abcdef0123456789abcdef".parse().unwrap();
         for (wanted, fits) in [
             (id.as_str(), true),
@@ -179,20 +179,20 @@ mod tests {
 
     #[test]
     fn conflicts_count_in_both_directions_and_never_with_itself() {
-        let shy = UnitOptions { conflicts: vec!["*.service".into()], ..UnitOptions::default() };
-        let (shy, easy) = (
-            UnitConstraints::new(&shy),
+        let conflicting = UnitOptions { conflicts: vec!["*.service".into()], ..UnitOptions::default() };
+        let (conflicting, unconstrained) = (
+            UnitConstraints::new(&conflicting),
             UnitConstraints::new(&UnitOptions { ..UnitOptions::default() }).options.clone(),
         );
-        let easy = UnitConstraints::new(&easy);
+        let unconstrained = UnitConstraints::new(&unconstrained);
         let (a, b) = (unit("a.service"), unit("b.service"));
-        assert_eq!(find_conflict(&a, &shy, &UnitsOnMachine::from([(&b, &easy)])), Some(&b));
-        assert_eq!(find_conflict(&b, &easy, &UnitsOnMachine::from([(&a, &shy)])), Some(&a));
-        assert_eq!(find_conflict(&a, &shy, &UnitsOnMachine::from([(&a, &shy)])), None);
+        assert_eq!(find_conflict(&a, &conflicting, &UnitsOnMachine::from([(&b, &unconstrained)])), Some(&b));
+        assert_eq!(find_conflict(&b, &unconstrained, &UnitsOnMachine::from([(&a, &conflicting)])), Some(&a));
+        assert_eq!(find_conflict(&a, &conflicting, &UnitsOnMachine::from([(&a, &conflicting)])), None);
     }
 
     #[test]
-    fn of_two_global_units_that_conflict_the_first_by_name_runs() {
+    fn first_name_wins_between_conflicting_global_units() {
         let options =
             UnitOptions { global: true, conflicts: vec!["*.service".into()], ..UnitOptions::default() };
         let rules = UnitConstraints::new(&options);

@@ -1,6 +1,7 @@
-//! The scheduling engine: holds the lease, watches the store, plans and writes the results.
+//! The scheduler's main loop. It holds the scheduler lease, watches the store, plans placements and writes them.
 //!
-//! Every write is conditional on the index that the plan saw, so a deposed engine cannot overwrite its successor.
+//! Every write is a compare-and-swap against the state that was used for planning. A scheduler that has lost the lease
+//! therefore cannot overwrite its successor's decisions.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -10,14 +11,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::claim::IdClaim;
+use crate::claim::MachineIdClaim;
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::budget::{self, Budget, BudgetSlot, DisruptionCause};
-use crate::model::unit::ScheduleRecord;
-use crate::model::{self, BALANCE_REQUEST};
+use crate::model::unit::PlacementRecord;
+use crate::model::{self, REBALANCE_REQUEST_KEY};
 
 use super::StoreReachability;
 use super::assignments::{self, AssignmentChange, AssignmentChanges};
@@ -29,7 +30,7 @@ use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
 use super::lease::{self, LeaseReceiver, wait_for_lease_loss};
-use super::metrics::EngineMetrics;
+use super::metrics::SchedulerMetrics;
 use super::mirrors::{BudgetSnapshot, StoreMirrors};
 use super::placement::{log_placement, placement_record};
 use super::plan::{PlacementAction, plan};
@@ -37,22 +38,22 @@ use super::retry;
 use super::runs::{RunStep, RunWrite, RunWriteTarget};
 use super::stop_evidence;
 use super::thread::run_on_own_thread;
-use super::writer::{EngineWriter, ReadIndexes};
+use super::writer::{ModifiedIndexes, SchedulerWriter};
 
 /// Bounds of the delay between rounds. Changes that arrive during the delay are handled together.
 const MIN_ROUND_DELAY: Duration = Duration::from_millis(5);
 const MAX_ROUND_DELAY: Duration = Duration::from_millis(100);
 /// Delay before planning again after a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Time between reads of the store's member list, while a `muster run` with `--max-away` or `--budget` needs it to check
-/// the quorum.
+/// Interval between reads of the store's member list. The list is read only while a `muster run` with `--max-away` or
+/// `--budget` is active, to protect the quorum.
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time after an incremental scheduling round until all units are planned again.
+/// Maximum time between a scheduling round that plans only the changed units and the next round that plans all units.
 const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The scheduler. It acts only while this machine holds the engine lease.
 #[derive(Clone)]
-pub struct Engine {
+pub struct Scheduler {
     pub client: Client,
     pub me: MachineId,
     pub lease_ttl: Duration,
@@ -61,13 +62,13 @@ pub struct Engine {
     pub reachability: Arc<Mutex<StoreReachability>>,
     /// The instant from which the times in `reachability` are measured.
     pub epoch: Instant,
-    /// This machine's claim on its machine id. The lease names that id, so the engine writes only while the claim is
-    /// valid.
-    pub id_claim: IdClaim,
-    pub metrics: Arc<EngineMetrics>,
+    /// Tells whether this machine still owns its machine id in the store. The scheduler lease is held under that id, so
+    /// the scheduler writes only while the machine owns it.
+    pub id_claim: MachineIdClaim,
+    pub metrics: Arc<SchedulerMetrics>,
 }
 
-impl Engine {
+impl Scheduler {
     /// Runs until `stop`, then releases the lease.
     pub async fn run(self, stop: CancellationToken) {
         let (sender, mut lease_watch) = watch::channel(None);
@@ -84,7 +85,7 @@ impl Engine {
                 let (engine, lease_watch) = (self.clone(), lease_watch.clone());
                 let schedule = async move |client| {
                     let engine = Self { client, ..engine };
-                    ActiveEngine::new(&engine, lease_watch, held_lease.term)
+                    ActiveScheduler::new(&engine, lease_watch, held_lease.term)
                         .schedule_until_lease_lost()
                         .await;
                 };
@@ -102,33 +103,35 @@ impl Engine {
     }
 }
 
-/// The actions and run steps whose budget slots are stored.
-struct AllowedWork {
+/// The placement actions and `muster run` steps that may be applied, because their reservations in the disruption
+/// budgets have been written to the store.
+struct BudgetApprovedActions {
     actions: Vec<PlacementAction>,
     steps: Vec<RunStep>,
     /// Time at which to check the budgets again.
     recheck_at: Option<Instant>,
 }
 
-/// State of the engine during one lease term.
-struct ActiveEngine<'a> {
-    engine: &'a Engine,
-    writer: EngineWriter,
+/// State that the scheduler keeps from acquiring its lease until losing it.
+struct ActiveScheduler<'a> {
+    engine: &'a Scheduler,
+    writer: SchedulerWriter,
     /// Local copies of the store directories. They are opened when the lease is acquired, so that standby engines keep
     /// no copies.
     mirrors: StoreMirrors,
     cache: ClusterCache,
-    /// Planner for changes of a few units. It exists only after a full round has found nothing left to do.
+    /// Fast planner for changes that affect only a few units. It is `None` until planning all units has produced no
+    /// further actions.
     incremental: Option<IncrementalPlanner>,
     /// Time at which all units must be read and planned again even if nothing changes.
     next_full_round: Option<Instant>,
     /// Units whose invalid records have already been logged.
     unreadable: BTreeSet<UnitName>,
-    /// Time for which each machine has had no lease guard.
+    /// Tracks how long each machine's lease key has been missing.
     guard_absence: FirstSeenTracker<MachineId>,
     /// Age of each failure, by unit and placement generation.
     failures: FirstSeenTracker<(UnitName, u64)>,
-    /// Age of each reserved slot, with the name of its budget.
+    /// Tracks how long each slot in a disruption budget has been reserved. The string is the budget's name.
     slots: FirstSeenTracker<(String, BudgetSlot)>,
     last_rebalance: Option<Instant>,
     /// Units already logged as waiting for their previous machine to stop them.
@@ -137,12 +140,12 @@ struct ActiveEngine<'a> {
     budget_error: Option<String>,
 }
 
-impl<'a> ActiveEngine<'a> {
-    fn new(engine: &'a Engine, lease_watch: LeaseReceiver, term: u64) -> Self {
+impl<'a> ActiveScheduler<'a> {
+    fn new(engine: &'a Scheduler, lease_watch: LeaseReceiver, term: u64) -> Self {
         let mirrors = StoreMirrors::open(&engine.client);
         Self {
             engine,
-            writer: EngineWriter {
+            writer: SchedulerWriter {
                 client: engine.client.clone(),
                 id_claim: engine.id_claim.clone(),
                 metrics: engine.metrics.clone(),
@@ -164,7 +167,6 @@ impl<'a> ActiveEngine<'a> {
         }
     }
 
-    /// Schedules until the lease is lost.
     async fn schedule_until_lease_lost(&mut self) {
         let mut mirrors = self.mirrors.clone();
         let mut lease_watch = self.writer.lease.clone();
@@ -255,7 +257,7 @@ impl<'a> ActiveEngine<'a> {
         let mut snapshot = self.budget_snapshot().await;
         let wants_balance = self.engine.rebalance.is_some() || self.mirrors.balance_request().is_some();
         let is_settled = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
-        let AllowedWork { actions, steps, recheck_at: slots } =
+        let BudgetApprovedActions { actions, steps, recheck_at: slots } =
             self.apply_budgets(actions, &mut snapshot, cluster).await;
         let placed = self.write_placements(actions, cluster, index).await;
         let changes = assignments::plan_assignments(cluster);
@@ -265,7 +267,8 @@ impl<'a> ActiveEngine<'a> {
         let steps_written = self.write_run_steps(steps, &mut snapshot.indexes).await;
         let retry = (!placed || !assigned || !steps_written).then(|| Instant::now() + RETRY_DELAY);
         if retry.is_some() {
-            // A cached index may be outdated: no feed reports a key that is rewritten with the same value.
+            // A write has failed, possibly because a cached index is outdated. The cache is not notified when a key is
+            // rewritten with the same value.
             self.cache.invalidate();
         }
         let wait = retry::failure_retries(cluster).map(|retry| retry.backoff.max(MIN_ROUND_DELAY)).min();
@@ -277,8 +280,8 @@ impl<'a> ActiveEngine<'a> {
         next
     }
 
-    /// Returns the next move if rebalancing is wanted and no unit is in transition, and the time at which to check
-    /// again.
+    /// Returns the next rebalancing move, if any, and the time at which to check again. There is a move only if
+    /// rebalancing is requested or due, and no unit is currently starting or moving.
     async fn next_rebalance_move(
         &mut self,
         cluster: &ClusterState,
@@ -293,8 +296,8 @@ impl<'a> ActiveEngine<'a> {
         let Some(action) = balance::next_move(cluster) else {
             if let Some(index) = request {
                 // The requester waits for this key to be deleted.
-                let mut read_indexes = ReadIndexes::from([(BALANCE_REQUEST.into(), index)]);
-                let delete = vec![(BALANCE_REQUEST.into(), None)];
+                let mut read_indexes = ModifiedIndexes::from([(REBALANCE_REQUEST_KEY.into(), index)]);
+                let delete = vec![(REBALANCE_REQUEST_KEY.into(), None)];
                 let written =
                     self.writer.write_if_unchanged(&self.mirrors.balance, &mut read_indexes, delete).await;
                 return (None, written.contains(&false).then(|| Instant::now() + RETRY_DELAY));
@@ -327,7 +330,7 @@ impl<'a> ActiveEngine<'a> {
     }
 
     /// Writes the steps of `muster run` commands. Returns whether all writes succeeded.
-    async fn write_run_steps(&mut self, steps: Vec<RunStep>, read_indexes: &mut ReadIndexes) -> bool {
+    async fn write_run_steps(&mut self, steps: Vec<RunStep>, read_indexes: &mut ModifiedIndexes) -> bool {
         let now = RecordTime::new(wall_time());
         let (mut assignment_writes, mut record_writes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
         for step in steps {
@@ -352,11 +355,11 @@ impl<'a> ActiveEngine<'a> {
         actions: Vec<PlacementAction>,
         snapshot: &mut BudgetSnapshot,
         cluster: &ClusterState,
-    ) -> AllowedWork {
+    ) -> BudgetApprovedActions {
         let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
         if error.is_none() && budgets.is_empty() && runs.all.is_empty() && runs.assignments.is_empty() {
-            return AllowedWork { actions, steps: Vec::new(), recheck_at: None };
+            return BudgetApprovedActions { actions, steps: Vec::new(), recheck_at: None };
         }
         let named = |(name, budget): (&String, &Budget)| {
             budget.holders.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
@@ -390,7 +393,7 @@ impl<'a> ActiveEngine<'a> {
         let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
         let steps = updates.steps.into_iter().filter(|(_, needed)| is_reserved(needed));
         let actions = actions.map(|(action, _)| action).collect();
-        AllowedWork { actions, steps: steps.map(|(step, _)| step).collect(), recheck_at }
+        BudgetApprovedActions { actions, steps: steps.map(|(step, _)| step).collect(), recheck_at }
     }
 
     /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.
@@ -405,8 +408,8 @@ impl<'a> ActiveEngine<'a> {
         let since = format!("{:.0}", wall_time());
         actions.iter().for_each(|action| self.engine.metrics.record_action(cluster, action));
         let records = actions.into_iter().map(|action| placement_record(action, cluster, generation, &since));
-        let records: Vec<(UnitName, Option<ScheduleRecord>)> = records.collect();
-        let write = |(unit, record): &(UnitName, Option<ScheduleRecord>)| {
+        let records: Vec<(UnitName, Option<PlacementRecord>)> = records.collect();
+        let write = |(unit, record): &(UnitName, Option<PlacementRecord>)| {
             (
                 model::placement_key(unit),
                 record.as_ref().and_then(|record| serde_json::to_string(record).ok()),
@@ -428,8 +431,8 @@ impl<'a> ActiveEngine<'a> {
         all_ok
     }
 
-    /// Writes assignments. Returns whether all were written, and the earliest time at which a unit can stop waiting for
-    /// its previous machine.
+    /// Writes assignments to the store. Returns whether all writes succeeded. If units are waiting to be stopped on
+    /// their previous machines, also returns the time at which the first such wait ends.
     async fn write_assignments(&mut self, changes: AssignmentChanges) -> (bool, Option<Instant>) {
         let AssignmentChanges { now, waiting_for_stop } = changes;
         for (unit, (machine, time)) in
@@ -470,8 +473,8 @@ impl<'a> ActiveEngine<'a> {
         }
     }
 
-    /// Adds to `cluster` how long each machine has had no lease guard, how old each failure is, and which machines hold
-    /// reboot locks. Returns false until the lease guard keys have loaded.
+    /// Adds three facts to `cluster`: how long each machine's lease key has been missing, how old each unit failure is,
+    /// and which machines hold reboot locks. Returns false if the lease keys have not loaded yet.
     fn add_observations(&mut self, cluster: &mut ClusterState) -> bool {
         for (unit, message) in &self.cache.record_errors {
             if !self.unreadable.contains(unit) {

@@ -65,7 +65,7 @@ impl EmptyStore {
 async fn only_changes_that_affect_scheduling_cause_a_plan() {
     let (_, client) = EmptyStore::start(1).await;
     let registry = prometheus::Registry::new();
-    let engine = Engine {
+    let engine = Scheduler {
         client,
         me: "m1".parse().unwrap(),
         lease_ttl: TIMEOUT,
@@ -73,10 +73,10 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
         rebalance: Some(TIMEOUT),
         reachability: Arc::new(Mutex::new(StoreReachability::new(Duration::ZERO, Duration::ZERO))),
         epoch: Instant::now(),
-        id_claim: IdClaim::new(watch::channel(None).1),
-        metrics: EngineMetrics::new(&registry).unwrap(),
+        id_claim: MachineIdClaim::new(watch::channel(None).1),
+        metrics: SchedulerMetrics::new(&registry).unwrap(),
     };
-    let mut active = ActiveEngine::new(&engine, watch::channel(None).1, 1);
+    let mut active = ActiveScheduler::new(&engine, watch::channel(None).1, 1);
     let mut mirrors = active.mirrors.clone();
     while mirrors.all().iter().any(|mirror| mirror.read(|_| ()).is_none()) {
         timeout(TIMEOUT, mirrors.changed()).await.unwrap();

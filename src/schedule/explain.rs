@@ -5,31 +5,32 @@ use std::collections::BTreeMap;
 use super::cluster::MachineState;
 use super::constraints::UnmetConstraint;
 
-/// Number of machines named before "and 5 more".
+/// Maximum number of machines that an explanation lists by name. Further machines are only counted, as in "and 5 more".
 const MAX_LISTED_MACHINES: usize = 8;
 const MAX_LISTED_CONSTRAINTS: usize = 12;
 
-/// The unmet constraints of one unit, reduced to what its explanation shows.
+/// The reasons why machines cannot run a unit, grouped by constraint. It keeps only the data that appears in the message
+/// for the user.
 #[derive(Clone, Debug, Default)]
-pub struct Obstacles<'a> {
-    groups: Vec<MachineGroup<'a>>,
-    /// Number of groups that were dropped because the explanation has no room for them.
+pub struct UnmetConstraintSummary<'a> {
+    groups: Vec<ExcludedMachines<'a>>,
+    /// Number of unmet constraints that were left out to keep the message short.
     omitted: usize,
-    /// Number of machines, including those in omitted groups.
+    /// Total number of machines that cannot run the unit, including machines that the message does not list.
     machines: usize,
 }
 
 /// Machines that fail the same constraint.
 #[derive(Clone, Debug)]
-struct MachineGroup<'a> {
+struct ExcludedMachines<'a> {
     constraint: UnmetConstraint,
     /// The first [`MAX_LISTED_MACHINES`] host names; never empty.
     hostnames: Vec<&'a str>,
     count: usize,
 }
 
-impl<'a> Obstacles<'a> {
-    /// Groups machines by their unmet constraint, and keeps the groups that would be listed first.
+impl<'a> UnmetConstraintSummary<'a> {
+    /// Groups machines by the constraint that they fail. Keeps only as many groups as the message for the user can list.
     pub fn from_machines(refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>) -> Self {
         let mut groups: BTreeMap<UnmetConstraint, Vec<&MachineState>> = BTreeMap::new();
         for (machine, constraint) in refusals {
@@ -55,7 +56,7 @@ impl<'a> Obstacles<'a> {
         if count > 0 {
             let hostnames =
                 machines.take(MAX_LISTED_MACHINES).map(|machine| machine.hostname.as_str()).collect();
-            self.groups.push(MachineGroup { constraint, hostnames, count });
+            self.groups.push(ExcludedMachines { constraint, hostnames, count });
             self.machines += count;
         }
     }
@@ -79,7 +80,7 @@ impl<'a> Obstacles<'a> {
         }
         let mut sentences: Vec<(bool, String)> = groups
             .iter()
-            .map(|MachineGroup { constraint, hostnames, count }| {
+            .map(|ExcludedMachines { constraint, hostnames, count }| {
                 describe_constraint(constraint, hostnames, *count, *count == machines)
             })
             .collect();
@@ -177,7 +178,7 @@ mod tests {
     fn unplaced_reason<'a>(
         refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>,
     ) -> String {
-        Obstacles::from_machines(refusals).into_reason()
+        UnmetConstraintSummary::from_machines(refusals).into_reason()
     }
 
     fn machine(name: &str) -> MachineState {
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn every_machine_is_told_with_what_stands_in_the_way() {
+    fn reason_lists_the_unmet_constraint_of_each_machine() {
         let conflict = |unit: &str| UnmetConstraint::Conflict {
             with: unit.parse().unwrap(),
             stopped: unit.contains("@3"),

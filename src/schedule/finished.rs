@@ -1,8 +1,8 @@
-//! Oneshot services that have completed their request.
+//! Scheduling rules for oneshot services that have run to completion.
 //!
-//! A finished unit normally keeps its placement, even on a dead machine. If `MachineOf=` links it to another unit, such
-//! as its timer, it moves like any unit but stays finished: the new machine loads it without starting it. The
-//! exception is a job that [prepares the machine](prepares_machine) for another unit.
+//! A finished service normally stays placed on its machine, even if that machine is dead. It moves only if `MachineOf=`
+//! links it to another unit, such as its timer. The new machine then loads the service without starting it. The service
+//! runs again only if it [prepares the machine](is_setup_job) for another unit.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,8 @@ pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {
     pairs.flatten().collect()
 }
 
-/// Returns the units that have finished on their machine, and whose placement does not record that yet.
+/// Returns the oneshot services that a machine reports as finished, but that the scheduler has not yet recorded as
+/// finished.
 pub(super) fn unrecorded_completions(
     cluster: &ClusterState,
 ) -> impl Iterator<Item = (&UnitName, &MachineId)> {
@@ -30,9 +31,10 @@ pub(super) fn unrecorded_completions(
     })
 }
 
-/// Returns whether the oneshot service `job` prepares its machine for another launched unit. That unit names `job` in
-/// `MachineOf=`, directly or through other finished oneshot services. Timers, paths and sockets do not count.
-pub(super) fn prepares_machine(cluster: &ClusterState, job: &UnitName) -> bool {
+/// Returns whether the oneshot service `job` is a setup step for another started unit. This is the case if that unit
+/// names `job` in `MachineOf=`, directly or through a chain of finished oneshot services. Timers, paths and sockets do
+/// not count as such units.
+pub(super) fn is_setup_job(cluster: &ClusterState, job: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![job], BTreeSet::from([job]));
     while let Some(target) = pending.pop() {
         for (unit, record) in cluster.wanted_units() {

@@ -1,5 +1,5 @@
-//! Measures how long a condition has held, such as a missing lease guard or a failed unit. A new process starts at zero,
-//! so it errs on the side of waiting longer.
+//! Measures how long a condition has been true, such as a unit being failed. The measurement restarts with the process,
+//! so a restart can only make a caller wait longer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,15 +30,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_otherwise_for_a_moment_is_counted_anew() {
-        let mut vigil = FirstSeenTracker::default();
-        let mut look = |items: &[&'static str], seconds| {
-            let known = vigil.update(items.iter().copied().collect(), Duration::from_secs(seconds));
+    fn age_resets_after_an_interruption() {
+        let mut tracker = FirstSeenTracker::default();
+        let mut observe = |items: &[&'static str], seconds| {
+            let known = tracker.update(items.iter().copied().collect(), Duration::from_secs(seconds));
             known.into_values().map(|time| time.as_secs()).collect::<Vec<_>>()
         };
-        assert_eq!(look(&["m1", "m2"], 100), [0, 0]);
-        assert_eq!(look(&["m1", "m2"], 103), [3, 3]);
-        assert_eq!(look(&["m2"], 105), [5]);
-        assert_eq!(look(&["m1", "m2"], 106), [0, 6]);
+        assert_eq!(observe(&["m1", "m2"], 100), [0, 0]);
+        assert_eq!(observe(&["m1", "m2"], 103), [3, 3]);
+        assert_eq!(observe(&["m2"], 105), [5]);
+        assert_eq!(observe(&["m1", "m2"], 106), [0, 6]);
     }
 }

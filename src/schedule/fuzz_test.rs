@@ -10,15 +10,18 @@ use super::assignments;
 use super::cluster::{ClusterEntries, ClusterState};
 use super::plan::plan;
 use crate::model::certificate::{
-    ADMISSIONS, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS, RenewRequest, RevocationRecord,
+    ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS_DIR, RenewRequest,
+    RevocationRecord,
 };
 use crate::model::heartbeat_record::HeartbeatRecord;
-use crate::model::machine::{EngineLease, MachineInfo, MachineSettings};
+use crate::model::machine::{MachineInfo, MachineSettings, SchedulerLease};
 use crate::model::reboot::{HandledTriggers, RebootRecord, RebootRequest};
 use crate::model::token::JoinToken;
 use crate::model::tree::VersionedValue;
-use crate::model::unit::{AssignmentRecord, ScheduleRecord, UnitRecord, UnitState};
-use crate::model::{ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, REBOOT, SCHEDULE, UNITS};
+use crate::model::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
+use crate::model::{
+    ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR,
+};
 
 /// Takes lines of the form `KEY VALUE`.
 pub fn record(input: &[u8]) {
@@ -32,12 +35,12 @@ pub fn record(input: &[u8]) {
             .collect()
     };
     let (units, schedule, machines, settings, assignments, reboots) = (
-        below(UNITS),
-        below(SCHEDULE),
-        below(MACHINES),
-        below(MACHINE_SETTINGS),
-        below(ASSIGNMENTS),
-        below(REBOOT),
+        below(UNITS_DIR),
+        below(PLACEMENTS_DIR),
+        below(MACHINES_DIR),
+        below(MACHINE_SETTINGS_DIR),
+        below(ASSIGNMENTS_DIR),
+        below(REBOOT_DIR),
     );
     let trees = ClusterEntries {
         units: &units,
@@ -54,33 +57,33 @@ pub fn record(input: &[u8]) {
     for (key, value) in input.lines().filter_map(|line| line.split_once(' ')) {
         let directory = key.rsplit_once('/').map_or(key, |(directory, _)| directory);
         match directory {
-            UNITS => reread::<UnitRecord>(value),
-            SCHEDULE => reread::<ScheduleRecord>(value),
-            MACHINE_SETTINGS => reread::<MachineSettings>(value),
-            ADMISSIONS => reread::<AdmissionRecord>(value),
-            REVOCATIONS => reread::<RevocationRecord>(value),
-            "/muster/certificates" => reread::<AuthorityRecord>(value),
-            "/muster/lease" => reread::<EngineLease>(value),
-            "/muster/tokens" => reread::<JoinToken>(value),
-            "/muster/heartbeats/a" => reread::<HeartbeatRecord>(value),
-            "/muster/reboot/default/holders" => reread::<RebootRecord>(value),
-            "/muster/reboot/default/requests" => reread::<RebootRequest>(value),
-            "/muster/reboot/default/answered" => reread::<HandledTriggers>(value),
-            "/muster/assignments/m1" => reread::<AssignmentRecord>(value),
-            "/muster/machines/m1" => reread::<MachineInfo>(value),
-            "/muster/machines/m1/units" => reread::<UnitState>(value),
+            UNITS_DIR => check_round_trip::<UnitRecord>(value),
+            PLACEMENTS_DIR => check_round_trip::<PlacementRecord>(value),
+            MACHINE_SETTINGS_DIR => check_round_trip::<MachineSettings>(value),
+            ADMISSIONS_DIR => check_round_trip::<AdmissionRecord>(value),
+            REVOCATIONS_DIR => check_round_trip::<RevocationRecord>(value),
+            "/muster/certificates" => check_round_trip::<AuthorityRecord>(value),
+            "/muster/lease" => check_round_trip::<SchedulerLease>(value),
+            "/muster/tokens" => check_round_trip::<JoinToken>(value),
+            "/muster/heartbeats/a" => check_round_trip::<HeartbeatRecord>(value),
+            "/muster/reboot/default/holders" => check_round_trip::<RebootRecord>(value),
+            "/muster/reboot/default/requests" => check_round_trip::<RebootRequest>(value),
+            "/muster/reboot/default/answered" => check_round_trip::<HandledTriggers>(value),
+            "/muster/assignments/m1" => check_round_trip::<AssignmentRecord>(value),
+            "/muster/machines/m1" => check_round_trip::<MachineInfo>(value),
+            "/muster/machines/m1/units" => check_round_trip::<UnitState>(value),
             // Join and renewal requests from machines.
-            "/join" => reread::<JoinRequest>(value),
-            "/renew" => reread::<RenewRequest>(value),
+            "/join" => check_round_trip::<JoinRequest>(value),
+            "/renew" => check_round_trip::<RenewRequest>(value),
             _ => {}
         }
     }
 }
 
 /// Checks that a record that parses survives a serialization round trip.
-fn reread<T: Serialize + DeserializeOwned + PartialEq + Debug>(text: &str) {
+fn check_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(text: &str) {
     if let Ok(record) = serde_json::from_str::<T>(text) {
         let written = serde_json::to_string(&record).expect("a record can be written");
-        assert_eq!(serde_json::from_str::<T>(&written).expect("and read"), record);
+        assert_eq!(serde_json::from_str::<T>(&written).expect("decode the encoded value"), record);
     }
 }

@@ -1,7 +1,7 @@
-//! Incremental planning: handles changes of a few units in a settled cluster without visiting the other units.
+//! Fast path of the scheduler: plans a few changed units without examining the other units.
 //!
-//! The result equals that of [`plan`](super::plan()). If constraints involve a changed unit, the caller must run the
-//! full plan.
+//! The result is the same as that of [`plan`](super::plan()). The fast path applies only if all other placements are up
+//! to date and no placement constraint involves a changed unit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,8 +40,8 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
 }
 
 impl IncrementalPlanner {
-    /// Creates a planner for a cluster that needs no placement changes. Returns `None` if an action can become due
-    /// without a change in the store, as with a pending retry.
+    /// Creates an incremental planner for a cluster whose placements are all up to date. Returns `None` if the passing
+    /// of time alone can require a new action, such as the retry of a failed unit.
     pub fn new(cluster: &ClusterState) -> Option<Self> {
         if !cluster.may_declare_dead
             || retry::failure_retries(cluster).next().is_some()
@@ -118,7 +118,10 @@ impl IncrementalPlanner {
             changed.filter(|unit| is_wanted(unit) && !self.placed.contains_key(*unit)).collect::<Vec<_>>()
         {
             let accepts_units = |id: &MachineId| {
-                cluster.machines.get(id).is_some_and(|machine| constraints::closed_reason(machine).is_none())
+                cluster
+                    .machines
+                    .get(id)
+                    .is_some_and(|machine| constraints::unschedulable_reason(machine).is_none())
             };
             let (load, id) = self.by_load.iter().find(|(_, id)| accepts_units(id))?.clone();
             self.record_placement(unit, &id);
@@ -128,7 +131,8 @@ impl IncrementalPlanner {
         Some(actions)
     }
 
-    /// Returns whether a change to `unit` affects no other unit, and at most adds or removes its placement.
+    /// Returns whether `unit` can be planned in isolation. Its change must not affect other units, and must not require
+    /// moving the unit.
     fn is_independent(&self, cluster: &ClusterState, unit: &UnitName) -> bool {
         let is_simple = cluster.units.get(unit).is_none_or(|record| is_unconstrained(&record.options));
         let concerns_others = self.constrained.contains(unit)
@@ -201,12 +205,12 @@ mod tests {
                 MachineState { hostname: name.into(), ..MachineState::default() },
             );
         }
-        want(&mut cluster, "a.service", "{}");
+        add_launched_unit(&mut cluster, "a.service", "{}");
         place(&mut cluster, "a.service", "m1");
         cluster
     }
 
-    fn want(cluster: &mut ClusterState, name: &str, options: &str) {
+    fn add_launched_unit(cluster: &mut ClusterState, name: &str, options: &str) {
         let record = format!(r#"{{"hash":"h","options":{options},"desired":"launched","generation":1}}"#);
         cluster.units.insert(unit(name), serde_json::from_str(&record).unwrap());
     }
@@ -218,19 +222,19 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_more_goes_to_the_least_loaded_machine_and_nobody_else_is_looked_at() {
+    fn new_unit_is_placed_incrementally_on_the_least_loaded_machine() {
         let mut cluster = cluster();
         let mut planner = IncrementalPlanner::new(&cluster).unwrap();
         for (name, machine) in [("b.service", "m2"), ("c.service", "m1"), ("d.service", "m2")] {
-            want(&mut cluster, name, "{}");
+            add_launched_unit(&mut cluster, name, "{}");
             let actions =
-                planner.plan_changes(&cluster, [&unit(name)].into_iter()).expect("nothing more follows");
+                planner.plan_changes(&cluster, [&unit(name)].into_iter()).expect("plan incrementally");
             assert_eq!(actions, plan(&cluster));
             place(&mut cluster, name, machine);
             assert_eq!(
                 planner.plan_changes(&cluster, [&unit(name)].into_iter()),
                 Some(Vec::new()),
-                "it is where it was sent"
+                "the placement matches the plan"
             );
         }
         cluster.units.remove(&unit("b.service"));
@@ -242,12 +246,12 @@ mod tests {
     }
 
     #[test]
-    fn where_more_may_follow_nothing_is_said() {
+    fn constraints_between_units_require_a_full_plan() {
         let follows = |before: &str, after: &str| {
             let mut cluster = cluster();
-            want(&mut cluster, "a.service", before);
+            add_launched_unit(&mut cluster, "a.service", before);
             let mut planner = IncrementalPlanner::new(&cluster).unwrap();
-            want(&mut cluster, "b.service", after);
+            add_launched_unit(&mut cluster, "b.service", after);
             planner.plan_changes(&cluster, [&unit("b.service")].into_iter()).is_some()
         };
         assert!(follows("{}", "{}"));

@@ -1,8 +1,8 @@
-//! The engine lease, which lets at most one machine schedule at a time.
+//! The scheduler lease, which ensures that at most one machine schedules at a time.
 //!
-//! The holder creates a key with a TTL, refreshes it by compare-and-swap and deletes it on exit; other machines watch
-//! it. The holder measures the TTL on its monotonic clock from before each request, so it stops before another machine
-//! can start.
+//! The holder creates a key with a TTL, refreshes the key by compare-and-swap and deletes it on exit. Other machines
+//! watch the key. The holder counts the TTL on its monotonic clock from the moment when it sent the request. It
+//! therefore stops scheduling before the key can expire.
 
 use std::time::Duration;
 
@@ -13,9 +13,10 @@ use tokio_util::sync::CancellationToken;
 use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
-use crate::model::{ENGINE_LEASE, machine::EngineLease};
+use crate::model::{SCHEDULER_LEASE_KEY, machine::SchedulerLease};
 
-/// Delay after a failed renewal. It needs no backoff, because only one machine renews, for at most one TTL.
+/// Delay before a failed lease renewal is retried. A fixed delay cannot overload the store, because only the lease
+/// holder retries, and only until the lease expires.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -23,7 +24,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct HeldLease {
     /// Time at which the lease expires unless renewed.
     pub until: Instant,
-    /// Store index of the last acquisition or renewal. It exceeds the index of every write under an earlier lease.
+    /// Store index at which the lease was last acquired or renewed. All writes by previous lease holders have lower
+    /// indexes.
     pub index: u64,
     /// Store index at which the lease was acquired. Renewals keep it.
     pub term: u64,
@@ -61,7 +63,7 @@ pub(super) async fn maintain_lease(
     }
 }
 
-/// Waits until the lease term ends, even if the next one has begun already.
+/// Waits until the lease that `term` identifies is lost. Also returns if this machine has already acquired a new lease.
 pub(super) async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u64) {
     // An error means that the lease task has ended.
     let _ =
@@ -79,7 +81,6 @@ struct LeaseClient {
 }
 
 impl LeaseClient {
-    /// Waits until the lease is acquired.
     async fn acquire(&mut self) -> HeldLease {
         // Scheduling resumes at most half a TTL after the store returns.
         let mut backoff = Backoff::up_to(self.ttl / 2);
@@ -98,7 +99,7 @@ impl LeaseClient {
     /// Tries once to acquire the lease. An existing key is taken over if it names this machine or has no TTL. If another
     /// machine holds the lease, waits until it is free and returns `None`.
     async fn try_acquire(&mut self) -> Result<Option<HeldLease>, ClientError> {
-        let record = EngineLease { holder: self.me.clone(), since: format!("{:.0}", wall_time()) };
+        let record = SchedulerLease { holder: self.me.clone(), since: format!("{:.0}", wall_time()) };
         self.value = serde_json::to_string(&record).unwrap_or_default();
         let sent_at = Instant::now();
         let put = PutOptions {
@@ -107,7 +108,7 @@ impl LeaseClient {
             ..Default::default()
         };
         let create = PutOptions { prev_exist: Some(false), ..put.clone() };
-        match self.client.put(ENGINE_LEASE, &create).await {
+        match self.client.put(SCHEDULER_LEASE_KEY, &create).await {
             Ok(response) => return Ok(Some(self.record_write(sent_at, response.node.modified_index))),
             Err(error) if error.is_already_exists() => {}
             Err(error) => return Err(error),
@@ -118,8 +119,10 @@ impl LeaseClient {
             Err(error) => return Err(error),
         };
         if node.dir {
-            tracing::warn!(key = ENGINE_LEASE, "the scheduler lease key is a directory; removing it");
-            self.client.delete(ENGINE_LEASE, &DeleteOptions { dir: true, ..Default::default() }).await?;
+            tracing::warn!(key = SCHEDULER_LEASE_KEY, "the scheduler lease key is a directory; removing it");
+            self.client
+                .delete(SCHEDULER_LEASE_KEY, &DeleteOptions { dir: true, ..Default::default() })
+                .await?;
             return Ok(None);
         }
         let has_no_ttl = node.ttl.is_none();
@@ -129,7 +132,7 @@ impl LeaseClient {
         if has_no_ttl || parse_holder(&node).as_ref() == Some(&self.me) {
             let sent_at = Instant::now();
             let swap = PutOptions { prev_index: Some(node.modified_index), ..put };
-            let response = self.client.put(ENGINE_LEASE, &swap).await?;
+            let response = self.client.put(SCHEDULER_LEASE_KEY, &swap).await?;
             return Ok(Some(self.record_write(sent_at, response.node.modified_index)));
         }
         self.wait_for_release(index).await?;
@@ -137,12 +140,12 @@ impl LeaseClient {
     }
 
     async fn read_lease(&self) -> Result<(KeyNode, u64), ClientError> {
-        let response = self.client.get(ENGINE_LEASE, &GetOptions::linearizable()).await?;
+        let response = self.client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await?;
         Ok((response.node, response.index))
     }
 
     async fn wait_for_release(&self, after: u64) -> Result<(), ClientError> {
-        let mut watch = self.client.watch(ENGINE_LEASE, false, Some(after));
+        let mut watch = self.client.watch(SCHEDULER_LEASE_KEY, false, Some(after));
         loop {
             let event = watch.next().await?;
             if matches!(event.action.as_str(), "expire" | "delete" | "compareAndDelete") {
@@ -193,7 +196,7 @@ impl LeaseClient {
             prev_index: Some(self.index),
             ..Default::default()
         };
-        match self.client.put(ENGINE_LEASE, &refresh).await {
+        match self.client.put(SCHEDULER_LEASE_KEY, &refresh).await {
             Ok(response) => Ok(Some(self.record_write(sent_at, response.node.modified_index))),
             Err(error) if error.is_not_found() => Ok(None),
             // A renewal whose response was lost changes the index but keeps our value.
@@ -210,7 +213,7 @@ impl LeaseClient {
     async fn release(&self) {
         // A renewal that was cancelled in flight may have changed the index.
         let options = DeleteOptions { prev_value: Some(self.value.clone()), ..Default::default() };
-        match timeout(RELEASE_TIMEOUT, self.client.delete(ENGINE_LEASE, &options)).await {
+        match timeout(RELEASE_TIMEOUT, self.client.delete(SCHEDULER_LEASE_KEY, &options)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::debug!(%error, "cannot release the scheduler lease; it will expire"),
             Err(_) => tracing::debug!("releasing the scheduler lease timed out; it will expire"),
@@ -220,6 +223,6 @@ impl LeaseClient {
 
 /// Returns the machine that holds the lease, or `None` if the record is invalid.
 fn parse_holder(node: &KeyNode) -> Option<MachineId> {
-    let lease: EngineLease = serde_json::from_str(node.value.as_deref()?).ok()?;
+    let lease: SchedulerLease = serde_json::from_str(node.value.as_deref()?).ok()?;
     Some(lease.holder)
 }

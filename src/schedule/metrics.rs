@@ -1,4 +1,4 @@
-//! Prometheus metrics of the engine.
+//! Prometheus metrics of the scheduler.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::plan::PlacementAction;
 
 /// Prometheus metrics of the scheduler. The gauges are set only while this machine holds the engine lease.
 #[derive(Debug)]
-pub struct EngineMetrics {
+pub struct SchedulerMetrics {
     is_leader: IntGauge,
     /// Number of times the lease was acquired.
     lease_terms: IntCounter,
@@ -26,7 +26,7 @@ pub struct EngineMetrics {
     machines: IntGauge,
 }
 
-impl EngineMetrics {
+impl SchedulerMetrics {
     /// Creates the metrics and registers them in `registry`.
     pub fn new(registry: &Registry) -> prometheus::Result<Arc<Self>> {
         let buckets = exponential_buckets(0.001, 2.0, 14)?;
@@ -139,7 +139,7 @@ mod tests {
     use crate::schedule::MachineState;
 
     #[test]
-    fn a_move_is_told_by_what_was_wrong_with_the_machine() {
+    fn reason_label_reflects_the_previous_machine() {
         let mut cluster = ClusterState::default();
         let place = PlacementAction::Place {
             unit: "a.service".parse().unwrap(),

@@ -1,4 +1,4 @@
-//! The engine's mirrors of store directories, kept current by watches.
+//! The scheduler's local copies of store directories, which watches keep up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,30 +6,31 @@ use futures_util::future::select_all;
 
 use crate::client::{Client, Mirror};
 use crate::ids::MachineId;
-use crate::model::budget::{BUDGETS, Budget, parse_budget_key};
-use crate::model::run::{RUNS, RunProgress, parse_run_assignment_key};
+use crate::model::budget::{BUDGETS_DIR, Budget, parse_budget_key};
+use crate::model::run::{RUNS_DIR, RunProgress, parse_run_assignment_key};
 use crate::model::{
-    self, ASSIGNMENTS, BALANCE, BALANCE_REQUEST, LEASE_GUARDS, LOCKSMITH_DIR, MACHINE_SETTINGS, MACHINES,
-    MachineKey, REBOOT, SCHEDULE, UNITS, reboot,
+    self, ASSIGNMENTS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey,
+    PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR, reboot,
 };
 
 use super::budget;
 use super::cluster::ClusterEntries;
 use super::runs::RunsSnapshot;
-use super::writer::{ReadIndexes, index_entry};
+use super::writer::{ModifiedIndexes, index_entry};
 
 /// The disruption budgets and `muster run` commands, as read for one scheduling round.
 #[derive(Default)]
 pub(super) struct BudgetSnapshot {
     pub budgets: BTreeMap<String, Budget>,
-    /// State of the `muster run` commands. The engine fills in `members` separately.
+    /// State of the `muster run` commands. Its list of store members is filled in later, by a separate request.
     pub runs: RunsSnapshot,
-    /// Why `budgets` may be incomplete. No slot is granted while this is set.
+    /// Error that prevented some budgets from being read. While it is set, the scheduler reserves no budget slots.
     pub error: Option<String>,
-    pub indexes: ReadIndexes,
+    pub indexes: ModifiedIndexes,
 }
 
-/// Local copies of the store directories that have keys for each unit.
+/// Local copies of the four store directories with data about units: records, placements, reported states and
+/// assignments.
 #[derive(Clone)]
 pub struct UnitMirrors {
     pub records: Mirror,
@@ -43,7 +44,7 @@ pub struct UnitMirrors {
 impl UnitMirrors {
     pub fn open(client: &Client) -> Self {
         let [records, schedule, machines, assignments] =
-            [UNITS, SCHEDULE, MACHINES, ASSIGNMENTS].map(|dir| Mirror::open(client, dir));
+            [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR].map(|dir| Mirror::open(client, dir));
         Self { records, schedule, machines, assignments }
     }
 
@@ -86,13 +87,13 @@ impl StoreMirrors {
         let open = |dir| Mirror::open(client, dir);
         Self {
             units: UnitMirrors::open(client),
-            settings: open(MACHINE_SETTINGS),
-            guards: open(LEASE_GUARDS),
-            balance: open(BALANCE),
-            reboots: open(REBOOT),
-            budgets: open(BUDGETS),
+            settings: open(MACHINE_SETTINGS_DIR),
+            guards: open(LEASE_GUARDS_DIR),
+            balance: open(REBALANCE_DIR),
+            reboots: open(REBOOT_DIR),
+            budgets: open(BUDGETS_DIR),
             locks: open(LOCKSMITH_DIR),
-            runs: open(RUNS),
+            runs: open(RUNS_DIR),
         }
     }
 
@@ -113,16 +114,16 @@ impl StoreMirrors {
 
     /// Returns the index of the pending request to balance the machines' loads.
     pub fn balance_request(&self) -> Option<u64> {
-        self.balance.read(|tree| tree.files.get(BALANCE_REQUEST).map(|file| file.modified_index))?
+        self.balance.read(|tree| tree.files.get(REBALANCE_REQUEST_KEY).map(|file| file.modified_index))?
     }
 
     pub fn budget_snapshot(&self) -> BudgetSnapshot {
         let mut snapshot = BudgetSnapshot::default();
         // Skip the budgets until the runs have loaded. Otherwise the slots that runs have reserved would look unused.
         if self.read_runs(&mut snapshot).is_none() {
-            snapshot.error = Some(format!("{RUNS} has not been loaded"));
+            snapshot.error = Some(format!("{RUNS_DIR} has not been loaded"));
         } else if self.read_budgets(&mut snapshot).is_none() {
-            snapshot.error = Some(format!("{BUDGETS} has not been loaded"));
+            snapshot.error = Some(format!("{BUDGETS_DIR} has not been loaded"));
         }
         snapshot
     }
@@ -170,7 +171,7 @@ impl StoreMirrors {
         snapshot.budgets.values().any(|budget| !budget.holders.is_empty())
     }
 
-    /// Returns the machines with a lease guard, or `None` until the mirror has loaded.
+    /// Returns the machines that have a lease key in the store, or `None` if those keys have not loaded yet.
     pub fn guarded_machines(&self) -> Option<BTreeSet<MachineId>> {
         self.guards
             .read(|tree| tree.files.keys().filter_map(|key| model::parse_lease_guard_key(key)).collect())
@@ -207,7 +208,7 @@ impl StoreMirrors {
         };
         if !units.exists && has_units() {
             tracing::error!(
-                key = UNITS,
+                key = UNITS_DIR,
                 "units directory is missing; scheduling is suspended until it is restored"
             );
             return None;

@@ -35,8 +35,8 @@ mod thread;
 mod writer;
 
 pub use cluster::{ClusterState, MachineState};
-pub use engine::Engine;
-pub use metrics::EngineMetrics;
+pub use engine::Scheduler;
+pub use metrics::SchedulerMetrics;
 pub use mirrors::UnitMirrors;
 pub use plan::{PlacementAction, plan};
 pub use reachability::StoreReachability;

@@ -1,10 +1,10 @@
 //! Converts planned actions into placement records.
 
 use super::cluster::ClusterState;
-use super::finished::prepares_machine;
+use super::finished::is_setup_job;
 use super::plan::PlacementAction;
 use crate::ids::UnitName;
-use crate::model::unit::ScheduleRecord;
+use crate::model::unit::PlacementRecord;
 
 /// Returns the placement record that results from `action`; `None` deletes the placement.
 pub(super) fn placement_record(
@@ -12,7 +12,7 @@ pub(super) fn placement_record(
     cluster: &ClusterState,
     generation: u64,
     since: &str,
-) -> (UnitName, Option<ScheduleRecord>) {
+) -> (UnitName, Option<PlacementRecord>) {
     // The failure history survives every move.
     let previous = |unit: &UnitName| {
         cluster.schedule.get(unit).map(|previous| previous.failures.clone()).unwrap_or_default()
@@ -29,7 +29,7 @@ pub(super) fn placement_record(
         PlacementAction::Finish { unit } => {
             let previous = cluster.schedule.get(&unit).cloned();
             let finished = cluster.units.get(&unit).map(|record| record.generation);
-            return (unit, previous.map(|previous| ScheduleRecord { finished, ..previous }));
+            return (unit, previous.map(|previous| PlacementRecord { finished, ..previous }));
         }
     };
     let request = cluster.units.get(&unit).map_or(0, |record| record.generation);
@@ -37,28 +37,28 @@ pub(super) fn placement_record(
     // `MachineOf=`.
     let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
     let moves = cluster.schedule.get(&unit).is_some_and(|previous| previous.machine != machine);
-    let runs_again = || is_restart || moves && prepares_machine(cluster, &unit);
+    let runs_again = || is_restart || moves && is_setup_job(cluster, &unit);
     let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(request);
     let since = since.into();
     let failures = failures.unwrap_or_else(|| previous(&unit));
-    let record = ScheduleRecord { machine, generation, reason, since, request, finished, failures };
+    let record = PlacementRecord { machine, generation, reason, since, request, finished, failures };
     (unit, Some(record))
 }
 
 pub(super) fn log_placement(
     unit: &UnitName,
-    previous: Option<&ScheduleRecord>,
-    record: Option<&ScheduleRecord>,
+    previous: Option<&PlacementRecord>,
+    record: Option<&PlacementRecord>,
 ) {
     let stays = previous.map(|it| &it.machine) == record.map(|it| &it.machine);
     match record {
-        Some(ScheduleRecord { finished: Some(_), .. }) if stays => {
+        Some(PlacementRecord { finished: Some(_), .. }) if stays => {
             tracing::info!(%unit, "oneshot unit finished")
         }
-        Some(ScheduleRecord { machine: Some(machine), reason, .. }) => {
+        Some(PlacementRecord { machine: Some(machine), reason, .. }) => {
             tracing::info!(%unit, %machine, %reason, "placed unit");
         }
-        Some(ScheduleRecord { reason, .. }) => tracing::info!(%unit, %reason, "no machine can run the unit"),
+        Some(PlacementRecord { reason, .. }) => tracing::info!(%unit, %reason, "no machine can run the unit"),
         None => tracing::info!(%unit, "removed the unit's placement"),
     }
 }

@@ -9,7 +9,7 @@ use crate::model::failure::FailureHistory;
 
 use super::cluster::ClusterState;
 use super::finished;
-use super::planner::{MachineChoice, Planner, ReasonCache, UnplacedUnits};
+use super::planner::{MachineChoice, Planner, UnplacedReasonCache, UnplacedUnits};
 use super::retry::{self, UnitRetry};
 
 /// One change of the schedule.
@@ -37,7 +37,7 @@ pub enum PlacementAction {
         /// Human-readable list of the unmet constraints.
         reason: String,
     },
-    /// Record that a `oneshot` unit has completed its request.
+    /// Record that a `oneshot` service has run to completion.
     Finish { unit: UnitName },
     /// Delete a placement that is no longer needed.
     Forget { unit: UnitName },
@@ -59,21 +59,21 @@ impl PlacementAction {
 pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut planner = Planner::new(cluster);
     let mut unplaced = planner.keep_valid_placements();
-    planner.add_globals();
-    unplaced.extend(planner.evict_without_globals());
+    planner.add_global_units();
+    unplaced.extend(planner.evict_if_global_unit_missing());
     let mut actions = obsolete_placements(cluster, &planner);
     actions.extend(planner.place_units(&mut unplaced));
     // A finished unit that fits nowhere else keeps its placement.
     unplaced.retain(|unit, _| !cluster.is_finished(planner.units[*unit].name));
     let idle_globals =
         planner.global_units().into_iter().filter(|unit| planner.units[*unit].machines.is_empty());
-    let mut reasons = ReasonCache::new(&planner);
+    let mut reasons = UnplacedReasonCache::new(&planner);
     for (unit, eviction) in unplaced.into_iter().chain(idle_globals.map(|unit| (unit, None))) {
         actions.extend(planner.plan_wait(unit, reasons.unplaced_reason(unit), eviction.as_deref()));
     }
     let retries = retry::failure_retries(cluster).chain(retry::refusal_retries(cluster));
     actions.extend(retries.filter_map(|retry| planner.plan_retry(retry)));
-    // A move already records that the unit has finished.
+    // Skip units that this plan moves, because their new placement record already marks them as finished.
     let unmoved = finished::unrecorded_completions(cluster).filter(|(unit, id)| {
         planner.unit_named(unit).and_then(|unit| unit.placed_on).is_none_or(|to| to == *id)
     });
@@ -81,8 +81,8 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     actions
 }
 
-/// Returns actions that delete unneeded placements. These belong to units that are no longer wanted, or to global units
-/// that are no longer waiting for a machine.
+/// Returns actions that delete obsolete placement records. A record is obsolete if its unit no longer needs to be
+/// scheduled. A global unit needs a record only while no machine can run it.
 fn obsolete_placements(cluster: &ClusterState, planner: &Planner<'_>) -> Vec<PlacementAction> {
     let needed = |unit: &UnitName| match planner.unit_named(unit) {
         Some(planned) if planned.record.options.global => planned.machines.is_empty(),
@@ -97,7 +97,7 @@ impl<'a> Planner<'a> {
     /// Returns the action that retries a failed unit, if its backoff has elapsed and this plan has not moved it.
     fn plan_retry(&mut self, retry: UnitRetry<'a>) -> Option<PlacementAction> {
         let UnitRetry { unit, from, failures, limit, .. } = retry;
-        let number = self.unit_number(unit)?;
+        let number = self.unit_index(unit)?;
         if !retry.backoff.is_zero() || self.units[number].placed_on != Some(from) {
             return None;
         }
@@ -131,7 +131,8 @@ impl<'a> Planner<'a> {
                 let Some(choice) =
                     self.best_machine(unit, self.eligible_machines(unit), &self.failed_machines(unit))
                 else {
-                    // `MachineOf=` is the only rule that a later placement can satisfy.
+                    // Try the unit again in the next pass only if it has `MachineOf=`. Placing other units cannot
+                    // satisfy any other rule.
                     return !self.units[unit].record.options.machine_of.is_empty();
                 };
                 actions.extend(self.place_unit(unit, choice, unplaced.remove(&unit).flatten()));

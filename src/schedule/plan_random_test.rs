@@ -27,8 +27,8 @@ prop_compose! {
             3 => UnitOptions { machine_of: vec![unit(UNITS[other])], ..UnitOptions::default() },
             4 => UnitOptions { global: true, ..with_role(role) },
             5 => UnitOptions { machine_id: Some(MACHINES[other % MACHINES.len()].into()), ..UnitOptions::default() },
-            6 => with_taste(&[("MaxPerMachine", "1"), ("Spread", "role")]),
-            7 => with_taste(&[("Prefer", "role=x:2"), ("Avoid", "role=y")]),
+            6 => with_affinity(&[("MaxPerMachine", "1"), ("Spread", "role")]),
+            7 => with_affinity(&[("Prefer", "role=x:2"), ("Avoid", "role=y")]),
             _ => UnitOptions::default(),
         }
     }
@@ -39,10 +39,10 @@ prop_compose! {
         units in prop::collection::btree_map(0..UNITS.len(), (some_options(), 0..3usize), 0..UNITS.len()),
         present in prop::collection::btree_map(0..MACHINES.len(), (any::<bool>(), any::<bool>()), 0..=MACHINES.len()),
         schedule in prop::collection::btree_map(0..UNITS.len(), (0..=MACHINES.len(), 1..5u64), 0..UNITS.len()),
-        may_bury in any::<bool>(),
+        may_declare_dead in any::<bool>(),
     ) -> ClusterState {
         let mut all = cluster(&[]);
-        all.may_declare_dead = may_bury;
+        all.may_declare_dead = may_declare_dead;
         for (n, (options, desired)) in units {
             let desired = [DesiredUnitState::Inactive, DesiredUnitState::Loaded, DesiredUnitState::Launched][desired];
             all.units.insert(unit(UNITS[n]), record(desired, options));
@@ -73,10 +73,10 @@ fn settled(mut cluster: ClusterState) -> ClusterState {
         }
         apply(&mut cluster, &actions, 100 + round);
     }
-    panic!("the plan never comes to rest: {:?}", plan(&cluster));
+    panic!("the plan does not converge: {:?}", plan(&cluster));
 }
 
-fn single_on<'a>(cluster: &'a ClusterState, id: &MachineId) -> Vec<&'a UnitName> {
+fn units_placed_on<'a>(cluster: &'a ClusterState, id: &MachineId) -> Vec<&'a UnitName> {
     let here = cluster.schedule.iter().filter(|(_, record)| record.machine.as_ref() == Some(id));
     here.map(|(unit, _)| unit).collect()
 }
@@ -97,7 +97,7 @@ proptest! {
     fn a_settled_cluster_holds_no_conflict_and_explains_every_unit(cluster in some_cluster()) {
         let cluster = settled(cluster);
         for id in cluster.machines.keys() {
-            let here = single_on(&cluster, id);
+            let here = units_placed_on(&cluster, id);
             for one in &here {
                 let patterns = UnitPatterns::new(&cluster.units[*one].options.conflicts);
                 for other in here.iter().filter(|other| *other != one) {
@@ -108,8 +108,8 @@ proptest! {
                 // Instances without the limit may be added beyond it.
                 let is_limited = |unit: &UnitName| cluster.units[unit].options.taste.max_per_machine.is_some();
                 let siblings = here.iter().filter(|other| other.template() == one.template() && is_limited(other));
-                if let Some(most) = options.taste.max_per_machine.filter(|_| one.template().is_some()) {
-                    prop_assert!(siblings.count() <= most as usize, "{one} is one too many on {id}");
+                if let Some(limit) = options.taste.max_per_machine.filter(|_| one.template().is_some()) {
+                    prop_assert!(siblings.count() <= limit as usize, "{one} is one too many on {id}");
                 }
             }
         }
@@ -121,7 +121,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_that_may_stay_is_moved(cluster in some_cluster()) {
+    fn adding_a_machine_and_a_unit_moves_nothing(cluster in some_cluster()) {
         let before = settled(cluster);
         // Adding a machine and a unit moves no placed unit.
         let mut after = before.clone();
@@ -136,36 +136,36 @@ proptest! {
     }
 
     #[test]
-    fn what_follows_from_a_few_changes_at_rest_is_what_the_plan_says(
+    fn incremental_plan_equals_the_full_plan(
         cluster in some_cluster(),
         changes in prop::collection::vec((0..UNITS.len(), some_options(), 0..4usize), 1..12),
     ) {
         let mut cluster = settled(ClusterState { may_declare_dead: true, ..cluster });
-        let mut calm = IncrementalPlanner::new(&cluster);
-        for (round, (name, options, what)) in changes.into_iter().enumerate() {
+        let mut incremental = IncrementalPlanner::new(&cluster);
+        for (round, (name, options, change_kind)) in changes.into_iter().enumerate() {
             let changed = unit(UNITS[name]);
-            match what {
+            match change_kind {
                 0 => drop(cluster.units.remove(&changed)),
                 1 => drop(cluster.units.insert(changed.clone(), launched(options))),
                 2 => drop(cluster.units.insert(changed.clone(), launched(UnitOptions::default()))),
                 _ => drop(cluster.units.insert(changed.clone(), record(DesiredUnitState::Inactive, UnitOptions::default()))),
             }
-            let whole = plan(&cluster);
-            let followed = calm.take().and_then(|mut calm| Some((calm.plan_changes(&cluster, [&changed].into_iter())?, calm)));
+            let full_plan = plan(&cluster);
+            let followed = incremental.take().and_then(|mut incremental| Some((incremental.plan_changes(&cluster, [&changed].into_iter())?, incremental)));
             if let Some((actions, same)) = followed {
-                prop_assert_eq!(&actions, &whole);
-                calm = Some(same);
+                prop_assert_eq!(&actions, &full_plan);
+                incremental = Some(same);
             }
-            apply(&mut cluster, &whole, 500 + round as u64);
-            if calm.is_none() {
+            apply(&mut cluster, &full_plan, 500 + round as u64);
+            if incremental.is_none() {
                 cluster = settled(cluster);
-                calm = IncrementalPlanner::new(&cluster);
+                incremental = IncrementalPlanner::new(&cluster);
             }
         }
     }
 
     #[test]
-    fn absent_machines_keep_their_units_until_they_may_be_buried(cluster in some_cluster()) {
+    fn absent_machines_keep_their_units_until_declared_dead(cluster in some_cluster()) {
         let cluster = ClusterState { may_declare_dead: false, ..cluster };
         for action in plan(&cluster) {
             let (PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. }) = &action else { continue };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::model::options::{UnitOptions, UnitPatterns};
-use crate::model::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, UnitJobType, UnitRecord};
+use crate::model::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord};
 use crate::schedule::cluster::MachineState;
 use crate::schedule::constraints;
 use crate::schedule::incremental::IncrementalPlanner;
@@ -49,8 +49,8 @@ fn with_role(role: &str) -> UnitOptions {
     }
 }
 
-fn placed(on: &str, generation: u64) -> ScheduleRecord {
-    ScheduleRecord {
+fn placed(on: &str, generation: u64) -> PlacementRecord {
+    PlacementRecord {
         machine: Some(machine(on)),
         generation,
         reason: String::new(),
@@ -85,13 +85,13 @@ fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
                 continue;
             }
             PlacementAction::Finish { unit } => {
-                let asked = cluster.units[unit].generation;
-                cluster.schedule.get_mut(unit).unwrap().finished = Some(asked);
+                let requested = cluster.units[unit].generation;
+                cluster.schedule.get_mut(unit).unwrap().finished = Some(requested);
                 continue;
             }
         };
         let request = cluster.units[unit].generation;
-        let record = ScheduleRecord {
+        let record = PlacementRecord {
             machine,
             generation: index,
             reason: reason.clone(),
@@ -104,7 +104,7 @@ fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
     }
 }
 
-fn places(actions: &[PlacementAction]) -> Vec<(&str, &str)> {
+fn planned_placements(actions: &[PlacementAction]) -> Vec<(&str, &str)> {
     let mut pairs = Vec::new();
     for action in actions {
         if let PlacementAction::Place { unit, machine, .. } = action {
@@ -114,7 +114,7 @@ fn places(actions: &[PlacementAction]) -> Vec<(&str, &str)> {
     pairs
 }
 
-fn waits(actions: &[PlacementAction]) -> Vec<String> {
+fn pending_reasons(actions: &[PlacementAction]) -> Vec<String> {
     let text = |action: &PlacementAction| match action {
         PlacementAction::Wait { unit, reason } => Some(format!("{unit}: {reason}")),
         _ => None,
@@ -130,19 +130,25 @@ fn units_go_to_the_least_loaded_machine_and_ties_to_the_smallest_id() {
     for name in ["a.service", "b.service", "c.service"] {
         cluster.units.insert(unit(name), launched(UnitOptions::default()));
     }
-    assert_eq!(places(&plan(&cluster)), [("a.service", "m2"), ("b.service", "m3"), ("c.service", "m1")]);
+    assert_eq!(
+        planned_placements(&plan(&cluster)),
+        [("a.service", "m2"), ("b.service", "m3"), ("c.service", "m1")]
+    );
 }
 
 #[test]
-fn conflicting_instances_spread_and_the_one_too_many_says_why_it_waits() {
+fn conflicting_instances_spread_and_the_surplus_is_pending() {
     let mut cluster = cluster(&["m1", "m2", "m3"]);
     for n in 1..=4 {
         cluster.units.insert(unit(&format!("web@{n}.service")), launched(conflicts("web@*.service")));
     }
     let actions = plan(&cluster);
-    assert_eq!(places(&actions), [("web@1.service", "m1"), ("web@2.service", "m2"), ("web@3.service", "m3")]);
     assert_eq!(
-        waits(&actions),
+        planned_placements(&actions),
+        [("web@1.service", "m1"), ("web@2.service", "m2"), ("web@3.service", "m3")]
+    );
+    assert_eq!(
+        pending_reasons(&actions),
         ["web@4.service: m1 conflicts with web@1.service; m2 conflicts with web@2.service; \
           m3 conflicts with web@3.service"]
     );
@@ -151,7 +157,7 @@ fn conflicting_instances_spread_and_the_one_too_many_says_why_it_waits() {
 }
 
 #[test]
-fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
+fn units_of_a_dead_machine_move_or_become_pending() {
     let mut cluster = cluster(&["m1", "m2"]);
     for (n, on) in [(1, "m1"), (2, "m2"), (3, "m3")] {
         let name = unit(&format!("web@{n}.service"));
@@ -161,9 +167,9 @@ fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
     cluster.units.insert(unit("free.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("free.service"), placed("m3", 4));
     let actions = plan(&cluster);
-    assert_eq!(places(&actions), [("free.service", "m1")]);
+    assert_eq!(planned_placements(&actions), [("free.service", "m1")]);
     assert_eq!(
-        waits(&actions),
+        pending_reasons(&actions),
         [
             "web@3.service: m1 conflicts with web@1.service; m2 conflicts with web@2.service (machine m3 is absent)"
         ]
@@ -176,29 +182,29 @@ fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
     fewer.machines.remove(&machine("m1"));
     let actions = plan(&fewer);
     assert!(
-        waits(&actions).contains(&"web@3.service: m2 conflicts with web@2.service".to_string()),
+        pending_reasons(&actions).contains(&"web@3.service: m2 conflicts with web@2.service".to_string()),
         "{actions:?}"
     );
 
     // The machine returns and gets its unit back; nothing else moves.
     cluster.machines.insert(machine("m3"), MachineState { hostname: "m3".into(), ..MachineState::default() });
-    assert_eq!(places(&plan(&cluster)), [("web@3.service", "m3")]);
+    assert_eq!(planned_placements(&plan(&cluster)), [("web@3.service", "m3")]);
     assert_eq!(plan(&cluster).len(), 1);
 }
 
 #[test]
-fn nobody_is_buried_while_the_store_may_have_lost_them() {
+fn no_failover_until_machines_may_be_declared_dead() {
     let mut cluster = cluster(&["m1"]);
     cluster.may_declare_dead = false;
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("a.service"), placed("m2", 1));
     assert_eq!(plan(&cluster), []);
     cluster.may_declare_dead = true;
-    assert_eq!(places(&plan(&cluster)), [("a.service", "m1")]);
+    assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m1")]);
 }
 
 #[test]
-fn a_unit_that_nobody_wants_placed_is_forgotten_and_an_unreadable_one_is_left_alone() {
+fn unwanted_units_lose_their_placement_but_unreadable_ones_keep_it() {
     let mut cluster = cluster(&["m1"]);
     cluster.units.insert(unit("idle.service"), record(DesiredUnitState::Inactive, UnitOptions::default()));
     for name in ["idle.service", "destroyed.service", "broken.service"] {
@@ -215,21 +221,21 @@ fn a_unit_that_nobody_wants_placed_is_forgotten_and_an_unreadable_one_is_left_al
 }
 
 #[test]
-fn a_unit_leaves_a_machine_that_no_longer_suits_it() {
+fn unit_moves_off_an_ineligible_machine() {
     let mut cluster = cluster(&["m1", "m2"]);
     let m2 = cluster.machines.get_mut(&machine("m2")).unwrap();
     m2.metadata.insert("role".into(), "db".into());
     cluster.units.insert(unit("a.service"), launched(with_role("db")));
     cluster.schedule.insert(unit("a.service"), placed("m1", 1));
     let actions = plan(&cluster);
-    assert_eq!(places(&actions), [("a.service", "m2")]);
+    assert_eq!(planned_placements(&actions), [("a.service", "m2")]);
     assert!(
         matches!(&actions[0], PlacementAction::Place { reason, .. } if reason.starts_with("m1 lacks role=db;"))
     );
 }
 
 #[test]
-fn a_machine_that_leaves_gives_its_units_to_those_where_they_fit() {
+fn units_of_a_leaving_machine_move_to_eligible_machines() {
     let mut cluster = cluster(&["m1", "m2"]);
     cluster.machines.get_mut(&machine("m1")).unwrap().leaving = true;
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
@@ -238,8 +244,8 @@ fn a_machine_that_leaves_gives_its_units_to_those_where_they_fit() {
     cluster.machines.get_mut(&machine("m1")).unwrap().metadata.insert("role".into(), "db".into());
     cluster.schedule.insert(unit("b.service"), placed("m1", 2));
     let actions = plan(&cluster);
-    assert_eq!(places(&actions), [("a.service", "m2")]);
-    assert_eq!(waits(&actions), ["b.service: m1 is leaving the cluster; m2 lacks role=db"]);
+    assert_eq!(planned_placements(&actions), [("a.service", "m2")]);
+    assert_eq!(pending_reasons(&actions), ["b.service: m1 is leaving the cluster; m2 lacks role=db"]);
 }
 
 #[test]
@@ -249,41 +255,41 @@ fn a_cordoned_machine_keeps_its_units_and_gets_no_new_ones() {
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("a.service"), placed("m1", 1));
     cluster.units.insert(unit("b.service"), launched(UnitOptions::default()));
-    assert_eq!(waits(&plan(&cluster)), ["b.service: m1 is cordoned"]);
+    assert_eq!(pending_reasons(&plan(&cluster)), ["b.service: m1 is cordoned"]);
     assert_eq!(plan(&cluster).len(), 1);
 }
 
 #[test]
-fn a_unit_follows_the_one_it_must_be_with_in_one_round() {
+fn colocated_units_are_placed_in_one_round() {
     let mut cluster = cluster(&["m1", "m2"]);
     let with = UnitOptions { machine_of: vec![unit("z.service")], ..UnitOptions::default() };
     cluster.units.insert(unit("a.service"), launched(with));
-    assert_eq!(waits(&plan(&cluster)), ["a.service: z.service is not placed on any machine"]);
+    assert_eq!(pending_reasons(&plan(&cluster)), ["a.service: z.service is not placed on any machine"]);
     cluster.units.insert(unit("z.service"), launched(UnitOptions::default()));
-    assert_eq!(places(&plan(&cluster)), [("z.service", "m1"), ("a.service", "m1")]);
+    assert_eq!(planned_placements(&plan(&cluster)), [("z.service", "m1"), ("a.service", "m1")]);
 }
 
 #[test]
-fn a_unit_that_runs_somewhere_is_placed_there_even_if_loaded_more() {
+fn running_unit_is_placed_where_it_runs_regardless_of_load() {
     let mut cluster = cluster(&["m1", "m2"]);
     cluster.units.insert(unit("b.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("b.service"), placed("m2", 1));
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.running.insert(unit("a.service"), BTreeSet::from([machine("m2")]));
-    assert_eq!(places(&plan(&cluster)), [("a.service", "m2")]);
+    assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m2")]);
 }
 
 #[test]
-fn global_units_count_as_load_and_are_placed_by_nobody() {
+fn global_units_count_as_load_but_get_no_placement() {
     let mut cluster = cluster(&["m1", "m2"]);
     let m1 = cluster.machines.get_mut(&machine("m1")).unwrap();
     m1.metadata.insert("role".into(), "db".into());
     let global = UnitOptions { global: true, ..with_role("db") };
     cluster.units.insert(unit("everywhere.service"), launched(global.clone()));
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
-    assert_eq!(places(&plan(&cluster)), [("a.service", "m2")]);
+    assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m2")]);
     cluster.machines.remove(&machine("m1"));
-    assert_eq!(waits(&plan(&cluster)), ["everywhere.service: no machine has role=db"]);
+    assert_eq!(pending_reasons(&plan(&cluster)), ["everywhere.service: no machine has role=db"]);
 }
 
 #[test]
@@ -297,15 +303,15 @@ fn a_replaced_unit_moves_to_another_machine() {
     cluster.schedule.insert(unit("old.service"), placed("m1", 1));
     cluster.units.insert(unit("new.service"), launched(on_m1(replaces)));
     let actions = plan(&cluster);
-    assert_eq!(places(&actions), [("new.service", "m1")]);
+    assert_eq!(planned_placements(&actions), [("new.service", "m1")]);
     apply(&mut cluster, &actions, 10);
     let actions = plan(&cluster);
-    assert_eq!(places(&actions), [("old.service", "m2")]);
+    assert_eq!(planned_placements(&actions), [("old.service", "m2")]);
     apply(&mut cluster, &actions, 11);
     assert_eq!(plan(&cluster), []);
 }
 
-fn with_taste(lines: &[(&str, &str)]) -> UnitOptions {
+fn with_affinity(lines: &[(&str, &str)]) -> UnitOptions {
     let mut options = UnitOptions::default();
     lines.iter().for_each(|(option, value)| options.taste.set_option(option, value).unwrap());
     options
@@ -331,9 +337,9 @@ fn instances_are_spread_over_the_values_of_a_key_and_then_over_machines() {
     let mut cluster = racks();
     cluster.units.insert(unit("other.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("other.service"), placed("m3", 1));
-    instances(&mut cluster, 6, &with_taste(&[("Spread", "rack")]));
+    instances(&mut cluster, 6, &with_affinity(&[("Spread", "rack")]));
     let actions = plan(&cluster);
-    let on: Vec<&str> = places(&actions).into_iter().map(|(_, machine)| machine).collect();
+    let on: Vec<&str> = planned_placements(&actions).into_iter().map(|(_, machine)| machine).collect();
     assert_eq!(on, ["m1", "m4", "m3", "m2", "m4", "m3"]);
     let PlacementAction::Place { reason, .. } = &actions[3] else { panic!("{actions:?}") };
     assert_eq!(reason, "1 other instance(s) in rack=a, least loaded (0)");
@@ -342,28 +348,29 @@ fn instances_are_spread_over_the_values_of_a_key_and_then_over_machines() {
 }
 
 #[test]
-fn a_machine_that_is_liked_counts_as_having_fewer_units() {
+fn preferred_machine_counts_as_less_loaded() {
     let mut cluster = racks();
-    instances(&mut cluster, 4, &with_taste(&[("Prefer", "rack=b:2"), ("Avoid", "rack=a:1")]));
-    let on: Vec<_> = places(&plan(&cluster)).into_iter().map(|(_, machine)| machine.to_string()).collect();
+    instances(&mut cluster, 4, &with_affinity(&[("Prefer", "rack=b:2"), ("Avoid", "rack=a:1")]));
+    let on: Vec<_> =
+        planned_placements(&plan(&cluster)).into_iter().map(|(_, machine)| machine.to_string()).collect();
     assert_eq!(on, ["m3", "m3", "m3", "m4"]);
     // Hard constraints take precedence over preferences.
     cluster.machines.get_mut(&machine("m3")).unwrap().cordon = true;
-    assert_eq!(places(&plan(&cluster))[0].1, "m4");
+    assert_eq!(planned_placements(&plan(&cluster))[0].1, "m4");
 }
 
 #[test]
-fn no_machine_has_more_instances_than_may_be_and_the_others_say_why_they_wait() {
+fn max_per_machine_is_enforced() {
     let mut cluster = cluster(&["m1", "m2"]);
-    instances(&mut cluster, 5, &with_taste(&[("MaxPerMachine", "2")]));
+    instances(&mut cluster, 5, &with_affinity(&[("MaxPerMachine", "2")]));
     let actions = plan(&cluster);
-    assert_eq!(places(&actions).len(), 4);
-    assert_eq!(waits(&actions), ["web@5.service: m1, m2 have 2 instances already"]);
+    assert_eq!(planned_placements(&actions).len(), 4);
+    assert_eq!(pending_reasons(&actions), ["web@5.service: m1, m2 have 2 instances already"]);
     apply(&mut cluster, &actions, 10);
     assert_eq!(plan(&cluster), []);
     // After the limit is lowered, the newest placements are evicted.
-    instances(&mut cluster, 5, &with_taste(&[("MaxPerMachine", "1")]));
-    assert_eq!(waits(&plan(&cluster)).len(), 3);
+    instances(&mut cluster, 5, &with_affinity(&[("MaxPerMachine", "1")]));
+    assert_eq!(pending_reasons(&plan(&cluster)).len(), 3);
 }
 
 #[test]
@@ -374,18 +381,18 @@ fn a_template_is_never_placed() {
 }
 
 #[test]
-fn a_new_request_for_a_unit_that_waits_is_answered() {
+fn new_request_updates_a_pending_placement() {
     let mut cluster = cluster(&[]);
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     let actions = plan(&cluster);
     apply(&mut cluster, &actions, 1);
     assert_eq!(plan(&cluster), []);
     cluster.units.get_mut(&unit("a.service")).unwrap().generation = 2;
-    assert_eq!(waits(&plan(&cluster)), ["a.service: no machine is present"]);
+    assert_eq!(pending_reasons(&plan(&cluster)), ["a.service: no machine is present"]);
 }
 
 #[test]
-fn a_unit_that_has_finished_stays_where_it_was_and_is_started_nowhere_until_somebody_asks_again() {
+fn finished_unit_is_not_placed_again_until_a_new_request() {
     let mut cluster = cluster(&["m1", "m2"]);
     cluster.units.insert(unit("job.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("job.service"), placed("m1", 5));
@@ -399,7 +406,7 @@ fn a_unit_that_has_finished_stays_where_it_was_and_is_started_nowhere_until_some
     cluster.finished.clear();
     assert_eq!(plan(&cluster), []);
     cluster.units.get_mut(&unit("job.service")).unwrap().generation = 2;
-    assert_eq!(places(&plan(&cluster)), [("job.service", "m2")]);
+    assert_eq!(planned_placements(&plan(&cluster)), [("job.service", "m2")]);
 }
 
 #[test]
@@ -421,7 +428,10 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
             cluster.finished.insert(unit("job.service"), (machine("m1"), 1));
             event(&mut cluster);
             let actions = plan(&cluster);
-            assert_eq!((places(&actions), actions.len()), (vec![(leader, "m2"), (follower, "m2")], 2));
+            assert_eq!(
+                (planned_placements(&actions), actions.len()),
+                (vec![(leader, "m2"), (follower, "m2")], 2)
+            );
             for action in actions {
                 let (unit, record) = crate::schedule::placement::placement_record(action, &cluster, 6, "");
                 cluster.schedule.insert(unit, record.unwrap());
@@ -429,7 +439,10 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
             assert!(cluster.is_finished(&unit("job.service")));
             // Without another machine, only the timer is pending.
             cluster.machines.clear();
-            assert_eq!(waits(&plan(&cluster)), ["cron.timer: no machine is present (machine m2 is absent)"]);
+            assert_eq!(
+                pending_reasons(&plan(&cluster)),
+                ["cron.timer: no machine is present (machine m2 is absent)"]
+            );
         }
     }
 }
@@ -440,11 +453,13 @@ fn a_unit_avoids_a_machine_that_has_refused_it() {
     let failures = FailureHistory::default().with_failure_on(1, &machine("m1"));
     for name in ["a.service", "b.service"] {
         cluster.units.insert(unit(name), launched(UnitOptions::default()));
-        cluster.schedule.insert(unit(name), ScheduleRecord { failures: failures.clone(), ..placed("m2", 5) });
+        cluster
+            .schedule
+            .insert(unit(name), PlacementRecord { failures: failures.clone(), ..placed("m2", 5) });
         cluster.running.insert(unit(name), [machine("m2")].into());
     }
     assert_eq!(crate::schedule::balance::next_move(&cluster), None);
     cluster.machines.remove(&machine("m2"));
     cluster.machines.insert(machine("m3"), MachineState::default());
-    assert_eq!(places(&plan(&cluster)), [("a.service", "m3"), ("b.service", "m3")]);
+    assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m3"), ("b.service", "m3")]);
 }

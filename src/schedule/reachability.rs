@@ -1,7 +1,7 @@
-//! Tracks store reachability, to decide when absent machines count as dead.
+//! Tracks whether the store is reachable, to decide when an unregistered machine counts as dead.
 //!
-//! A presence also expires if a store outage prevents its refresh. An absent machine therefore counts as dead only after
-//! the store has been reachable for a full presence TTL. Times are offsets on a monotonic clock.
+//! During a store outage, the registrations of healthy machines expire too. An unregistered machine therefore counts as
+//! dead only after the store has been reachable for a full registration TTL. Times are offsets on a monotonic clock.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ pub struct StoreReachability {
     presence_ttl: Duration,
     /// Start of the earliest request that has failed since the last success.
     failing_since: Option<Duration>,
-    /// Time at which the last store outage ended that was long enough to expire the registrations of live machines.
+    /// End time of the last long store outage. An outage is long if the registrations of healthy machines may have
+    /// expired during it.
     reliable_since: Duration,
 }
 
@@ -56,12 +57,12 @@ mod tests {
     }
 
     #[test]
-    fn one_presence_ttl_of_contact_comes_first() {
+    fn failover_waits_one_presence_ttl_after_startup() {
         assert_eq!(StoreReachability::new(s(10), s(100)).may_declare_dead_from(), Some(s(110)));
     }
 
     #[test]
-    fn a_short_break_changes_nothing() {
+    fn short_outage_does_not_restart_the_grace_period() {
         let mut contact = StoreReachability::new(s(10), s(0));
         contact.record_failure(s(50));
         assert_eq!(contact.may_declare_dead_from(), None);
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_long_break_everybody_gets_a_whole_ttl() {
+    fn long_outage_restarts_the_grace_period() {
         let mut contact = StoreReachability::new(s(10), s(0));
         contact.record_failure(s(50));
         contact.record_failure(s(70));
@@ -79,14 +80,14 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_answer_is_a_break_too() {
+    fn slow_response_counts_as_an_outage() {
         let mut contact = StoreReachability::new(s(10), s(0));
         contact.record_success(s(50), s(56));
         assert_eq!(contact.may_declare_dead_from(), Some(s(66)));
     }
 
     #[test]
-    fn a_store_that_lost_us_may_have_lost_others() {
+    fn lost_presence_restarts_the_grace_period() {
         let mut contact = StoreReachability::new(s(10), s(0));
         contact.record_presence_lost(s(30));
         assert_eq!(contact.may_declare_dead_from(), Some(s(40)));

@@ -71,7 +71,8 @@ pub(super) fn failure_retries(cluster: &ClusterState) -> impl Iterator<Item = Un
     })
 }
 
-/// Returns a retry on another machine for each unit that its machine refuses.
+/// Returns a retry for each unit that was refused by the machine on which it is placed. The retry moves the unit to
+/// another machine if possible.
 pub(super) fn refusal_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.refused.iter().filter_map(|(unit, (from, _))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
@@ -80,7 +81,7 @@ pub(super) fn refusal_retries(cluster: &ClusterState) -> impl Iterator<Item = Un
             unit,
             from,
             prefers_move: true,
-            // Retry in place once, to record that no other machine is available.
+            // If no other machine is available, allow one retry on the same machine, so that the refusal gets recorded.
             may_stay: !placement.failures.has_failed_on(record.generation, from),
             is_heartbeat_lost: false,
             refused: true,
@@ -99,7 +100,7 @@ mod tests {
     use super::super::plan::{PlacementAction, plan};
     use super::*;
     use crate::model::options::UnitOptions;
-    use crate::model::unit::{ScheduleRecord, UnitRecord};
+    use crate::model::unit::{PlacementRecord, UnitRecord};
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()
@@ -118,7 +119,7 @@ mod tests {
         let placement = serde_json::json!({
             "machine": "m1", "generation": 7, "reason": "", "since": "", "request": 4, "failures": before
         });
-        let placement: ScheduleRecord = serde_json::from_value(placement).unwrap();
+        let placement: PlacementRecord = serde_json::from_value(placement).unwrap();
         let second = Duration::from_secs(1);
         let failure = UnitFailure {
             machine: id("m1"),
@@ -140,52 +141,55 @@ mod tests {
     }
 
     /// Returns the machine and attempt number of the planned retry.
-    fn again(cluster: &ClusterState) -> Option<(String, u32)> {
+    fn planned_retry(cluster: &ClusterState) -> Option<(String, u32)> {
         match plan(cluster).pop()? {
             PlacementAction::Retry { machine, failures, .. } => Some((machine.to_string(), failures.count)),
             other => panic!("{other:?}"),
         }
     }
 
-    fn failed(request: u64, count: u32, on: &[&str]) -> FailureHistory {
+    fn failure_history(request: u64, count: u32, on: &[&str]) -> FailureHistory {
         FailureHistory { request, count, on: on.iter().map(|name| id(name)).collect() }
     }
 
     #[test]
-    fn a_unit_is_started_again_as_its_options_say_after_a_pause_and_up_to_a_limit() {
+    fn retries_follow_policy_backoff_and_limit() {
         let on = |machine: &str, count| Some((machine.to_string(), count));
-        assert_eq!(again(&cluster(OnFailure::GiveUp, FailureHistory::default())), None);
-        assert_eq!(again(&cluster(OnFailure::Restart, FailureHistory::default())), on("m1", 1));
-        assert_eq!(again(&cluster(OnFailure::Move, FailureHistory::default())), on("m2", 1));
+        assert_eq!(planned_retry(&cluster(OnFailure::GiveUp, FailureHistory::default())), None);
+        assert_eq!(planned_retry(&cluster(OnFailure::Restart, FailureHistory::default())), on("m1", 1));
+        assert_eq!(planned_retry(&cluster(OnFailure::Move, FailureHistory::default())), on("m2", 1));
         // A machine where the unit has failed is the last resort.
         assert_eq!(
-            again(&cluster(OnFailure::Move, failed(4, 1, &["m2"]))),
+            planned_retry(&cluster(OnFailure::Move, failure_history(4, 1, &["m2"]))),
             None,
-            "two seconds are to be waited"
+            "the backoff is two seconds"
         );
-        let mut later = cluster(OnFailure::Move, failed(4, 1, &["m2"]));
+        let mut later = cluster(OnFailure::Move, failure_history(4, 1, &["m2"]));
         later.failed.get_mut(&unit()).unwrap().observed_for = Duration::from_secs(2);
-        assert_eq!(again(&later), on("m3", 2));
+        assert_eq!(planned_retry(&later), on("m3", 2));
         later.machines.retain(|name, _| *name == id("m1"));
-        assert_eq!(again(&later), on("m1", 2));
+        assert_eq!(planned_retry(&later), on("m1", 2));
         assert_eq!(
-            failure_retries(&cluster(OnFailure::Restart, failed(4, 2, &["m1"])))
+            failure_retries(&cluster(OnFailure::Restart, failure_history(4, 2, &["m1"])))
                 .next()
                 .unwrap()
                 .backoff
                 .as_secs(),
             3
         );
-        assert_eq!(failure_retries(&cluster(OnFailure::Restart, failed(4, 3, &["m1"]))).next(), None);
+        assert_eq!(
+            failure_retries(&cluster(OnFailure::Restart, failure_history(4, 3, &["m1"]))).next(),
+            None
+        );
     }
 
     #[test]
-    fn what_is_done_about_a_silent_unit_is_its_own_affair() {
+    fn lost_heartbeat_uses_its_own_policy() {
         let silent = |on_lost| {
             let mut cluster = cluster(OnFailure::Move, FailureHistory::default());
             cluster.failed.get_mut(&unit()).unwrap().is_heartbeat_lost = true;
             cluster.units.get_mut(&unit()).unwrap().options.on_lost = on_lost;
-            again(&cluster).map(|(machine, _)| machine)
+            planned_retry(&cluster).map(|(machine, _)| machine)
         };
         assert_eq!(
             (silent(OnHeartbeatLost::Nothing), silent(OnHeartbeatLost::Restart)),
@@ -198,30 +202,33 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_whose_name_is_taken_goes_where_it_is_free_and_waits_when_that_is_nowhere() {
+    fn refused_unit_tries_other_machines_then_waits() {
         let mut taken = cluster(OnFailure::GiveUp, FailureHistory::default());
         taken.failed.clear();
         taken.refused.insert(unit(), (id("m1"), "taken".into()));
-        assert_eq!(again(&taken), Some(("m2".into(), 1)));
+        assert_eq!(planned_retry(&taken), Some(("m2".into(), 1)));
         let placement = taken.schedule.get_mut(&unit()).unwrap();
-        placement.failures = failed(4, 2, &["m2", "m3"]);
-        assert_eq!(again(&taken), Some(("m1".into(), 3)), "that is noted once");
-        taken.schedule.get_mut(&unit()).unwrap().failures = failed(4, 3, &["m1", "m2", "m3"]);
-        assert_eq!(again(&taken), None);
+        placement.failures = failure_history(4, 2, &["m2", "m3"]);
+        assert_eq!(planned_retry(&taken), Some(("m1".into(), 3)), "the last refusal is recorded once");
+        taken.schedule.get_mut(&unit()).unwrap().failures = failure_history(4, 3, &["m1", "m2", "m3"]);
+        assert_eq!(planned_retry(&taken), None);
     }
 
     #[test]
-    fn a_new_request_and_a_long_good_time_are_a_fresh_start() {
-        assert_eq!(again(&cluster(OnFailure::Restart, failed(3, 3, &["m1"]))), Some(("m1".into(), 1)));
-        let mut good = cluster(OnFailure::Restart, failed(4, 3, &["m1"]));
+    fn new_request_or_long_uptime_resets_the_failure_count() {
+        assert_eq!(
+            planned_retry(&cluster(OnFailure::Restart, failure_history(3, 3, &["m1"]))),
+            Some(("m1".into(), 1))
+        );
+        let mut good = cluster(OnFailure::Restart, failure_history(4, 3, &["m1"]));
         good.failed.get_mut(&unit()).unwrap().ran_for = failure::FAILURE_RESET_AFTER;
-        assert_eq!(again(&good), Some(("m1".into(), 1)));
+        assert_eq!(planned_retry(&good), Some(("m1".into(), 1)));
     }
 
     #[test]
-    fn a_unit_that_failed_where_it_was_moved_to_goes_on_where_it_runs_still() {
+    fn failed_move_returns_to_the_running_copy() {
         let mut split = cluster(OnFailure::GiveUp, FailureHistory::default());
         split.running.insert(unit(), BTreeSet::from([id("m3")]));
-        assert_eq!(again(&split), Some(("m3".into(), 1)));
+        assert_eq!(planned_retry(&split), Some(("m3".into(), 1)));
     }
 }

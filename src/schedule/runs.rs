@@ -36,7 +36,8 @@ pub enum RunStep {
     Abandon(RunId, MachineId, ExecutionOutcome),
     /// Record why the next machine cannot start; `None` clears the reason.
     SetBlockedReason(RunId, Option<String>),
-    /// Undo `Abandon` for a machine that has returned and is still executing.
+    /// Delete the outcome that the scheduler recorded for an offline machine, because the machine has returned and is
+    /// still running the command.
     ClearAbandoned(RunId, MachineId),
     /// Create the run's own budget, which must exist before the first machine starts.
     CreateBudget(RunId, Budget),
@@ -146,8 +147,8 @@ pub fn required_slots(
     all.map(slot).collect()
 }
 
-/// Returns the next steps of all runs. Each has the names of the budgets that must be stored before it is applied.
-/// `reserve` reserves the budget slots for one machine.
+/// Returns the next steps of all `muster run` commands. Calls `reserve` to reserve the disruption budget slots for each
+/// machine. Each step comes with the names of the budgets that must be written before the step is applied.
 pub fn plan_steps(
     cluster: &ClusterState,
     runs: &RunsSnapshot,
@@ -172,7 +173,7 @@ pub fn plan_steps(
         let mut blocker = None;
         let is_free =
             |machine: &&MachineId| !runs.assignments.contains_key(&((*machine).clone(), id.clone()));
-        let waiting = progress.pending_machines().filter(is_free).filter(|_| !progress.is_closed());
+        let waiting = progress.pending_machines().filter(is_free).filter(|_| !progress.forbids_new_starts());
         for machine in waiting {
             let Some(present) = cluster.machines.get(machine) else {
                 if cluster.may_declare_dead {
@@ -214,7 +215,7 @@ pub fn plan_steps(
     steps
 }
 
-/// Returns the steps for machines that are already assigned or executing.
+/// Returns the next steps of a `muster run` command for the machines that were already told to run it or are running it.
 fn steps_in_progress(
     cluster: &ClusterState,
     runs: &RunsSnapshot,
@@ -245,7 +246,7 @@ fn steps_in_progress(
             }
             // Assign the run again to an abandoned machine that has returned.
             Some(_) => steps.extend(assigned.is_none().then(|| step(RunStep::Assign))),
-            None if progress.is_closed() || has_gone => {
+            None if progress.forbids_new_starts() || has_gone => {
                 steps.extend(assigned.map(|_| step(RunStep::Unassign)))
             }
             None => {}
@@ -256,7 +257,8 @@ fn steps_in_progress(
 
 /// Checks that the store keeps its quorum while machines are unavailable for a `muster run` command.
 struct QuorumCheck<'a> {
-    /// The machine of each voter, if it is registered. `None` if the member list is unknown.
+    /// For each voting store member, the machine that runs it, or `None` if no registered machine does. The outer value
+    /// is `None` if the member list is unknown.
     hosts: Option<Vec<Option<&'a MachineId>>>,
     /// Machines that are unavailable or about to be.
     unavailable: BTreeSet<MachineId>,
@@ -323,7 +325,7 @@ mod tests {
     }
 
     /// Four machines, the first three with a member of the store, and a run on all of them.
-    fn scene(careful: bool) -> (ClusterState, RunsSnapshot, RunId) {
+    fn cluster_with_run(careful: bool) -> (ClusterState, RunsSnapshot, RunId) {
         let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
         for name in ["m1", "m2", "m3", "m4"] {
             let machine = MachineState {
@@ -359,7 +361,7 @@ mod tests {
         (cluster, RunsSnapshot { all, members: Some(members.into()), ..RunsSnapshot::default() }, run_id)
     }
 
-    fn turn(outcome: Option<ExecutionOutcome>) -> ExecutionRecord {
+    fn execution_record(outcome: Option<ExecutionOutcome>) -> ExecutionRecord {
         ExecutionRecord {
             boot_id: "b".into(),
             agent: "a".into(),
@@ -374,7 +376,7 @@ mod tests {
         plan_steps(cluster, runs, |_, _| Ok(BTreeSet::new())).into_iter().map(|(step, _)| step).collect()
     }
 
-    fn called(steps: &[RunStep]) -> Vec<String> {
+    fn assigned_machines(steps: &[RunStep]) -> Vec<String> {
         let name = |step: &RunStep| match step {
             RunStep::Assign(_, machine) => Some(machine.to_string()),
             _ => None,
@@ -383,32 +385,36 @@ mod tests {
     }
 
     #[test]
-    fn without_care_all_begin_at_once_and_with_care_the_store_keeps_its_quorum() {
-        let (cluster, runs, _) = scene(false);
-        assert_eq!(called(&all_steps(&cluster, &runs)), ["m1", "m2", "m3", "m4"]);
-        let (cluster, mut runs, run) = scene(true);
+    fn only_a_careful_run_preserves_store_quorum() {
+        let (cluster, runs, _) = cluster_with_run(false);
+        assert_eq!(assigned_machines(&all_steps(&cluster, &runs)), ["m1", "m2", "m3", "m4"]);
+        let (cluster, mut runs, run) = cluster_with_run(true);
         let steps = all_steps(&cluster, &runs);
-        assert_eq!(called(&steps), ["m1", "m4"]);
+        assert_eq!(assigned_machines(&steps), ["m1", "m4"]);
         assert!(
             matches!(steps.last(), Some(RunStep::SetBlockedReason(_, Some(reason))) if reason.contains("quorum")),
             "{steps:?}"
         );
         runs.assignments.insert((id("m1"), run.clone()), RunAssignment::default());
         assert!(runs.is_busy(&id("m1")) && !runs.is_busy(&id("m2")));
-        assert_eq!(called(&all_steps(&cluster, &runs)), ["m4"]);
-        runs.all.get_mut(&run).unwrap().executions.insert(id("m1"), turn(Some(ExecutionOutcome::Exited(0))));
+        assert_eq!(assigned_machines(&all_steps(&cluster, &runs)), ["m4"]);
+        runs.all
+            .get_mut(&run)
+            .unwrap()
+            .executions
+            .insert(id("m1"), execution_record(Some(ExecutionOutcome::Exited(0))));
         let steps = all_steps(&cluster, &runs);
         assert!(
-            steps.contains(&RunStep::Unassign(run, id("m1"))) && called(&steps) == ["m2", "m4"],
+            steps.contains(&RunStep::Unassign(run, id("m1"))) && assigned_machines(&steps) == ["m2", "m4"],
             "{steps:?}"
         );
         runs.members = None;
-        assert_eq!(called(&all_steps(&cluster, &runs)), Vec::<String>::new());
+        assert_eq!(assigned_machines(&all_steps(&cluster, &runs)), Vec::<String>::new());
     }
 
     #[test]
-    fn what_a_budget_does_not_allow_waits_and_says_why() {
-        let (cluster, runs, run) = scene(true);
+    fn exhausted_budget_blocks_with_a_reason() {
+        let (cluster, runs, run) = cluster_with_run(true);
         let mut left = 1;
         let steps = plan_steps(&cluster, &runs, |_, _| {
             if left == 0 {
@@ -423,12 +429,12 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_nobody_begins_if_that_was_asked_for_and_what_was_stopped_ends() {
-        let (cluster, mut runs, run) = scene(false);
+    fn fail_fast_unassigns_pending_work_and_stop_ends_running_work() {
+        let (cluster, mut runs, run) = cluster_with_run(false);
         let progress = runs.all.get_mut(&run).unwrap();
         progress.run.fail_fast = true;
-        progress.executions.insert(id("m1"), turn(Some(ExecutionOutcome::Exited(1))));
-        progress.executions.insert(id("m2"), turn(None));
+        progress.executions.insert(id("m1"), execution_record(Some(ExecutionOutcome::Exited(1))));
+        progress.executions.insert(id("m2"), execution_record(None));
         for name in ["m2", "m3"] {
             runs.assignments.insert((id(name), run.clone()), RunAssignment::default());
         }
@@ -441,11 +447,11 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_has_gone_is_given_up_once_that_is_certain() {
-        let (mut cluster, mut runs, run) = scene(false);
+    fn execution_is_abandoned_once_its_machine_is_declared_dead() {
+        let (mut cluster, mut runs, run) = cluster_with_run(false);
         cluster.machines.remove(&id("m1"));
         cluster.machines.remove(&id("m2"));
-        runs.all.get_mut(&run).unwrap().executions.insert(id("m1"), turn(None));
+        runs.all.get_mut(&run).unwrap().executions.insert(id("m1"), execution_record(None));
         let gone =
             |steps: &[RunStep]| steps.iter().filter(|step| matches!(step, RunStep::Abandon(..))).count();
         assert_eq!(gone(&all_steps(&cluster, &runs)), 2);
@@ -454,27 +460,29 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_was_given_up_and_is_at_it_still_is_busy_until_it_has_done() {
-        let (cluster, mut runs, run) = scene(true);
+    fn abandoned_but_running_execution_keeps_its_machine_busy() {
+        let (cluster, mut runs, run) = cluster_with_run(true);
         let progress = runs.all.get_mut(&run).unwrap();
-        progress.executions.insert(id("m1"), turn(Some(ExecutionOutcome::Unknown("gone".into()))));
+        progress
+            .executions
+            .insert(id("m1"), execution_record(Some(ExecutionOutcome::Unknown("gone".into()))));
         progress.abandoned_but_running.insert(id("m1"));
         assert!(runs.is_busy(&id("m1")));
         assert!(all_steps(&cluster, &runs).contains(&RunStep::ClearAbandoned(run.clone(), id("m1"))));
         let progress = runs.all.get_mut(&run).unwrap();
-        progress.executions.insert(id("m1"), turn(None));
+        progress.executions.insert(id("m1"), execution_record(None));
         progress.abandoned_but_running.clear();
         let steps = all_steps(&cluster, &runs);
         assert_eq!(
-            called(&steps),
+            assigned_machines(&steps),
             ["m1", "m4"],
-            "it is asked how it fares; nobody of the store's begins beside it"
+            "m1 is reassigned, and no other store member starts"
         );
     }
 
     #[test]
-    fn nobody_begins_before_all_know_how_many_may_be_away() {
-        let (cluster, mut runs, run) = scene(true);
+    fn budget_is_created_before_any_assignment() {
+        let (cluster, mut runs, run) = cluster_with_run(true);
         runs.all.get_mut(&run).unwrap().run.max_away = Some(MaxUnavailable::Count(1));
         let steps = all_steps(&cluster, &runs);
         assert!(
@@ -482,12 +490,12 @@ mod tests {
             "{steps:?}"
         );
         runs.budgets.insert(run.budget_name());
-        assert_eq!(called(&all_steps(&cluster, &runs)), ["m1", "m4"]);
+        assert_eq!(assigned_machines(&all_steps(&cluster, &runs)), ["m1", "m4"]);
     }
 
     #[test]
-    fn the_budget_of_a_run_goes_with_it() {
-        let (cluster, mut runs, run) = scene(true);
+    fn budget_is_deleted_when_its_run_ends() {
+        let (cluster, mut runs, run) = cluster_with_run(true);
         runs.budgets = [run.budget_name(), "db".into(), RunId::new(9).budget_name()].into();
         let closed = |runs: &RunsSnapshot| {
             let steps = all_steps(&cluster, runs).into_iter();

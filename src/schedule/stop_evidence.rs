@@ -13,7 +13,8 @@ use crate::model::tree::DirectoryTree;
 
 const MAX_CONCURRENT_READS: usize = 16;
 
-/// Returns the changes whose evidence the store confirms. A failed read confirms nothing.
+/// Returns the assignment changes that are safe to write. If a change requires that a unit has stopped on some machine,
+/// a linearizable read must confirm the stop. The change is dropped if that read fails.
 pub(super) async fn verified_changes(
     client: &Client,
     mut changes: Vec<AssignmentChange>,
@@ -50,7 +51,8 @@ async fn read_tree(client: &Client, key: String) -> (String, Option<DirectoryTre
 fn is_confirmed(evidence: &StopEvidence, unit: &UnitName, tree: &DirectoryTree) -> bool {
     match evidence {
         StopEvidence::NoLeaseGuard(_) => !tree.exists && tree.files.is_empty(),
-        // The unit's state is also missing if the presence has expired or is being rebuilt.
+        // A missing unit state proves a stop only if the machine is fully registered. The state is also missing after
+        // the registration has expired.
         StopEvidence::NoUnitState(machine) => {
             let info = tree.files.get(&model::machine_info_key(machine));
             let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());

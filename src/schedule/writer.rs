@@ -7,37 +7,39 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::lease::LeaseReceiver;
-use super::metrics::EngineMetrics;
-use crate::claim::IdClaim;
+use super::metrics::SchedulerMetrics;
+use crate::claim::MachineIdClaim;
 use crate::client::{Client, DeleteOptions, Mirror, PutOptions, WriteOp};
 use crate::model::tree::VersionedValue;
 
-/// Modification index of each key when a plan's input was read. A key without an entry did not exist.
-pub(super) type ReadIndexes = BTreeMap<String, u64>;
+/// The modified index that each key had when the scheduler read it, for compare-and-swap. A key without an entry did not
+/// exist.
+pub(super) type ModifiedIndexes = BTreeMap<String, u64>;
 
 pub(super) fn index_entry((key, file): (&String, &VersionedValue)) -> (String, u64) {
     (key.clone(), file.modified_index)
 }
 
-pub(super) struct EngineWriter {
+pub(super) struct SchedulerWriter {
     pub client: Client,
-    pub id_claim: IdClaim,
-    pub metrics: Arc<EngineMetrics>,
+    pub id_claim: MachineIdClaim,
+    pub metrics: Arc<SchedulerMetrics>,
     pub lease: LeaseReceiver,
-    /// The lease term in which this writer may write. In a later term its data could be stale, because another scheduler
-    /// may have written in between.
+    /// Identifies the scheduler lease under which this writer may write. If the lease is lost and acquired again, the
+    /// writer must stop, because another scheduler may have changed the store in between.
     pub term: u64,
-    /// Lower bound for the generation of new placements: the highest store index that a write has returned.
+    /// The highest store index that any write has returned. New placements get at least this value as their generation
+    /// number.
     pub min_generation: u64,
 }
 
-impl EngineWriter {
+impl SchedulerWriter {
     /// Writes each key by compare-and-swap against its index in `read_indexes`. A value of `None` deletes the key. Updates
     /// `mirror` and `read_indexes` after each successful write, and returns which writes succeeded.
     pub async fn write_if_unchanged(
         &mut self,
         mirror: &Mirror,
-        read_indexes: &mut ReadIndexes,
+        read_indexes: &mut ModifiedIndexes,
         writes: Vec<(String, Option<String>)>,
     ) -> Vec<bool> {
         let mut succeeded = vec![false; writes.len()];
@@ -53,7 +55,7 @@ impl EngineWriter {
                 Some(_) => {
                     WriteOp::Put(key, PutOptions { value, prev_index, prev_exist, ..Default::default() })
                 }
-                // A key that the plan did not see is never deleted.
+                // Skip the deletion if the key did not exist when the plan was made.
                 None => WriteOp::Delete(
                     key,
                     DeleteOptions { prev_index: Some(prev_index?), ..Default::default() },

@@ -45,9 +45,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_label_says_cannot_end_it() {
-        let mut figures = MetricsText::default();
-        figures.add_metric(
+    fn label_values_are_escaped() {
+        let mut metrics = MetricsText::default();
+        metrics.add_metric(
             MetricKind::Gauge,
             "doors",
             "How many are open.",
@@ -55,6 +55,6 @@ mod tests {
             [("a\"b\\", 1), ("c\n", -2)],
         );
         let text = "# HELP doors How many are open.\n# TYPE doors gauge\ndoors{house=\"a\\\"b\\\\\"} 1\ndoors{house=\"c\\n\"} -2\n";
-        assert_eq!(figures.to_string(), text);
+        assert_eq!(metrics.to_string(), text);
     }
 }

@@ -38,7 +38,7 @@ const BACKLOG: u32 = 4096;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// Limits for a server whose request bodies are whole unit files.
+/// Maximum request body size for a server that receives whole unit files.
 const MAX_LARGE_BODY_BYTES: usize = 2 << 20;
 const MAX_LARGE_BODY_CONNECTIONS: usize = 128;
 /// A connection is closed when sent data stays unread or unacknowledged for this long (tcp(7)).
@@ -62,7 +62,8 @@ enum ServerListener {
 pub enum HttpPeer {
     /// A local process with permission to open the Unix socket.
     Socket,
-    /// A TCP client, with its certificate if the listener treats common names as user names.
+    /// A TCP client. Its certificate is included only if the listener authenticates users by the certificate's common
+    /// name.
     Network(Option<Arc<Certificate>>),
 }
 

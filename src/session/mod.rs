@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, PutOptions};
-use crate::model::{self, LOCKS};
+use crate::model::{self, LOCKS_DIR};
 use crate::repeats::LogThrottle;
-use queue::{LockQueueEntry, LockTicket, QueuePosition, queue_position};
+use queue::{LockQueueEntry, LockQueuePosition, LockTicket, queue_position};
 
 /// Event actions that remove a key.
-const REMOVALS: [&str; 3] = ["delete", "compareAndDelete", "expire"];
+const REMOVAL_ACTIONS: [&str; 3] = ["delete", "compareAndDelete", "expire"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockSessionError {
@@ -33,13 +33,13 @@ struct TicketMissing;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockLoss {
-    /// Refreshes are failing, but the ticket has not expired yet.
+    /// Refreshes of the lock's key are failing, but the key has not expired yet.
     MayExpire,
-    /// The ticket is gone, so another process may hold the lock.
+    /// The holder's key has expired or was deleted, so another process may hold the lock.
     Lost,
 }
 
-/// This process's ticket in the queue of a lock.
+/// This process's participation in a distributed lock. It owns a *ticket*: a key with a TTL in the lock's queue.
 pub struct LockSession {
     client: Client,
     dir: String,
@@ -51,9 +51,11 @@ pub struct LockSession {
 }
 
 impl LockSession {
-    /// Joins the queue of lock `name` with a ticket whose TTL is `ttl` seconds. Retries while the store is unavailable.
+    /// Joins the queue of the lock `name` by creating a key with a TTL of `ttl` seconds. Retries while the store is
+    /// unavailable.
     ///
-    /// Not cancel-safe, because the ticket may already exist. To give up, await the result and call `release`.
+    /// This function is not cancel-safe, because the key may already exist. To give up, await the result and call
+    /// `release`.
     pub async fn enqueue(
         client: Client,
         name: &str,
@@ -88,7 +90,7 @@ impl LockSession {
                     }
                 }
                 Err(error) if error.is_unavailable() => {
-                    if outage_log.allows() {
+                    if outage_log.should_log_now() {
                         tracing::warn!(%error, "store unreachable; still trying to queue for the lock");
                     }
                     backoff.wait().await;
@@ -110,8 +112,8 @@ impl LockSession {
     /// Waits for the lock and returns the fencing token. Calls `on_wait` with the current holders whenever the queue
     /// changes.
     ///
-    /// `deadline` limits only the wait for other holders: a free lock is acquired even after the deadline, and store
-    /// outages are waited out.
+    /// `deadline` applies only while other processes hold the lock. A free lock is acquired even after the deadline, and
+    /// the deadline does not end the wait during a store outage.
     pub async fn acquire(
         &mut self,
         deadline: Option<Instant>,
@@ -124,7 +126,7 @@ impl LockSession {
                 .retry(async || read_queue(&self.client, &self.dir).await, ignore_outage)
                 .await?;
             match queue_position(&queue, &self.key) {
-                QueuePosition::Holding(token) => {
+                LockQueuePosition::Holding(token) => {
                     // Refresh first, because a store outage may have outlasted the ticket's TTL.
                     let requested_at = Instant::now();
                     match self.refresh().await {
@@ -134,16 +136,18 @@ impl LockSession {
                     }
                     continue;
                 }
-                QueuePosition::Waiting(_) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
+                LockQueuePosition::Waiting(_)
+                    if deadline.is_some_and(|deadline| deadline <= Instant::now()) =>
+                {
                     return Err(LockSessionError::Timeout);
                 }
-                QueuePosition::Waiting(holders) => on_wait(holders),
+                LockQueuePosition::Waiting(holders) => on_wait(holders),
                 // The ticket expired during an outage or was deleted.
-                QueuePosition::Missing => {
+                LockQueuePosition::Missing => {
                     self.create_ticket().await?;
                     continue;
                 }
-                QueuePosition::SlotMismatch(other) => {
+                LockQueuePosition::SlotMismatch(other) => {
                     let (hostname, pid) = (other.ticket.hostname.clone(), other.ticket.pid);
                     let (theirs, ours) = (other.ticket.slots, self.ticket.slots);
                     return Err(LockSessionError::SlotMismatch { hostname, pid, theirs, ours });
@@ -182,7 +186,7 @@ impl LockSession {
             tokio::select! {
                 () = sleep(self.refresh_interval()) => {}
                 result = next_event => match result {
-                    Ok(event) if REMOVALS.contains(&event.action.as_str()) => return LockLoss::Lost,
+                    Ok(event) if REMOVAL_ACTIONS.contains(&event.action.as_str()) => return LockLoss::Lost,
                     Ok(_) => {}
                     Err(ClientError::HistoryCleared { .. }) => ticket_watch = Some(self.client.watch(&self.key, false, None)),
                     Err(_) => ticket_watch = None,
@@ -267,7 +271,7 @@ pub async fn read_queue(client: &Client, directory: &str) -> Result<(Vec<LockQue
 
 /// Returns the names of all locks that have a directory in the store.
 pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
-    match client.get(LOCKS, &GetOptions::linearizable()).await {
+    match client.get(LOCKS_DIR, &GetOptions::linearizable()).await {
         Ok(response) => {
             let names = response
                 .node

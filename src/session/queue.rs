@@ -19,7 +19,8 @@ pub struct LockTicket {
     /// Value published to other clients, such as the holder's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// Unique id by which the owner finds its ticket after a lost response.
+    /// Unique id of this queue entry. If the response to creating the entry is lost, its owner finds the entry by this
+    /// id.
     pub nonce: String,
 }
 
@@ -32,7 +33,7 @@ pub struct LockQueueEntry {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum QueuePosition<'a> {
+pub enum LockQueuePosition<'a> {
     /// The ticket holds the lock, with this fencing token.
     Holding(u64),
     /// The ticket is waiting for these holders.
@@ -44,19 +45,19 @@ pub enum QueuePosition<'a> {
 }
 
 /// Returns the position of the ticket at `key`. `queue` must be sorted by token.
-pub fn queue_position<'a>(queue: &'a [LockQueueEntry], key: &str) -> QueuePosition<'a> {
+pub fn queue_position<'a>(queue: &'a [LockQueueEntry], key: &str) -> LockQueuePosition<'a> {
     let Some(position) = queue.iter().position(|entry| entry.key == key) else {
-        return QueuePosition::Missing;
+        return LockQueuePosition::Missing;
     };
     let slots = queue[position].ticket.slots;
     if let Some(other) = queue[..position].iter().find(|entry| entry.ticket.slots != slots) {
-        return QueuePosition::SlotMismatch(other);
+        return LockQueuePosition::SlotMismatch(other);
     }
     let slots = usize::try_from(slots).unwrap_or(usize::MAX);
     if position < slots {
-        QueuePosition::Holding(queue[position].token)
+        LockQueuePosition::Holding(queue[position].token)
     } else {
-        QueuePosition::Waiting(&queue[..slots])
+        LockQueuePosition::Waiting(&queue[..slots])
     }
 }
 
@@ -82,21 +83,21 @@ mod tests {
     }
 
     #[test]
-    fn who_came_first_holds_as_far_as_there_are_slots() {
+    fn earliest_entries_hold_the_slots() {
         let queue = queue(&[2, 2, 2, 2]);
         assert_eq!(
             (queue_position(&queue, "k0"), queue_position(&queue, "k1")),
-            (QueuePosition::Holding(10), QueuePosition::Holding(11))
+            (LockQueuePosition::Holding(10), LockQueuePosition::Holding(11))
         );
-        assert_eq!(queue_position(&queue, "k3"), QueuePosition::Waiting(&queue[..2]));
-        assert_eq!(queue_position(&queue[1..], "k2"), QueuePosition::Holding(12), "the first has gone");
-        assert_eq!(queue_position(&queue, "k9"), QueuePosition::Missing);
+        assert_eq!(queue_position(&queue, "k3"), LockQueuePosition::Waiting(&queue[..2]));
+        assert_eq!(queue_position(&queue[1..], "k2"), LockQueuePosition::Holding(12), "the first has gone");
+        assert_eq!(queue_position(&queue, "k9"), LockQueuePosition::Missing);
     }
 
     #[test]
-    fn who_counts_otherwise_is_told_of_whom() {
+    fn slot_count_mismatch_names_the_other_entry() {
         let queue = queue(&[1, 2]);
-        assert_eq!(queue_position(&queue, "k1"), QueuePosition::SlotMismatch(&queue[0]));
-        assert_eq!(queue_position(&queue, "k0"), QueuePosition::Holding(10));
+        assert_eq!(queue_position(&queue, "k1"), LockQueuePosition::SlotMismatch(&queue[0]));
+        assert_eq!(queue_position(&queue, "k0"), LockQueuePosition::Holding(10));
     }
 }

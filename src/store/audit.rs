@@ -19,20 +19,20 @@ use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 /// Tracing target of audit lines, by which the logger identifies them.
 pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 
-/// Maximum number of queued audit lines. Human users have this many slots, and all other clients have as many again.
-/// Each line holds a key of at most 8 KiB.
+/// Maximum number of queued audit lines. The limit applies separately to human users and to all other clients. Each line
+/// holds a key of at most 8 KiB.
 const MAX_QUEUED_LINES: usize = 1024;
 
 /// Time that a human user's request waits for queue space.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Rate limit for lines about machines, store nodes, guests and denied requests.
-const MAX_OTHER_LINES_PER_SECOND: u64 = 100;
+const MAX_THROTTLED_LINES_PER_SECOND: u64 = 100;
 
 /// Time that shutdown waits for queued lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-const SECOND: Duration = Duration::from_secs(1);
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuditOutcome {
@@ -51,7 +51,6 @@ pub struct AuditEntry {
     /// Name of the requesting user; `None` for an anonymous client.
     pub user: Option<String>,
     pub from: SocketAddr,
-    /// HTTP method.
     pub method: String,
     /// Short name of the operation, such as `set`.
     pub action: &'static str,
@@ -102,7 +101,8 @@ impl AuditLog {
         })
     }
 
-    /// Whether the audit scope covers a change, or a TTL refresh if `refresh` is set.
+    /// Returns whether the `store.audit` setting requires a write to be logged. `refresh` says whether the write is only
+    /// a TTL refresh.
     pub fn should_log(&self, refresh: bool) -> bool {
         match self.scope {
             AuditScope::Off => false,
@@ -111,8 +111,8 @@ impl AuditLog {
         }
     }
 
-    /// Reserves queue space for one line. If the queue is full, a human user waits and then fails. Other clients get
-    /// `None`, and their line is counted as dropped.
+    /// Reserves space for one line in the audit queue. If the queue is full, a human user's request waits and fails on
+    /// timeout. Any other request gets `None` at once, and its line is counted as dropped.
     pub async fn reserve_line(&self, is_human: bool) -> Result<Option<OwnedSemaphorePermit>, AuditQueueFull> {
         if !is_human {
             let permit = self.other_permits.clone().try_acquire_owned().ok();
@@ -127,7 +127,6 @@ impl AuditLog {
         }
     }
 
-    /// Queues a line for the writer thread.
     pub fn write(&self, entry: AuditEntry, permit: OwnedSemaphorePermit) {
         // The writer thread outlives `self`.
         let _ = self.lines.send((entry, permit));
@@ -162,9 +161,10 @@ fn run_writer(
         // Wake up on a timer only if there is a drop count to report.
         let next = match dropped.load(Ordering::Relaxed) {
             0 => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            _ => lines.recv_timeout(SECOND),
+            _ => lines.recv_timeout(RATE_LIMIT_WINDOW),
         };
-        if window.since.elapsed() >= SECOND || matches!(next, Err(RecvTimeoutError::Disconnected)) {
+        if window.since.elapsed() >= RATE_LIMIT_WINDOW || matches!(next, Err(RecvTimeoutError::Disconnected))
+        {
             let count = dropped.swap(0, Ordering::Relaxed);
             if count > 0 {
                 emit(Err(count));
@@ -177,7 +177,7 @@ fn run_writer(
             {
                 emit(Ok(&entry));
             }
-            Ok((entry, _permit)) if window.written < MAX_OTHER_LINES_PER_SECOND => {
+            Ok((entry, _permit)) if window.written < MAX_THROTTLED_LINES_PER_SECOND => {
                 window.written += 1;
                 emit(Ok(&entry));
             }
@@ -190,7 +190,7 @@ fn run_writer(
     }
 }
 
-/// Logs an entry, or for `Err` the number of dropped entries.
+/// Writes one audit line. `Ok` holds an entry to log, and `Err` holds a count of dropped entries to report.
 fn log_entry(line: Result<&AuditEntry, u64>) {
     let entry = match line {
         Ok(entry) => entry,
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn muster_s_own_users_and_guests_are_no_people() {
+    fn machines_store_nodes_and_guests_are_not_human_users() {
         assert!(
             is_human_user(Some("ann")) && is_human_user(Some("root")) && is_human_user(Some("machinery"))
         );
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn of_machines_so_many_are_written_and_the_rest_counted_but_of_people_all() {
+    fn rate_limit_exempts_human_users() {
         let (sender, lines) = mpsc::channel();
         let new_permits = Arc::new(Semaphore::new(3000));
         for number in 0..1000 {
@@ -271,22 +271,22 @@ mod tests {
             }
         }
         drop(sender);
-        let (told, drop_counter) = (Mutex::new(Vec::new()), Mutex::new(0));
+        let (logged, drop_counter) = (Mutex::new(Vec::new()), Mutex::new(0));
         run_writer(&lines, &AtomicU64::new(7), |line| match line {
-            Ok(entry) => told.lock().unwrap().push(entry.user.clone()),
+            Ok(entry) => logged.lock().unwrap().push(entry.user.clone()),
             Err(count) => *drop_counter.lock().unwrap() += count,
         });
-        let told = told.into_inner().unwrap();
-        let anns = told.iter().filter(|user| user.as_deref() == Some("ann")).count();
+        let logged = logged.into_inner().unwrap();
+        let anns = logged.iter().filter(|user| user.as_deref() == Some("ann")).count();
         assert_eq!(anns, 1000);
-        let others = (told.len() - anns) as u64;
-        assert!((MAX_OTHER_LINES_PER_SECOND..1000).contains(&others), "{others}");
+        let others = (logged.len() - anns) as u64;
+        assert!((MAX_THROTTLED_LINES_PER_SECOND..1000).contains(&others), "{others}");
         assert_eq!(others + drop_counter.into_inner().unwrap(), 2007, "none is forgotten");
         assert_eq!(new_permits.available_permits(), 3000);
     }
 
     #[tokio::test]
-    async fn a_person_waits_for_a_place_and_is_refused_when_the_log_takes_nothing() {
+    async fn full_queue_rejects_human_requests_and_drops_other_lines() {
         let (lines, _kept) = mpsc::channel();
         let new_permits = || Arc::new(Semaphore::new(1));
         let audit = AuditLog {
@@ -297,11 +297,11 @@ mod tests {
             dropped: Arc::default(),
             queue_timeout: Duration::from_millis(10),
         };
-        let permit = audit.reserve_line(true).await.unwrap().expect("a place");
+        let permit = audit.reserve_line(true).await.unwrap().expect("a permit");
         assert_eq!(audit.reserve_line(true).await.unwrap_err(), AuditQueueFull);
         drop(permit);
         assert!(audit.reserve_line(true).await.is_ok());
-        let _taken = audit.reserve_line(false).await.unwrap().expect("others have places of their own");
+        let _taken = audit.reserve_line(false).await.unwrap().expect("non-human users have separate permits");
         assert!(audit.reserve_line(false).await.unwrap().is_none());
         assert_eq!(audit.dropped.load(Ordering::Relaxed), 1);
         assert!(audit.should_log(false) && !audit.should_log(true));

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::StoreError;
-use super::pending::{BatchResults, NotProposed, PendingBatches, ProposalResult};
-use super::refresh_pacing::RefreshPacer;
+use super::pending::{BatchNotProposed, BatchResults, PendingBatches, ProposalResult};
+use super::refresh_pacing::TtlRefreshRateLimiter;
 use crate::keyspace::{Command, batch};
 use crate::raft::{NodeError, RaftNode};
 
@@ -26,22 +26,22 @@ const MAX_BATCH_COMMANDS: usize = 512;
 const TARGET_BATCH_BYTES: usize = 1 << 20;
 
 /// Limit on concurrently proposed batches.
-const MAX_IN_FLIGHT: usize = 4;
+const MAX_IN_FLIGHT_BATCHES: usize = 4;
 
-/// Limit on concurrently proposed batches if the round trip to a voter is long. It is high enough to send a batch every
-/// [`MAX_BATCH_DELAY`] for more than a second.
-const MAX_IN_FLIGHT_DISTANT: usize = 256;
+/// Maximum number of batches in flight when the network latency to a voter is high. It allows one batch per
+/// [`MAX_BATCH_DELAY`] even if replies take more than a second.
+const MAX_PIPELINED_BATCHES: usize = 256;
 
-/// Threshold for sending a batch without delay: the batch needs this many commands, multiplied by the number of batches
-/// already in flight.
-const MIN_COMMANDS_PER_OPEN_BATCH: usize = 24;
+/// Controls when a batch is large enough to send without delay. With N batches already in flight, the next batch needs N
+/// times this many commands.
+const MIN_COMMANDS_PER_IN_FLIGHT_BATCH: usize = 24;
 
 /// Longest time that a batch waits for more commands. If the batches in flight take longer than this, disk or network
 /// latency is the bottleneck, and sending another batch in parallel helps.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of times the batcher yields before closing a batch, so that ready senders can join it.
-const BATCH_YIELDS: usize = 8;
+const MAX_YIELDS_PER_BATCH: usize = 8;
 
 /// etcd's request timeout: 5 s plus two election timeouts.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -54,8 +54,8 @@ type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;
 struct QueuedCommand {
     command: Command,
     waiter: WriteWaiter,
-    /// Decides the race between the batcher, which sets this flag to propose the command, and the client, which sets it
-    /// to cancel on timeout. The first to set it wins.
+    /// Whether the command has been either proposed or cancelled. The batcher sets the flag before proposing, and the
+    /// client sets it on timeout. Only the side that sets it first may proceed.
     claimed: Arc<AtomicBool>,
     deadline: Instant,
     /// Time until which the command may wait for others to join its batch.
@@ -78,20 +78,21 @@ impl CommandQueue {
             node: node.clone(),
             pending,
             queue,
-            slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT_DISTANT)),
+            slots: Arc::new(Semaphore::new(MAX_PIPELINED_BATCHES)),
             batch_finished: Arc::default(),
             seq: 0,
-            pacer: RefreshPacer::new(Instant::now()),
+            pacer: TtlRefreshRateLimiter::new(Instant::now()),
         };
         node.spawn_supervised("the write batcher", batcher.run());
         Self { requests, byte_permits: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)), node }
     }
 
-    /// Queues a command and waits until it is applied. It may be held for `max_delay` to share a log entry.
+    /// Queues a command and waits until it is applied. The command may be delayed by up to `max_delay`, so that it can
+    /// share a log entry with other commands.
     ///
     /// # Errors
-    /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error it is
-    /// never proposed.
+    /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error the
+    /// command is never proposed.
     pub async fn submit(&self, command: Command, max_delay: Duration) -> Result<ProposalResult, StoreError> {
         let now = Instant::now();
         let (deadline, send_by) = (now + WRITE_TIMEOUT, now + max_delay);
@@ -142,7 +143,7 @@ impl CommandBatch {
 
     /// Whether the batch is large enough to send while `in_flight` batches are in flight.
     fn should_send(&self, in_flight: usize) -> bool {
-        self.is_full() || self.commands.len() >= in_flight * MIN_COMMANDS_PER_OPEN_BATCH
+        self.is_full() || self.commands.len() >= in_flight * MIN_COMMANDS_PER_IN_FLIGHT_BATCH
     }
 
     fn add(&mut self, request: QueuedCommand) {
@@ -174,7 +175,7 @@ struct Batcher {
     slots: Arc<Semaphore>,
     batch_finished: Arc<Notify>,
     seq: u64,
-    pacer: RefreshPacer,
+    pacer: TtlRefreshRateLimiter,
 }
 
 impl Batcher {
@@ -187,10 +188,11 @@ impl Batcher {
     }
 
     fn in_flight(&self) -> usize {
-        MAX_IN_FLIGHT_DISTANT - self.slots.available_permits()
+        MAX_PIPELINED_BATCHES - self.slots.available_permits()
     }
 
-    /// Waits for a command, and collects more while all of them [may be delayed](super::refresh_pacing).
+    /// Waits for the first command of a new batch. If that command is a [TTL refresh that may be
+    /// delayed](super::refresh_pacing), collects further commands until one of them must be sent.
     async fn start_batch(&mut self) -> Option<CommandBatch> {
         let first = self.queue.recv().await?;
         let (mut batch, mut send_by, now) = (CommandBatch::default(), first.send_by, Instant::now());
@@ -211,7 +213,8 @@ impl Batcher {
     /// Collects commands until a batch is due. Returns `None` once the queue is closed and empty.
     async fn next_batch(&mut self) -> Option<CommandBatch> {
         let mut batch = self.start_batch().await?;
-        let max_in_flight = if self.node.should_pipeline() { MAX_IN_FLIGHT_DISTANT } else { MAX_IN_FLIGHT };
+        let max_in_flight =
+            if self.node.should_pipeline() { MAX_PIPELINED_BATCHES } else { MAX_IN_FLIGHT_BATCHES };
         let mut delay = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
         loop {
             batch.fill_from(&mut self.queue);
@@ -228,7 +231,7 @@ impl Batcher {
                 () = &mut delay, if in_flight < max_in_flight => break,
             }
         }
-        for _ in 0..BATCH_YIELDS {
+        for _ in 0..MAX_YIELDS_PER_BATCH {
             let before = batch.commands.len();
             tokio::task::yield_now().await;
             batch.fill_from(&mut self.queue);
@@ -293,7 +296,7 @@ fn send_results(waiters: Vec<WriteWaiter>, results: BatchResults) {
         Ok(results) => waiters.into_iter().zip(results).for_each(|(waiter, result)| {
             let _ = waiter.send(result);
         }),
-        Err(NotProposed) => waiters.into_iter().for_each(|waiter| {
+        Err(BatchNotProposed) => waiters.into_iter().for_each(|waiter| {
             let _ = waiter.send(Err(StoreError::NoLeader));
         }),
     }

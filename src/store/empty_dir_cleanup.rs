@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Store;
 use crate::keyspace::{Command, Key};
-use crate::model::{HEARTBEATS, LOCKS, REFUSED_MACHINES};
+use crate::model::{HEARTBEATS_DIR, LOCKS_DIR, REFUSED_MACHINES_DIR};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -27,7 +27,7 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
         }
         let snapshot = store.node().state().read().keyspace.snapshot_keys();
         let scan = move || {
-            let directories = [HEARTBEATS, LOCKS, REFUSED_MACHINES]
+            let directories = [HEARTBEATS_DIR, LOCKS_DIR, REFUSED_MACHINES_DIR]
                 .into_iter()
                 .flat_map(|parent| snapshot.empty_directories(parent));
             directories.take(MAX_REMOVALS_PER_SWEEP).collect::<Vec<Key>>()

@@ -28,7 +28,8 @@ async fn expire_or_wait(store: &Store) {
     if remaining.is_zero() {
         propose_expiry(store).await;
     } else {
-        // The cluster clock may pause meanwhile, or jump under another leader, so the caller checks again.
+        // The caller checks the deadline again after this wait, because the cluster clock may pause or a new leader may
+        // advance it.
         tokio::select! {
             _ = next_expiry.changed() => {}
             () = node.wait_for_leader_change(Some(node.identity().member), remaining) => {}

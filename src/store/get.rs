@@ -20,7 +20,8 @@ struct ListingSnapshot {
     listing: ListingRenderer,
     index: u64,
     raft_index: u64,
-    /// The keyspace's count of overwritten bytes at the time of the snapshot.
+    /// Value of the keyspace's overwritten-bytes counter when the snapshot was taken. The counter's later growth shows
+    /// how much old data the snapshot may keep in memory.
     overwritten: u64,
 }
 
@@ -36,7 +37,7 @@ impl Store {
         recursive: bool,
         consistency: Consistency,
     ) -> Result<GetResponse, StoreError> {
-        self.wait_for(consistency).await?;
+        self.wait_for_consistency(consistency).await?;
         let mut permit = None;
         loop {
             let snapshot = self.snapshot_listing(key, recursive);
@@ -45,12 +46,13 @@ impl Store {
                 snapshot.map(|mut snapshot| (snapshot.listing.next_chunk(SMALL_RESPONSE_BYTES), snapshot));
             let is_large = result.as_ref().is_ok_and(|(_, snapshot)| !snapshot.listing.is_finished());
             if is_large && permit.is_none() {
-                permit = self.limits.try_acquire_response();
+                permit = self.limits.try_reserve_response_memory();
             }
             if is_large && permit.is_none() {
-                // Release the snapshot first, because many reads may wait here.
+                // Release the keyspace snapshot before waiting for a permit. Otherwise many waiting reads would each
+                // keep old data in memory.
                 drop_in_background(result.map(|(_, snapshot)| snapshot.listing));
-                permit = Some(self.limits.acquire_response().await.ok_or(StoreError::Busy)?);
+                permit = Some(self.limits.reserve_response_memory().await.ok_or(StoreError::Busy)?);
                 continue;
             }
             self.count_get(recursive, result.is_ok());
@@ -76,7 +78,7 @@ impl Store {
     fn snapshot_listing(&self, key: &Key, recursive: bool) -> Result<ListingSnapshot, CommandError> {
         let clock = self.node.read_clock();
         let replica = self.node.state().read();
-        let listing = replica.keyspace.listing(key, recursive, clock)?;
+        let listing = replica.keyspace.start_listing(key, recursive, clock)?;
         let raft_index = replica.applied.map_or(0, |id| id.index);
         let (index, overwritten) = (replica.keyspace.index(), replica.keyspace.overwritten_bytes());
         Ok(ListingSnapshot { listing, index, raft_index, overwritten })

@@ -23,7 +23,8 @@ pub struct LargeResponse {
     key: Key,
     first_chunk: Vec<u8>,
     rest: Option<UnsentContent>,
-    /// The keyspace's count of overwritten bytes when the response was created.
+    /// Value of the keyspace's overwritten-bytes counter when the response was created. The counter's later growth shows
+    /// how much old data the response may keep in memory.
     overwritten_at_start: u64,
     _permit: ResourcePermit,
 }
@@ -80,16 +81,16 @@ impl Store {
         if json.len() <= SMALL_RESPONSE_BYTES {
             return Some(ResponseContent::Small(json.into_bytes()));
         }
-        // Start measuring retained memory before waiting for a permit. The values in this response count as retained
-        // from the start.
+        // Start tracking the old data that this response keeps in memory before waiting for a permit. Subtracting the
+        // response size makes its own values count toward the limit.
         let overwritten_at_start = {
             let replica = self.node.state().read();
             replica.keyspace.track_listing(replica.keyspace.index());
             replica.keyspace.overwritten_bytes().saturating_sub(json.len() as u64)
         };
-        let permit = match self.limits.try_acquire_response() {
+        let permit = match self.limits.try_reserve_response_memory() {
             Some(permit) => permit,
-            None => self.limits.acquire_response().await?,
+            None => self.limits.reserve_response_memory().await?,
         };
         Some(ResponseContent::Large(Box::new(LargeResponse::new(
             key,
@@ -100,7 +101,7 @@ impl Store {
         ))))
     }
 
-    /// Whether so much data was overwritten since the response began that it must be aborted.
+    /// Returns whether `response` must be aborted because it may be keeping too much overwritten data in memory.
     pub fn exceeds_retained_bytes(&self, response: &LargeResponse) -> bool {
         exceeds_limit(self.node.state().read().keyspace.overwritten_bytes(), response.overwritten_at_start)
     }
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_answers_together_keep_what_was_overwritten_since_the_oldest_and_no_more_than_a_bound() {
+    fn retained_bytes_are_limited() {
         assert!(!exceeds_limit(10, 10));
         assert!(!exceeds_limit(MAX_RETAINED_BYTES, 0));
         assert!(exceeds_limit(MAX_RETAINED_BYTES + 1, 0));

@@ -4,19 +4,19 @@ use std::sync::OnceLock;
 
 use tracing::level_filters::LevelFilter;
 
-type Setter = Box<dyn Fn(LevelFilter) -> Result<(), String> + Send + Sync>;
+type LogLevelSetter = Box<dyn Fn(LevelFilter) -> Result<(), String> + Send + Sync>;
 
-static SETTER: OnceLock<Setter> = OnceLock::new();
+static LOG_LEVEL_SETTER: OnceLock<LogLevelSetter> = OnceLock::new();
 
 /// Registers the function that changes the level. Called when logging starts; later calls are ignored.
 pub fn install(setter: impl Fn(LevelFilter) -> Result<(), String> + Send + Sync + 'static) {
     // A second logger cannot be started in one process.
-    let _ = SETTER.set(Box::new(setter));
+    let _ = LOG_LEVEL_SETTER.set(Box::new(setter));
 }
 
 /// Sets the log level. Fails if no setter is installed or the logger rejects the change.
 pub fn set(level: LevelFilter) -> Result<(), String> {
-    SETTER.get().ok_or("logging is not initialized")?(level)
+    LOG_LEVEL_SETTER.get().ok_or("logging is not initialized")?(level)
 }
 
 /// Parses an etcd log level (`pkg/capnslog`): its name in capitals, its first letter, or a digit.

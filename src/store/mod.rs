@@ -45,14 +45,14 @@ pub use bootstrap::offline_backup::{
 pub use error::StoreError;
 pub use get::GetResponse;
 pub use large_response::{LargeResponse, ResponseContent};
-pub use limits::{ClientLimits, ResourcePermit, TooFewFiles};
+pub use limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
 pub use members::list::{cluster_id, member_id};
 pub use passwords::{HashError, PasswordHasher};
 pub use pending::ProposalResult;
 pub use run::{StoreNodePhase, run};
 pub use run_error::StoreNodeError;
 pub use runtimes::RuntimeHandles;
-pub use watch::event_queue::{EventText, QueuedEvent, WatchEndReason};
+pub use watch::event_queue::{EventJson, QueuedEvent, WatchEndReason};
 pub use watch::hub::{Subscription, WatchMode, WatchRequest};
 
 use std::io;
@@ -112,7 +112,6 @@ pub struct Store {
 }
 
 struct StoreOptions {
-    /// The member's name.
     name: String,
     authority: AuthorityFiles,
     audit: AuditScope,
@@ -147,7 +146,7 @@ impl Store {
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
         node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
         let started_at = (wall_time(), Instant::now());
-        // etcd starts with one failed read, of its member list.
+        // Start with one failed read to match etcd's statistics. etcd fails to read its member list once at startup.
         let gets = LocalReadCounters { success: AtomicU64::new(0), fail: AtomicU64::new(1) };
         let passwords = PasswordHasher::new()?;
         {
@@ -194,7 +193,6 @@ impl Store {
         self.published.load(Ordering::Acquire)
     }
 
-    /// Returns the underlying Raft node.
     pub fn node(&self) -> &Arc<RaftNode> {
         &self.node
     }
@@ -207,7 +205,6 @@ impl Store {
         &self.audit
     }
 
-    /// The member's name.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -223,8 +220,8 @@ impl Store {
 
     /// Like [`Self::members`], but waits briefly after startup if the list is incomplete.
     async fn members_for_clients(&self) -> Vec<MemberInfo> {
-        if !members::list::all_published(&self.members()) {
-            self.catch_up().await;
+        if !members::list::all_have_client_urls(&self.members()) {
+            self.wait_for_startup_catch_up().await;
         }
         self.members()
     }
@@ -235,12 +232,13 @@ impl Store {
     /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error it was
     /// not proposed.
     pub async fn propose(&self, command: Command) -> Result<ProposalResult, StoreError> {
-        self.propose_within(command, Duration::ZERO).await
+        self.propose_with_max_delay(command, Duration::ZERO).await
     }
 
-    /// Returns how long a refresh of `key` may wait for others; see [`refresh_pacing`].
+    /// Returns how long a TTL refresh of `key` may be delayed to share a log entry with other refreshes. See
+    /// [`refresh_pacing`].
     fn max_refresh_delay(&self, key: &Key, client_pause: Duration) -> Duration {
-        if client_pause < refresh_pacing::MIN_CLIENT_PAUSE || key.is_root() {
+        if client_pause < refresh_pacing::MIN_CLIENT_IDLE_TIME || key.is_root() {
             return Duration::ZERO;
         }
         let deadline = self
@@ -256,7 +254,7 @@ impl Store {
     }
 
     /// Like [`Self::propose`], but the command may wait for `max_delay` to share a log entry with others.
-    async fn propose_within(
+    async fn propose_with_max_delay(
         &self,
         command: Command,
         max_delay: Duration,
@@ -283,9 +281,9 @@ impl Store {
     ///
     /// # Errors
     /// `TimedOut` if there is no leader with a quorum.
-    pub async fn wait_for(&self, consistency: Consistency) -> Result<(), StoreError> {
+    pub async fn wait_for_consistency(&self, consistency: Consistency) -> Result<(), StoreError> {
         if consistency == Consistency::Local {
-            self.catch_up().await;
+            self.wait_for_startup_catch_up().await;
             return Ok(());
         }
         let (sender, notified) = oneshot::channel();
@@ -301,13 +299,14 @@ impl Store {
 
     /// Waits briefly after startup until the node has reapplied its log. The node needs a leader to tell it which
     /// entries are committed.
-    async fn catch_up(&self) {
+    async fn wait_for_startup_catch_up(&self) {
         if self.is_published() {
             return;
         }
         loop {
             let notified = self.published_notify.notified();
-            // The round trip is not known at first, so the limit may grow.
+            // Recompute the timeout in each iteration, because the round-trip time is not measured until shortly after
+            // startup.
             let limit = CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_ROUND_TRIPS;
             let remaining = limit.saturating_sub(self.started_at.1.elapsed());
             // On timeout serve the local state; without a quorum nothing newer is available.
@@ -370,7 +369,6 @@ impl Store {
         counters
     }
 
-    /// Returns the number of watchers registered on this node.
     pub fn watcher_count(&self) -> u64 {
         self.pending.hub.watcher_count()
     }

@@ -28,7 +28,6 @@ pub struct HashError(String);
 /// Keyed digest of a stored hash and a presented password.
 type PasswordCacheKey = [u8; 32];
 
-/// Hashes and checks passwords.
 pub struct PasswordHasher {
     /// Limits concurrent bcrypt work, to leave CPU for requests without passwords.
     permits: Arc<Semaphore>,
@@ -58,7 +57,6 @@ impl PasswordHasher {
         hash.map(|hash| PasswordHash::new(&hash)).map_err(|e| failed(&e))
     }
 
-    /// Whether `password` matches `hash`.
     pub async fn verify(&self, hash: &PasswordHash, password: &[u8]) -> bool {
         let cache_key = self.cache_key(hash, password);
         if let Some(cached) = self.cache().get(&cache_key) {
@@ -123,7 +121,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_right_password_is_known_and_the_second_check_is_quick() {
+    async fn password_verification_is_correct_and_cached() {
         let passwords = PasswordHasher::new().unwrap();
         let hash = passwords.hash("secret\0ä".into()).await.unwrap();
         assert!(passwords.verify(&hash, "secret\0ä".as_bytes()).await);
@@ -138,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_hash_of_the_same_password_is_checked_anew() {
+    async fn cached_result_does_not_apply_to_another_hash() {
         let passwords = PasswordHasher::new().unwrap();
         let (one, other) =
             (passwords.hash("a".into()).await.unwrap(), passwords.hash("b".into()).await.unwrap());
@@ -147,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hashes_of_etcd_are_understood() {
+    async fn etcd_hashes_are_verified() {
         // Hash that etcd 3.4.23 wrote for the password "p".
         let hash = PasswordHash::new("$2a$10$Nswzsie2QquyaqkQSCoG2uojgPcepFB/xU1NODDoIHRIKE5O91k9G");
         assert!(PasswordHasher::new().unwrap().verify(&hash, b"p").await);
@@ -156,20 +154,20 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_the_oldest_goes_first() {
-        let mut memory = PasswordCache::default();
+    fn cache_is_bounded_and_evicts_the_oldest() {
+        let mut cache = PasswordCache::default();
         let name = |n: usize| {
             let mut name = [0; 32];
             name[..8].copy_from_slice(&n.to_le_bytes());
             name
         };
         for n in 0..=MAX_CACHED_RESULTS {
-            memory.insert(name(n), n % 2 == 0);
-            memory.insert(name(n + 1_000_000), true);
+            cache.insert(name(n), n % 2 == 0);
+            cache.insert(name(n + 1_000_000), true);
         }
-        assert!(memory.accepted.len() <= MAX_CACHED_RESULTS && memory.rejected.len() <= MAX_CACHED_RESULTS);
-        assert_eq!(memory.get(&name(0)), None);
-        assert_eq!(memory.get(&name(MAX_CACHED_RESULTS + 1_000_000)), Some(true));
-        assert_eq!(memory.get(&name(1)), Some(false));
+        assert!(cache.accepted.len() <= MAX_CACHED_RESULTS && cache.rejected.len() <= MAX_CACHED_RESULTS);
+        assert_eq!(cache.get(&name(0)), None);
+        assert_eq!(cache.get(&name(MAX_CACHED_RESULTS + 1_000_000)), Some(true));
+        assert_eq!(cache.get(&name(1)), Some(false));
     }
 }

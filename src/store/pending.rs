@@ -8,7 +8,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::StoreError;
 use super::metrics::counters::StoreMetrics;
-use super::watch::fanout::{EventBatch, Fanout};
+use super::watch::fanout::{EventBatch, WatchEventFanout};
 use super::watch::hub::WatcherHub;
 use crate::keyspace::auth::{AuthChange, AuthError, AuthState};
 use crate::keyspace::{AppliedCommand, KeyspaceEvent};
@@ -28,11 +28,11 @@ pub struct ProposalResult {
 }
 
 /// One result per command of a batch, in order.
-pub type BatchResults = Result<Vec<Result<ProposalResult, StoreError>>, NotProposed>;
+pub type BatchResults = Result<Vec<Result<ProposalResult, StoreError>>, BatchNotProposed>;
 
 /// There was no leader, and the batch was never proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotProposed;
+pub struct BatchNotProposed;
 
 /// Tracks the write batches that this node has proposed until they are applied. Also passes applied entries on to
 /// watchers, metrics and subscribers to the auth state.
@@ -44,7 +44,7 @@ pub struct PendingBatches {
     pub hub: Arc<WatcherHub>,
     /// Locally applied users and roles. Updated before later events reach watchers.
     pub auth: watch::Sender<Arc<AuthState>>,
-    fanout: Fanout,
+    fanout: WatchEventFanout,
     pub metrics: Arc<StoreMetrics>,
 }
 
@@ -58,7 +58,7 @@ impl PendingBatches {
         metrics: Arc<StoreMetrics>,
     ) -> io::Result<Self> {
         let hub = Arc::new(WatcherHub::new(max_watchers));
-        let fanout = Fanout::start(hub.clone(), metrics.clone())?;
+        let fanout = WatchEventFanout::start(hub.clone(), metrics.clone())?;
         Ok(Self {
             node,
             start_epoch,
@@ -76,14 +76,14 @@ impl PendingBatches {
         BatchId { node: self.node, session: self.start_epoch, seq }
     }
 
-    /// Stops waiting for a batch. If `leaderless`, the waiter gets [`NotProposed`]. Otherwise the waiter's channel is
+    /// Stops waiting for a batch. If `leaderless`, the waiter gets [`BatchNotProposed`]. Otherwise the waiter's channel is
     /// closed, which signals an unknown outcome.
     pub fn abandon(&self, batch_id: BatchId, leaderless: bool) {
         if let Some(waiter) = self.take_waiter(batch_id)
             && leaderless
         {
             // The receiver may have been dropped.
-            let _ = waiter.send(Err(NotProposed));
+            let _ = waiter.send(Err(BatchNotProposed));
         }
     }
 

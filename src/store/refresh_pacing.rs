@@ -1,8 +1,8 @@
-//! Decides how long a TTL refresh waits to share a log entry with others. Does no I/O.
+//! Decides how long a TTL refresh is delayed so that several refreshes can share one log entry. Does no I/O.
 //!
-//! Each entry costs every member a flush, and a large idle cluster sends hundreds of single refreshes a second. A refresh
-//! waits only if the node is busy with refreshes, its client is in no hurry, and its key is far from expiring. It is
-//! still acknowledged only after the flush.
+//! Each log entry costs every member a disk flush, and even an idle cluster can send hundreds of refreshes per second. A
+//! refresh is delayed only if the node receives many refreshes, the client pauses between its refreshes, and the key is
+//! far from expiring. A delayed refresh is still acknowledged only after the flush.
 
 use std::time::{Duration, Instant};
 
@@ -10,34 +10,38 @@ use std::time::{Duration, Instant};
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of batches that a previously quiet node sends without delay.
-const BURST_BATCHES: u32 = 10;
+const MAX_BURST_BATCHES: u32 = 10;
 
-/// A client that pauses less than this between refreshes is never delayed.
-pub const MIN_CLIENT_PAUSE: Duration = Duration::from_millis(5);
+/// Minimum time between a client's TTL refreshes for them to be delayed for batching. Faster clients are served
+/// immediately.
+pub const MIN_CLIENT_IDLE_TIME: Duration = Duration::from_millis(5);
 
-/// A refresh waits for at most the key's remaining TTL divided by this.
+/// Limits how long a TTL refresh is delayed for batching: at most `1 / REMAINING_TTL_DIVISOR` of the key's remaining
+/// TTL.
 const REMAINING_TTL_DIVISOR: u32 = 20;
 
-/// Returns the longest acceptable delay of a refresh. `client_pause` is the time since the connection's previous refresh
-/// was answered; this bound keeps a client that refreshes many keys in sequence at its rate.
+/// Returns the longest time for which a TTL refresh may be delayed for batching.
+///
+/// `client_pause` is the time since the previous refresh on the same connection was answered. The delay never exceeds
+/// it, so a client that refreshes many keys in a row is not throttled.
 pub fn max_delay(client_pause: Duration, remaining_ttl: Duration) -> Duration {
     BATCH_INTERVAL.min(client_pause).min(remaining_ttl / REMAINING_TTL_DIVISOR)
 }
 
-/// Token bucket for batches that start with a delayable refresh.
-pub struct RefreshPacer {
+/// Token bucket that limits how often batches of TTL refreshes are proposed.
+pub struct TtlRefreshRateLimiter {
     /// Time at which the bucket is full again.
     full_at: Instant,
 }
 
-impl RefreshPacer {
+impl TtlRefreshRateLimiter {
     pub fn new(now: Instant) -> Self {
         Self { full_at: now }
     }
 
     /// Takes a token, and returns the time until which a batch that starts `now` should stay open.
     pub fn reserve(&mut self, now: Instant) -> Instant {
-        let burst = BATCH_INTERVAL * BURST_BATCHES;
+        let burst = BATCH_INTERVAL * MAX_BURST_BATCHES;
         let debt = self.full_at.saturating_duration_since(now).min(burst) + BATCH_INTERVAL;
         self.full_at = now + debt;
         now + debt.saturating_sub(burst)
@@ -53,7 +57,7 @@ mod tests {
     #[test]
     fn a_busy_node_sends_ten_batches_a_second() {
         let start = Instant::now();
-        let (mut pacer, mut open_until, mut batches) = (RefreshPacer::new(start), start, 0);
+        let (mut pacer, mut open_until, mut batches) = (TtlRefreshRateLimiter::new(start), start, 0);
         for now in (1..=3000).map(|number| start + SECOND * number / 300) {
             if now > open_until {
                 open_until = pacer.reserve(now);
@@ -61,13 +65,13 @@ mod tests {
                 batches += 1;
             }
         }
-        assert_eq!(batches, 100 + BURST_BATCHES);
+        assert_eq!(batches, 100 + MAX_BURST_BATCHES);
     }
 
     #[test]
     fn a_quiet_node_delays_nothing() {
         let start = Instant::now();
-        let mut pacer = RefreshPacer::new(start);
+        let mut pacer = TtlRefreshRateLimiter::new(start);
         for now in (0..100).map(|number| start + SECOND * (number / 9)) {
             assert_eq!(pacer.reserve(now), now);
         }

@@ -133,10 +133,10 @@ pub async fn run(
     result
 }
 
-/// Reports that the node serves, and from then on whenever it loses or regains its leader.
+/// Reports the `Serving` phase, and then reports a new phase whenever the node loses or regains its leader.
 async fn report_phases(node: &RaftNode, report: fn(StoreNodePhase)) -> ! {
     let wait_until = async |has_leader: bool| {
-        while node.acting_leader().is_some() != has_leader {
+        while node.healthy_leader().is_some() != has_leader {
             node.housekeeping.tick().await;
         }
     };
@@ -160,7 +160,7 @@ async fn drain_clients(
     connections: &TaskTracker,
 ) {
     if is_clean && node.is_leader() && node.members().len() > 1 {
-        let handed = node.hand_over_leadership(node.timeouts().extend(LEADER_TRANSFER_TIMEOUT)).await;
+        let handed = node.hand_over_leadership(node.timeouts().add_latency(LEADER_TRANSFER_TIMEOUT)).await;
         tracing::info!(handed, "attempted leadership transfer before shutdown");
     }
     client_stop.cancel();
@@ -183,7 +183,7 @@ async fn stop_peers(stop: &CancellationToken, tasks: &TaskTracker) {
 fn log_ready(settings: &StoreSettings, cluster: u64) {
     let urls = settings.advertise_client.join(" ");
     tracing::info!("published {{Name:{} ClientURLs:[{urls}]}} to cluster {cluster:x}", settings.name);
-    tracing::info!("enabled capabilities for version {}", http::ETCD_CAPABILITIES);
+    tracing::info!("enabled capabilities for version {}", http::ETCD_CAPABILITY_VERSION);
     tracing::info!("ready to serve client requests");
 }
 
@@ -289,7 +289,8 @@ async fn member_config(
     Ok(join::joining_member_config(settings, dialer).await?)
 }
 
-/// Publishes this member's data directory id, start epoch and attributes. Waits indefinitely for a leader.
+/// Writes this member's data directory id, start counter, name and client URLs to the replicated state. Waits
+/// indefinitely for a leader.
 async fn publish_member(
     store: &Store,
     settings: &StoreSettings,

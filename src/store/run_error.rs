@@ -108,8 +108,8 @@ fn rejection_message(member: u64, directory: &str, reason: RejectionReason) -> S
              the two nodes. To keep this node, register its peer URL (muster member update {member:x} URL). To make \
              it a separate member, empty {directory} and start it with --join"
         ),
-        // Restoring the newest data would not help. The peers have seen the member start again since then, so they would
-        // reject that data as stale.
+        // Advise rejoining rather than restoring the lost data. The member has restarted since that data was written, so
+        // its peers would reject the restored directory as outdated.
         RejectionReason::LostEntries => {
             format!("the cluster rejected member {member:x}: {reason}. To rejoin, {rejoin_advice}")
         }

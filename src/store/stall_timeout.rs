@@ -43,38 +43,38 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn who_keeps_the_least_speed_may_go_on_and_who_is_slower_may_not() {
-        let mut pace = StallTimeout::new(TIMEOUT);
+    fn only_transfers_below_the_minimum_rate_time_out() {
+        let mut stall = StallTimeout::new(TIMEOUT);
         for _ in 0..100 {
-            pace.record_wait(SECOND);
-            pace.record_bytes(MIN_BYTES_PER_SECOND as usize);
+            stall.record_wait(SECOND);
+            stall.record_bytes(MIN_BYTES_PER_SECOND as usize);
         }
-        assert_eq!(pace.remaining(), TIMEOUT);
+        assert_eq!(stall.remaining(), TIMEOUT);
         let mut waits = 0;
-        while pace.remaining() > 2 * SECOND {
-            pace.record_wait(2 * SECOND);
-            pace.record_bytes(MIN_BYTES_PER_SECOND as usize);
+        while stall.remaining() > 2 * SECOND {
+            stall.record_wait(2 * SECOND);
+            stall.record_bytes(MIN_BYTES_PER_SECOND as usize);
             waits += 1;
         }
         assert_eq!(waits, 8);
     }
 
     #[test]
-    fn who_drips_is_waited_for_as_one_who_sends_nothing() {
-        let mut pace = StallTimeout::new(TIMEOUT);
+    fn trickled_bytes_barely_extend_the_timeout() {
+        let mut stall = StallTimeout::new(TIMEOUT);
         for _ in 0..1000 {
-            pace.record_wait(SECOND / 100);
-            pace.record_bytes(1);
+            stall.record_wait(SECOND / 100);
+            stall.record_bytes(1);
         }
-        assert!(pace.remaining() < SECOND / 10, "{:?}", pace.remaining());
+        assert!(stall.remaining() < SECOND / 10, "{:?}", stall.remaining());
     }
 
     #[test]
-    fn speed_earns_no_more_than_the_patience() {
-        let mut pace = StallTimeout::new(TIMEOUT);
-        pace.record_bytes(100 << 20);
-        assert_eq!(pace.remaining(), TIMEOUT);
-        pace.record_wait(TIMEOUT * 2);
-        assert_eq!(pace.remaining(), Duration::ZERO);
+    fn remaining_time_never_exceeds_the_timeout() {
+        let mut stall = StallTimeout::new(TIMEOUT);
+        stall.record_bytes(100 << 20);
+        assert_eq!(stall.remaining(), TIMEOUT);
+        stall.record_wait(TIMEOUT * 2);
+        assert_eq!(stall.remaining(), Duration::ZERO);
     }
 }

@@ -7,9 +7,9 @@ use crate::ids::UnitName;
 
 /// Maps each alias that was queried to its primary name. Clones share the map.
 #[derive(Clone, Default)]
-pub(super) struct Aliases(Arc<Mutex<BTreeMap<UnitName, String>>>);
+pub(super) struct UnitAliases(Arc<Mutex<BTreeMap<UnitName, String>>>);
 
-impl Aliases {
+impl UnitAliases {
     pub(super) fn record(&self, requested: &UnitName, primary: String) {
         let mut aliases = self.0.lock().expect("aliases lock poisoned");
         if requested.as_str() == primary {

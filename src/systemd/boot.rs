@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn systemds_form_of_a_boot_id_becomes_the_kernels() {
+    fn boot_id_converts_to_a_dashed_uuid() {
         let kernels = "c2051a27-ec0e-41d1-9ad9-199b14bdedd3";
         assert_eq!(to_dashed_uuid(&kernels.replace('-', "")).as_deref(), Some(kernels));
         for other in ["", "%b", kernels, "ä2051a27ec0e41d19ad9199b14bdedd"] {
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn without_systemds_word_it_is_the_kernels() {
+    fn boot_id_defaults_to_the_kernel_value() {
         let kernels = std::fs::read_to_string(BOOT_ID_PATH).unwrap();
         assert_eq!(boot_id().unwrap(), kernels.trim());
     }

@@ -76,7 +76,7 @@ impl Bus {
         R: for<'d> DynamicDeserialize<'d>,
     {
         let connection = self.connection().await?;
-        call_on(&connection, object, method, method, body).await
+        call_on_connection(&connection, object, method, method, body).await
     }
 
     /// Reads one property of `object`.
@@ -92,13 +92,14 @@ impl Bus {
         let connection = self.connection().await?;
         let what = format!("reading {name} of {}", object.path);
         let body = (object.interface, name);
-        let value: zbus::OwnedVariant = call_on(&connection, properties, "Get", &what, &body).await?;
+        let value: zbus::OwnedVariant =
+            call_on_connection(&connection, properties, "Get", &what, &body).await?;
         T::try_from(value).map_err(|cause| BusError::Call { what, cause: cause.into() })
     }
 }
 
 /// Calls a method over one given connection; `what` names the call in errors.
-pub(super) async fn call_on<B, R>(
+pub(super) async fn call_on_connection<B, R>(
     connection: &Connection,
     object: BusObject<'_>,
     method: &str,
@@ -123,7 +124,7 @@ where
 const NO_REPLY_ERRORS: [&str; 6] =
     ["Disconnected", "NameHasNoOwner", "NoReply", "ServiceUnknown", "TimedOut", "Timeout"];
 
-fn is_unanswered(name: &str) -> bool {
+fn is_no_reply_error(name: &str) -> bool {
     name.strip_prefix("org.freedesktop.DBus.Error.").is_some_and(|name| NO_REPLY_ERRORS.contains(&name))
 }
 
@@ -136,7 +137,7 @@ fn classify_error(what: &str, cause: zbus::Error) -> BusError {
         zbus::Error::MethodError(ref name, ..) if name.as_str() == LIMITS_EXCEEDED => {
             BusError::Call { what: what.into(), cause }
         }
-        zbus::Error::MethodError(name, ..) if is_unanswered(&name) => {
+        zbus::Error::MethodError(name, ..) if is_no_reply_error(&name) => {
             BusError::ConnectionLost { what: what.into() }
         }
         zbus::Error::MethodError(name, message, _) => BusError::Refused {
@@ -146,7 +147,7 @@ fn classify_error(what: &str, cause: zbus::Error) -> BusError {
         },
         zbus::Error::FDO(error) if !matches!(*error, zbus::fdo::Error::ZBus(_)) => {
             use zbus::DBusError;
-            if is_unanswered(&error.name()) {
+            if is_no_reply_error(&error.name()) {
                 return BusError::ConnectionLost { what: what.into() };
             }
             BusError::Refused {

@@ -1,11 +1,11 @@
 //! Builds unit statuses from `ListUnitsByNames` and per-unit properties.
 
 use super::bus::BusObject;
-use super::systemd1::{SERVICE, Systemd1, SystemdUnitRow, UNIT, unit_names};
+use super::systemd1::{DbusServiceManager, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE, unit_names};
 use super::{BusError, UnitStatus};
 use crate::ids::UnitName;
 
-impl Systemd1 {
+impl DbusServiceManager {
     /// Lists `units`. Templates have no state in systemd, so they are returned separately with a placeholder status.
     pub(super) async fn list_units(
         &self,
@@ -28,8 +28,9 @@ impl Systemd1 {
         Ok((templates, rows))
     }
 
-    /// Lists `units` under the requested names, even if those are aliases. Rows are matched to names by position, so the
-    /// result is `None` if systemd skipped an invalid name.
+    /// Calls `ListUnitsByNames` and labels each row with the requested name, because systemd replaces an alias with the
+    /// primary name. Rows are matched to names by position. Returns `None` if that is impossible because systemd skipped
+    /// an invalid name.
     async fn rows_by_requested_name(
         &self,
         units: &[UnitName],
@@ -45,12 +46,12 @@ impl Systemd1 {
         Ok(Some(rows))
     }
 
-    /// Completes a row with the properties that `ListUnitsByNames` omits.
+    /// Builds a full unit status from one row of `ListUnitsByNames`, by reading the remaining properties from systemd.
     pub(super) async fn full_status(&self, row: SystemdUnitRow) -> Result<Option<UnitStatus>, BusError> {
         let (name, _, load, active, sub, _, path, ..) = row;
         let Ok(name) = name.parse::<UnitName>() else { return Ok(None) };
-        let object = |interface| BusObject { service: SERVICE, path: path.as_str(), interface };
-        let unit = object(UNIT);
+        let object = |interface| BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface };
+        let unit = object(UNIT_INTERFACE);
         let (since_us, fragment, drop_ins) = tokio::try_join!(
             self.bus.property(unit, "StateChangeTimestamp"),
             self.bus.property(unit, "FragmentPath"),

@@ -130,7 +130,6 @@ impl FakeSystemd {
         self.state().blocked.insert(unit.clone());
     }
 
-    /// Unblocks all jobs.
     pub fn unblock_jobs(&self) {
         self.state().blocked.clear();
         self.released.notify_waiters();
@@ -362,7 +361,10 @@ impl ServiceManager for FakeSystemd {
         async { Ok(self.state().unit_path.clone()) }.boxed()
     }
 
-    fn needing_reload<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
+    fn units_needing_reload<'a>(
+        &'a self,
+        units: &'a [UnitName],
+    ) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
         async {
             let state = self.state();
             let needs_reload =

@@ -4,27 +4,27 @@ use super::bus::BusObject;
 use super::{Bus, BusError};
 use crate::ids::UnitName;
 
-const MANAGER: BusObject<'static> = BusObject {
+const SYSTEMD_MANAGER: BusObject<'static> = BusObject {
     service: "org.freedesktop.systemd1",
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
 };
 
 /// Changes that `EnableUnitFiles` and `DisableUnitFiles` report, as (kind of change, file, link target).
-type FileChanges = Vec<(String, String, String)>;
+type UnitFileChanges = Vec<(String, String, String)>;
 
 /// Enables `units` persistently, like `systemctl enable --no-reload`.
 pub async fn enable(bus: &Bus, units: &[UnitName]) -> Result<(), BusError> {
     let names: Vec<&str> = units.iter().map(UnitName::as_str).collect();
     // Arguments: runtime = false, force = true.
     let body = (&names, false, true);
-    let _: (bool, FileChanges) = bus.call(MANAGER, "EnableUnitFiles", &body).await?;
+    let _: (bool, UnitFileChanges) = bus.call(SYSTEMD_MANAGER, "EnableUnitFiles", &body).await?;
     Ok(())
 }
 
 /// Disables `units`, like `systemctl disable --no-reload`.
 pub async fn disable(bus: &Bus, units: &[UnitName]) -> Result<(), BusError> {
     let names: Vec<&str> = units.iter().map(UnitName::as_str).collect();
-    let _: FileChanges = bus.call(MANAGER, "DisableUnitFiles", &(&names, false)).await?;
+    let _: UnitFileChanges = bus.call(SYSTEMD_MANAGER, "DisableUnitFiles", &(&names, false)).await?;
     Ok(())
 }

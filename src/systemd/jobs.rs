@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use super::JobResult;
 
-/// Number of job results kept for waiters that register late. Far fewer jobs can end between the arrival of a reply and
-/// its processing.
+/// Number of recent job results to keep. A job can end before its caller has read the job's path and started to wait.
+/// This limit is far above the number of jobs that can end in that time.
 const MAX_RECENT_RESULTS: usize = 4096;
 
 /// Shared table of job results and waiters; cheap to clone.
@@ -19,7 +19,8 @@ pub(super) struct JobTracker(Arc<Mutex<JobTable>>);
 
 #[derive(Default)]
 struct JobTable {
-    /// Number of times the connection has been lost. Results of jobs requested before a loss never arrive.
+    /// Number of times that the D-Bus connection has been lost. If this number changes after a job was requested, the
+    /// job's result will never arrive.
     connection_epoch: u64,
     waiting: BTreeMap<String, Vec<oneshot::Sender<JobResult>>>,
     recent: VecDeque<(String, JobResult)>,
@@ -36,7 +37,8 @@ impl JobTracker {
         self.table().connection_epoch
     }
 
-    /// Waits for a job requested in the connection epoch `epoch`. Returns `None` if the connection has been lost since.
+    /// Waits for the result of a systemd job. `epoch` is the value that [`Self::connection_epoch`] returned before the
+    /// job was requested. Returns `None` if the D-Bus connection has been lost since then.
     pub async fn wait_for_result(&self, job: &str, epoch: u64) -> Option<JobResult> {
         let end = {
             let mut table = self.table();
@@ -69,7 +71,7 @@ impl JobTracker {
         }
     }
 
-    /// Fails all waiters and starts a new connection epoch.
+    /// Records that the D-Bus connection was lost, and makes all pending waits for job results fail.
     pub fn connection_lost(&self) {
         let mut table = self.table();
         table.connection_epoch += 1;
@@ -84,7 +86,7 @@ mod tests {
     use futures_util::FutureExt;
 
     #[test]
-    fn a_job_that_ended_before_anyone_asked_is_known() {
+    fn result_is_kept_for_a_late_waiter() {
         let jobs = JobTracker::default();
         let epoch = jobs.connection_epoch();
         jobs.record_result("/job/1", JobResult::Done);
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn those_who_wait_are_told() {
+    async fn all_waiters_get_the_result() {
         let jobs = JobTracker::default();
         let epoch = jobs.connection_epoch();
         let (one, two, ()) = tokio::join!(

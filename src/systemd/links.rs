@@ -1,7 +1,8 @@
-//! Runtime symlinks that make unit files known to systemd.
+//! Creates and removes the runtime symlinks that make unit files known to systemd.
 //!
-//! These functions replace two D-Bus methods. After `LinkUnitFiles`, recent systemd reports every unit of the machine as
-//! "changed on disk" until the next reload. `DisableUnitFiles` also removes the links of `Also=` units and of a template's instances.
+//! The equivalent D-Bus methods have unwanted side effects. After `LinkUnitFiles`, recent systemd versions report every
+//! unit as "changed on disk" until the next reload. `DisableUnitFiles` also removes the links of `Also=` units and of a
+//! template's instances.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -28,8 +29,8 @@ pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError>
     std::os::unix::fs::symlink(file, &link).map_err(file_error("create", &link))
 }
 
-/// Fixes a symlink that systemd has just created while enabling `files`. A link caused by `Also=` is removed, and an
-/// alias is redirected to the unit's link in `directory`.
+/// Corrects a symlink that systemd has just created while enabling `files`. Removes the symlink if it enables another
+/// unit through `Also=`. If the symlink is an alias, points it at the unit's main symlink in `directory`.
 pub(super) fn fix_enabled_link(
     directory: &Path,
     files: &[PathBuf],

@@ -8,7 +8,7 @@ use zbus::OwnedObjectPath;
 use super::BusError;
 use super::bus::{Bus, BusObject};
 
-const MANAGER: BusObject<'static> = BusObject {
+const LOGIND_MANAGER: BusObject<'static> = BusObject {
     service: "org.freedesktop.login1",
     path: "/org/freedesktop/login1",
     interface: "org.freedesktop.login1.Manager",
@@ -35,8 +35,8 @@ pub struct Inhibitor {
 
 impl fmt::Display for Inhibitor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { who, why, uid, pid } = self;
-        write!(f, "shutdown is inhibited by {who}: {why} (PID {pid}, UID {uid})")
+        let Self { who, why: reason, uid, pid } = self;
+        write!(f, "shutdown is inhibited by {who}: {reason} (PID {pid}, UID {uid})")
     }
 }
 
@@ -45,9 +45,9 @@ type InhibitorRows = Vec<(String, String, String, String, u32, u32)>;
 
 /// Returns the inhibitors that block shutdown. logind handles delay inhibitors itself.
 pub async fn shutdown_inhibitors(bus: &Bus) -> Result<Vec<Inhibitor>, BusError> {
-    let rows: InhibitorRows = bus.call(MANAGER, "ListInhibitors", &()).await?;
+    let rows: InhibitorRows = bus.call(LOGIND_MANAGER, "ListInhibitors", &()).await?;
     let blocking = rows.into_iter().filter(|(what, _, _, mode, ..)| blocks_shutdown(what, mode));
-    Ok(blocking.map(|(_, who, why, _, uid, pid)| Inhibitor { who, why, uid, pid }).collect())
+    Ok(blocking.map(|(_, who, reason, _, uid, pid)| Inhibitor { who, why: reason, uid, pid }).collect())
 }
 
 /// Returns whether an inhibitor blocks shutdown. `block-weak` (systemd 257) behaves like the earlier `block`.
@@ -68,11 +68,13 @@ pub enum ShutdownMethod {
 /// Asks logind to reboot or power off, non-interactively. Needs root or a polkit rule for
 /// `org.freedesktop.login1.reboot`.
 ///
-/// Inhibitors are also checked here. Before systemd 257, logind ignores those of the calling user, which is usually
-/// root, as for package managers. Before 248 it ignores all inhibitors for root.
+/// This function checks the shutdown inhibitors itself, because logind may ignore them. Before systemd 257, logind
+/// ignores inhibitors held by the calling user, and package managers also run as root. Before systemd 248, it ignores
+/// all inhibitors if root calls.
 ///
 /// # Errors
-/// [`BusError::Refused`]: not permitted, blocked by an inhibitor, or already shutting down.
+/// Returns [`BusError::Refused`] if permission is denied, an inhibitor blocks the shutdown, or a shutdown is already in
+/// progress.
 pub async fn shut_down(bus: &Bus, kind: ShutdownMethod) -> Result<(), BusError> {
     if let Some(inhibitor) = shutdown_inhibitors(bus).await?.first() {
         return Err(BusError::Refused {
@@ -87,10 +89,10 @@ pub async fn shut_down(bus: &Bus, kind: ShutdownMethod) -> Result<(), BusError> 
         ShutdownMethod::Kexec => ("RebootWithFlags", ROOT_CHECK_INHIBITORS | KEXEC_REBOOT, None),
         ShutdownMethod::PowerOff => ("PowerOffWithFlags", ROOT_CHECK_INHIBITORS, Some("PowerOff")),
     };
-    match (bus.call(MANAGER, method, &(flags,)).await, legacy_method) {
+    match (bus.call(LOGIND_MANAGER, method, &(flags,)).await, legacy_method) {
         (Err(BusError::Refused { name, .. }), Some(legacy_method)) if name == UNKNOWN_METHOD => {
             let interactive = false;
-            bus.call(MANAGER, legacy_method, &(interactive,)).await
+            bus.call(LOGIND_MANAGER, legacy_method, &(interactive,)).await
         }
         (outcome, _) => outcome,
     }
@@ -101,16 +103,16 @@ type SessionRows = Vec<(String, u32, String, String, OwnedObjectPath)>;
 
 /// Returns whether a shutdown has been requested. Inhibitors may still be delaying it.
 pub async fn is_shutting_down(bus: &Bus) -> Result<bool, BusError> {
-    bus.property(MANAGER, "PreparingForShutdown").await
+    bus.property(LOGIND_MANAGER, "PreparingForShutdown").await
 }
 
 /// Returns the logged-in users. Ignores background, greeter and closing sessions.
 pub async fn logged_in_users(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
-    let sessions: SessionRows = bus.call(MANAGER, "ListSessions", &()).await?;
+    let sessions: SessionRows = bus.call(LOGIND_MANAGER, "ListSessions", &()).await?;
     let mut users = BTreeSet::new();
     for (.., user, _, path) in sessions {
         let session =
-            BusObject { path: path.as_str(), interface: "org.freedesktop.login1.Session", ..MANAGER };
+            BusObject { path: path.as_str(), interface: "org.freedesktop.login1.Session", ..LOGIND_MANAGER };
         // A session that has just ended has no properties.
         let class: String = bus.property(session, "Class").await.unwrap_or_default();
         let state: String = bus.property(session, "State").await.unwrap_or_default();
@@ -126,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_blocks_a_shutdown_holds_a_reboot() {
+    fn only_blocking_shutdown_inhibitors_count() {
         assert!(blocks_shutdown("shutdown", "block"));
         assert!(blocks_shutdown("sleep:shutdown:idle", "block"));
         assert!(blocks_shutdown("shutdown", "block-weak"));
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inhibitor_is_told_with_who_and_why() {
+    fn inhibitor_displays_owner_and_reason() {
         let apt = Inhibitor { who: "apt".into(), why: "upgrade".into(), uid: 0, pid: 7 };
         assert_eq!(apt.to_string(), "shutdown is inhibited by apt: upgrade (PID 7, UID 0)");
     }

@@ -37,7 +37,8 @@ use crate::ids::UnitName;
 pub use boot::{BOOT_ID_PATH, boot_id};
 pub use bus::Bus;
 
-/// Number of changes that a receiver may lag behind before it must reread all units.
+/// Capacity of the channel for unit changes. A receiver that falls further behind misses changes and must read all units
+/// again.
 pub const CHANGE_QUEUE_LEN: usize = 4096;
 
 /// The `result` argument of systemd's `JobRemoved` signal.
@@ -109,7 +110,6 @@ pub struct UnitStatus {
     pub failed_condition: String,
     /// Path of the unit file; empty if there is none.
     pub fragment: String,
-    /// Paths of the drop-in files.
     pub drop_ins: Vec<String>,
 }
 
@@ -290,7 +290,10 @@ pub trait ServiceManager: Send + Sync {
     fn unit_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>>;
 
     /// Returns the units whose files have changed since systemd loaded them.
-    fn needing_reload<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>>;
+    fn units_needing_reload<'a>(
+        &'a self,
+        units: &'a [UnitName],
+    ) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>>;
 
     /// The system's state: `running`, `degraded`, `starting`, `stopping`, …
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>>;
@@ -327,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_results_keep_systemds_words() {
+    fn job_results_round_trip() {
         for word in ["done", "canceled", "timeout", "failed", "dependency", "skipped", "collected"] {
             assert_eq!(JobResult::parse(word).as_str(), word);
         }

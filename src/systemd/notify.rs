@@ -26,7 +26,7 @@ pub fn extend_timeout(extension: Duration) {
 }
 
 /// Sends `WATCHDOG=1`. Call it every [`watchdog_period`].
-pub fn watchdog() {
+pub fn ping_watchdog() {
     send("WATCHDOG=1");
 }
 

@@ -3,11 +3,11 @@
 
 use crate::ids::UnitName;
 
-pub const UNIT_PREFIX: &str = "/org/freedesktop/systemd1/unit";
+pub const UNIT_OBJECT_PATH_PREFIX: &str = "/org/freedesktop/systemd1/unit";
 
 /// Decodes an object path. Returns `None` unless it holds a valid unit name.
 pub fn parse_unit_path(path: &str) -> Option<UnitName> {
-    let escaped = path.strip_prefix(UNIT_PREFIX)?.strip_prefix('/')?;
+    let escaped = path.strip_prefix(UNIT_OBJECT_PATH_PREFIX)?.strip_prefix('/')?;
     let mut bytes = Vec::with_capacity(escaped.len());
     let mut rest = escaped.as_bytes();
     while let Some((&byte, tail)) = rest.split_first() {
@@ -29,7 +29,7 @@ mod tests {
 
     /// The path of a unit's object.
     fn path_of(unit: &UnitName) -> String {
-        let mut path = format!("{UNIT_PREFIX}/");
+        let mut path = format!("{UNIT_OBJECT_PATH_PREFIX}/");
         for (position, byte) in unit.as_str().bytes().enumerate() {
             if byte.is_ascii_alphabetic() || (byte.is_ascii_digit() && position > 0) {
                 path.push(byte.into());
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_and_names_go_both_ways() {
+    fn unit_paths_round_trip() {
         for name in ["a.service", "web@a-b_c.timer", "x\\x2dy.mount", "0.socket"] {
             let unit: UnitName = name.parse().unwrap();
             assert_eq!(parse_unit_path(&path_of(&unit)), Some(unit));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn other_paths_are_no_units() {
+    fn other_paths_do_not_parse_as_units() {
         for path in [
             "/org/freedesktop/systemd1",
             "/org/freedesktop/systemd1/unit/",

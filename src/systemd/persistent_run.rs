@@ -7,8 +7,8 @@ use tokio::time::sleep;
 use zbus::OwnedObjectPath;
 use zbus::wire::Variant;
 
-use super::bus::{BusObject, call_on};
-use super::systemd1::{MANAGER, SERVICE, UNIT};
+use super::bus::{BusObject, call_on_connection};
+use super::systemd1::{MANAGER, SYSTEMD_BUS_NAME, UNIT_INTERFACE};
 use super::transient::{self, TransientCommand, TransientOutcome};
 use super::{Bus, BusError};
 use crate::ids::UnitName;
@@ -31,15 +31,16 @@ pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Re
         ("LogRateLimitBurst", Variant::from(u32::MAX)),
         // Handle SIGPIPE as under a shell.
         ("IgnoreSIGPIPE", Variant::from(false)),
-        // Programs that see this variable log to the journal directly, and may exit before journald can attribute their
-        // entries to the unit.
+        // Unset `JOURNAL_STREAM`. Programs that see this variable log to the journal directly, and may exit before
+        // journald can attribute their entries to the unit.
         ("UnsetEnvironment", Variant::from(vec!["JOURNAL_STREAM".to_string()])),
     ]);
     let auxiliary_units: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
     let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
     let connection = bus.connection().await?;
     let body = (unit.as_str(), "fail", unit_properties, auxiliary_units);
-    let _: OwnedObjectPath = call_on(&connection, MANAGER, "StartTransientUnit", &what, &body).await?;
+    let _: OwnedObjectPath =
+        call_on_connection(&connection, MANAGER, "StartTransientUnit", &what, &body).await?;
     Ok(())
 }
 
@@ -48,12 +49,12 @@ pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<Transien
     let mut delay = MIN_POLL_INTERVAL;
     loop {
         let connection = bus.connection().await?;
-        let found = call_on(&connection, MANAGER, "GetUnit", "GetUnit", &unit.as_str()).await;
+        let found = call_on_connection(&connection, MANAGER, "GetUnit", "GetUnit", &unit.as_str()).await;
         let path: OwnedObjectPath = match found {
             Err(error) if error.is_no_such_unit() => return Ok(None),
             found => found?,
         };
-        let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
+        let object = BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface: UNIT_INTERFACE };
         let active: String = match bus.property(object, "ActiveState").await {
             // The unit was unloaded between the two calls.
             Err(error) if error.is_refusal() => return Ok(None),
@@ -78,9 +79,9 @@ pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<Transien
 pub async fn stop_and_unload(bus: &Bus, unit: &UnitName) -> Result<(), BusError> {
     let connection = bus.connection().await?;
     let stopped: Result<OwnedObjectPath, BusError> =
-        call_on(&connection, MANAGER, "StopUnit", "StopUnit", &(unit.as_str(), "replace")).await;
+        call_on_connection(&connection, MANAGER, "StopUnit", "StopUnit", &(unit.as_str(), "replace")).await;
     let reset: Result<(), BusError> =
-        call_on(&connection, MANAGER, "ResetFailedUnit", "ResetFailedUnit", &unit.as_str()).await;
+        call_on_connection(&connection, MANAGER, "ResetFailedUnit", "ResetFailedUnit", &unit.as_str()).await;
     for outcome in [stopped.map(drop), reset] {
         outcome.or_else(|error| if error.is_no_such_unit() { Ok(()) } else { Err(error) })?;
     }

@@ -18,7 +18,7 @@ use crate::ids::UnitName;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
-const PROPERTIES: &str =
+const INVOCATION_PROPERTIES_ARG: &str =
     "--property=Id,InvocationID,ControlGroup,InactiveExitTimestampMonotonic,InactiveEnterTimestampMonotonic";
 
 /// Mount points of the cgroup hierarchy in the unified, hybrid and legacy layouts (cgroups(7)).
@@ -48,8 +48,8 @@ pub fn monotonic_us() -> u64 {
 pub async fn show_invocations(units: &[UnitName], timeout: Duration) -> Option<Vec<UnitInvocation>> {
     // A template has no state, and naming one fails the whole command.
     let names = units.iter().filter(|unit| !unit.is_template()).map(UnitName::as_str);
-    let arguments: Vec<&str> = [PROPERTIES, "--"].into_iter().chain(names).collect();
-    run_show(&arguments, timeout).await.map(|output| parse_show(&output))
+    let arguments: Vec<&str> = [INVOCATION_PROPERTIES_ARG, "--"].into_iter().chain(names).collect();
+    run_show(&arguments, timeout).await.map(|output| parse_show_output(&output))
 }
 
 /// Reads the named unit properties (org.freedesktop.systemd1(5)). Returns `None` on failure or timeout.
@@ -89,7 +89,7 @@ pub async fn status(unit: &UnitName) -> io::Result<(i32, String)> {
 }
 
 /// Parses one block of `Key=value` lines per unit, separated by empty lines.
-fn parse_show(output: &str) -> Vec<UnitInvocation> {
+fn parse_show_output(output: &str) -> Vec<UnitInvocation> {
     let unit = |block: &str| {
         let mut parsed = UnitInvocation::default();
         for (key, value) in block.lines().filter_map(|line| line.split_once('=')) {
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_for_each_unit_is_read() {
+    fn show_output_is_parsed_per_unit() {
         let output = "Id=a.service\nInvocationID=1f\nControlGroup=/system.slice/a.service\n\
             InactiveExitTimestampMonotonic=7\nInactiveEnterTimestampMonotonic=0\n\n\
             Id=b.service\nInvocationID=\nControlGroup=\nInactiveExitTimestampMonotonic=0\nInactiveEnterTimestampMonotonic=9\n";
@@ -161,8 +161,8 @@ mod tests {
             ended_us: 0,
         };
         let b = UnitInvocation { name: "b.service".into(), ended_us: 9, ..UnitInvocation::default() };
-        assert_eq!(parse_show(output), [a, b]);
-        assert_eq!(parse_show(""), []);
+        assert_eq!(parse_show_output(output), [a, b]);
+        assert_eq!(parse_show_output(""), []);
     }
 
     #[test]

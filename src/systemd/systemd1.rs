@@ -15,8 +15,8 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 use zbus::{Connection, DynamicType, MatchRule, MessageStream, OwnedObjectPath, wire::DynamicDeserialize};
 
-use super::aliases::Aliases;
-use super::bus::{BusObject, CALL_TIMEOUT, call_on};
+use super::aliases::UnitAliases;
+use super::bus::{BusObject, CALL_TIMEOUT, call_on_connection};
 use super::jobs::JobTracker;
 use super::links::{self, RUNTIME_DIRECTORY};
 use super::{
@@ -30,23 +30,24 @@ use crate::ids::UnitName;
 pub(super) type SystemdUnitRow =
     (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
-pub(super) const SERVICE: &str = "org.freedesktop.systemd1";
+pub(super) const SYSTEMD_BUS_NAME: &str = "org.freedesktop.systemd1";
 pub(super) const MANAGER: BusObject<'static> = BusObject {
-    service: SERVICE,
+    service: SYSTEMD_BUS_NAME,
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
 };
-pub(super) const UNIT: &str = "org.freedesktop.systemd1.Unit";
-const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
+pub(super) const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
+const PROPERTIES_INTERFACE: &str = "org.freedesktop.DBus.Properties";
 
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) struct Systemd1 {
+pub(super) struct DbusServiceManager {
     pub(super) bus: Bus,
-    pub(super) aliases: Aliases,
+    pub(super) aliases: UnitAliases,
     jobs: JobTracker,
-    /// The connection subscribed to signals. Jobs must be requested on it, or their results could be missed.
+    /// The D-Bus connection that receives systemd's signals. Jobs must be requested on this connection, or their results
+    /// could be missed.
     subscribed: watch::Receiver<Option<Connection>>,
     changes: broadcast::Sender<UnitChange>,
     /// Units pinned with `RefUnit`, so that systemd keeps their result after they exit.
@@ -63,7 +64,7 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     let (changes, _) = broadcast::channel(CHANGE_QUEUE_LEN);
     let first = SystemdSignals::subscribe(&bus).await?;
     let (connection_sender, subscribed) = watch::channel(Some(first.connection.clone()));
-    let aliases = Aliases::default();
+    let aliases = UnitAliases::default();
     let referenced = Arc::default();
     let listener = listen_for_signals(
         bus.clone(),
@@ -75,7 +76,15 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
         Arc::clone(&referenced),
     );
     let listener = AbortOnDropHandle::new(tokio::spawn(listener));
-    Ok(Systemd::new(Systemd1 { bus, aliases, jobs, subscribed, changes, referenced, _listener: listener }))
+    Ok(Systemd::new(DbusServiceManager {
+        bus,
+        aliases,
+        jobs,
+        subscribed,
+        changes,
+        referenced,
+        _listener: listener,
+    }))
 }
 
 /// Reads the `SystemState` property without subscribing to signals.
@@ -112,13 +121,17 @@ impl SystemdSignals {
         let connection = bus.connection().await?;
         let signal = || MatchRule::builder().msg_type(zbus::message::Type::Signal);
         let rules = [
-            signal().sender(SERVICE).interface(MANAGER.interface).path(MANAGER.path).build(),
-            signal().sender(SERVICE).interface(PROPERTIES).path_namespace(path::UNIT_PREFIX).build(),
+            signal().sender(SYSTEMD_BUS_NAME).interface(MANAGER.interface).path(MANAGER.path).build(),
+            signal()
+                .sender(SYSTEMD_BUS_NAME)
+                .interface(PROPERTIES_INTERFACE)
+                .path_namespace(path::UNIT_OBJECT_PATH_PREFIX)
+                .build(),
             signal()
                 .sender("org.freedesktop.DBus")
                 .interface("org.freedesktop.DBus")
                 .member("NameOwnerChanged")
-                .add_arg(SERVICE)
+                .add_arg(SYSTEMD_BUS_NAME)
                 .build(),
         ];
         let what = "subscribing to systemd's signals";
@@ -136,7 +149,7 @@ impl SystemdSignals {
 
 /// Calls `Subscribe`, without which systemd sends no signals.
 pub(super) async fn subscribe(connection: &Connection) -> Result<(), BusError> {
-    match call_on(connection, MANAGER, "Subscribe", "Subscribe", &()).await {
+    match call_on_connection(connection, MANAGER, "Subscribe", "Subscribe", &()).await {
         Err(BusError::Refused { name, .. }) if name == "org.freedesktop.systemd1.AlreadySubscribed" => Ok(()),
         other => other,
     }
@@ -148,7 +161,7 @@ async fn listen_for_signals(
     first: SystemdSignals,
     connection_sender: watch::Sender<Option<Connection>>,
     jobs: JobTracker,
-    aliases: Aliases,
+    aliases: UnitAliases,
     changes: broadcast::Sender<UnitChange>,
     referenced: Arc<Mutex<BTreeSet<UnitName>>>,
 ) {
@@ -185,7 +198,7 @@ async fn listen_for_signals(
 async fn forward_signals(
     signals: &mut SystemdSignals,
     jobs: &JobTracker,
-    aliases: &Aliases,
+    aliases: &UnitAliases,
     changes: &broadcast::Sender<UnitChange>,
 ) {
     while let Some(Ok(message)) = signals.stream.next().await {
@@ -244,7 +257,7 @@ fn handle_owner_changed(
     Some(UnitChange::Everything)
 }
 
-impl Systemd1 {
+impl DbusServiceManager {
     pub(super) async fn call_manager<B, R>(
         &self,
         method: &str,
@@ -258,7 +271,7 @@ impl Systemd1 {
         let what = format!("{method} {subject}");
         let connection =
             self.connection().await.ok_or_else(|| BusError::ConnectionLost { what: what.clone() })?;
-        call_on(&connection, MANAGER, method, what.trim_end(), body).await
+        call_on_connection(&connection, MANAGER, method, what.trim_end(), body).await
     }
 
     /// Waits up to [`CALL_TIMEOUT`] for a subscribed connection.
@@ -318,7 +331,7 @@ impl Systemd1 {
             Err(error) if error.is_no_such_unit() => return not_found(),
             Err(error) => return Err(error),
         };
-        let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
+        let object = BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface: UNIT_INTERFACE };
         let (id, load, fragment, active) = tokio::try_join!(
             self.bus.property(object, "Id"),
             self.bus.property(object, "LoadState"),
@@ -336,7 +349,7 @@ pub(super) fn unit_names(units: &[UnitName]) -> Vec<&str> {
 /// Reply of `EnableUnitFiles`: kind of change, file, link target.
 type FileChanges = Vec<(String, String, String)>;
 
-impl ServiceManager for Systemd1 {
+impl ServiceManager for DbusServiceManager {
     fn start<'a>(
         &'a self,
         unit: &'a UnitName,
@@ -439,7 +452,7 @@ impl ServiceManager for Systemd1 {
         async move {
             let path = self.load_unit(unit).await?;
             let interface = "org.freedesktop.systemd1.Service";
-            let service = BusObject { service: SERVICE, path: path.as_str(), interface };
+            let service = BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface };
             let (watchdog_us, watchdog_limit_us, status) = tokio::try_join!(
                 self.bus.property(service, "WatchdogTimestampMonotonic"),
                 self.bus.property(service, "WatchdogUSec"),
@@ -475,13 +488,17 @@ impl ServiceManager for Systemd1 {
         .boxed()
     }
 
-    fn needing_reload<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
+    fn units_needing_reload<'a>(
+        &'a self,
+        units: &'a [UnitName],
+    ) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
         async move {
             // Most removed units are already unloaded and need no property query.
             let (_, rows) = self.list_units(units).await?;
             let loaded = rows.into_iter().filter(|(_, _, load, ..)| load != "not-found");
             let queries = loaded.map(|(name, .., path, _, _, _)| async move {
-                let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
+                let object =
+                    BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface: UNIT_INTERFACE };
                 let needs_reload: bool = self.bus.property(object, "NeedDaemonReload").await?;
                 Ok::<_, BusError>(name.parse().ok().filter(|_| needs_reload))
             });

@@ -14,8 +14,8 @@ use futures_util::StreamExt;
 use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
-use super::bus::{BusObject, call_on};
-use super::systemd1::{MANAGER, SERVICE, subscribe};
+use super::bus::{BusObject, call_on_connection};
+use super::systemd1::{MANAGER, SYSTEMD_BUS_NAME, subscribe};
 use super::{Bus, BusError, CHANGE_QUEUE_LEN, JobResult};
 
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ async fn run_to_end(bus: Bus, command: TransientCommand, what: String) -> Result
         other => Ok(TransientOutcome::Interrupted(other.as_str().into())),
     };
     // Let systemd unload the unit.
-    call_on::<_, ()>(&connection, MANAGER, "UnrefUnit", "UnrefUnit", &unit.as_str()).await?;
+    call_on_connection::<_, ()>(&connection, MANAGER, "UnrefUnit", "UnrefUnit", &unit.as_str()).await?;
     outcome
 }
 
@@ -99,7 +99,7 @@ async fn start_and_wait(
     let failed = |cause| BusError::Call { what: what.into(), cause };
     let rule = MatchRule::builder()
         .msg_type(zbus::message::Type::Signal)
-        .sender(SERVICE)
+        .sender(SYSTEMD_BUS_NAME)
         .interface(MANAGER.interface)
         .path(MANAGER.path)
         .member("JobRemoved")
@@ -114,7 +114,8 @@ async fn start_and_wait(
     // Keep the unit loaded only while this connection holds a reference.
     settings.extend([("AddRef", Variant::from(true)), ("CollectMode", Variant::from("inactive-or-failed"))]);
     let body = (unit, "fail", settings, auxiliary_units);
-    let job: OwnedObjectPath = call_on(connection, MANAGER, "StartTransientUnit", what, &body).await?;
+    let job: OwnedObjectPath =
+        call_on_connection(connection, MANAGER, "StartTransientUnit", what, &body).await?;
     while let Some(Ok(message)) = job_signals.next().await {
         let body = message.body();
         let (_, ended, _, result): (u32, OwnedObjectPath, String, String) =
@@ -154,9 +155,12 @@ pub(super) async fn read_outcome(
     connection: &Connection,
     unit: &str,
 ) -> Result<TransientOutcome, BusError> {
-    let path: OwnedObjectPath = call_on(connection, MANAGER, "GetUnit", "GetUnit", &unit).await?;
-    let service =
-        BusObject { service: SERVICE, path: path.as_str(), interface: "org.freedesktop.systemd1.Service" };
+    let path: OwnedObjectPath = call_on_connection(connection, MANAGER, "GetUnit", "GetUnit", &unit).await?;
+    let service = BusObject {
+        service: SYSTEMD_BUS_NAME,
+        path: path.as_str(),
+        interface: "org.freedesktop.systemd1.Service",
+    };
     let result: String = bus.property(service, "Result").await?;
     let status: i32 = bus.property(service, "ExecMainStatus").await?;
     Ok(match result.as_str() {

@@ -12,11 +12,12 @@ pub async fn userspace_start(bus: &Bus) -> Result<u64, BusError> {
     bus.property(object, property).await
 }
 
-/// Returns the D-Bus object and property that hold the start time of user space. systemd 254 and 255 keep the manager's
-/// timestamps across a soft-reboot, so the activation time of `sysinit.target` is used for them.
+/// Returns the D-Bus object and property that hold the start time of user space. In systemd 254 and 255, a soft-reboot
+/// does not update the manager's own timestamp. For those versions, the activation time of `sysinit.target` is used
+/// instead.
 fn userspace_start_property(version: u32) -> (BusObject<'static>, &'static str) {
     let path = "/org/freedesktop/systemd1/unit/sysinit_2etarget";
-    let sysinit = BusObject { path, interface: systemd1::UNIT, ..systemd1::MANAGER };
+    let sysinit = BusObject { path, interface: systemd1::UNIT_INTERFACE, ..systemd1::MANAGER };
     match version {
         254 | 255 => (sysinit, "ActiveEnterTimestampMonotonic"),
         _ => (systemd1::MANAGER, "UserspaceTimestampMonotonic"),

@@ -18,7 +18,7 @@ pub async fn keep_alive(other_runtimes: Vec<Handle>) {
             // Completes once that runtime has a free thread. An error means that it is shutting down, not hung.
             let _ = runtime.spawn(std::future::ready(())).await;
         }
-        notify::watchdog();
+        notify::ping_watchdog();
         tokio::time::sleep(period).await;
     }
 }
@@ -31,7 +31,8 @@ mod faults {
     use tokio::runtime::Handle;
     use tokio::signal::unix::{SignalKind, signal};
 
-    /// If `MUSTER_TEST_HANG` is set, SIGUSR1 permanently blocks this runtime and SIGUSR2 the first of `other_runtimes`.
+    /// Simulates a hang if `MUSTER_TEST_HANG` is set. SIGUSR1 then blocks the current runtime forever, and SIGUSR2
+    /// blocks the first runtime in `other_runtimes`.
     pub fn hang_on_signal(other_runtimes: &[Handle]) {
         if std::env::var_os("MUSTER_TEST_HANG").is_none() {
             return;

@@ -25,25 +25,25 @@ pub const NOW: i64 = 1_798_761_600;
 pub struct Signer(KeyPair);
 
 impl Signer {
-    pub fn of_authority() -> Self {
+    pub fn from_test_ca() -> Self {
         Self(KeyPair::from_pem(KEY).expect("a key"))
     }
 
     /// Signs the DER body of a certificate, signing request or CRL.
     pub fn sign(&self, content: &[u8]) -> Vec<u8> {
-        sealed(content, &self.0.sign(content).expect("a key can sign"))
+        with_signature(content, &self.0.sign(content).expect("a key can sign"))
     }
 }
 
 /// Wraps `content` and an unchecked ECDSA-SHA256 `signature` in DER.
-pub fn sealed(content: &[u8], signature: &[u8]) -> Vec<u8> {
+pub fn with_signature(content: &[u8], signature: &[u8]) -> Vec<u8> {
     const ALGORITHM: &[u8] = &[0x30, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
-    let bits = tagged(3, &[&[0], signature].concat());
-    tagged(0x30, &[content, ALGORITHM, &bits].concat())
+    let bits = der_element(3, &[&[0], signature].concat());
+    der_element(0x30, &[content, ALGORITHM, &bits].concat())
 }
 
-fn tagged(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(content.len()).expect("it is short").to_be_bytes();
+fn der_element(tag: u8, content: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(content.len()).expect("the length fits").to_be_bytes();
     let head: &[u8] =
         if content.len() < 128 { &[tag, length[3]] } else { &[&[tag, 0x84][..], &length].concat() };
     [head, content].concat()
@@ -69,7 +69,7 @@ pub fn token(input: &[u8]) {
 pub fn signing_request(input: &[u8]) {
     thread_local! {
         static SIGNER: (Signer, CertificateAuthority) =
-            (Signer::of_authority(), CertificateAuthority::from_pem(AUTHORITY, &[PrivateKey::from_pem(KEY).expect("a key")]).expect("an authority"));
+            (Signer::from_test_ca(), CertificateAuthority::from_pem(AUTHORITY, &[PrivateKey::from_pem(KEY).expect("a key")]).expect("an authority"));
     }
     SIGNER.with(|(signer, authority)| {
         let text = match input.starts_with(b"-----") {
@@ -84,12 +84,12 @@ pub fn signing_request(input: &[u8]) {
         let subject =
             CertificateSubject::Store { id, hostname: "m1".into(), addresses: request.addresses().to_vec() };
         let now = Timestamp::from_second(NOW).expect("a time");
-        let signed = authority.sign(&request, &subject, &AdmissionId::new(7), now).expect("it is good");
+        let signed = authority.sign(&request, &subject, &AdmissionId::new(7), now).expect("sign the request");
         let signed = Certificate::from_pem(&signed).expect("a certificate");
         assert_eq!(signed.common_name, subject.common_name().ok());
         assert_eq!(signed.organizational_unit.as_deref(), Some("0000000000000007"));
         assert_eq!(signed.dns_names, ["store.muster.internal", "localhost", "m1"]);
-        let asked = |address: &IpAddr| address.is_loopback() || request.addresses().contains(address);
-        assert!(signed.addresses.iter().all(asked), "{:?}", signed.addresses);
+        let is_requested = |address: &IpAddr| address.is_loopback() || request.addresses().contains(address);
+        assert!(signed.addresses.iter().all(is_requested), "{:?}", signed.addresses);
     });
 }

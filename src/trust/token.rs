@@ -11,10 +11,10 @@ use sha2::{Digest, Sha256};
 
 use super::fingerprint::Fingerprint;
 
-const PREFIX: &str = "muster1_";
+const TOKEN_PREFIX: &str = "muster1_";
 
 /// Prefix shared by all token format versions.
-const ANY_PREFIX: &str = "muster";
+const UNVERSIONED_TOKEN_PREFIX: &str = "muster";
 
 pub const MAX_TOKEN_ADDRESSES: usize = 5;
 
@@ -25,7 +25,7 @@ const MAX_HOSTNAME_BYTES: usize = 253;
 const MAX_TOKEN_BYTES: usize = 3 << 10;
 
 /// Crockford's base32 alphabet, which avoids look-alike characters.
-const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
+const BASE32_ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 
 const SECRET_BYTES: usize = 16;
 
@@ -58,7 +58,9 @@ pub struct ParsedJoinToken {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("invalid join token: expected the prefix \"{PREFIX}\"; run `muster token create` to get a token")]
+    #[error(
+        "invalid join token: expected the prefix \"{TOKEN_PREFIX}\"; run `muster token create` to get a token"
+    )]
     NotAToken,
     #[error(
         "this token was created by another version of Muster and has an unsupported format; install that version on \
@@ -172,7 +174,7 @@ impl ParsedJoinToken {
             bytes.extend(port.to_be_bytes());
         }
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        format!("{PREFIX}{}", encode_base32(&bytes))
+        format!("{TOKEN_PREFIX}{}", encode_base32(&bytes))
     }
 }
 
@@ -186,8 +188,9 @@ impl FromStr for ParsedJoinToken {
         }
         let normalized: String =
             text.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_ascii_lowercase()).collect();
-        let Some(digits) = normalized.strip_prefix(PREFIX) else {
-            let number = normalized.strip_prefix(ANY_PREFIX).and_then(|rest| rest.split_once('_'));
+        let Some(digits) = normalized.strip_prefix(TOKEN_PREFIX) else {
+            let number =
+                normalized.strip_prefix(UNVERSIONED_TOKEN_PREFIX).and_then(|rest| rest.split_once('_'));
             let newer = number.is_some_and(|(number, _)| number.parse::<u16>().is_ok());
             return Err(if newer { TokenError::UnsupportedVersion } else { TokenError::NotAToken });
         };
@@ -242,12 +245,12 @@ pub(super) fn encode_base32(bytes: &[u8]) -> String {
         (buffer, bits) = (buffer << 8 | u32::from(*byte), bits + 8);
         while bits >= 5 {
             bits -= 5;
-            text.push(char::from(DIGITS[(buffer >> bits & 31) as usize]));
+            text.push(char::from(BASE32_ALPHABET[(buffer >> bits & 31) as usize]));
         }
         buffer &= 31;
     }
     if bits > 0 {
-        text.push(char::from(DIGITS[(buffer << (5 - bits) & 31) as usize]));
+        text.push(char::from(BASE32_ALPHABET[(buffer << (5 - bits) & 31) as usize]));
     }
     text
 }
@@ -257,7 +260,7 @@ fn decode_base32(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
     let (mut buffer, mut bits) = (0_u32, 0);
     for letter in text.bytes() {
-        let digit = DIGITS.iter().position(|digit| *digit == letter)?;
+        let digit = BASE32_ALPHABET.iter().position(|digit| *digit == letter)?;
         (buffer, bits) = (buffer << 5 | u32::try_from(digit).ok()?, bits + 5);
         if bits >= 8 {
             bits -= 8;
@@ -291,7 +294,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_is_read_as_it_was_made(
+        fn token_round_trips(
             addresses in prop::collection::vec(address(), 1..=MAX_TOKEN_ADDRESSES),
             authority: [u8; 32],
             secret: [u8; 16],
@@ -305,33 +308,33 @@ mod tests {
         }
 
         #[test]
-        fn a_mistake_in_one_character_is_told(at in 0..90_usize, digit in 0..32_usize) {
+        fn single_character_typo_is_detected(at in 0..90_usize, digit in 0..32_usize) {
             let token = token(&["10.0.0.1"]);
             let mut normalized = token.reveal().into_bytes();
-            let place = PREFIX.len() + at % (normalized.len() - PREFIX.len());
-            let before = std::mem::replace(&mut normalized[place], DIGITS[digit]);
+            let place = TOKEN_PREFIX.len() + at % (normalized.len() - TOKEN_PREFIX.len());
+            let before = std::mem::replace(&mut normalized[place], BASE32_ALPHABET[digit]);
             let read = String::from_utf8(normalized).unwrap().parse::<ParsedJoinToken>();
-            prop_assert_eq!(read, if before == DIGITS[digit] { Ok(token) } else { Err(TokenError::Damaged) });
+            prop_assert_eq!(read, if before == BASE32_ALPHABET[digit] { Ok(token) } else { Err(TokenError::Damaged) });
         }
 
         #[test]
-        fn no_text_is_too_strange(text in "(muster1_)?\\PC{0,300}", digits in "muster1_[0-9a-hjkmnp-tv-z]{0,300}") {
+        fn arbitrary_text_does_not_panic(text in "(muster1_)?\\PC{0,300}", digits in "muster1_[0-9a-hjkmnp-tv-z]{0,300}") {
             let _ = text.parse::<ParsedJoinToken>();
             let _ = digits.parse::<ParsedJoinToken>();
             let _ = JoinSecret::from_base32(&text);
         }
 
         #[test]
-        fn no_content_is_too_strange(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_payload_is_rejected_or_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let content = [&bytes[..], &crc32fast::hash(&bytes).to_be_bytes()].concat();
-            if let Ok(token) = format!("{PREFIX}{}", encode_base32(&content)).parse::<ParsedJoinToken>() {
+            if let Ok(token) = format!("{TOKEN_PREFIX}{}", encode_base32(&content)).parse::<ParsedJoinToken>() {
                 prop_assert_eq!(token.reveal().parse(), Ok(token));
             }
         }
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_said() {
+    fn invalid_tokens_give_specific_errors() {
         let normalized = token(&["10.0.0.1", "fd00::1", "[::1]", "Store.example.com"]).reveal();
         assert_eq!(normalized[..normalized.len() - 1].parse::<ParsedJoinToken>(), Err(TokenError::Damaged));
         assert_eq!("muster2_abc".parse::<ParsedJoinToken>(), Err(TokenError::UnsupportedVersion));
@@ -358,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_is_logged_shows_the_secret() {
+    fn debug_output_hides_the_secret() {
         let token = token(&["10.0.0.1"]);
         let shown = format!("{token:?} {:?}", token.secret);
         assert!(!shown.contains(&token.secret.reveal()) && !shown.contains("9, 9"), "{shown}");

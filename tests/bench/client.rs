@@ -1,23 +1,22 @@
-//! A client of single requests, which understands of an answer only its status and its length.
+//! A minimal HTTP client that parses only the status and length of a response.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// The longest that an answer is waited for.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A kept connection that waits for its answers.
+/// A blocking keep-alive connection.
 pub struct Connection {
     stream: TcpStream,
-    read: Vec<u8>,
-    /// What of `read` belongs to answers that were given out.
+    buffer: Vec<u8>,
+    /// Length of the previous response at the start of the buffer.
     used: usize,
 }
 
-/// An answer; lives until the next request.
+/// A response that borrows the connection's buffer.
 #[derive(Clone, Copy, Debug)]
-pub struct Answer<'a> {
+pub struct Response<'a> {
     pub status: u16,
     pub body: &'a [u8],
 }
@@ -27,39 +26,38 @@ impl Connection {
     pub fn open(port: u16) -> io::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        Ok(Self { stream, read: Vec::with_capacity(4096), used: 0 })
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        Ok(Self { stream, buffer: Vec::with_capacity(4096), used: 0 })
     }
 
-    /// Sends a request and waits for its answer.
-    pub fn ask(&mut self, request: &[u8]) -> io::Result<Answer<'_>> {
+    pub fn request(&mut self, request: &[u8]) -> io::Result<Response<'_>> {
         self.stream.write_all(request)?;
-        self.read.drain(..self.used);
+        self.buffer.drain(..self.used);
         loop {
-            if let Some(whole) = Whole::find(&self.read) {
-                self.used = whole.end;
-                return Ok(Answer { status: whole.status, body: &self.read[whole.head..whole.end] });
+            if let Some(frame) = ResponseFrame::parse(&self.buffer) {
+                self.used = frame.end;
+                return Ok(Response { status: frame.status, body: &self.buffer[frame.head..frame.end] });
             }
-            let mut piece = [0; 4096];
-            let count = self.stream.read(&mut piece)?;
+            let mut chunk = [0; 4096];
+            let count = self.stream.read(&mut chunk)?;
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            self.read.extend_from_slice(&piece[..count]);
+            self.buffer.extend_from_slice(&chunk[..count]);
         }
     }
 }
 
-/// Where an answer ends, once all of it is there.
-pub struct Whole {
+/// Status and byte offsets of a complete response.
+pub struct ResponseFrame {
     pub status: u16,
     head: usize,
     pub end: usize,
 }
 
-impl Whole {
-    /// Looks at the beginning of `bytes`. Chunked answers end with their last chunk.
-    pub fn find(bytes: &[u8]) -> Option<Self> {
+impl ResponseFrame {
+    /// Parses the response at the start of `bytes`. Returns `None` until it is complete, including the last chunk.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (mut head, mut length) = (0, None);
         loop {
             let end = bytes[head..].iter().position(|byte| *byte == b'\n')?;
@@ -68,8 +66,8 @@ impl Whole {
             if line.is_empty() {
                 break;
             }
-            if let Some((name, value)) = line.split_at_checked(LENGTH.len())
-                && name.eq_ignore_ascii_case(LENGTH)
+            if let Some((name, value)) = line.split_at_checked(CONTENT_LENGTH.len())
+                && name.eq_ignore_ascii_case(CONTENT_LENGTH)
             {
                 length = Some(std::str::from_utf8(value.trim_ascii()).ok()?.parse::<usize>().ok()?);
             }
@@ -83,10 +81,9 @@ impl Whole {
     }
 }
 
-/// The header that says how long a body is.
-const LENGTH: &[u8] = b"Content-Length:";
+const CONTENT_LENGTH: &[u8] = b"Content-Length:";
 
-/// A PUT of a form.
+/// Encodes a PUT request with a form body.
 pub fn put(path: &str, form: &str) -> Vec<u8> {
     let kind = "Content-Type: application/x-www-form-urlencoded";
     format!("PUT {path} HTTP/1.1\r\nHost: h\r\n{kind}\r\nContent-Length: {}\r\n\r\n{form}", form.len())

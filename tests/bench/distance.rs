@@ -78,9 +78,9 @@ pub fn run() {
                     .iter_mut()
                     .for_each(|node| node.program = ["etcd".into(), "--enable-v2".into()]);
             }
-            cluster.spread_over(&network);
+            cluster.move_to_network(&network);
             cluster.start_all();
-            network.lose_everywhere(loss);
+            network.set_uniform_loss(loss);
             let _busy: Vec<_> = (0..busy).map(|_| BusyProcess::start()).collect();
             let [writes, reads] = ["PUT", "GET"].map(|method| measure(&cluster, method, length));
             println!("| {round_trip_ms} ms | {loss} % | {busy} | {store} | {writes} | {reads} |");

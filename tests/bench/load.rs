@@ -1,5 +1,4 @@
-//! Many connections that each ask, wait for the answer and ask again, on one thread. It takes as little as it can of the
-//! processors, which the servers need as well.
+//! A closed-loop load generator. It runs all connections on one thread, to leave the processors to the servers.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -11,69 +10,66 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTime
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 
-use crate::client::{PATIENCE, Whole};
+use crate::client::{RESPONSE_TIMEOUT, ResponseFrame};
 
-/// What a load came to.
 #[derive(Clone, Debug, Default)]
-pub struct Outcome {
-    /// When each answer came, counted from the start, and how long it took; in the order of arrival.
-    pub answers: Vec<(Duration, Duration)>,
-    /// Answers that were no success.
+pub struct LoadResult {
+    /// Arrival time since the start and latency of each response, in arrival order.
+    pub responses: Vec<(Duration, Duration)>,
+    /// Number of responses with status 300 or higher.
     pub failed: usize,
 }
 
-impl Outcome {
-    /// The latency that this share of the answers stayed below, in milliseconds.
+impl LoadResult {
+    /// Returns a latency quantile in milliseconds.
     pub fn quantile(&self, share: f64) -> f64 {
-        quantile(self.answers.iter().map(|(_, took)| took.as_secs_f64() * 1e3).collect(), share)
+        quantile(self.responses.iter().map(|(_, took)| took.as_secs_f64() * 1e3).collect(), share)
     }
 }
 
-/// The value that `share` of all values are not above.
+/// Returns the quantile `share` (0 to 1) of `values`, or NaN if there are none.
 pub fn quantile(mut values: Vec<f64>, share: f64) -> f64 {
     if values.is_empty() {
         return f64::NAN;
     }
     values.sort_by(f64::total_cmp);
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
-    let place = ((values.len() - 1) as f64 * share).round() as usize;
-    values[place]
+    let index = ((values.len() - 1) as f64 * share).round() as usize;
+    values[index]
 }
 
-/// A server on this machine, and how it is called.
+/// A server on the loopback interface.
 #[derive(Clone, Debug)]
-pub struct Door {
+pub struct Endpoint {
     pub port: u16,
-    /// What makes the handshakes, where there are any.
+    /// Client TLS configuration, or `None` for plaintext.
     pub tls: Option<Arc<ClientConfig>>,
 }
 
-impl From<u16> for Door {
+impl From<u16> for Endpoint {
     fn from(port: u16) -> Self {
         Self { port, tls: None }
     }
 }
 
-/// When a load ends.
+/// Stop condition of a load run.
 #[derive(Clone, Copy, Debug)]
 pub enum Until {
-    /// After so long.
     Time(Duration),
-    /// After so many requests.
     Count(usize),
 }
 
-/// A connection that waits for one answer at a time.
-struct Line {
+/// A connection with at most one request in flight.
+struct LoadConnection {
     socket: TcpStream,
     tls: Option<ClientConnection>,
     sent: Instant,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-impl Line {
-    fn open(door: &Door) -> io::Result<Self> {
-        let mut socket = TcpStream::connect(("127.0.0.1", door.port))?;
+impl LoadConnection {
+    fn open(endpoint: &Endpoint) -> io::Result<Self> {
+        let mut socket = TcpStream::connect(("127.0.0.1", endpoint.port))?;
         socket.set_nodelay(true)?;
         let session = |config: &Arc<ClientConfig>| {
             let name = ServerName::try_from("127.0.0.1").map_err(io::Error::other)?;
@@ -83,8 +79,8 @@ impl Line {
             }
             io::Result::Ok(session)
         };
-        let tls = door.tls.as_ref().map(session).transpose()?;
-        Ok(Self { socket, tls, sent: Instant::now(), read: Vec::with_capacity(4096) })
+        let tls = endpoint.tls.as_ref().map(session).transpose()?;
+        Ok(Self { socket, tls, sent: Instant::now(), buffer: Vec::with_capacity(4096) })
     }
 
     fn send(&mut self, request: &[u8]) -> io::Result<()> {
@@ -97,13 +93,13 @@ impl Line {
         Ok(())
     }
 
-    /// Reads what has come; the status once the answer is whole.
+    /// Reads the available bytes. Returns the status once the response is complete.
     fn receive(&mut self) -> io::Result<Option<u16>> {
         let mut piece = [0; 16 << 10];
         match &mut self.tls {
             None => match self.socket.read(&mut piece)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                count => self.read.extend_from_slice(&piece[..count]),
+                count => self.buffer.extend_from_slice(&piece[..count]),
             },
             Some(tls) => {
                 tls.read_tls(&mut self.socket)?;
@@ -111,67 +107,69 @@ impl Line {
                 loop {
                     match tls.reader().read(&mut piece) {
                         Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                        Ok(count) => self.read.extend_from_slice(&piece[..count]),
+                        Ok(count) => self.buffer.extend_from_slice(&piece[..count]),
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                         Err(error) => return Err(error),
                     }
                 }
             }
         }
-        let Some(whole) = Whole::find(&self.read) else { return Ok(None) };
-        let status = whole.status;
-        self.read.clear();
+        let Some(frame) = ResponseFrame::parse(&self.buffer) else { return Ok(None) };
+        let status = frame.status;
+        self.buffer.clear();
         Ok(Some(status))
     }
 }
 
-/// Puts `request(n)`, n counting from 0 over all connections, to the server behind `door` by `connections` at a time. The time
-/// counts from when all are connected.
+/// Sends `request(n)` for n = 0, 1, … over `connections` concurrent connections. Timing starts when all are connected.
 pub fn run(
-    door: impl Into<Door>,
+    endpoint: impl Into<Endpoint>,
     connections: usize,
     until: Until,
     request: impl Fn(usize) -> Vec<u8>,
-) -> Outcome {
-    converse(&door.into(), connections, until, request).expect("the server keeps its connections")
+) -> LoadResult {
+    try_run(&endpoint.into(), connections, until, request).expect("the server keeps its connections")
 }
 
-fn converse(
-    door: &Door,
+fn try_run(
+    endpoint: &Endpoint,
     connections: usize,
     until: Until,
     request: impl Fn(usize) -> Vec<u8>,
-) -> io::Result<Outcome> {
-    let mut lines = (0..connections).map(|_| Line::open(door)).collect::<io::Result<Vec<Line>>>()?;
+) -> io::Result<LoadResult> {
+    let mut clients = (0..connections)
+        .map(|_| LoadConnection::open(endpoint))
+        .collect::<io::Result<Vec<LoadConnection>>>()?;
     let epoll = Epoll::new(EpollCreateFlags::empty())?;
-    let began = Instant::now();
-    let (mut outcome, mut requests, mut waiting) = (Outcome::default(), 0.., 0);
+    let started = Instant::now();
+    let (mut outcome, mut requests, mut waiting) = (LoadResult::default(), 0.., 0);
     let mut next = || {
-        let goes_on = match until {
-            Until::Time(limit) => began.elapsed() < limit,
+        let has_more = match until {
+            Until::Time(limit) => started.elapsed() < limit,
             Until::Count(count) => requests.start < count,
         };
-        requests.next().filter(|_| goes_on).map(&request)
+        requests.next().filter(|_| has_more).map(&request)
     };
-    for (place, line) in lines.iter_mut().enumerate() {
+    for (index, client) in clients.iter_mut().enumerate() {
         let Some(request) = next() else { break };
-        epoll.add(line.socket.as_fd(), EpollEvent::new(EpollFlags::EPOLLIN, place as u64))?;
-        line.send(&request)?;
+        epoll.add(client.socket.as_fd(), EpollEvent::new(EpollFlags::EPOLLIN, index as u64))?;
+        client.send(&request)?;
         waiting += 1;
     }
     let mut events = vec![EpollEvent::empty(); connections];
     while waiting > 0 {
-        let count = epoll.wait(&mut events, EpollTimeout::try_from(PATIENCE).map_err(io::Error::other)?)?;
+        let count =
+            epoll.wait(&mut events, EpollTimeout::try_from(RESPONSE_TIMEOUT).map_err(io::Error::other)?)?;
         if count == 0 {
             return Err(io::ErrorKind::TimedOut.into());
         }
         for event in &events[..count] {
-            let line = &mut lines[usize::try_from(event.data()).map_err(io::Error::other)?];
-            let Some(status) = line.receive()? else { continue };
-            outcome.answers.push((began.elapsed(), line.sent.elapsed()));
+            let client = &mut clients[usize::try_from(event.data()).map_err(io::Error::other)?];
+            let Some(status) = client.receive()? else { continue };
+            outcome.responses.push((started.elapsed(), client.sent.elapsed()));
             outcome.failed += usize::from(status >= 300);
             match next() {
-                Some(request) => line.send(&request)?,
+                Some(request) => client.send(&request)?,
                 None => waiting -= 1,
             }
         }

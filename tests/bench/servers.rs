@@ -1,4 +1,4 @@
-//! Three nodes of each server on this machine's disk, with the same settings for both.
+//! Runs a local three-node cluster of Muster or etcd, with the same settings for both.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,36 +16,33 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{CipherSuite, ClientConfig, NamedGroup, RootCertStore};
 
 use crate::client::Connection;
-use crate::common::certs::{Authority, Pair};
+use crate::common::certs::{Authority, CertFiles};
 use crate::common::http::default_provider;
 use crate::common::ports::free_ports;
-use crate::load::Door;
+use crate::load::Endpoint;
 
-/// How long a cluster may take to serve.
-const START_LIMIT: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long it may take to end when asked.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Which server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ServerKind {
     Muster,
     Etcd,
 }
 
-/// A cluster of three; ends, with its data, when dropped.
+/// A three-node cluster. Dropping it stops the nodes and deletes their data.
 pub struct Cluster {
-    pub kind: Kind,
+    pub kind: ServerKind,
     nodes: Vec<Node>,
-    folder: TempDir,
-    /// What clients show and whom they believe, when it speaks TLS.
+    directory: TempDir,
+    /// Client TLS configuration, if the cluster uses TLS.
     tls: Option<Arc<ClientConfig>>,
 }
 
 struct Node {
     client_port: u16,
-    /// Where it speaks TLS with clients, if it does.
+    /// Client port for TLS. Unused in a plaintext cluster.
     tls_port: u16,
     arguments: Vec<String>,
     log: PathBuf,
@@ -54,16 +51,16 @@ struct Node {
 
 impl Cluster {
     /// Starts three nodes without TLS and waits until they serve.
-    pub fn start(kind: Kind) -> Self {
+    pub fn start(kind: ServerKind) -> Self {
         Self::start_with(kind, false)
     }
 
-    /// Starts three nodes and waits until they serve. With TLS, members and clients must show certificates; a second port
-    /// without it tells how a node is.
-    pub fn start_with(kind: Kind, with_tls: bool) -> Self {
-        let folder = TempDir::with_prefix("muster-bench-").expect("a folder for the nodes' data");
+    /// Starts three nodes and waits until they are healthy. With TLS, peers and clients need certificates, and a second,
+    /// plaintext port serves status requests.
+    pub fn start_with(kind: ServerKind, with_tls: bool) -> Self {
+        let directory = TempDir::with_prefix("muster-bench-").expect("create the data directory");
         let ports = free_ports(9);
-        let (tls, tls_flags) = if with_tls { certificates(folder.path()) } else { Default::default() };
+        let (tls, tls_flags) = if with_tls { certificates(directory.path()) } else { Default::default() };
         let scheme = if with_tls { "https" } else { "http" };
         let peer = |i: usize| format!("{scheme}://127.0.0.1:{}", ports[3 + i]);
         let members: Vec<String> = (0..3).map(|i| format!("n{i}={}", peer(i))).collect();
@@ -73,7 +70,7 @@ impl Cluster {
                 true => format!("{client},https://127.0.0.1:{}", ports[6 + i]),
                 false => client.clone(),
             };
-            let data = folder.path().join(format!("n{i}"));
+            let data = directory.path().join(format!("n{i}"));
             let pairs = [
                 ("--name", format!("n{i}")),
                 ("--data-dir", data.display().to_string()),
@@ -87,28 +84,28 @@ impl Cluster {
             ];
             let pairs = pairs.into_iter().flat_map(|(flag, value)| [flag.to_string(), value]);
             let arguments = pairs.chain(tls_flags.clone()).collect();
-            let log = folder.path().join(format!("n{i}.log"));
+            let log = directory.path().join(format!("n{i}.log"));
             Node { client_port: ports[i], tls_port: ports[6 + i], arguments, log, child: None }
         };
         let nodes = (0..3).map(node).collect();
-        let mut cluster = Self { kind, nodes, folder, tls };
-        for place in 0..3 {
-            cluster.launch(place);
+        let mut cluster = Self { kind, nodes, directory, tls };
+        for index in 0..3 {
+            cluster.launch(index);
         }
-        cluster.wait_until_served();
+        cluster.wait_until_healthy();
         cluster
     }
 
     /// Starts a node without waiting.
-    pub fn launch(&mut self, place: usize) {
-        let (kind, node) = (self.kind, &mut self.nodes[place]);
+    pub fn launch(&mut self, index: usize) {
+        let (kind, node) = (self.kind, &mut self.nodes[index]);
         let mut command = match kind {
-            Kind::Muster => Command::new(muster()),
-            Kind::Etcd => Command::new("etcd"),
+            ServerKind::Muster => Command::new(muster_binary()),
+            ServerKind::Etcd => Command::new("etcd"),
         };
         match kind {
-            Kind::Muster => command.arg("store"),
-            Kind::Etcd => command.arg("--enable-v2"),
+            ServerKind::Muster => command.arg("store"),
+            ServerKind::Etcd => command.arg("--enable-v2"),
         };
         let log = File::options().create(true).append(true).open(&node.log).expect("a log file");
         let out = log.try_clone().expect("a log file");
@@ -116,94 +113,92 @@ impl Cluster {
         node.child = Some(child.expect("the server starts"));
     }
 
-    fn wait_until_served(&self) {
-        let until = Instant::now() + START_LIMIT;
-        while !(0..3).all(|place| self.is_healthy(place)) {
+    fn wait_until_healthy(&self) {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while !(0..3).all(|index| self.is_healthy(index)) {
             assert!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "{:?} does not serve: see {}",
                 self.kind,
-                self.folder.path().display()
+                self.directory.path().display()
             );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Whether a node answers for the whole cluster.
-    pub fn is_healthy(&self, place: usize) -> bool {
-        self.page(place, "/health").is_some_and(|body| body.contains("\"true\""))
+    pub fn is_healthy(&self, index: usize) -> bool {
+        self.get_body(index, "/health").is_some_and(|body| body.contains("\"true\""))
     }
 
-    /// The body of a page of a node.
-    pub fn page(&self, place: usize, path: &str) -> Option<String> {
-        let mut connection = Connection::open(self.port(place)).ok()?;
-        let answer = connection.ask(format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes()).ok()?;
-        Some(String::from_utf8_lossy(answer.body).into_owned())
+    /// Returns the response body of a GET request to a node.
+    pub fn get_body(&self, index: usize, path: &str) -> Option<String> {
+        let mut connection = Connection::open(self.port(index)).ok()?;
+        let response =
+            connection.request(format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes()).ok()?;
+        Some(String::from_utf8_lossy(response.body).into_owned())
     }
 
-    /// Where a node takes clients.
-    pub fn port(&self, place: usize) -> u16 {
-        self.nodes[place].client_port
+    /// Returns a node's plaintext client port.
+    pub fn port(&self, index: usize) -> u16 {
+        self.nodes[index].client_port
     }
 
-    /// How clients call a node: with TLS where it speaks it. Each door that is made knows nothing of earlier handshakes.
-    pub fn door(&self, place: usize) -> Door {
+    /// Returns a node's client endpoint, with TLS if enabled. TLS sessions are never resumed.
+    pub fn endpoint(&self, index: usize) -> Endpoint {
         match &self.tls {
-            Some(tls) => Door { port: self.nodes[place].tls_port, tls: Some(tls.clone()) },
-            None => self.port(place).into(),
+            Some(tls) => Endpoint { port: self.nodes[index].tls_port, tls: Some(tls.clone()) },
+            None => self.port(index).into(),
         }
     }
 
-    /// The place of the node that leads.
+    /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
-        let until = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let running = (0..3).filter(|place| self.nodes[*place].child.is_some());
-            for place in running {
-                let page = self.page(place, "/v2/stats/self").unwrap_or_default();
+            let running = (0..3).filter(|index| self.nodes[*index].child.is_some());
+            for index in running {
+                let page = self.get_body(index, "/v2/stats/self").unwrap_or_default();
                 let page: Value = serde_json::from_str(&page).unwrap_or_default();
                 if page["state"] == "StateLeader" {
-                    return place;
+                    return index;
                 }
             }
-            assert!(Instant::now() < until, "{:?} has no leader", self.kind);
+            assert!(Instant::now() < deadline, "{:?} has no leader", self.kind);
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Ends a node by a signal and waits until it is gone.
-    pub fn end(&mut self, place: usize, signal: Signal) {
-        let mut child = self.nodes[place].child.take().expect("the node runs");
+    /// Signals a node and waits for it to exit.
+    pub fn stop_node(&mut self, index: usize, signal: Signal) {
+        let mut child = self.nodes[index].child.take().expect("the node runs");
         let id = i32::try_from(child.id()).expect("a process id");
-        kill(Pid::from_raw(id), signal).expect("the node takes signals");
+        kill(Pid::from_raw(id), signal).expect("signal the node");
         child.wait().expect("the node ended");
     }
 
-    /// The memory that a node holds, in bytes.
-    pub fn resident_bytes(&self, place: usize) -> u64 {
-        let child = self.nodes[place].child.as_ref().expect("the node runs");
+    pub fn resident_bytes(&self, index: usize) -> u64 {
+        let child = self.nodes[index].child.as_ref().expect("the node runs");
         let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).expect("a process");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a process has memory");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a VmRSS line");
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
     }
 
-    /// Where a node keeps its data.
-    pub fn data(&self, place: usize) -> PathBuf {
-        self.folder.path().join(format!("n{place}"))
+    pub fn data_dir(&self, index: usize) -> PathBuf {
+        self.directory.path().join(format!("n{index}"))
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         let mut children: Vec<Child> = self.nodes.iter_mut().filter_map(|node| node.child.take()).collect();
-        // They are asked first: a node that counts what it runs writes that at its end.
+        // Send SIGTERM first: an instrumented binary writes its profile on a clean exit.
         for child in &children {
-            // It may have ended by itself; then there is nothing to end.
+            // The node may have exited already.
             let _ = i32::try_from(child.id()).map(|id| kill(Pid::from_raw(id), Signal::SIGTERM));
         }
-        let until = Instant::now() + STOP_LIMIT;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         for child in &mut children {
-            while matches!(child.try_wait(), Ok(None)) && Instant::now() < until {
+            while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(5));
             }
             let _ = child.kill();
@@ -212,9 +207,9 @@ impl Drop for Cluster {
     }
 }
 
-/// One certificate for every node and every client, and the flags that both servers take for it.
-fn certificates(folder: &Path) -> (Option<Arc<ClientConfig>>, Vec<String>) {
-    let authority = Authority::new(folder, "authority");
+/// Issues one certificate for all nodes and clients. Returns the client configuration and the server flags.
+fn certificates(directory: &Path) -> (Option<Arc<ClientConfig>>, Vec<String>) {
+    let authority = Authority::new(directory, "authority");
     let pair = authority.issue("bench", &["127.0.0.1"]);
     let file = |path: &Path| path.display().to_string();
     let flags = ["", "peer-"].into_iter().flat_map(|side| {
@@ -229,7 +224,7 @@ fn certificates(folder: &Path) -> (Option<Arc<ClientConfig>>, Vec<String>) {
 }
 
 /// Configures TLS like Muster's own client: AES-128 first, and a full handshake on every connection.
-fn client_config(authority: &Authority, pair: &Pair) -> Arc<ClientConfig> {
+fn client_config(authority: &Authority, pair: &CertFiles) -> Arc<ClientConfig> {
     let read = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
     let mut roots = RootCertStore::empty();
     roots.add(read(&authority.file)).expect("a CA certificate");
@@ -252,7 +247,7 @@ fn client_config(authority: &Authority, pair: &Pair) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// The release binary, which contrib/bench builds; else the one that was built along with this program.
-fn muster() -> std::ffi::OsString {
+/// Returns the release binary that `contrib/bench` sets in `MUSTER_BIN`, or else this build's binary.
+fn muster_binary() -> std::ffi::OsString {
     std::env::var_os("MUSTER_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_muster").into())
 }

@@ -1,13 +1,13 @@
-//! Measures three nodes of Muster beside three of etcd on this machine and prints ratios: see contrib/bench.
+//! Benchmarks three local Muster nodes against three etcd nodes and prints the ratios. See `contrib/bench`.
 
 mod client;
 mod common;
 mod distance;
 mod fanout;
-mod figures;
 mod listings;
 mod load;
-mod secured;
+mod measurements;
+mod mutual_tls;
 mod servers;
 mod table;
 mod wrk;
@@ -17,27 +17,25 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 
-use servers::{Cluster, Kind};
+use servers::{Cluster, ServerKind};
 use table::{Row, Target};
 
 /// Measures one cluster: a number for each row of the group.
 type Measure = Box<dyn Fn(&mut Cluster) -> Vec<f64>>;
 
-/// A group of figures that one measurement gives.
+/// A benchmark and the table rows that it produces.
 struct Group {
-    /// What `--only` calls it.
+    /// Name that `--only` selects.
     name: &'static str,
     rows: Vec<Row>,
     measure: Measure,
-    /// It changes the cluster for good: each run has a new one.
+    /// Whether each run needs a fresh cluster, because the benchmark changes it permanently.
     own_cluster: bool,
-    /// The cluster speaks TLS.
     tls: bool,
-    /// etcd answers it in another way.
+    /// Replaces `measure` for etcd.
     etcd: Option<fn(&mut Cluster) -> Vec<f64>>,
 }
 
-/// What the command line asks for.
 struct Options {
     pairs: usize,
     keys: usize,
@@ -47,15 +45,15 @@ struct Options {
 impl Options {
     fn parse() -> Result<Self, String> {
         let mut options = Self { pairs: 5, keys: 1_000_000, only: Vec::new() };
-        let mut words = std::env::args().skip(1);
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(format!("{word} needs a value"));
-            let number = |text: String| text.parse().map_err(|_| format!("{text} is no number"));
+        let mut args = std::env::args().skip(1);
+        while let Some(word) = args.next() {
+            let mut value = || args.next().ok_or(format!("{word} needs a value"));
+            let number = |text: String| text.parse().map_err(|_| format!("{text} is not a number"));
             match word.as_str() {
                 "--pairs" => options.pairs = number(value()?)?,
                 "--keys" => options.keys = number(value()?)?,
                 "--only" => options.only = value()?.split(',').map(str::to_string).collect(),
-                // What cargo adds.
+                // `cargo bench` passes this flag.
                 "--bench" => {}
                 other => return Err(format!("{other}: unknown; see contrib/bench --help")),
             }
@@ -83,7 +81,7 @@ fn groups(keys: usize) -> Vec<Group> {
                 row("PUT, 1 connection, median", "ms", AtMost(0.5)),
                 row("PUT, 1 connection, p99", "ms", none),
             ],
-            |cluster| figures::puts(cluster, 1),
+            |cluster| measurements::puts(cluster, 1),
         ),
         group(
             "put64",
@@ -92,7 +90,7 @@ fn groups(keys: usize) -> Vec<Group> {
                 row("PUT, 64 connections, median", "ms", none),
                 row("PUT, 64 connections, p99", "ms", AtMost(0.3)),
             ],
-            |cluster| figures::puts(cluster, 64),
+            |cluster| measurements::puts(cluster, 64),
         ),
         group(
             "put256",
@@ -101,19 +99,19 @@ fn groups(keys: usize) -> Vec<Group> {
                 row("PUT, 256 connections, median", "ms", none),
                 row("PUT, 256 connections, p99", "ms", none),
             ],
-            |cluster| figures::puts(cluster, 256),
+            |cluster| measurements::puts(cluster, 256),
         ),
         group("get", vec![row("GET linearizable, 64 connections", "1/s", AtLeast(5.0))], |cluster| {
-            figures::gets(cluster, 64, true)
+            measurements::gets(cluster, 64, true)
         }),
         group("local", vec![row("GET local, 64 connections", "1/s", AtLeast(1.8))], |cluster| {
-            figures::gets(cluster, 64, false)
+            measurements::gets(cluster, 64, false)
         }),
         group("mixed", vec![row("9 local GET to 1 PUT, 64 connections", "1/s", none)], |cluster| {
-            figures::mixed(cluster, 64)
+            measurements::mixed(cluster, 64)
         }),
         group("refresh", vec![row("TTL refresh of 10,000 keys", "1/s", none)], |cluster| {
-            figures::refreshes(cluster)
+            measurements::refreshes(cluster)
         }),
         group("fan1000", vec![row("fan-out to 1,000 watchers", "ms", none)], |cluster| {
             fanout::measure(cluster, 1000)
@@ -122,16 +120,16 @@ fn groups(keys: usize) -> Vec<Group> {
             fanout::measure(cluster, 10_000)
         }),
         Group {
-            etcd: Some(|cluster| figures::gateway(cluster, 64)),
+            etcd: Some(|cluster| measurements::gateway(cluster, 64)),
             ..group("v3", vec![row("PUT, 64 connections (etcd: v3 gateway)", "1/s", none)], |cluster| {
-                vec![figures::put_rate(cluster, 64)]
+                vec![measurements::put_rate(cluster, 64)]
             })
         },
-        group("term", vec![row("no write after SIGTERM of the leader", "ms", AtMost(0.25))], |cluster| {
-            figures::gap(cluster, Signal::SIGTERM)
+        group("term", vec![row("write outage after leader SIGTERM", "ms", AtMost(0.25))], |cluster| {
+            measurements::failover_gap(cluster, Signal::SIGTERM)
         }),
-        group("kill", vec![row("no write after SIGKILL of the leader", "ms", AtMost(1.0))], |cluster| {
-            figures::gap(cluster, Signal::SIGKILL)
+        group("kill", vec![row("write outage after leader SIGKILL", "ms", AtMost(1.0))], |cluster| {
+            measurements::failover_gap(cluster, Signal::SIGKILL)
         }),
         Group {
             tls: true,
@@ -140,17 +138,17 @@ fn groups(keys: usize) -> Vec<Group> {
                 vec![
                     row("PUT over TLS, 64 connections", "1/s", AtLeast(3.0)),
                     row("PUT over TLS, 64 connections, p99", "ms", none),
-                    row("PUT over TLS : without", "x", OwnAtLeast(0.75)),
+                    row("PUT throughput, TLS / plaintext", "x", OwnAtLeast(0.75)),
                 ],
-                secured::writes,
+                mutual_tls::writes,
             )
         },
         Group {
             tls: true,
             ..group(
                 "handshakes",
-                vec![row("PUT p99 beside 200 new connections/s : else", "x", OwnAtMost(2.0))],
-                secured::handshakes,
+                vec![row("PUT p99 slowdown, 200 handshakes/s", "x", OwnAtMost(2.0))],
+                mutual_tls::handshakes,
             )
         },
         Group {
@@ -160,9 +158,9 @@ fn groups(keys: usize) -> Vec<Group> {
                 vec![
                     row("memory with 1,000,000 keys", "MiB", AtMost(0.4)),
                     row("start-up with 1,000,000 keys", "ms", AtMost(0.4)),
-                    row("PUT p99 while a snapshot is written : else", "x", OwnAtMost(2.0)),
+                    row("PUT p99 slowdown during a snapshot", "x", OwnAtMost(2.0)),
                 ],
-                move |cluster| figures::large(cluster, keys),
+                move |cluster| measurements::large_store(cluster, keys),
             )
         },
         Group {
@@ -170,10 +168,10 @@ fn groups(keys: usize) -> Vec<Group> {
             ..group(
                 "list",
                 vec![
-                    row("PUT p99 beside 6 readers of 125 MiB : else", "x", OwnAtMost(10.0)),
-                    row("the longest PUT beside them", "ms", none),
-                    row("changes of leader beside them", "", OwnAtMost(0.0)),
-                    row("memory of a node above idle beside them", "MiB", OwnAtMost(200.0)),
+                    row("PUT p99 slowdown, 6 readers of 125 MiB", "x", OwnAtMost(10.0)),
+                    row("slowest PUT, 6 readers", "ms", none),
+                    row("leader changes, 6 readers", "", OwnAtMost(0.0)),
+                    row("node memory above idle, 6 readers", "MiB", OwnAtMost(200.0)),
                 ],
                 listings::measure,
             )
@@ -194,7 +192,7 @@ fn main() {
         |group: &Group| options.only.is_empty() || options.only.iter().any(|name| name == group.name);
     let groups: Vec<Group> = groups(options.keys).into_iter().filter(wanted).collect();
     if groups.is_empty() {
-        eprintln!("bench: --only names no figure");
+        eprintln!("bench: --only matches no benchmark");
         std::process::exit(64);
     }
     let mut results = Vec::new();
@@ -202,61 +200,61 @@ fn main() {
         let groups: Vec<&Group> =
             groups.iter().filter(|group| !group.own_cluster && group.tls == tls).collect();
         if !groups.is_empty() {
-            beside_each_other(&groups, tls, options.pairs, &mut results);
+            measure_alternating(&groups, tls, options.pairs, &mut results);
         }
     }
     for group in groups.iter().filter(|group| group.own_cluster) {
         let mut runs = [Vec::new(), Vec::new()];
-        for (place, kind) in [Kind::Muster, Kind::Etcd].into_iter().enumerate() {
+        for (index, kind) in [ServerKind::Muster, ServerKind::Etcd].into_iter().enumerate() {
             let mut cluster = Cluster::start(kind);
             let values = measure(group, &mut cluster);
-            figures::note(&group.rows[0], kind, 1, &values);
-            runs[place].push(values);
+            measurements::print_progress(&group.rows[0], kind, 1, &values);
+            runs[index].push(values);
         }
         collect(group, &runs, &mut results);
     }
     table::print(&results);
-    if results.iter().any(|result| result.ours.iter().chain(&result.theirs).any(|value| value.is_nan())) {
-        eprintln!("bench: not every figure could be measured");
+    if results.iter().any(|result| result.muster.iter().chain(&result.etcd).any(|value| value.is_nan())) {
+        eprintln!("bench: some measurements failed");
         std::process::exit(1);
     }
 }
 
-/// Measures on one cluster of each server, in turns.
-fn beside_each_other(groups: &[&Group], tls: bool, pairs: usize, results: &mut Vec<table::Result>) {
-    let mut shared = [Kind::Muster, Kind::Etcd].map(|kind| Cluster::start_with(kind, tls));
-    shared.iter().for_each(figures::fill);
+/// Runs the benchmarks alternately on one Muster cluster and one etcd cluster.
+fn measure_alternating(groups: &[&Group], tls: bool, pairs: usize, results: &mut Vec<table::RowResult>) {
+    let mut shared = [ServerKind::Muster, ServerKind::Etcd].map(|kind| Cluster::start_with(kind, tls));
+    shared.iter().for_each(measurements::fill);
     for group in groups {
         let mut runs = [Vec::new(), Vec::new()];
         for pair in 0..pairs {
-            // The one that begins changes from pair to pair.
-            for place in [pair % 2, 1 - pair % 2] {
-                let values = measure(group, &mut shared[place]);
-                figures::note(&group.rows[0], shared[place].kind, pair + 1, &values);
-                runs[place].push(values);
+            // Alternate which server runs first.
+            for index in [pair % 2, 1 - pair % 2] {
+                let values = measure(group, &mut shared[index]);
+                measurements::print_progress(&group.rows[0], shared[index].kind, pair + 1, &values);
+                runs[index].push(values);
             }
         }
         collect(group, &runs, results);
     }
 }
 
-/// The group's figures; no numbers if the server fails at it, which was printed then.
+/// Runs one benchmark. Returns NaN for each row if it panics.
 fn measure(group: &Group, cluster: &mut Cluster) -> Vec<f64> {
     let measure = || match group.etcd {
-        Some(other) if cluster.kind == Kind::Etcd => other(cluster),
+        Some(other) if cluster.kind == ServerKind::Etcd => other(cluster),
         _ => (group.measure)(cluster),
     };
     catch_unwind(AssertUnwindSafe(measure)).unwrap_or_else(|_| vec![f64::NAN; group.rows.len()])
 }
 
-fn collect(group: &Group, runs: &[Vec<Vec<f64>>; 2], results: &mut Vec<table::Result>) {
-    for (place, row) in group.rows.iter().enumerate() {
-        let [ours, theirs] = runs.each_ref().map(|runs| runs.iter().map(|values| values[place]).collect());
-        results.push(table::Result { row: *row, ours, theirs });
+fn collect(group: &Group, runs: &[Vec<Vec<f64>>; 2], results: &mut Vec<table::RowResult>) {
+    for (index, row) in group.rows.iter().enumerate() {
+        let [ours, theirs] = runs.each_ref().map(|runs| runs.iter().map(|values| values[index]).collect());
+        results.push(table::RowResult { row: *row, muster: ours, etcd: theirs });
     }
 }
 
-/// Ten thousand watchers are ten thousand files on either side; what is started from here inherits the limit.
+/// 10,000 watchers need 10,000 file descriptors in both client and server. The servers inherit this limit.
 fn raise_file_limit() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit of open files");
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("the limit can be raised");

@@ -2,22 +2,20 @@
 
 use crate::load::quantile;
 
-/// What a ratio is to be.
+/// Performance target of a row.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
-    /// At least so many times etcd's.
+    /// Lower bound for the ratio of Muster to etcd.
     AtLeast(f64),
-    /// At most so many times etcd's.
+    /// Upper bound for the ratio of Muster to etcd.
     AtMost(f64),
-    /// Muster's own value, itself a ratio, is to be at most this.
+    /// Upper bound for Muster's value, regardless of etcd's.
     OwnAtMost(f64),
-    /// Muster's own value, itself a ratio, is to be at least this.
+    /// Lower bound for Muster's value, regardless of etcd's.
     OwnAtLeast(f64),
-    /// Only shown.
     None,
 }
 
-/// A figure's name, unit and target.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     pub name: &'static str,
@@ -25,27 +23,27 @@ pub struct Row {
     pub target: Target,
 }
 
-/// A row with one value a run of each server.
+/// A row with each server's values, one per run.
 #[derive(Clone, Debug)]
-pub struct Result {
+pub struct RowResult {
     pub row: Row,
-    pub ours: Vec<f64>,
-    pub theirs: Vec<f64>,
+    pub muster: Vec<f64>,
+    pub etcd: Vec<f64>,
 }
 
-impl Result {
-    /// The median of the ratios of the pairs, Muster : etcd.
+impl RowResult {
+    /// Returns the median ratio of Muster to etcd over the paired runs.
     fn ratio(&self) -> f64 {
-        quantile(self.ours.iter().zip(&self.theirs).map(|(ours, theirs)| ours / theirs).collect(), 0.5)
+        quantile(self.muster.iter().zip(&self.etcd).map(|(ours, theirs)| ours / theirs).collect(), 0.5)
     }
 
     fn verdict(&self) -> &'static str {
-        let own = quantile(self.ours.clone(), 0.5);
+        let own = quantile(self.muster.clone(), 0.5);
         let reached = match self.row.target {
-            Target::AtLeast(wanted) => self.ratio() >= wanted,
-            Target::AtMost(wanted) => self.ratio() <= wanted,
-            Target::OwnAtMost(wanted) => own <= wanted,
-            Target::OwnAtLeast(wanted) => own >= wanted,
+            Target::AtLeast(bound) => self.ratio() >= bound,
+            Target::AtMost(bound) => self.ratio() <= bound,
+            Target::OwnAtMost(bound) => own <= bound,
+            Target::OwnAtLeast(bound) => own >= bound,
             Target::None => return "",
         };
         if reached { "reached" } else { "SHORT" }
@@ -53,7 +51,7 @@ impl Result {
 }
 
 /// Prints all rows: medians of both, the median ratio, and the target.
-pub fn print(results: &[Result]) {
+pub fn print(results: &[RowResult]) {
     println!("{:<44} {:>12} {:>12} {:>8}  {:<10} ", "figure", "Muster", "etcd", "ratio", "target");
     for result in results {
         let median = |values: &[f64]| quantile(values.to_vec(), 0.5);
@@ -63,17 +61,17 @@ pub fn print(results: &[Result]) {
             value => format!("{value:.2}"),
         };
         let target = match result.row.target {
-            Target::AtLeast(wanted) => format!(">= {wanted} x"),
-            Target::AtMost(wanted) => format!("<= {wanted} x"),
-            Target::OwnAtMost(wanted) => format!("<= {wanted}"),
-            Target::OwnAtLeast(wanted) => format!(">= {wanted}"),
+            Target::AtLeast(bound) => format!(">= {bound} x"),
+            Target::AtMost(bound) => format!("<= {bound} x"),
+            Target::OwnAtMost(bound) => format!("<= {bound}"),
+            Target::OwnAtLeast(bound) => format!(">= {bound}"),
             Target::None => String::new(),
         };
         let name = format!("{} [{}]", result.row.name, result.row.unit);
         println!(
             "{name:<44} {:>12} {:>12} {:>8}  {target:<10} {}",
-            show(median(&result.ours)),
-            show(median(&result.theirs)),
+            show(median(&result.muster)),
+            show(median(&result.etcd)),
             show(result.ratio()),
             result.verdict()
         );

@@ -1,45 +1,44 @@
-//! Load by wrk: many connections that each ask, wait for the answer and ask again, on one thread that costs little beside
-//! the servers.
+//! Generates closed-loop load with a single wrk thread, which takes little processor time from the servers.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// How long one measurement lasts.
-pub const LOAD: Duration = Duration::from_secs(3);
+pub const RUN_DURATION: Duration = Duration::from_secs(3);
 
-/// One request.
 pub struct Request {
     method: &'static str,
     path: String,
-    kind: &'static str,
+    content_type: &'static str,
     body: String,
 }
 
 impl Request {
-    /// A GET.
     pub fn get(path: String) -> Self {
-        Self { method: "GET", path, kind: "", body: String::new() }
+        Self { method: "GET", path, content_type: "", body: String::new() }
     }
 
-    /// A PUT of a form.
     pub fn put(path: String, form: &str) -> Self {
-        Self { method: "PUT", path, kind: "application/x-www-form-urlencoded", body: form.to_string() }
+        Self {
+            method: "PUT",
+            path,
+            content_type: "application/x-www-form-urlencoded",
+            body: form.to_string(),
+        }
     }
 
-    /// A POST of JSON.
     pub fn post(path: String, json: &str) -> Self {
-        Self { method: "POST", path, kind: "application/json", body: json.to_string() }
+        Self { method: "POST", path, content_type: "application/json", body: json.to_string() }
     }
 
-    /// As a line of the script's table.
+    /// Formats the request as a tab-separated line for the Lua script.
     fn line(&self) -> String {
-        let Self { method, path, kind, body } = self;
+        let Self { method, path, content_type: kind, body } = self;
         format!("{method}\t{path}\t{kind}\t{body}")
     }
 }
 
-/// Requests are made before it begins; the last line tells what came of them.
+/// Lua script that builds all requests in advance and prints the rate and failure count on its last line.
 const SCRIPT: &str = r#"
 local requests, n = {}, 0
 function init(args)
@@ -61,19 +60,19 @@ function done(summary)
 end
 "#;
 
-/// Puts `requests`, again and again, to the server at `port` by `connections` at a time. Gives answers a second.
+/// Cycles through `requests` over `connections` connections and returns responses per second.
 ///
-/// wrk's latencies are not asked for: it adds some that it holds to be missing.
+/// wrk's latencies are not used, because it adds synthetic samples to correct for coordinated omission.
 pub fn rate(port: u16, connections: usize, requests: impl Iterator<Item = Request>) -> f64 {
     let mut script = tempfile::Builder::new().suffix(".lua").tempfile().expect("a file for wrk's script");
     let lines: Vec<String> = requests.map(|request| request.line()).collect();
     let (wanted, lines) = (lines.len(), lines.join("\n"));
-    write!(script, "local wanted, lines = {wanted}, [[\n{lines}\n]]\n{SCRIPT}").expect("it is written");
+    write!(script, "local wanted, lines = {wanted}, [[\n{lines}\n]]\n{SCRIPT}").expect("the write succeeds");
     let output = Command::new("wrk")
         .args([
             "-t1",
             &format!("-c{connections}"),
-            &format!("-d{}s", LOAD.as_secs()),
+            &format!("-d{}s", RUN_DURATION.as_secs()),
             "--timeout",
             "30s",
             "-s",
@@ -90,7 +89,7 @@ pub fn rate(port: u16, connections: usize, requests: impl Iterator<Item = Reques
     let [rate, failed] = words[..] else {
         panic!("wrk did not measure: {text}{}", String::from_utf8_lossy(&output.stderr))
     };
-    assert!(failed == 0.0, "{failed} requests were refused or broke off");
+    assert!(failed == 0.0, "{failed} requests failed");
     assert!(rate > 0.0, "nothing was answered");
     rate
 }

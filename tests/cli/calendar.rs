@@ -1,4 +1,4 @@
-//! Calendar expressions beside systemd's own reading of them, in time zones whose clocks are put forward and back.
+//! Compares calendar expressions with systemd's evaluation, including daylight saving transitions.
 
 use std::process::Command;
 
@@ -20,8 +20,8 @@ const ZONES: [&str; 8] = [
     "UTC",
 ];
 
-/// When systemd says that an expression is due next, so many times in a row; `None` if it refuses the expression.
-fn of_systemd(zone: &str, text: &str, after: Timestamp, times: usize) -> Option<Vec<Timestamp>> {
+/// Returns the next `times` occurrences according to systemd, or `None` if it rejects the expression.
+fn systemd_occurrences(zone: &str, text: &str, after: Timestamp, times: usize) -> Option<Vec<Timestamp>> {
     let base = format!("{} UTC", after.strftime("%Y-%m-%d %H:%M:%S"));
     let output = Command::new("systemd-analyze")
         .args(["calendar", "--iterations", &times.to_string(), "--base-time", &base, text])
@@ -32,11 +32,11 @@ fn of_systemd(zone: &str, text: &str, after: Timestamp, times: usize) -> Option<
     if !output.status.success() {
         return None;
     }
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    // In UTC there is no second line for that.
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    // In UTC, systemd prints no separate "(in UTC)" line.
     let key = if zone == "UTC" { ["Next elapse:", "Iter"] } else { ["(in UTC):", "(in UTC):"] };
     let lines =
-        said.lines().filter(|line| key.iter().any(|key| line.contains(key)) && !line.contains("never"));
+        stdout.lines().filter(|line| key.iter().any(|key| line.contains(key)) && !line.contains("never"));
     let time = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [.., date, time, "UTC"] = words.as_slice() else { panic!("{line}") };
@@ -45,10 +45,10 @@ fn of_systemd(zone: &str, text: &str, after: Timestamp, times: usize) -> Option<
     Some(lines.map(time).collect())
 }
 
-/// Whether clocks there show the same at both times. Of a time that comes twice, systemd takes the one or the other.
-fn shows_the_same(zone: &str, (one, other): (&Timestamp, &Timestamp)) -> bool {
-    let known = TimeZone::get(zone).expect("a zone");
-    known.to_datetime(*one) == known.to_datetime(*other)
+/// Whether both instants have the same local time. systemd may choose either instance of an ambiguous time.
+fn is_same_local_time(zone: &str, (one, other): (&Timestamp, &Timestamp)) -> bool {
+    let time_zone = TimeZone::get(zone).expect("a zone");
+    time_zone.to_datetime(*one) == time_zone.to_datetime(*other)
 }
 
 /// Returns a seeded generator, the number of rounds and the seed; `None` without systemd-analyze.
@@ -68,7 +68,7 @@ fn setup() -> Option<(TestRunner, u32, u64)> {
 }
 
 #[test]
-fn windows_open_when_systemds_timers_elapse() {
+fn occurrences_match_systemd_across_time_zones() {
     let Some((mut runner, rounds, seed)) = setup() else { return };
     let weekday = proptest::sample::select(vec!["", "Mon ", "Sat,Sun ", "Mon..Fri ", "Sun "]);
     let date = proptest::sample::select(vec![
@@ -86,16 +86,16 @@ fn windows_open_when_systemds_timers_elapse() {
     for _ in 0..150 * rounds {
         let (weekday, date, hour, minute, from, zone) =
             cases.new_tree(&mut runner).expect("a case").current();
-        // Without repetitions: of those systemd 252 leaves out the first one when a month begins.
+        // Avoid repetitions: systemd 252 skips the first one at the start of a month.
         let text = format!("{weekday}{date}{hour}:{minute}");
         let after = Timestamp::from_second(from).expect("a time");
-        let known = TimeZone::get(zone).expect("a zone");
-        let calendar = CalendarSpec::parse(&text, known, |_| None).expect("an expression");
+        let time_zone = TimeZone::get(zone).expect("a zone");
+        let calendar = CalendarSpec::parse(&text, time_zone, |_| None).expect("an expression");
         let ours: Vec<Timestamp> =
             std::iter::successors(calendar.next(after), |last| calendar.next(*last)).take(12).collect();
-        let theirs = of_systemd(zone, &text, after, 12).expect("systemd accepts it");
+        let theirs = systemd_occurrences(zone, &text, after, 12).expect("systemd accepts it");
         let is_same =
-            ours.len() == theirs.len() && ours.iter().zip(&theirs).all(|pair| shows_the_same(zone, pair));
+            ours.len() == theirs.len() && ours.iter().zip(&theirs).all(|pair| is_same_local_time(zone, pair));
         assert!(
             is_same,
             "{text} in {zone} after {after} (seed {seed})\n  ours: {ours:?}\ntheirs: {theirs:?}"
@@ -117,7 +117,7 @@ fn component(min: u32, max: u32) -> impl Strategy<Value = String> {
 
 /// Compares the next times of an expression in UTC. Returns false if systemd refuses it.
 fn compare(text: &str, after: Timestamp) -> bool {
-    let Some(theirs) = of_systemd("UTC", text, after, 12) else { return false };
+    let Some(theirs) = systemd_occurrences("UTC", text, after, 12) else { return false };
     let calendar: CalendarSpec = text.parse().expect("systemd accepts it");
     let ours: Vec<_> =
         std::iter::successors(calendar.next(after), |last| calendar.next(*last)).take(12).collect();
@@ -126,7 +126,7 @@ fn compare(text: &str, after: Timestamp) -> bool {
 }
 
 #[test]
-fn every_form_means_what_it_means_to_systemd() {
+fn all_expression_forms_match_systemd() {
     let Some((mut runner, rounds, _)) = setup() else { return };
     let after: Timestamp = "2026-12-20T12:00:00Z".parse().expect("a time");
     let forms = "minutely|hourly|Daily utc|weekly|monthly|quarterly|biannually|bi-annually|semiannually|yearly|\

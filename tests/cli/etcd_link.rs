@@ -13,16 +13,16 @@ use common::ports::free_ports;
 use common::wait_for;
 use tempfile::TempDir;
 
-/// A folder with links to Muster under the names of other programs.
-fn links() -> (TempDir, PathBuf) {
-    let folder = TempDir::new().expect("a folder");
-    let link = folder.path().join("etcd");
+/// Creates a temporary directory with an `etcd` symlink to Muster.
+fn create_link() -> (TempDir, PathBuf) {
+    let directory = TempDir::new().expect("create a directory");
+    let link = directory.path().join("etcd");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_muster"), &link).expect("a link");
-    (folder, link)
+    (directory, link)
 }
 
 fn run(program: &Path, arguments: &[&str]) -> Output {
-    Command::new(program).args(arguments).env_clear().output().expect("it can be run")
+    Command::new(program).args(arguments).env_clear().output().expect("run the command")
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -30,50 +30,50 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_cluster_started_with_etcds_flags_says_published_and_serves() {
-    let (folder, link) = links();
+fn cluster_starts_with_etcd_flags_and_logs_like_etcd() {
+    let (directory, link) = create_link();
     let ports = free_ports(6);
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let list: Vec<String> = (0..3).map(|i| format!("m{i}={}", url(ports[3 + i]))).collect();
     let start = |i: usize| {
         let mut command = Command::new(&link);
-        // As scripts for etcd have it: one dash or two, blanks or equals signs, and flags of etcd 3 alone.
+        // Mix the styles found in etcd scripts: one or two dashes, space or `=`, and flags that only etcd 3 has.
         command
-            .current_dir(folder.path())
+            .current_dir(directory.path())
             .args(["-name", &format!("m{i}"), &format!("--listen-client-urls={}", url(ports[i]))])
             .args(["--advertise-client-urls", &url(ports[i]), "--listen-peer-urls", &url(ports[3 + i])])
             .args(["--initial-advertise-peer-urls", &url(ports[3 + i]), "--initial-cluster-state", "new"])
             .args(["--initial-cluster", &list.join(","), "--initial-cluster-token", "t", "--enable-v2"])
             .args(["--logger=zap", "--log-outputs=stderr", "--force-new-cluster=false", "--pre-vote"])
             .env("ETCD_SNAPSHOT_COUNT", "1000");
-        Daemon::start(&mut command, &folder.path().join(format!("said{i}")))
+        Daemon::start(&mut command, &directory.path().join(format!("said{i}")))
     };
     let mut nodes: Vec<Daemon> = (0..3).map(start).collect();
     for (i, node) in nodes.iter_mut().enumerate() {
-        node.wait_until_said(&format!("published {{Name:m{i} ClientURLs:[{}]}} to cluster ", url(ports[i])));
-        node.wait_until_said("enabled capabilities for version 3.4");
-        node.wait_until_said("ready to serve client requests");
-        node.wait_until_answers(&url(ports[i]), "/health");
-        let said = node.said();
-        assert!(said.contains("--logger is ignored"), "{said}");
-        assert!(!said.contains('\u{1b}'), "no colours in a file: {said}");
-        assert!(folder.path().join(format!("m{i}.etcd")).is_dir());
+        node.wait_for_log(&format!("published {{Name:m{i} ClientURLs:[{}]}} to cluster ", url(ports[i])));
+        node.wait_for_log("enabled capabilities for version 3.4");
+        node.wait_for_log("ready to serve client requests");
+        node.wait_for_http_ok(&url(ports[i]), "/health");
+        let stderr = node.log();
+        assert!(stderr.contains("--logger is ignored"), "{stderr}");
+        assert!(!stderr.contains('\u{1b}'), "no colours in a file: {stderr}");
+        assert!(directory.path().join(format!("m{i}.etcd")).is_dir());
     }
-    let put = http::request(&url(ports[0]), "PUT", "/v2/keys/a", Some("value=x")).expect("an answer");
+    let put = http::request(&url(ports[0]), "PUT", "/v2/keys/a", Some("value=x")).expect("a response");
     let id = put.header("x-etcd-cluster-id").expect("a cluster id").to_string();
-    assert!(nodes[0].said().contains(&format!("to cluster {id}")));
+    assert!(nodes[0].log().contains(&format!("to cluster {id}")));
     assert!(nodes[0].terminate().success());
 }
 
 #[test]
-fn lines_are_refused_with_etcds_words_and_status() {
-    let (_folder, link) = links();
+fn invalid_arguments_fail_like_etcd() {
+    let (_folder, link) = create_link();
     for line in [
         &["--nosuch"][..],
         &["--snapshot-count", "x"],
         &["--initial-cluster-state", "old"],
         &["--force-new-cluster=x"],
-        // What counts is the last, but each must be good.
+        // The last value wins, but every value must be valid.
         &["--snapshot-count", "x", "--snapshot-count", "5"],
         &["--force-new-cluster=x", "--force-new-cluster"],
         &["--name"],
@@ -97,16 +97,16 @@ fn lines_are_refused_with_etcds_words_and_status() {
 }
 
 #[test]
-fn of_a_flag_that_is_given_twice_the_last_counts() {
-    let (folder, link) = links();
+fn last_value_of_repeated_flag_wins() {
+    let (directory, link) = create_link();
     let ports = free_ports(6);
     let url = |port: usize| format!("http://127.0.0.1:{}", ports[port]);
-    let (first, last) = (folder.path().join("first"), folder.path().join("last"));
-    // As helpers of test suites have it that put their own flags behind the usual ones.
+    let (first, last) = (directory.path().join("first"), directory.path().join("last"));
+    // Test harnesses often append their own flags to a default set.
     let start = |program: &Path, data: &Path, client: usize, peer: usize| {
         let mut command = Command::new(program);
         command
-            .current_dir(folder.path())
+            .current_dir(directory.path())
             .args(["-name", "one", "-name", "two", "--data-dir"])
             .arg(&first)
             .arg("--data-dir")
@@ -143,19 +143,19 @@ fn of_a_flag_that_is_given_twice_the_last_counts() {
     };
     let mut list = vec![(link, last.clone(), 0, 1)];
     if Etcd::is_installed() {
-        list.push((PathBuf::from("etcd"), folder.path().join("etcds"), 2, 3));
+        list.push((PathBuf::from("etcd"), directory.path().join("etcds"), 2, 3));
     }
     for (program, data, client, peer) in list {
         let mut node = start(&program, &data, client, peer);
-        node.wait_until_answers(&url(client), "/health");
-        wait_for("the member's name to be known", Duration::from_secs(30), || {
-            let members = http::request(&url(client), "GET", "/v2/members", None).expect("an answer").json();
+        node.wait_for_http_ok(&url(client), "/health");
+        wait_for("the member to publish its name", Duration::from_secs(30), || {
+            let members = http::request(&url(client), "GET", "/v2/members", None).expect("a response").json();
             let member = &members["members"][0];
             members["members"].as_array().map(Vec::len) == Some(1)
                 && (&member["name"], &member["peerURLs"][0]) == (&"two".into(), &url(peer).into())
                 && member["clientURLs"][0] == url(client)
         });
-        let put = http::request(&url(client), "PUT", "/v2/keys/a", Some("value=x")).expect("an answer");
+        let put = http::request(&url(client), "PUT", "/v2/keys/a", Some("value=x")).expect("a response");
         assert_eq!(put.status, 201, "{}", program.display());
         assert!(data.is_dir() && !first.exists(), "{}", program.display());
     }
@@ -163,7 +163,7 @@ fn of_a_flag_that_is_given_twice_the_last_counts() {
 
 #[test]
 fn version_and_help_are_printed() {
-    let (_folder, link) = links();
+    let (_folder, link) = create_link();
     let version = run(&link, &["--version"]);
     assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.4."));
     assert!(text(&version.stdout).contains("Muster Version: "));
@@ -181,7 +181,7 @@ fn every_flag_of_the_installed_etcd_is_known() {
     if !Etcd::is_installed() {
         return;
     }
-    let (_folder, link) = links();
+    let (_folder, link) = create_link();
     let theirs = text(&Command::new("etcd").arg("--help").output().expect("etcd runs").stdout);
     let ours = text(&run(&link, &["--help"]).stdout);
     let flags: Vec<&str> = theirs
@@ -196,18 +196,18 @@ fn every_flag_of_the_installed_etcd_is_known() {
 }
 
 #[test]
-fn the_data_of_a_real_etcd_is_left_alone() {
-    let (folder, link) = links();
-    std::fs::create_dir_all(folder.path().join("default.etcd/member/wal")).expect("a folder");
+fn etcd_data_directory_is_rejected_and_untouched() {
+    let (directory, link) = create_link();
+    std::fs::create_dir_all(directory.path().join("default.etcd/member/wal")).expect("create a directory");
     let ports = free_ports(2);
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let mut command = Command::new(&link);
     command
-        .current_dir(folder.path())
+        .current_dir(directory.path())
         .args(["--listen-client-urls", &url(ports[0]), "--advertise-client-urls", &url(ports[0])])
         .args(["--listen-peer-urls", &url(ports[1]), "--initial-advertise-peer-urls", &url(ports[1])]);
-    let output = command.output().expect("it can be run");
-    let said = text(&output.stderr);
-    assert!(output.status.code() == Some(1) && said.contains("contains etcd data"), "{said}");
-    assert!(!folder.path().join("default.etcd/log").exists());
+    let output = command.output().expect("run the command");
+    let stderr = text(&output.stderr);
+    assert!(output.status.code() == Some(1) && stderr.contains("contains etcd data"), "{stderr}");
+    assert!(!directory.path().join("default.etcd/log").exists());
 }

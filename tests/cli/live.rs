@@ -1,4 +1,4 @@
-//! The command line in a cluster that lives: tab completion in real shells, and `muster demo`.
+//! Tests against a running cluster: tab completion in real shells, and `muster demo`.
 
 use crate::common;
 
@@ -11,23 +11,23 @@ use std::time::Duration;
 use common::store::Cluster;
 use common::{skip, wait_for};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const MUSTER: &str = env!("CARGO_BIN_EXE_muster");
 
 /// An interactive shell on a terminal of its own (script(1)).
 struct Shell {
     child: Child,
-    keys: ChildStdin,
+    stdin: ChildStdin,
     screen: Arc<Mutex<String>>,
 }
 
 impl Shell {
     fn start(shell: &str, endpoints: &str) -> Self {
-        let folder = Path::new(MUSTER).parent().expect("it lies in a folder").display().to_string();
+        let directory = Path::new(MUSTER).parent().expect("a parent directory").display().to_string();
         let mut child = Command::new("script")
             .args(["--quiet", "--flush", "--command", shell, "/dev/null"])
             .env_clear()
-            .env("PATH", format!("{folder}:/usr/bin:/bin"))
+            .env("PATH", format!("{directory}:/usr/bin:/bin"))
             .env("HOME", "/nonexistent")
             .env("TERM", "dumb")
             .env("MUSTER_ENDPOINTS", endpoints)
@@ -45,20 +45,20 @@ impl Shell {
                 shown.lock().expect("the screen").push_str(&String::from_utf8_lossy(&bytes[..count]));
             }
         });
-        Self { child, keys, screen }
+        Self { child, stdin: keys, screen }
     }
 
-    /// Types, and waits until the end of the screen is `expected`.
+    /// Types `keys` and waits until the screen contains `expected`.
     #[track_caller]
     fn type_until(&mut self, keys: &str, expected: &str) {
         self.screen.lock().expect("the screen").clear();
-        self.keys.write_all(keys.as_bytes()).expect("keys");
-        wait_for(&format!("\"{expected}\" after {keys:?}"), SOON, || {
+        self.stdin.write_all(keys.as_bytes()).expect("keys");
+        wait_for(&format!("\"{expected}\" after {keys:?}"), TIMEOUT, || {
             let screen = self.screen.lock().expect("the screen").replace(['\u{7}', '\r'], "");
             screen.contains(expected)
         });
-        // The line is given up.
-        self.keys.write_all(b"\x15").expect("keys");
+        // Ctrl-U discards the line.
+        self.stdin.write_all(b"\x15").expect("keys");
     }
 }
 
@@ -74,8 +74,8 @@ fn bash_and_zsh_complete_units_machines_and_keys_of_the_cluster() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
     let set = |key: &str, value: &str| {
-        let answer = node.request("PUT", &format!("/v2/keys{key}"), Some(&format!("value={value}")));
-        assert_eq!(answer.status, 201, "{key}");
+        let response = node.request("PUT", &format!("/v2/keys{key}"), Some(&format!("value={value}")));
+        assert_eq!(response.status, 201, "{key}");
     };
     let unit = r#"{"hash":"h","options":{},"desired":"inactive","generation":1}"#;
     set("/muster/units/web@1.service", unit);
@@ -84,7 +84,7 @@ fn bash_and_zsh_complete_units_machines_and_keys_of_the_cluster() {
     let info = format!(r#"{{"id":"{id}","hostname":"rack7","boot_id":"b"}}"#);
     set(&format!("/muster/machines/{id}/info"), &info);
     set("/app/colour", "blue");
-    // Whoever writes keys has no say in what an administrator's shell does.
+    // Completion must escape shell metacharacters in key names.
     set("/harm%3Btouch%20x", "");
 
     let zsh = "autoload -U compinit && compinit -u -D && source <(muster completion zsh) && echo rea''dy\n";
@@ -100,7 +100,7 @@ fn bash_and_zsh_complete_units_machines_and_keys_of_the_cluster() {
         terminal.type_until(begin, "ready\n");
         for (typed, completed) in [
             ("muster unit stop nigh\t", "muster unit stop nightly.timer "),
-            // A character at which bash parts words stands in the middle.
+            // `@` is a word-break character in bash.
             ("muster unit status web@\t", "muster unit status web@1.service "),
             ("muster machine cordon ra\t", "muster machine cordon rack7 "),
             ("muster machine drain 8cd\t", &format!("muster machine drain {id} ")),
@@ -115,10 +115,10 @@ fn bash_and_zsh_complete_units_machines_and_keys_of_the_cluster() {
     }
 }
 
-fn demo(words: &[&str]) -> std::process::Output {
+fn demo(args: &[&str]) -> std::process::Output {
     Command::new(MUSTER)
         .arg("demo")
-        .args(words)
+        .args(args)
         .env_clear()
         .env("PATH", "/usr/bin:/bin")
         .output()
@@ -126,16 +126,21 @@ fn demo(words: &[&str]) -> std::process::Output {
 }
 
 #[test]
-fn the_demo_shows_a_whole_cluster_and_leaves_nothing() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let run = |words: &[&str]| {
+fn demo_shows_cluster_and_cleans_up() {
+    let directory = tempfile::tempdir().expect("create a directory");
+    let run = |args: &[&str]| {
         let mut command = Command::new(MUSTER);
-        command.arg("demo").args(words).env_clear().env("PATH", "/usr/bin:/bin").env("TMPDIR", folder.path());
-        let output = command.output().expect("it runs");
+        command
+            .arg("demo")
+            .args(args)
+            .env_clear()
+            .env("PATH", "/usr/bin:/bin")
+            .env("TMPDIR", directory.path());
+        let output = command.output().expect("run the command");
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned(), output.stderr)
     };
-    let (status, screen, said) = run(&[]);
-    assert_eq!(status, Some(0), "{screen}{}", String::from_utf8_lossy(&said));
+    let (status, screen, stderr) = run(&[]);
+    assert_eq!(status, Some(0), "{screen}{}", String::from_utf8_lossy(&stderr));
     for part in ["Healthy\n", "leader", "m3", "web@4.service", "database.service", "alive"] {
         assert!(screen.contains(part), "{part}: {screen}");
     }
@@ -143,13 +148,13 @@ fn the_demo_shows_a_whole_cluster_and_leaves_nothing() {
     assert_eq!(status, Some(7));
     for endpoint in endpoints.trim().split(',') {
         let address = endpoint.strip_prefix("http://").expect("a URL");
-        wait_for("the nodes to be gone", SOON, || !common::daemon::is_listening(address));
+        wait_for("the nodes to be gone", TIMEOUT, || !common::daemon::is_listening(address));
     }
-    assert_eq!(std::fs::read_dir(folder.path()).expect("the folder").count(), 0);
+    assert_eq!(std::fs::read_dir(directory.path()).expect("the folder").count(), 0);
 }
 
 #[test]
-fn a_command_of_the_demo_that_is_not_there_says_so() {
+fn demo_exits_127_for_missing_command() {
     let output = demo(&["--", "no-such-program"]);
     assert_eq!(output.status.code(), Some(127), "{}", String::from_utf8_lossy(&output.stderr));
 }

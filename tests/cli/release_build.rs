@@ -1,4 +1,4 @@
-//! What cargo runs in the place of the compiler: `packaging/profile/rustc`.
+//! Tests the rustc wrapper `packaging/profile/rustc`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -7,41 +7,41 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// A copy of it in a folder of its own, with a profile by the compiler 9.9.9, and a compiler that prints its arguments.
-struct Folder(TempDir);
+/// A temporary copy of the wrapper, with a PGO profile for rustc 9.9.9 and a fake compiler that prints its arguments.
+struct WrapperFixture(TempDir);
 
-impl Folder {
+impl WrapperFixture {
     fn new(version: &str) -> Self {
-        let folder = Self(TempDir::new().expect("a folder"));
+        let directory = Self(TempDir::new().expect("create a directory"));
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR"));
-        fs::copy(checkout.join("packaging/profile/rustc"), folder.path("rustc")).expect("the script");
-        fs::write(folder.path("9.9.9.profdata"), "").expect("a profile");
+        fs::copy(checkout.join("packaging/profile/rustc"), directory.path("rustc")).expect("the script");
+        fs::write(directory.path("9.9.9.profdata"), "").expect("a profile");
         let compiler = format!(
             "#!/bin/sh\n[ \"$1\" != -V ] || exec echo 'rustc {version} (abc 2026-01-31)'\necho \"$@\"\n"
         );
-        fs::write(folder.path("compiler"), compiler).expect("a compiler");
-        fs::set_permissions(folder.path("compiler"), Permissions::from_mode(0o755)).expect("a program");
-        folder
+        fs::write(directory.path("compiler"), compiler).expect("a compiler");
+        fs::set_permissions(directory.path("compiler"), Permissions::from_mode(0o755)).expect("a program");
+        directory
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    /// What the compiler is called with when cargo calls it with these.
-    fn arguments(&self, words: &[&str], into: Option<&str>) -> String {
-        self.output(words, into).0
+    /// Returns the arguments that the wrapper passes to the compiler.
+    fn arguments(&self, args: &[&str], profile_dir: Option<&str>) -> String {
+        self.output(args, profile_dir).0
     }
 
-    /// That, and what a person reads.
-    fn output(&self, words: &[&str], into: Option<&str>) -> (String, String) {
+    /// Returns the compiler's arguments and the wrapper's standard error.
+    fn output(&self, args: &[&str], profile_dir: Option<&str>) -> (String, String) {
         let mut command = Command::new("sh");
         command
             .arg(self.path("rustc"))
             .arg(self.path("compiler"))
-            .args(words)
+            .args(args)
             .env_remove("MUSTER_PROFILE_INTO");
-        command.envs(into.map(|folder| ("MUSTER_PROFILE_INTO", folder)));
+        command.envs(profile_dir.map(|directory| ("MUSTER_PROFILE_INTO", directory)));
         let output = command.output().expect("a shell");
         assert!(output.status.success(), "{output:?}");
         let text = |bytes| String::from_utf8(bytes).expect("text").trim_end().to_string();
@@ -49,53 +49,53 @@ impl Folder {
     }
 }
 
-/// As cargo calls it for a library and for the program of a release.
-const RELEASE: [&[&str]; 2] = [&["-C", "linker-plugin-lto", "a b.rs"], &["-C", "lto=fat", "a b.rs"]];
+/// Cargo's arguments for a library and for the binary in a release build.
+const RELEASE_ARGS: [&[&str]; 2] = [&["-C", "linker-plugin-lto", "a b.rs"], &["-C", "lto=fat", "a b.rs"]];
 
 #[test]
-fn a_release_is_optimized_by_the_profile_of_its_compiler() {
-    let folder = Folder::new("9.9.9");
-    let profile = folder.path("9.9.9.profdata");
-    for words in RELEASE {
+fn release_build_uses_matching_profile() {
+    let directory = WrapperFixture::new("9.9.9");
+    let profile = directory.path("9.9.9.profdata");
+    for args in RELEASE_ARGS {
         let expected = format!(
             "{} -C profile-use={} -C llvm-args=-no-pgo-warn-mismatch",
-            words.join(" "),
+            args.join(" "),
             profile.display()
         );
-        assert_eq!(folder.arguments(words, None), expected);
+        assert_eq!(directory.arguments(args, None), expected);
     }
 }
 
 #[test]
-fn other_builds_are_left_alone() {
+fn non_release_builds_are_unchanged() {
     let other = ["-C", "embed-bitcode=no", "-C", "opt-level=3"];
-    assert_eq!(Folder::new("9.9.9").arguments(&other, Some("/counts")), other.join(" "));
+    assert_eq!(WrapperFixture::new("9.9.9").arguments(&other, Some("/counts")), other.join(" "));
 }
 
 #[test]
-fn another_compiler_works_without_and_says_so_once() {
-    let folder = Folder::new("9.9.10");
-    let [library, program] = RELEASE.map(|words| folder.output(words, None));
-    assert_eq!(library, (RELEASE[0].join(" "), String::new()));
-    assert_eq!(program.0, RELEASE[1].join(" "));
+fn missing_profile_warns_once() {
+    let directory = WrapperFixture::new("9.9.10");
+    let [library, program] = RELEASE_ARGS.map(|args| directory.output(args, None));
+    assert_eq!(library, (RELEASE_ARGS[0].join(" "), String::new()));
+    assert_eq!(program.0, RELEASE_ARGS[1].join(" "));
     assert!(
         program.1.contains("no profile for rustc 9.9.10") && program.1.contains("packaging/profile/record")
     );
 }
 
 #[test]
-fn recording_takes_the_place_of_using() {
-    let arguments = Folder::new("9.9.9").arguments(RELEASE[1], Some("/counts"));
+fn profile_generate_replaces_profile_use() {
+    let arguments = WrapperFixture::new("9.9.9").arguments(RELEASE_ARGS[1], Some("/counts"));
     assert_eq!(arguments, "-C lto=fat a b.rs -C profile-generate=/counts");
 }
 
 #[test]
-fn cargo_runs_it_and_one_profile_is_there() {
+fn wrapper_is_configured_and_one_profile_exists() {
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR"));
     let settings = fs::read_to_string(checkout.join(".cargo/config.toml")).expect("cargo's settings");
     let settings: toml::Table = settings.parse().expect("TOML");
     assert_eq!(settings["build"]["rustc-wrapper"].as_str(), Some("packaging/profile/rustc"));
-    let files = fs::read_dir(checkout.join("packaging/profile")).expect("a folder");
+    let files = fs::read_dir(checkout.join("packaging/profile")).expect("create a directory");
     let profiles = files.filter(|file| {
         file.as_ref().expect("a file").path().extension().is_some_and(|extension| extension == "profdata")
     });

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use crate::common::daemon::Daemon;
-use crate::common::relay::{Act, Relay};
+use crate::common::relay::{Relay, RelayAction};
 use crate::common::store::Cluster;
 
 #[test]
@@ -19,13 +19,13 @@ fn status_watch_follows_changes_without_listing_the_cluster_again() {
         if request.contains("/v2/keys/") && !request.contains("wait=true") {
             log.lock().unwrap().push(request.to_string());
         }
-        Act::Pass
+        RelayAction::Forward
     });
     // `Daemon` captures only standard error.
     let mut command = Command::new("sh");
     command.args(["-c", r#"exec "$0" "$@" >&2"#, env!("CARGO_BIN_EXE_muster")]);
     command.env("MUSTER_CONFIG", "/dev/null").args(["status", "--watch=50ms", "--endpoints", &relay.url]);
-    let mut watch = Daemon::start(&mut command, &cluster.folder().join("status"));
+    let mut watch = Daemon::start(&mut command, &cluster.directory().join("status"));
     watch.wait_until("five refreshes that read one key each", || {
         reads.lock().unwrap().iter().rev().take_while(|request| request.contains("/semaphore")).count() > 5
     });
@@ -36,15 +36,15 @@ fn status_watch_follows_changes_without_listing_the_cluster_again() {
         "/muster/machines/m1/info",
         r#"{"id":"m1","hostname":"new-host","boot_id":"b"}"#,
     ]);
-    watch.wait_until_said("new-host");
+    watch.wait_for_log("new-host");
     node.muster(&["kv", "set", "/muster/settings/m1", r#"{"cordon":true}"#]);
-    watch.wait_until_said("cordoned");
+    watch.wait_for_log("cordoned");
     node.muster(&["kv", "set", "/muster/heartbeats/new-service/m1", "{}"]);
-    watch.wait_until_said("new-service");
+    watch.wait_for_log("new-service");
     node.muster(&["reboot", "pause", "--reason", "new-pause"]);
-    watch.wait_until_said("new-pause");
+    watch.wait_for_log("new-pause");
 
     // The error names the endpoint.
     relay.cut();
-    watch.wait_until_said(&relay.url);
+    watch.wait_for_log(&relay.url);
 }

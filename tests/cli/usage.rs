@@ -1,10 +1,10 @@
-//! The command line as people meet it first: its help, and what it says to wrong use.
+//! Tests help texts and usage errors.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 /// Exit status of wrong use or configuration.
-const USAGE: i32 = 64;
+const EXIT_USAGE: i32 = 64;
 
 const COMMAND_GROUPS: [&str; 6] =
     ["Cluster:", "Units and machines:", "Reboots:", "Store:", "Services started by systemd:", "Other:"];
@@ -13,9 +13,9 @@ fn muster(arguments: &[&str]) -> Output {
     muster_with(arguments, &[])
 }
 
-/// Runs `muster` without what this computer's environment and files say of it.
+/// Runs `muster` isolated from the host's environment and configuration.
 fn muster_with(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
-    let empty = tempfile::tempdir().expect("a folder");
+    let empty = tempfile::tempdir().expect("create a directory");
     Command::new(env!("CARGO_BIN_EXE_muster"))
         .args(arguments)
         .env_clear()
@@ -30,19 +30,18 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
 }
 
-/// Asserts that a run was refused as wrong use: exit status 64, one line on standard error, nothing else. Returns the
-/// line.
+/// Asserts a usage error: exit status 64, one line on standard error and no other output. Returns the line.
 #[track_caller]
-fn refused(output: &Output) -> String {
-    let complaint = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(USAGE), "{complaint}");
+fn expect_usage_error(output: &Output) -> String {
+    let error = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(EXIT_USAGE), "{error}");
     assert!(output.stdout.is_empty(), "{}", text(&output.stdout));
-    let one_line = complaint.ends_with('\n') && complaint.lines().count() == 1;
-    assert!(one_line && complaint.starts_with("muster: "), "{complaint:?}");
-    complaint
+    let one_line = error.ends_with('\n') && error.lines().count() == 1;
+    assert!(one_line && error.starts_with("muster: "), "{error:?}");
+    error
 }
 
-/// Every command with its help, found by reading the help of the command above it.
+/// Returns every command with its help text, by walking `--help` recursively.
 fn commands() -> Vec<(Vec<String>, String)> {
     let mut found = Vec::new();
     let mut open = vec![Vec::new()];
@@ -53,8 +52,8 @@ fn commands() -> Vec<(Vec<String>, String)> {
         assert!(output.status.success() && output.stderr.is_empty(), "{arguments:?}: {output:?}");
         let help = text(&output.stdout);
         let headings = if path.is_empty() { &COMMAND_GROUPS[..] } else { &["Commands:"] };
-        for (name, about) in headings.iter().flat_map(|heading| listed(&help, heading)) {
-            assert!(!about.is_empty(), "{path:?}: nothing is said of {name}");
+        for (name, about) in headings.iter().flat_map(|heading| section_entries(&help, heading)) {
+            assert!(!about.is_empty(), "{path:?}: no description for {name}");
             if name != "help" {
                 open.push(path.iter().cloned().chain([name]).collect());
             }
@@ -64,8 +63,8 @@ fn commands() -> Vec<(Vec<String>, String)> {
     found
 }
 
-/// The entries of a section of a help: name and what is said of it.
-fn listed(help: &str, section: &str) -> Vec<(String, String)> {
+/// Returns the name and description of each entry in a help section.
+fn section_entries(help: &str, section: &str) -> Vec<(String, String)> {
     let lines = help.lines().skip_while(|line| *line != section).skip(1);
     let entries = lines.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("    "));
     let entry = |line: &str| {
@@ -76,7 +75,7 @@ fn listed(help: &str, section: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn every_command_explains_itself() {
+fn every_command_has_complete_help() {
     let commands = commands();
     for expected in ["store", "kv watch", "unit start", "reboot set-max", "heartbeat beat", "status"] {
         assert!(commands.iter().any(|(path, _)| path.join(" ") == expected), "{expected} is not in the help");
@@ -89,45 +88,45 @@ fn every_command_explains_itself() {
         let wide = help.lines().find(|line| line.chars().count() > 100);
         assert_eq!(wide, None, "{command}: a line is longer than 100 characters");
         for section in ["Arguments:", "Options:", "Global options:"] {
-            explained(&command, &help, section);
+            assert_described(&command, &help, section);
         }
     }
 }
 
-/// Every option and argument is followed by words that say what it is, beside it or below.
-fn explained(command: &str, help: &str, section: &str) {
+/// Asserts that every option and argument has a description on the same or the next line.
+fn assert_described(command: &str, help: &str, section: &str) {
     let mut lines = help.lines().skip_while(|line| *line != section).skip(1).peekable();
     while let Some(line) = lines.next_if(|line| line.is_empty() || line.starts_with(' ')) {
         if line.trim_start().starts_with(['-', '<', '[']) && line.find(['-', '<', '[']) < Some(9) {
             let beside = line.trim().split_once("  ").map(|(_, about)| about.trim());
             let about = beside.or(lines.peek().map(|line| line.trim())).unwrap_or_default();
-            assert!(about.len() > 3, "{command}: nothing is said of {}", line.trim());
+            assert!(about.len() > 3, "{command}: no description for {}", line.trim());
         }
     }
 }
 
 #[test]
-fn a_flag_that_no_command_has_is_refused_in_one_line() {
+fn unknown_flag_is_one_line_error() {
     for (path, _) in commands() {
         let mut arguments: Vec<&str> = path.iter().map(String::as_str).collect();
         arguments.push("--no-such-flag");
-        assert!(refused(&muster(&arguments)).contains("--no-such-flag"), "{arguments:?}");
+        assert!(expect_usage_error(&muster(&arguments)).contains("--no-such-flag"), "{arguments:?}");
     }
 }
 
 #[test]
-fn a_group_of_commands_without_one_or_with_another_is_refused_in_one_line() {
+fn missing_or_unknown_subcommand_is_one_line_error() {
     for (path, help) in commands().into_iter().filter(|(_, help)| help.contains("\nCommands:\n")) {
         let mut arguments: Vec<&str> = path.iter().map(String::as_str).collect();
-        // Whatever is said in the environment makes no difference.
+        // A global option set in the environment must not change the error.
         for environment in [&[][..], &[("MUSTER_ENDPOINTS", "http://127.0.0.1:1")]] {
-            let complaint = refused(&muster_with(&arguments, environment));
-            for (command, _) in listed(&help, "Commands:") {
-                assert!(command == "help" || complaint.contains(&command), "{arguments:?}: {complaint}");
+            let error = expect_usage_error(&muster_with(&arguments, environment));
+            for (command, _) in section_entries(&help, "Commands:") {
+                assert!(command == "help" || error.contains(&command), "{arguments:?}: {error}");
             }
         }
         arguments.push("no-such-command");
-        assert!(refused(&muster(&arguments)).contains("no-such-command"), "{arguments:?}");
+        assert!(expect_usage_error(&muster(&arguments)).contains("no-such-command"), "{arguments:?}");
     }
 }
 
@@ -148,42 +147,42 @@ fn missing_and_bad_arguments_are_named_in_one_line() {
         (&["status", "--output", "yaml"], "yaml"),
         (&["status", "--endpoints", "ftp://127.0.0.1:2379"], "the scheme must be http"),
     ] {
-        let complaint = refused(&muster(arguments));
-        assert!(complaint.contains(named), "{arguments:?}: {complaint}");
+        let error = expect_usage_error(&muster(arguments));
+        assert!(error.contains(named), "{arguments:?}: {error}");
     }
 }
 
 #[test]
-fn a_configuration_that_cannot_be_used_is_refused_in_one_line() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("muster.toml");
+fn invalid_configuration_is_one_line_error() {
+    let directory = tempfile::tempdir().expect("create a directory");
+    let file = directory.path().join("muster.toml");
     let with = |command: &str, text: &str| {
         std::fs::write(&file, text).expect("written");
-        refused(&muster(&["--config", path(&file), command]))
+        expect_usage_error(&muster(&["--config", path(&file), command]))
     };
-    let complaint = with("store", "[store]\nnaem = \"a\"\n");
-    assert!(complaint.contains("muster.toml:2") && complaint.contains("naem"), "{complaint}");
-    let complaint = with("agent", "[agent]\npresence_ttl = \"soon\"\n");
-    assert!(complaint.contains("muster.toml:2") && complaint.contains("presence_ttl"), "{complaint}");
+    let error = with("store", "[store]\nnaem = \"a\"\n");
+    assert!(error.contains("muster.toml:2") && error.contains("naem"), "{error}");
+    let error = with("agent", "[agent]\npresence_ttl = \"soon\"\n");
+    assert!(error.contains("muster.toml:2") && error.contains("presence_ttl"), "{error}");
 
-    let complaint = refused(&muster(&["--config", "/no/such/file", "status"]));
-    assert!(complaint.contains("/no/such/file"), "{complaint}");
-    let complaint = refused(&muster_with(&["store"], &[("MUSTER_STORE_NAEM", "a")]));
-    assert!(complaint.contains("MUSTER_STORE_NAEM"), "{complaint}");
+    let error = expect_usage_error(&muster(&["--config", "/no/such/file", "status"]));
+    assert!(error.contains("/no/such/file"), "{error}");
+    let error = expect_usage_error(&muster_with(&["store"], &[("MUSTER_STORE_NAEM", "a")]));
+    assert!(error.contains("MUSTER_STORE_NAEM"), "{error}");
 }
 
 #[test]
 fn an_invalid_setting_names_its_effective_source() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("create a directory");
     for name in ["a.toml", "b.toml"] {
-        std::fs::write(folder.path().join(name), "[heartbeat]\nttl = '1500ms'").expect("written");
+        std::fs::write(directory.path().join(name), "[heartbeat]\nttl = '1500ms'").expect("written");
     }
-    let command = ["--config", path(folder.path()), "heartbeat", "beat", "a"];
-    let error = refused(&muster(&command));
+    let command = ["--config", path(directory.path()), "heartbeat", "beat", "a"];
+    let error = expect_usage_error(&muster(&command));
     assert!(error.contains("b.toml") && !error.contains("a.toml"), "{error}");
-    let error = refused(&muster_with(&command, &[("MUSTER_HEARTBEAT_TTL", "2500ms")]));
+    let error = expect_usage_error(&muster_with(&command, &[("MUSTER_HEARTBEAT_TTL", "2500ms")]));
     assert!(error.contains("MUSTER_HEARTBEAT_TTL") && !error.contains(".toml"), "{error}");
-    let error = refused(&muster(&[&command[..], &["--ttl=2500ms"]].concat()));
+    let error = expect_usage_error(&muster(&[&command[..], &["--ttl=2500ms"]].concat()));
     assert!(!error.contains(".toml"), "{error}");
 }
 
@@ -203,8 +202,8 @@ fn path(path: &Path) -> &str {
 #[test]
 fn muster_without_arguments_prints_the_grouped_help() {
     let output = muster(&[]);
-    assert_eq!(output.status.code(), Some(USAGE));
+    assert_eq!(output.status.code(), Some(EXIT_USAGE));
     assert_eq!(text(&output.stdout), text(&muster(&["-h"]).stdout));
-    assert!(COMMAND_GROUPS.iter().all(|heading| !listed(&text(&output.stdout), heading).is_empty()));
-    assert!(refused(&muster(&["no-such-command"])).contains("no-such-command"));
+    assert!(COMMAND_GROUPS.iter().all(|heading| !section_entries(&text(&output.stdout), heading).is_empty()));
+    assert!(expect_usage_error(&muster(&["no-such-command"])).contains("no-such-command"));
 }

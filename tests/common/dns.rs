@@ -1,4 +1,4 @@
-//! A name server that knows SRV records, and some hosts that are all this machine.
+//! A fake DNS server for SRV records and for host names that resolve to 127.0.0.1.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -13,27 +13,25 @@ pub struct NameServer {
     thread: Option<JoinHandle<()>>,
 }
 
-/// SRV records of a name: hosts and ports.
+/// A service name with the hosts and ports of its SRV records.
 pub type Service<'a> = (&'a str, &'a [(&'a str, u16)]);
 
 /// A record's type (RFC 1035, RFC 2782).
 const A: u16 = 1;
 const SRV: u16 = 33;
 
-/// The port that `/etc/resolv.conf` means.
+/// The standard DNS port. `/etc/resolv.conf` cannot specify another one.
 const PORT: u16 = 53;
 
 impl NameServer {
-    /// Answers questions for `name` (such as `_etcd-server._tcp.example.org`) with hosts and ports, and says of every
-    /// other name that it does not exist.
+    /// Serves SRV records for `name` (such as `_etcd-server._tcp.example.org`) and NXDOMAIN for all other names.
     pub fn start(name: &str, targets: &[(&str, u16)]) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         Self::serve(socket, &[(name, targets)], &[])
     }
 
-    /// The same for several names, and for hosts, on the usual port of a loopback address that is free. Needs the right to
-    /// bind it.
-    pub fn start_on_the_usual_port(services: &[Service<'_>], hosts: &[&str]) -> Self {
+    /// Serves `services` and `hosts` on port 53 of a free loopback address. Requires permission to bind that port.
+    pub fn start_on_port_53(services: &[Service<'_>], hosts: &[&str]) -> Self {
         let [.., high, low] = std::process::id().to_be_bytes();
         let addresses = (1..=254).map(|third| Ipv4Addr::new(127, third, high, low.max(1)));
         let socket = addresses.map(|address| UdpSocket::bind((address, PORT))).find_map(Result::ok);
@@ -42,26 +40,25 @@ impl NameServer {
 
     fn serve(socket: UdpSocket, services: &[Service<'_>], hosts: &[&str]) -> Self {
         socket.set_read_timeout(Some(Duration::from_millis(50))).expect("a socket with a time limit");
-        let address = socket.local_addr().expect("its address").to_string();
+        let address = socket.local_addr().expect("the local address").to_string();
         let service = |(name, targets): &Service<'_>| {
-            (labels(name), SRV, targets.iter().map(|(host, port)| record(host, *port)).collect())
+            (encode_name(name), SRV, targets.iter().map(|(host, port)| srv_record(host, *port)).collect())
         };
-        let here = |host: &&str| (labels(host), A, vec![host_record()]);
-        let known: Vec<Known> = services.iter().map(service).chain(hosts.iter().map(here)).collect();
+        let here = |host: &&str| (encode_name(host), A, vec![host_record()]);
+        let known: Vec<RecordSet> = services.iter().map(service).chain(hosts.iter().map(here)).collect();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            let mut question = [0; 512];
+            let mut query = [0; 512];
             while !stopped.load(Ordering::Relaxed) {
-                let Ok((length, from)) = socket.recv_from(&mut question) else { continue };
-                let answer = answer(&question[..length], &known);
-                socket.send_to(&answer, from).expect("an answer can be sent");
+                let Ok((length, from)) = socket.recv_from(&mut query) else { continue };
+                let response = build_response(&query[..length], &known);
+                socket.send_to(&response, from).expect("an answer can be sent");
             }
         });
         Self { address, stop, thread: Some(thread) }
     }
 
-    /// Its address and port.
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -76,17 +73,17 @@ impl Drop for NameServer {
     }
 }
 
-/// A name, the type of its records, and those.
-type Known = (Vec<u8>, u16, Vec<Vec<u8>>);
+/// An encoded name, its record type and its encoded records.
+type RecordSet = (Vec<u8>, u16, Vec<Vec<u8>>);
 
-/// Header, question and, for a name that is known, the records of the type that is asked for (RFC 1035).
-fn answer(question: &[u8], known: &[Known]) -> Vec<u8> {
-    let end = 12 + question[12..].iter().position(|byte| *byte == 0).expect("a name ends") + 1;
-    let kind = u16::from_be_bytes([question[end], question[end + 1]]);
-    let known = known.iter().find(|(name, ..)| question[12..end].eq_ignore_ascii_case(name));
+/// Builds the response to a query: header, question and any records that match its name and type (RFC 1035).
+fn build_response(query: &[u8], known: &[RecordSet]) -> Vec<u8> {
+    let end = 12 + query[12..].iter().position(|byte| *byte == 0).expect("a name ends") + 1;
+    let kind = u16::from_be_bytes([query[end], query[end + 1]]);
+    let known = known.iter().find(|(name, ..)| query[12..end].eq_ignore_ascii_case(name));
     let records = known.filter(|(_, of, _)| *of == kind).map_or(&[][..], |(.., records)| records);
-    let mut answer = question[..2].to_vec();
-    answer.extend([
+    let mut response = query[..2].to_vec();
+    response.extend([
         0x85,
         if known.is_some() { 0x80 } else { 0x83 },
         0,
@@ -94,20 +91,20 @@ fn answer(question: &[u8], known: &[Known]) -> Vec<u8> {
         0,
         u8::try_from(records.len()).expect("few records"),
     ]);
-    answer.extend([0, 0, 0, 0]);
-    answer.extend(&question[12..end + 4]);
-    records.iter().for_each(|record| answer.extend(record));
-    answer
+    response.extend([0, 0, 0, 0]);
+    response.extend(&query[12..end + 4]);
+    records.iter().for_each(|record| response.extend(record));
+    response
 }
 
-/// An address record for the question's name: this machine.
+/// Encodes an A record that maps the queried name to 127.0.0.1.
 fn host_record() -> Vec<u8> {
     vec![0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 127, 0, 0, 1]
 }
 
-/// An SRV record for the question's name that lives a minute (RFC 2782).
-fn record(host: &str, port: u16) -> Vec<u8> {
-    let target = labels(host);
+/// Encodes an SRV record for the queried name with a TTL of 60 seconds (RFC 2782).
+fn srv_record(host: &str, port: u16) -> Vec<u8> {
+    let target = encode_name(host);
     let length = u16::try_from(6 + target.len()).expect("a short name");
     let mut record = vec![0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60];
     record.extend(length.to_be_bytes());
@@ -117,7 +114,7 @@ fn record(host: &str, port: u16) -> Vec<u8> {
     record
 }
 
-fn labels(name: &str) -> Vec<u8> {
+fn encode_name(name: &str) -> Vec<u8> {
     let mut out = Vec::new();
     for label in name.split('.') {
         out.push(u8::try_from(label.len()).expect("a short label"));

@@ -1,5 +1,5 @@
-//! A cluster with an authority of its own, as `muster init` and `muster join` make one, but with each machine's files in a folder of
-//! the test's and no systemd: what the agents do is done by calls of what they call.
+//! A cluster with its own CA, as `muster init` and `muster join` create it, but in a temporary directory and without
+//! systemd. Tests call the agents' certificate functions directly.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use muster::ids::{AdmissionId, MachineId};
 use muster::model::RecordTime;
 use muster::model::builtin_roles;
 use muster::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AUTHORITY, AdmissionRecord, AuthorityRecord, HeldAuthorities,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState,
 };
 use muster::trust::authority::{
     CERTIFICATE_LIFETIME, CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest,
@@ -26,51 +26,50 @@ use url::Url;
 use super::daemon::Daemon;
 use super::ports::free_ports;
 
-/// The machines, all members of the store.
-pub struct Enrolled {
+/// A cluster in which every machine is a store member.
+pub struct EnrolledCluster {
     pub machines: Vec<Machine>,
-    /// Of all certificates at the beginning.
+    /// The CA that signs the initial certificates.
     pub authority: CertificateAuthority,
-    place: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
-/// One machine.
 pub struct Machine {
     pub id: MachineId,
-    pub folder: EnrollmentDir,
+    pub directory: EnrollmentDir,
     pub url: Url,
-    /// Its node, while that runs.
+    /// The store node, or `None` while it is stopped.
     pub node: Option<Daemon>,
     peer: String,
 }
 
-impl Enrolled {
-    /// Starts `count` machines whose authority was made `age` days ago, and their certificates now. Writes down what `muster init`
-    /// and `muster join` would have.
+impl EnrolledCluster {
+    /// Starts `count` machines with fresh certificates from a CA that is `age` days old. Writes the records that `muster
+    /// init` and `muster join` would write.
     pub async fn start(count: usize, age: u64) -> Self {
-        let place = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("create a directory");
         let authority = CertificateAuthority::create(days_ago(age)).expect("an authority");
         let ports = free_ports(2 * count);
         let machine = |i: usize| Machine {
             id: format!("{i:x}").repeat(32).parse().expect("an id"),
-            folder: EnrollmentDir::at(place.path().join(format!("m{i}"))),
+            directory: EnrollmentDir::at(temp_dir.path().join(format!("m{i}"))),
             url: format!("https://127.0.0.1:{}", ports[i]).parse().expect("a URL"),
             node: None,
             peer: format!("https://127.0.0.1:{}", ports[count + i]),
         };
-        let mut cluster = Self { machines: (0..count).map(machine).collect(), authority, place };
+        let mut cluster = Self { machines: (0..count).map(machine).collect(), authority, temp_dir };
         for machine in &cluster.machines {
-            machine.folder.write(EnrollmentFile::Authority, cluster.authority.pem()).expect("a file");
+            machine.directory.write(EnrollmentFile::Authority, cluster.authority.pem()).expect("a file");
             let keys = PrivateKey::all_from_pem(&cluster.authority.key_pem()).expect("a key");
-            machine.folder.save_authority_keys(&keys).expect("a file");
+            machine.directory.save_authority_keys(&keys).expect("a file");
         }
         cluster.sign_all(0);
         cluster.launch(None);
-        cluster.settle().await;
+        cluster.initialize_store().await;
         cluster
     }
 
-    /// Gives all machines certificates that were signed so many days ago.
+    /// Issues certificates to all machines, backdated by `ago` days.
     pub fn sign_all(&self, ago: u64) {
         for (i, machine) in self.machines.iter().enumerate() {
             let id = machine.id.clone();
@@ -84,46 +83,47 @@ impl Enrolled {
             ];
             for (file, subject) in subjects {
                 let request = machine
-                    .folder
+                    .directory
                     .load_or_create_key(file.key_file())
                     .and_then(|key| Ok(key.signing_request(&[])?));
                 let request = SigningRequest::from_pem(&request.expect("a request")).expect("a request");
                 let signed = self.authority.sign(&request, &subject, &admission(i), days_ago(ago));
-                machine.folder.write(file, &signed.expect("a certificate")).expect("a file");
+                machine.directory.write(file, &signed.expect("a certificate")).expect("a file");
             }
         }
     }
 
-    /// Starts all nodes that do not run, with this in `FAKETIME` (faketime(1)) if it is given.
+    /// Starts all stopped nodes. `clock` is an optional `FAKETIME` value; see faketime(1).
     pub fn launch(&mut self, clock: Option<&str>) {
-        let all = self.machines.iter().enumerate().map(|(i, machine)| format!("n{i}={}", machine.peer));
-        let all = all.collect::<Vec<_>>().join(",");
+        let initial_cluster =
+            self.machines.iter().enumerate().map(|(i, machine)| format!("n{i}={}", machine.peer));
+        let initial_cluster = initial_cluster.collect::<Vec<_>>().join(",");
         for i in 0..self.machines.len() {
             if self.machines[i].node.is_none() {
-                let mut command = node(self.place.path(), &self.machines[i], i, &all);
+                let mut command = node_command(self.temp_dir.path(), &self.machines[i], i, &initial_cluster);
                 if let Some(clock) = clock {
                     set_clock(&mut command, clock);
                 }
-                let log = self.place.path().join(format!("n{i}.log"));
+                let log = self.temp_dir.path().join(format!("n{i}.log"));
                 self.machines[i].node = Some(Daemon::start(&mut command, &log));
             }
         }
     }
 
-    /// Ends all nodes, as a power failure does.
+    /// Kills all nodes, like a power failure.
     pub fn stop(&mut self) {
         self.machines.iter_mut().for_each(|machine| machine.node = None);
     }
 
-    async fn settle(&mut self) {
+    async fn initialize_store(&mut self) {
         for machine in &mut self.machines {
-            machine.node.as_mut().expect("it runs").wait_until_said("ready to serve client requests");
+            machine.node.as_mut().expect("it runs").wait_for_log("ready to serve client requests");
         }
         let client = self.client(0);
         let certificates =
-            self.machines[0].folder.read(EnrollmentFile::Authority).expect("a file").expect("a file");
+            self.machines[0].directory.read(EnrollmentFile::Authority).expect("a file").expect("a file");
         let now = RecordTime::new(wall_time());
-        put(&client, AUTHORITY, &AuthorityRecord { certificates, since: now, change: None }, None).await;
+        put(&client, CA_RECORD_KEY, &AuthorityRecord { certificates, since: now, change: None }, None).await;
         for (i, machine) in self.machines.iter().enumerate() {
             let id = &machine.id;
             let admitted = AdmissionRecord {
@@ -137,7 +137,7 @@ impl Enrolled {
                 hostname: format!("m{i}"),
                 since: now,
                 until: RecordTime::new(wall_time() + CERTIFICATE_LIFETIME),
-                holds: HeldAuthorities::default(),
+                holds: HolderCaState::default(),
             };
             put(
                 &client,
@@ -154,49 +154,47 @@ impl Enrolled {
         client.set_auth_enabled(true).await.expect("access control");
     }
 
-    /// Where all nodes serve.
     pub fn urls(&self) -> Vec<Url> {
         self.machines.iter().map(|machine| machine.url.clone()).collect()
     }
 
-    /// What root's commands are on a machine.
+    /// Returns a client that uses the root certificate of `machine`.
     pub fn client(&self, machine: usize) -> Client {
-        let folder = &self.machines[machine].folder;
-        Client::new(&folder.client_settings(self.urls(), Some(EnrollmentFile::Root))).expect("a client")
+        let directory = &self.machines[machine].directory;
+        Client::new(&directory.client_settings(self.urls(), Some(EnrollmentFile::Root))).expect("a client")
     }
 
-    /// `muster cert rotate-ca` on a machine.
+    /// Returns the rotation that `muster cert rotate-ca` would run on `machine`.
     pub fn rotation(&self, machine: usize) -> CaRotation {
-        CaRotation::new(self.client(machine), self.machines[machine].folder.clone())
+        CaRotation::new(self.client(machine), self.machines[machine].directory.clone())
     }
 
-    /// What the agent of a machine does when it hears of a change.
-    pub async fn follow(&self, machine: usize) -> Result<(), EnrollmentError> {
-        let (folder, urls) = (&self.machines[machine].folder, self.urls());
-        let here: [IpAddr; 0] = [];
-        sync_certificates(folder, &urls, "", &here, wall_time()).await?;
-        let _alone = folder.lock_keys()?;
+    /// Updates the certificates and CA keys of `machine`, as its agent does after a CA change.
+    pub async fn sync_with_ca(&self, machine: usize) -> Result<(), EnrollmentError> {
+        let (directory, urls) = (&self.machines[machine].directory, self.urls());
+        let addresses: [IpAddr; 0] = [];
+        sync_certificates(directory, &urls, "", &addresses, wall_time()).await?;
+        let _key_lock = directory.lock_keys()?;
         let trusted = self.client(machine).trusted_certificates().await?;
         let members = self.client(machine).members().await?;
-        let (keys, missing) = fetch_ca_keys(folder, &trusted, &members).await?;
-        let node = Client::new(&folder.client_settings(urls, Some(EnrollmentFile::Store)))?;
-        node.report_authorities(&HeldAuthorities {
+        let (keys, missing) = fetch_ca_keys(directory, &trusted, &members).await?;
+        let node = Client::new(&directory.client_settings(urls, Some(EnrollmentFile::Store)))?;
+        node.report_ca_status(&HolderCaState {
             keys: Some(fingerprint_strings(&keys)),
-            ..HeldAuthorities::default()
+            ..HolderCaState::default()
         })
         .await?;
         missing.map_or(Ok(()), Err)
     }
 }
 
-/// Under what a machine was admitted.
 pub fn admission(machine: usize) -> AdmissionId {
     AdmissionId::new(0xa0 + machine as u64)
 }
 
 async fn put(client: &Client, key: &str, value: &impl serde::Serialize, ttl: Option<u64>) {
     let value = Some(serde_json::to_string(value).expect("a record"));
-    client.put(key, &PutOptions { value, ttl, ..PutOptions::default() }).await.expect("it is written");
+    client.put(key, &PutOptions { value, ttl, ..PutOptions::default() }).await.expect("the write succeeds");
 }
 
 fn days_ago(days: u64) -> jiff::Timestamp {
@@ -209,19 +207,18 @@ const FAKETIME: [&str; 2] = [
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1",
 ];
 
-/// Whether clocks can be set.
 pub fn has_faketime() -> bool {
     FAKETIME.iter().any(|path| Path::new(path).exists())
 }
 
-/// Has a command see another time on the wall.
+/// Makes `command` see a fake wall clock.
 pub fn set_clock(command: &mut Command, clock: &str) {
     let library = FAKETIME.iter().find(|path| Path::new(path).exists()).expect("libfaketime is there");
     command.env("LD_PRELOAD", library).env("FAKETIME", clock).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
 }
 
-fn node(place: &Path, machine: &Machine, i: usize, all: &str) -> Command {
-    let Machine { folder, url, peer, .. } = machine;
+fn node_command(temp_dir: &Path, machine: &Machine, i: usize, initial_cluster: &str) -> Command {
+    let Machine { directory, url, peer, .. } = machine;
     let path = |path: PathBuf| path.display().to_string();
     let url = url.as_str().trim_end_matches('/');
     let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
@@ -229,14 +226,14 @@ fn node(place: &Path, machine: &Machine, i: usize, all: &str) -> Command {
         command.env(format!("MUSTER_STORE_{name}"), value);
     };
     set("NAME", &format!("n{i}"));
-    set("DATA_DIR", &path(place.join(format!("m{i}/data"))));
-    set("INITIAL_CLUSTER", all);
+    set("DATA_DIR", &path(temp_dir.join(format!("m{i}/data"))));
+    set("INITIAL_CLUSTER", initial_cluster);
     ["LISTEN_CLIENT_URLS", "ADVERTISE_CLIENT_URLS"].iter().for_each(|name| set(name, url));
     ["LISTEN_PEER_URLS", "INITIAL_ADVERTISE_PEER_URLS"].iter().for_each(|name| set(name, peer));
     for table in ["TLS", "PEER_TLS"] {
-        set(&format!("{table}_CERT_FILE"), &path(folder.path(EnrollmentFile::Store)));
-        set(&format!("{table}_KEY_FILE"), &path(folder.path(EnrollmentFile::StoreKey)));
-        set(&format!("{table}_TRUSTED_CA_FILE"), &path(folder.path(EnrollmentFile::Authority)));
+        set(&format!("{table}_CERT_FILE"), &path(directory.path(EnrollmentFile::Store)));
+        set(&format!("{table}_KEY_FILE"), &path(directory.path(EnrollmentFile::StoreKey)));
+        set(&format!("{table}_TRUSTED_CA_FILE"), &path(directory.path(EnrollmentFile::Authority)));
     }
     set("TLS_CLIENT_CERT_AUTH", "optional");
     set("TLS_RENEWAL_GRACE", "60days");
@@ -244,8 +241,8 @@ fn node(place: &Path, machine: &Machine, i: usize, all: &str) -> Command {
     set("PEER_TLS_SERVER_NAME", "store.muster.internal");
     set("PEER_TLS_ALLOWED_HOSTNAME", "store.muster.internal");
     set("PEER_TLS_SKIP_CLIENT_SAN_VERIFICATION", "true");
-    set("AUTHORITY_CERT_FILE", &path(folder.path(EnrollmentFile::Authority)));
-    set("AUTHORITY_KEY_FILE", &path(folder.path(EnrollmentFile::AuthorityKey)));
-    command.arg("store").env("MUSTER_CONFIG", place);
+    set("AUTHORITY_CERT_FILE", &path(directory.path(EnrollmentFile::Authority)));
+    set("AUTHORITY_KEY_FILE", &path(directory.path(EnrollmentFile::AuthorityKey)));
+    command.arg("store").env("MUSTER_CONFIG", temp_dir);
     command
 }

@@ -1,4 +1,4 @@
-//! A real etcd with the v2 API, as Debian's `etcd-server` brings it: what the client is measured against.
+//! Runs a real etcd with the v2 API (Debian's `etcd-server`) as the reference server.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,10 +9,9 @@ use tempfile::TempDir;
 
 use super::ports::free_ports;
 
-/// How long a start may take.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One etcd on ports of its own with its data in a folder of its own; ends when dropped.
+/// An etcd process with its own ports and data directory. Killed on drop.
 pub struct Etcd {
     child: Child,
     client_port: u16,
@@ -21,7 +20,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Whether there is one on this machine; says so when not, and fails where nothing may be left out.
+    /// Returns whether etcd is installed, and calls `skip` if it is not.
     pub fn is_installed() -> bool {
         let found =
             Command::new("etcd").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -31,62 +30,60 @@ impl Etcd {
         found.is_ok()
     }
 
-    /// Starts one and waits until it serves. `None` when etcd is not installed: the test says so and passes.
+    /// Starts etcd and waits until it is healthy. Returns `None` if etcd is not installed; the test is then skipped.
     pub fn start() -> Option<Self> {
         if !Self::is_installed() {
             return None;
         }
         let [client_port, peer_port] = free_ports(2)[..] else { unreachable!() };
-        let data = TempDir::new().expect("a folder for etcd's data");
+        let data = TempDir::new().expect("create etcd's data directory");
         let child = spawn(client_port, peer_port, &data);
         let mut etcd = Self { child, client_port, peer_port, data };
         etcd.wait_until_healthy();
         Some(etcd)
     }
 
-    /// Its client URL.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.client_port)
     }
 
-    /// Kills it, as a crash would.
     pub fn kill(&mut self) {
         self.child.kill().expect("etcd can be killed");
         self.child.wait().expect("etcd ended");
     }
 
-    /// Starts it again with the same data on the same ports.
+    /// Restarts etcd with the same data and ports.
     pub fn restart(&mut self) {
         self.child = spawn(self.client_port, self.peer_port, &self.data);
         self.wait_until_healthy();
     }
 
-    /// Starts it again on the same ports with no data, as after a reinstallation.
+    /// Restarts etcd on the same ports with an empty data directory.
     pub fn restart_empty(&mut self) {
-        self.data = TempDir::new().expect("a folder for etcd's data");
+        self.data = TempDir::new().expect("create etcd's data directory");
         self.restart();
     }
 
     fn wait_until_healthy(&mut self) {
-        let until = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         while !self.is_healthy() {
             let ended = self.child.try_wait().expect("etcd's state");
             assert!(ended.is_none(), "etcd ended at its start: {ended:?}");
-            assert!(Instant::now() < until, "etcd does not serve after {START_LIMIT:?}");
+            assert!(Instant::now() < deadline, "etcd does not serve after {START_TIMEOUT:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
     fn is_healthy(&self) -> bool {
-        let ask = || -> std::io::Result<String> {
+        let probe = || -> std::io::Result<String> {
             let mut stream = TcpStream::connect(("127.0.0.1", self.client_port))?;
             stream.set_read_timeout(Some(Duration::from_secs(2)))?;
             stream.write_all(b"GET /health HTTP/1.0\r\n\r\n")?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer)?;
-            Ok(answer)
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            Ok(response)
         };
-        ask().is_ok_and(|answer| answer.contains("\"true\""))
+        probe().is_ok_and(|response| response.contains("\"true\""))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Raw HTTP/1.1 over a kept connection: what goes over the wire is what a test wrote, and what comes back is whole.
+//! A raw HTTP/1.1 keep-alive client that neither rewrites requests nor normalizes responses.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -8,16 +8,16 @@ use std::time::Duration;
 #[cfg(feature = "aws-lc")]
 pub use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 #[cfg(not(feature = "aws-lc"))]
-pub use tokio_rustls::rustls::crypto::ring::default_provider;
+pub use tokio_rustls::rustls::crypto::ring_partition::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// How this process speaks TLS: see [`speak_tls`].
+/// Process-wide TLS client configuration, set by [`configure_tls`].
 static TLS: Mutex<Option<Arc<ClientConfig>>> = Mutex::new(None);
 
-/// From now on connections to `https://` URLs trust this authority and show this certificate, all PEM.
-pub fn speak_tls(authority: &str, certificate: &str, key: &str) {
+/// Sets the CA, client certificate and key (all PEM) for later connections to `https://` URLs.
+pub fn configure_tls(authority: &str, certificate: &str, key: &str) {
     let certificates = |text: &str| {
         CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().expect("certificates")
     };
@@ -27,21 +27,22 @@ pub fn speak_tls(authority: &str, certificate: &str, key: &str) {
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.expect("versions").with_root_certificates(roots);
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-    let config = config.with_client_auth_cert(certificates(certificate), key).expect("they belong together");
-    *TLS.lock().expect("nobody panics with it") = Some(Arc::new(config));
+    let config = config
+        .with_client_auth_cert(certificates(certificate), key)
+        .expect("the key matches the certificate");
+    *TLS.lock().expect("the mutex is not poisoned") = Some(Arc::new(config));
 }
 
-/// An answer as it came.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct RawResponse {
     pub status: u16,
-    /// In the order in which they came, names as they were written.
+    /// Headers in the order and letter case in which they were received.
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// A header's value, whatever the case of its name.
+impl RawResponse {
+    /// Looks up a header, ignoring case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
@@ -60,13 +61,12 @@ impl Answer {
     }
 }
 
-/// What the bytes go through.
-enum Channel {
+enum Transport {
     Plain(TcpStream),
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-impl Channel {
+impl Transport {
     fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(socket) => socket,
@@ -75,7 +75,7 @@ impl Channel {
     }
 }
 
-impl Read for Channel {
+impl Read for Transport {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(socket) => socket.read(bytes),
@@ -84,7 +84,7 @@ impl Read for Channel {
     }
 }
 
-impl Write for Channel {
+impl Write for Transport {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Plain(socket) => socket.write(bytes),
@@ -100,51 +100,53 @@ impl Write for Channel {
     }
 }
 
-/// A connection to one server.
 pub struct Connection {
-    stream: BufReader<Channel>,
+    stream: BufReader<Transport>,
     host: String,
 }
 
-/// Where a URL leads: whether by TLS, and host and port.
-fn place(url: &str) -> (bool, String) {
+/// Returns whether the URL uses TLS, and its `host:port`.
+fn split_url(url: &str) -> (bool, String) {
     let bare = url.trim_start_matches("https://").trim_start_matches("http://");
     (url.starts_with("https://"), bare.trim_end_matches('/').to_string())
 }
 
 impl Connection {
-    /// Connects to `http://host:port`, or `https://address:port` after [`speak_tls`].
+    /// Connects to `http://host:port`, or to `https://address:port` after [`configure_tls`].
     pub fn open(url: &str) -> io::Result<Self> {
-        let stream = TcpStream::connect(place(url).1)?;
-        Self::with(stream, url, Duration::from_secs(15))
+        let stream = TcpStream::connect(split_url(url).1)?;
+        Self::from_socket(stream, url, Duration::from_secs(15))
     }
 
-    /// The same for addresses alone; neither that nor any answer may take longer than `limit`.
-    pub fn open_within(url: &str, limit: Duration) -> io::Result<Self> {
-        let address = place(url).1.parse().map_err(io::Error::other)?;
-        let stream = TcpStream::connect_timeout(&address, limit)?;
-        Self::with(stream, url, limit)
+    /// Connects with a timeout that also applies to each read. The URL must contain an IP address.
+    pub fn open_with_timeout(url: &str, timeout: Duration) -> io::Result<Self> {
+        let address = split_url(url).1.parse().map_err(io::Error::other)?;
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
+        Self::from_socket(stream, url, timeout)
     }
 
-    fn with(socket: TcpStream, url: &str, limit: Duration) -> io::Result<Self> {
+    fn from_socket(socket: TcpStream, url: &str, timeout: Duration) -> io::Result<Self> {
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(limit))?;
-        let (secure, host) = place(url);
+        socket.set_read_timeout(Some(timeout))?;
+        let (secure, host) = split_url(url);
         let channel = match secure {
-            false => Channel::Plain(socket),
+            false => Transport::Plain(socket),
             true => {
-                let config =
-                    TLS.lock().expect("nobody panics with it").clone().expect("speak_tls came first");
+                let config = TLS
+                    .lock()
+                    .expect("the mutex is not poisoned")
+                    .clone()
+                    .expect("configure_tls must be called first");
                 let name = socket.peer_addr()?.ip();
                 let session = ClientConnection::new(config, ServerName::IpAddress(name.into()));
-                Channel::Tls(Box::new(StreamOwned::new(session.map_err(io::Error::other)?, socket)))
+                Transport::Tls(Box::new(StreamOwned::new(session.map_err(io::Error::other)?, socket)))
             }
         };
         Ok(Self { stream: BufReader::new(channel), host })
     }
 
-    /// Sends a request; a body is a form.
-    pub fn request(&mut self, method: &str, target: &str, form: Option<&str>) -> io::Result<Answer> {
+    /// Sends a request with an optional URL-encoded form and reads the response.
+    pub fn request(&mut self, method: &str, target: &str, form: Option<&str>) -> io::Result<RawResponse> {
         self.send(method, target, form)?;
         let head = self.read_head()?;
         self.read_body(method, head)
@@ -161,52 +163,49 @@ impl Connection {
         self.stream.get_mut().write_all(text.as_bytes())
     }
 
-    /// Sends bytes as they are.
     pub fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.get_mut().write_all(bytes)
     }
 
-    /// Status and headers; the body is still to come.
-    pub fn read_head(&mut self) -> io::Result<Answer> {
-        let broken = || io::Error::new(io::ErrorKind::UnexpectedEof, "no whole answer");
+    /// Reads the status line and headers, but not the body.
+    pub fn read_head(&mut self) -> io::Result<RawResponse> {
+        let broken = || io::Error::new(io::ErrorKind::UnexpectedEof, "incomplete response");
         let first = self.line()?;
         let status = first.split(' ').nth(1).and_then(|s| s.parse().ok()).ok_or_else(broken)?;
         let mut headers = Vec::new();
         loop {
             let line = self.line()?;
             if line.is_empty() {
-                return Ok(Answer { status, headers, body: Vec::new() });
+                return Ok(RawResponse { status, headers, body: Vec::new() });
             }
             let (name, value) = line.split_once(':').ok_or_else(broken)?;
             headers.push((name.to_string(), value.trim().to_string()));
         }
     }
 
-    /// The body that belongs to a head.
-    pub fn read_body(&mut self, method: &str, mut answer: Answer) -> io::Result<Answer> {
-        if method == "HEAD" || answer.status == 204 || answer.status < 200 {
-            return Ok(answer);
+    pub fn read_body(&mut self, method: &str, mut response: RawResponse) -> io::Result<RawResponse> {
+        if method == "HEAD" || response.status == 204 || response.status < 200 {
+            return Ok(response);
         }
-        if answer.header("transfer-encoding") == Some("chunked") {
+        if response.header("transfer-encoding") == Some("chunked") {
             while let Some(chunk) = self.chunk()? {
-                answer.body.extend(chunk);
+                response.body.extend(chunk);
             }
-        } else if let Some(length) = answer.header("content-length") {
+        } else if let Some(length) = response.header("content-length") {
             let mut body = vec![0; length.parse().map_err(io::Error::other)?];
             self.stream.read_exact(&mut body)?;
-            answer.body = body;
+            response.body = body;
         } else {
-            self.stream.read_to_end(&mut answer.body)?;
+            self.stream.read_to_end(&mut response.body)?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// How long to wait for bytes.
-    pub fn set_patience(&mut self, patience: Duration) -> io::Result<()> {
-        self.stream.get_ref().socket().set_read_timeout(Some(patience))
+    pub fn set_read_timeout(&mut self, timeout: Duration) -> io::Result<()> {
+        self.stream.get_ref().socket().set_read_timeout(Some(timeout))
     }
 
-    /// The host as the server is addressed.
+    /// Returns the value of the `Host` header.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -229,7 +228,7 @@ impl Connection {
     }
 }
 
-/// One request on a connection of its own.
-pub fn request(url: &str, method: &str, target: &str, form: Option<&str>) -> io::Result<Answer> {
+/// Sends one request on a new connection.
+pub fn request(url: &str, method: &str, target: &str, form: Option<&str>) -> io::Result<RawResponse> {
     Connection::open(url)?.request(method, target, form)
 }

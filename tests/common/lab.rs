@@ -25,7 +25,7 @@ pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answers everybody, and serves before it counts as started.
+/// Perl HTTP server that answers every request with 200, on the port given as its argument.
 pub const WEB_SERVER: &str = r#"#!/usr/bin/perl
 use IO::Socket::INET;
 my $door = IO::Socket::INET->new(LocalPort => $ARGV[0], Listen => 128, ReuseAddr => 1) or die $!;
@@ -35,15 +35,14 @@ while (1) {
     print $customer "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n";
 }"#;
 
-/// A lab of this test alone; it is taken down when dropped, also by a panic. A test that is killed leaves its lab to
-/// the next one, which removes labs without an owner.
+/// A lab owned by one test and taken down on drop. If the test is killed, the next test removes the orphaned lab.
 pub struct Lab {
     name: String,
     count: usize,
 }
 
 impl Lab {
-    /// Boots `count` machines with Muster's package, which `muster init` and `muster join` make one cluster.
+    /// Boots `count` machines with the Muster package and forms a cluster with `muster init` and `muster join`.
     #[track_caller]
     pub fn up(count: usize) -> Lab {
         Lab::boot(count, &[], &[])
@@ -56,19 +55,19 @@ impl Lab {
         Lab::boot(count, &[], &[("MUSTER_LAB_WEIGHT", TIMED_WEIGHT)])
     }
 
-    /// As [`Lab::up`], with machines of several Debian releases, which they take in turns: `bookworm trixie`.
+    /// Like [`Lab::up`], but assigns the given Debian releases (`bookworm trixie`) to the machines round-robin.
     #[track_caller]
-    pub fn up_of(count: usize, releases: &str) -> Lab {
+    pub fn up_with_releases(count: usize, releases: &str) -> Lab {
         Lab::boot(count, &[], &[("MUSTER_LAB_SUITE", releases)])
     }
 
-    /// Boots `count` machines with Muster's package, on which nothing of it is set up or runs.
+    /// Boots `count` machines with the Muster package installed but not configured or started.
     #[track_caller]
     pub fn up_installed(count: usize) -> Lab {
         Lab::boot(count, &["--installed"], &[])
     }
 
-    /// Boots `count` machines with nothing of Muster on them.
+    /// Boots `count` machines without Muster.
     #[track_caller]
     pub fn up_bare(count: usize) -> Lab {
         Lab::boot(count, &["--bare"], &[])
@@ -101,37 +100,35 @@ impl Lab {
         Machine { lab: self, number }
     }
 
-    /// All machines, from 1 up.
     pub fn machines(&self) -> impl Iterator<Item = Machine<'_>> {
         (1..=self.count).map(|number| Machine { lab: self, number })
     }
 
-    /// The machine on which a unit runs.
     #[track_caller]
-    pub fn home(&self, unit: &str) -> Machine<'_> {
+    pub fn machine_running(&self, unit: &str) -> Machine<'_> {
         self.machines()
             .find(|machine| machine.succeeds(&["systemctl", "is-active", "--quiet", unit]))
             .unwrap_or_else(|| panic!("{unit} runs nowhere"))
     }
 
-    /// Moves this thread, and with it what it starts from now on, into the lab's network for good: connections to the
-    /// machines can be opened then, to the store's nodes as the root of m1.
+    /// Permanently moves this thread and its future children into the lab's network namespace. If m1 has a root
+    /// certificate, HTTPS connections use it from now on.
     pub fn enter_network(&self) {
         let read = |file: &str| self.machine(1).run(&["cat", &format!("/etc/muster/tls/{file}")]);
         let root = ["ca.crt", "root.crt", "root.key"].map(read);
         if root.iter().all(|file| file.status.success()) {
             let [authority, certificate, key] = root.map(|file| text(&file.stdout));
-            http::speak_tls(&authority, &certificate, &key);
+            http::configure_tls(&authority, &certificate, &key);
         }
-        let place = format!("/run/netns/muster-{}", self.name);
-        let network = File::open(&place).unwrap_or_else(|e| panic!("{place}: {e}"));
-        setns(network, CloneFlags::CLONE_NEWNET).expect("a thread of root may change its network");
+        let path = format!("/run/netns/muster-{}", self.name);
+        let network = File::open(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
+        setns(network, CloneFlags::CLONE_NEWNET).expect("enter the network namespace");
     }
 
-    /// A command of this computer that will run inside the lab's network, where the machines' addresses are.
-    pub fn exec(&self, words: &[&str]) -> Command {
+    /// Builds a host command that runs in the lab's network namespace.
+    pub fn exec(&self, args: &[&str]) -> Command {
         let mut command = self.command("exec");
-        command.args(words);
+        command.args(args);
         command
     }
 
@@ -143,8 +140,8 @@ impl Lab {
         command
     }
 
-    /// What the machines have to say about a failed test.
-    fn explain(&self) {
+    /// Prints the lab's status and the end of each machine's journal.
+    fn print_diagnostics(&self) {
         let show = |command: &mut Command| {
             if let Ok(output) = command.output() {
                 eprint!("{}{}", text(&output.stdout), text(&output.stderr));
@@ -153,7 +150,7 @@ impl Lab {
         show(&mut self.command("status"));
         for machine in self.machines() {
             // A command on a frozen machine would never end.
-            let _ = machine.verb("resume").output();
+            let _ = machine.lab_command("resume").output();
             eprintln!("--- m{}: the end of its journal", machine.number);
             show(&mut machine.command(&[
                 "journalctl",
@@ -171,7 +168,7 @@ impl Lab {
 impl Drop for Lab {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.explain();
+            self.print_diagnostics();
         }
         let down = self.command("down").output();
         let gone = matches!(&down, Ok(output) if output.status.success());
@@ -183,7 +180,6 @@ impl Drop for Lab {
     }
 }
 
-/// One machine of a lab.
 #[derive(Clone, Copy)]
 pub struct Machine<'a> {
     lab: &'a Lab,
@@ -191,22 +187,21 @@ pub struct Machine<'a> {
 }
 
 impl Machine<'_> {
-    /// Its name inside and outside: `m1`.
+    /// Returns the host name, such as `m1`.
     pub fn name(&self) -> String {
         format!("m{}", self.number)
     }
 
-    /// Its address in the lab's network.
     pub fn address(&self) -> String {
         format!("10.77.0.{}", self.number + 10)
     }
 
-    /// The base URL of its store's node, if `muster init` or `muster join` has made one.
+    /// Returns the client URL of the store node that `muster init` or `muster join` sets up.
     pub fn url(&self) -> String {
         format!("https://{}:2379", self.address())
     }
 
-    /// Writes a file on it, and the folders above.
+    /// Writes a file on the machine and creates its parent directories.
     #[track_caller]
     pub fn write(&self, path: &str, text: &str) {
         let script = format!("mkdir -p \"$(dirname {path})\" && cat >{path} <<'THE-END'\n{text}\nTHE-END\n");
@@ -214,25 +209,25 @@ impl Machine<'_> {
     }
 
     /// A command that will run on the machine as root.
-    pub fn command(&self, words: &[&str]) -> Command {
-        let mut command = self.verb("shell");
-        command.args(words);
+    pub fn command(&self, args: &[&str]) -> Command {
+        let mut command = self.lab_command("shell");
+        command.args(args);
         command
     }
 
-    /// Runs a command on the machine to its end, whatever that is.
+    /// Runs a command on the machine without checking its exit status.
     #[track_caller]
-    pub fn run(&self, words: &[&str]) -> Output {
-        self.command(words).output().expect("contrib/lab can be run")
+    pub fn run(&self, args: &[&str]) -> Output {
+        self.command(args).output().expect("contrib/lab can be run")
     }
 
-    /// Runs a command that must succeed; its standard output without the last line's end.
+    /// Runs a command that must succeed. Returns its standard output without trailing white space.
     #[track_caller]
-    pub fn ok(&self, words: &[&str]) -> String {
-        expect_success(&mut self.command(words))
+    pub fn ok(&self, args: &[&str]) -> String {
+        expect_success(&mut self.command(args))
     }
 
-    /// What `muster status` prints on it, whether all is well or not.
+    /// Returns the output of `muster status`, for a healthy or a degraded cluster.
     #[track_caller]
     pub fn status(&self) -> String {
         let output = self.run(&["muster", "status"]);
@@ -241,11 +236,11 @@ impl Machine<'_> {
     }
 
     /// Whether a command succeeds on the machine.
-    pub fn succeeds(&self, words: &[&str]) -> bool {
-        self.run(words).status.success()
+    pub fn succeeds(&self, args: &[&str]) -> bool {
+        self.run(args).status.success()
     }
 
-    /// Whether this one sees the machine `name` in the cluster, and not as absent.
+    /// Whether `muster machine ls` on this machine lists `name` as present.
     pub fn sees(&self, name: &str) -> bool {
         let listed = String::from_utf8_lossy(&self.run(&["muster", "machine", "ls"]).stdout).into_owned();
         listed.lines().any(|line| line.split_whitespace().nth(1) == Some(name) && !line.contains("absent"))
@@ -253,28 +248,28 @@ impl Machine<'_> {
 
     /// Starts a command on the machine with its output piped; it ends when the child is killed.
     #[track_caller]
-    pub fn spawn(&self, words: &[&str]) -> Child {
-        let mut command = self.command(words);
+    pub fn spawn(&self, args: &[&str]) -> Child {
+        let mut command = self.command(args);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().expect("contrib/lab can be run")
     }
 
-    /// The id of its present boot; `None` while it is down.
+    /// Returns the current boot id, or `None` while the machine is down.
     pub fn boot_id(&self) -> Option<String> {
         let output = self.run(&["cat", "/proc/sys/kernel/random/boot_id"]);
         output.status.success().then(|| text(&output.stdout).trim().to_string())
     }
 
-    /// What `systemctl is-system-running` says; empty while it is down.
+    /// Returns the output of `systemctl is-system-running`, which is empty while the machine is down.
     pub fn state(&self) -> String {
         text(&self.run(&["systemctl", "is-system-running"]).stdout).trim().to_string()
     }
 
-    /// Waits until it has booted, and is in another boot than `before` if that is given.
+    /// Waits until the machine has finished booting, with a boot id other than `before`.
     #[track_caller]
     pub fn wait_until_booted(&self, before: Option<&str>) {
         wait_for(&format!("m{} to boot", self.number), Duration::from_secs(120), || {
-            // The boot first: the state that is asked for afterwards is not that of an earlier one.
+            // Read the boot id first, so that the state cannot come from an earlier boot.
             let Some(boot) = self.boot_id() else { return false };
             let state = self.state();
             Some(boot.as_str()) != before && (state == "running" || state == "degraded")
@@ -290,43 +285,43 @@ impl Machine<'_> {
         });
     }
 
-    /// Cuts it off the network: its link stays up and packets vanish.
+    /// Partitions the machine: its link stays up, but all packets are dropped.
     #[track_caller]
     pub fn cut(&self) {
-        expect_success(&mut self.verb("cut"));
+        expect_success(&mut self.lab_command("cut"));
     }
 
-    /// Joins it to the network again.
+    /// Ends the partition.
     #[track_caller]
     pub fn heal(&self) {
-        expect_success(&mut self.verb("heal"));
+        expect_success(&mut self.lab_command("heal"));
     }
 
     /// Freezes all of its processes.
     #[track_caller]
     pub fn pause(&self) {
-        expect_success(&mut self.verb("pause"));
+        expect_success(&mut self.lab_command("pause"));
     }
 
-    /// Lets its processes go on.
+    /// Thaws the processes that `pause` froze.
     #[track_caller]
     pub fn resume(&self) {
-        expect_success(&mut self.verb("resume"));
+        expect_success(&mut self.lab_command("resume"));
     }
 
-    /// Ends it at once, as a power failure does.
+    /// Kills the machine, like a power failure.
     #[track_caller]
     pub fn kill(&self) {
-        expect_success(&mut self.verb("kill"));
+        expect_success(&mut self.lab_command("kill"));
     }
 
     /// Boots it again after [`Machine::kill`] or a power-off. Does not wait for the end of its boot.
     #[track_caller]
     pub fn start(&self) {
-        expect_success(&mut self.verb("start"));
+        expect_success(&mut self.lab_command("start"));
     }
 
-    fn verb(&self, verb: &str) -> Command {
+    fn lab_command(&self, verb: &str) -> Command {
         let mut command = self.lab.command(verb);
         command.arg(self.number.to_string());
         command
@@ -342,38 +337,38 @@ pub fn binary() -> &'static str {
 /// Runs one step of a test and prints its duration. A failure names the step.
 #[track_caller]
 pub fn step<T>(name: &str, run: impl FnOnce() -> T) -> T {
-    // Printed first, so that the output of a test that is killed for its time ends with the step that hung.
+    // Print the name first, so that the output of a timed-out test ends with the step that hung.
     println!("step {name}");
-    let began = Instant::now();
+    let started = Instant::now();
     let Ok(result) = catch_unwind(AssertUnwindSafe(run)) else {
-        panic!("step {name} failed after {:.1?}", began.elapsed());
+        panic!("step {name} failed after {:.1?}", started.elapsed());
     };
-    println!("  took {:.1?}", began.elapsed());
+    println!("  took {:.1?}", started.elapsed());
     result
 }
 
 /// Waits until `condition` holds. Polls ever less often, because each poll starts processes on a machine.
 #[track_caller]
-pub fn wait_for(what: &str, limit: Duration, condition: impl FnMut() -> bool) {
-    poll(what, limit, |waited| (waited / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL), condition);
+pub fn wait_for(what: &str, timeout: Duration, condition: impl FnMut() -> bool) {
+    poll(what, timeout, |waited| (waited / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL), condition);
 }
 
 /// As [`wait_for`] at a constant, short interval: for measured times, brief states and invariants.
 #[track_caller]
-pub fn sample_until(what: &str, limit: Duration, condition: impl FnMut() -> bool) {
-    poll(what, limit, |_| SAMPLE_INTERVAL, condition);
+pub fn sample_until(what: &str, timeout: Duration, condition: impl FnMut() -> bool) {
+    poll(what, timeout, |_| SAMPLE_INTERVAL, condition);
 }
 
 #[track_caller]
-fn poll(what: &str, limit: Duration, delay: fn(Duration) -> Duration, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
+fn poll(what: &str, timeout: Duration, delay: fn(Duration) -> Duration, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < limit, "timed out after {limit:?} waiting for: {what}");
-        std::thread::sleep(delay(began.elapsed()));
+        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting for: {what}");
+        std::thread::sleep(delay(started.elapsed()));
     }
 }
 
-/// Runs a command to its end; panics with all that it said unless it succeeds.
+/// Runs a command and returns its standard output. Panics with the full output if it fails.
 #[track_caller]
 pub fn expect_success(command: &mut Command) -> String {
     let output = command.output().expect("the command can be run");

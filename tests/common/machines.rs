@@ -1,4 +1,4 @@
-//! Agents with service managers in memory, against a real etcd: several machines in one process.
+//! Simulates several machines in one process: real agents with a fake systemd, against a real etcd.
 
 use std::time::{Duration, Instant};
 
@@ -9,20 +9,20 @@ use muster::config::{AgentFragment, AgentSettings, ClientSettings};
 use muster::ids::UnitName;
 use muster::model::machine::MachineInfo;
 use muster::model::options::UnitOptions;
-use muster::model::unit::{DesiredUnitState, ScheduleRecord, UnitRecord, UnitState};
+use muster::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
 use muster::model::{self, unitfile};
 use muster::systemd::Systemd;
 use muster::systemd::fake::FakeSystemd;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 
-pub const TTL: Duration = Duration::from_secs(3);
-pub const LIMIT: Duration = Duration::from_secs(30);
+pub const PRESENCE_TTL: Duration = Duration::from_secs(3);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A machine whose systemd and disk outlive its agent.
 pub struct Machine {
     pub name: String,
-    pub boot: String,
+    pub boot_id: String,
     pub disk: tempfile::TempDir,
     pub systemd: FakeSystemd,
     pub agent: Option<(CancellationToken, JoinHandle<Result<(), AgentError>>)>,
@@ -30,10 +30,10 @@ pub struct Machine {
 
 impl Machine {
     pub fn new(name: &str) -> Self {
-        let disk = tempfile::tempdir().expect("a folder");
+        let disk = tempfile::tempdir().expect("create a directory");
         Self {
             name: name.into(),
-            boot: format!("boot-of-{name}"),
+            boot_id: format!("boot-of-{name}"),
             disk,
             systemd: FakeSystemd::default(),
             agent: None,
@@ -52,20 +52,27 @@ impl Machine {
         settings.systemd_directory = self.disk.path().join("systemd");
         settings.state_directory = self.disk.path().join("state");
         let info: MachineInfo = serde_json::from_value(serde_json::json!({
-            "id": self.name, "hostname": self.name, "boot_id": self.boot,
+            "id": self.name, "hostname": self.name, "boot_id": self.boot_id,
         }))
         .expect("a machine");
         let (client, systemd, stop) =
-            (client_with(url, LIMIT), Systemd::new(self.systemd.clone()), CancellationToken::new());
-        let ending = stop.clone();
+            (client_with(url, WAIT_TIMEOUT), Systemd::new(self.systemd.clone()), CancellationToken::new());
+        let stop_token = stop.clone();
         let run = async move {
-            agent::run(&settings, client, systemd, info, agent::AgentMetrics::new().expect("figures"), ending)
-                .await
+            agent::run(
+                &settings,
+                client,
+                systemd,
+                info,
+                agent::AgentMetrics::new().expect("metrics"),
+                stop_token,
+            )
+            .await
         };
         self.agent = Some((stop, spawn_local(run)));
     }
 
-    /// The agent, or the whole machine, is gone without a word.
+    /// Aborts the agent without cleanup, like a crash of the agent or the machine.
     pub fn kill_agent(&mut self) {
         if let Some((_, task)) = self.agent.take() {
             task.abort();
@@ -78,7 +85,7 @@ impl Machine {
         task.await.expect("no panic")
     }
 
-    pub fn active(&self, unit: &str) -> bool {
+    pub fn is_active(&self, unit: &str) -> bool {
         self.systemd.get(&name(unit)).is_some_and(|status| status.active == "active")
     }
 }
@@ -87,9 +94,9 @@ pub fn name(unit: &str) -> UnitName {
     unit.parse().expect("a unit's name")
 }
 
-/// The test's own client, patient with a slow disk.
+/// Returns a client whose timeout tolerates a slow disk.
 pub fn client(etcd: &Etcd) -> Client {
-    client_with(&etcd.url(), LIMIT)
+    client_with(&etcd.url(), WAIT_TIMEOUT)
 }
 
 pub fn client_with(url: &str, request_timeout: Duration) -> Client {
@@ -104,8 +111,8 @@ pub fn client_with(url: &str, request_timeout: Duration) -> Client {
     .expect("a client")
 }
 
-/// Stores a unit's text and what is wanted of it.
-pub async fn want(client: &Client, unit: &str, text: &str, desired: DesiredUnitState, generation: u64) {
+/// Writes a unit file and its desired state to the store.
+pub async fn put_unit(client: &Client, unit: &str, text: &str, desired: DesiredUnitState, generation: u64) {
     let (unit, hash) = (name(unit), unitfile::hash(text));
     let put = |value: String| PutOptions { value: Some(value), ..Default::default() };
     client.put(&model::unit_file_key(&hash), &put(text.into())).await.expect("a text");
@@ -126,15 +133,15 @@ pub async fn want(client: &Client, unit: &str, text: &str, desired: DesiredUnitS
 }
 
 pub async fn launch(client: &Client, unit: &str, text: &str) {
-    want(client, unit, text, DesiredUnitState::Launched, 1).await;
+    put_unit(client, unit, text, DesiredUnitState::Launched, 1).await;
 }
 
 pub async fn read<T: serde::de::DeserializeOwned>(client: &Client, key: &str) -> Option<T> {
-    let answer = client.get(key, &GetOptions::linearizable()).await.ok()?;
-    serde_json::from_str(answer.node.value.as_deref()?).ok()
+    let response = client.get(key, &GetOptions::linearizable()).await.ok()?;
+    serde_json::from_str(response.node.value.as_deref()?).ok()
 }
 
-pub async fn schedule(client: &Client, unit: &str) -> Option<ScheduleRecord> {
+pub async fn read_placement(client: &Client, unit: &str) -> Option<PlacementRecord> {
     read(client, &model::placement_key(&name(unit))).await
 }
 
@@ -142,25 +149,25 @@ pub async fn state(client: &Client, machine: &str, unit: &str) -> Option<UnitSta
     read(client, &model::unit_state_key(&machine.parse().expect("an id"), &name(unit))).await
 }
 
-/// Waits until `holds`, and says how long that took.
-pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) -> Duration {
-    let began = Instant::now();
-    while !holds().await {
-        assert!(began.elapsed() < LIMIT, "waited {LIMIT:?} in vain for: {what}");
+/// Polls until the condition holds and returns the elapsed time.
+pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) -> Duration {
+    let started = Instant::now();
+    while !condition().await {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    began.elapsed()
+    started.elapsed()
 }
 
-pub fn in_a_cluster<F: Future<Output = ()>>(test: impl FnOnce(Etcd) -> F) {
+pub fn with_etcd<F: Future<Output = ()>>(test: impl FnOnce(Etcd) -> F) {
     let Some(etcd) = Etcd::start() else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     LocalSet::new().block_on(&runtime, test(etcd));
 }
 
-/// A cluster of one machine whose agent has been started.
-pub fn with_a_machine<F: Future<Output = ()>>(test: impl FnOnce(Etcd, Machine, Client) -> F) {
-    in_a_cluster(async |etcd| {
+/// Runs `test` against a cluster of one machine with a started agent.
+pub fn with_machine<F: Future<Output = ()>>(test: impl FnOnce(Etcd, Machine, Client) -> F) {
+    with_etcd(async |etcd| {
         let mut machine = Machine::new("m1");
         machine.start_agent(&etcd);
         let client = client(&etcd);
@@ -168,11 +175,12 @@ pub fn with_a_machine<F: Future<Output = ()>>(test: impl FnOnce(Etcd, Machine, C
     });
 }
 
-pub const PLAIN: &str = "[Service]\nExecStart=/bin/sleep infinity\n";
-pub const SHY: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service\n";
+pub const PLAIN_UNIT: &str = "[Service]\nExecStart=/bin/sleep infinity\n";
+pub const CONFLICTING_UNIT: &str =
+    "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service\n";
 
-/// A machine's boot id, and the index at which its presence was made.
-pub async fn present(client: &Client, machine: &str) -> Option<(String, u64)> {
+/// Returns a machine's boot id and the creation index of its presence, or `None` if it is absent.
+pub async fn read_presence(client: &Client, machine: &str) -> Option<(String, u64)> {
     let dir = client.get(&format!("/muster/machines/{machine}"), &GetOptions::linearizable()).await.ok()?;
     let info = dir.node.nodes.iter().find(|node| node.key.ends_with("/info"))?;
     let info: MachineInfo = serde_json::from_str(info.value.as_deref()?).ok()?;

@@ -1,5 +1,5 @@
-//! A network of its own for each node, joined by a router, from which the clients call: what passes between two nodes
-//! can be dropped, thinned out, delayed or throttled, one way or both, without the nodes' sockets being told.
+//! One network namespace per node, connected by a router namespace in which the clients run. Traffic between nodes can
+//! be dropped, delayed or throttled, in one or both directions, without any socket error.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 
-/// Names of the namespaces begin so; then come the process and a number.
+/// Prefix of namespace names, followed by the process id and a counter.
 const PREFIX: &str = "muster-torture-";
 
-/// The namespaces; they go when dropped.
+/// A set of network namespaces, removed on drop.
 pub struct Network {
     name: String,
     pub count: usize,
@@ -21,7 +21,7 @@ pub struct Network {
     delay: Option<Child>,
 }
 
-/// How much of what goes from one node to another is dropped, in percent.
+/// Packet loss from one node to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Loss {
     pub from: usize,
@@ -30,8 +30,8 @@ pub struct Loss {
 }
 
 impl Network {
-    /// Why there can be none on this machine.
-    pub fn missing() -> Option<String> {
+    /// Returns the reason why this machine cannot create a network, if any.
+    pub fn missing_prerequisite() -> Option<String> {
         if !nix::unistd::geteuid().is_root() {
             return Some("network namespaces need root".into());
         }
@@ -45,17 +45,17 @@ impl Network {
 
     /// Makes a network and moves this thread to its router; `None` if the test must be skipped.
     pub fn enter_new(count: usize) -> Option<Self> {
-        if let Some(why) = Self::missing() {
-            super::skip(&why);
+        if let Some(reason) = Self::missing_prerequisite() {
+            super::skip(&reason);
             return None;
         }
-        let network = Self::make(count);
+        let network = Self::create(count);
         network.enter();
         Some(network)
     }
 
     /// Makes the namespaces for `count` nodes and removes those that a killed test left behind.
-    pub fn make(count: usize) -> Self {
+    pub fn create(count: usize) -> Self {
         static MADE: AtomicU32 = AtomicU32::new(0);
         remove_stale();
         let name = format!("{PREFIX}{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
@@ -64,21 +64,24 @@ impl Network {
         ip(&["netns", "add", &router]);
         ip(&["-n", &router, "link", "set", "lo", "up"]);
         for node in 0..count {
-            let own = network.namespace(node);
-            ip(&["netns", "add", &own]);
+            let namespace = network.namespace(node);
+            ip(&["netns", "add", &namespace]);
             let (link, subnet) = (format!("n{node}"), format!("10.78.{node}"));
-            ip(&["-n", &router, "link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &own]);
+            ip(&[
+                "-n", &router, "link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns",
+                &namespace,
+            ]);
             ip(&["-n", &router, "address", "add", &format!("{subnet}.1/24"), "dev", &link]);
             ip(&["-n", &router, "link", "set", &link, "up"]);
             // The table is empty unless packets are delayed.
             ip(&["-n", &router, "rule", "add", "iif", &link, "lookup", "100"]);
-            ip(&["-n", &own, "address", "add", &format!("{subnet}.2/24"), "dev", "eth0"]);
-            ip(&["-n", &own, "link", "set", "lo", "up"]);
-            ip(&["-n", &own, "link", "set", "eth0", "up"]);
-            ip(&["-n", &own, "route", "add", "default", "via", &format!("{subnet}.1")]);
+            ip(&["-n", &namespace, "address", "add", &format!("{subnet}.2/24"), "dev", "eth0"]);
+            ip(&["-n", &namespace, "link", "set", "lo", "up"]);
+            ip(&["-n", &namespace, "link", "set", "eth0", "up"]);
+            ip(&["-n", &namespace, "route", "add", "default", "via", &format!("{subnet}.1")]);
         }
         run(Command::new("nsenter").args([
-            &network.entrance(&router),
+            &network.nsenter_flag(&router),
             "sh",
             "-c",
             "cd /proc/sys/net/ipv4 && echo 1 >ip_forward && echo 0 | tee conf/*/rp_filter",
@@ -89,10 +92,9 @@ impl Network {
     /// Moves this thread, and threads that it starts, to the router.
     pub fn enter(&self) {
         let file = File::open(format!("/run/netns/{}", self.router())).expect("the router's namespace");
-        setns(file, CloneFlags::CLONE_NEWNET).expect("a thread of root may change its network");
+        setns(file, CloneFlags::CLONE_NEWNET).expect("enter the network namespace");
     }
 
-    /// The address of a node.
     pub fn address(&self, node: usize) -> String {
         format!("10.78.{node}.2")
     }
@@ -100,23 +102,23 @@ impl Network {
     /// A command that runs in a node's namespace.
     pub fn command(&self, node: usize, program: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.arg(self.entrance(&self.namespace(node))).arg(program);
+        command.arg(self.nsenter_flag(&self.namespace(node))).arg(program);
         command
     }
 
-    /// Drops what `losses` says, and lets pass all else.
+    /// Replaces all packet loss rules with `losses`.
     pub fn drop_packets(&self, losses: &[Loss]) {
         let mut rules = String::from("table ip torture\ndelete table ip torture\ntable ip torture {\n");
         rules += "chain pass {\ntype filter hook forward priority 0;\niifname \"delay\" accept\n";
         for Loss { from, to, percent } in losses {
             let (from, to) = (self.address(*from), self.address(*to));
-            let chance =
+            let probability =
                 if *percent >= 100 { String::new() } else { format!("numgen random mod 100 < {percent} ") };
-            writeln!(rules, "ip saddr {from} ip daddr {to} {chance}drop").expect("a string takes all");
+            writeln!(rules, "ip saddr {from} ip daddr {to} {probability}drop").expect("write to a String");
         }
         rules += "}\n}\n";
         let mut nft = Command::new("nsenter")
-            .args([&self.entrance(&self.router()), "nft", "-f", "-"])
+            .args([&self.nsenter_flag(&self.router()), "nft", "-f", "-"])
             .stdin(Stdio::piped())
             .spawn()
             .expect("nft can be run");
@@ -125,13 +127,13 @@ impl Network {
     }
 
     /// Drops `percent` of the packets between any two nodes, in each direction.
-    pub fn lose_everywhere(&self, percent: u32) {
+    pub fn set_uniform_loss(&self, percent: u32) {
         let pairs =
             (0..self.count).flat_map(|from| (0..self.count).map(move |to| Loss { from, to, percent }));
         self.drop_packets(&pairs.collect::<Vec<_>>());
     }
 
-    /// Puts each of the `distant` nodes `round_trip` away from every other node, and ends an earlier delay.
+    /// Adds `round_trip` of latency between each `distant` node and all other nodes. Replaces any earlier delay.
     pub fn delay(&mut self, distant: &[usize], round_trip: Duration) {
         self.end_delay();
         if round_trip.is_zero() {
@@ -140,7 +142,7 @@ impl Network {
         let mut command = Command::new("nsenter");
         // A real network does not get slower when the processors are busy.
         command.args([
-            &self.entrance(&self.router()),
+            &self.nsenter_flag(&self.router()),
             "nice",
             "-n",
             "-15",
@@ -163,10 +165,10 @@ impl Network {
         }
     }
 
-    /// Lets a node receive no more than so many kilobits a second; `None` takes the limit away.
-    pub fn limit(&self, node: usize, kilobits: Option<u32>) {
+    /// Limits a node's inbound bandwidth, in kbit/s. `None` removes the limit.
+    pub fn limit_bandwidth(&self, node: usize, kilobits: Option<u32>) {
         let (router, link) = (self.router(), format!("n{node}"));
-        // There may be none.
+        // This fails if no limit was set.
         let _ = Command::new("tc")
             .args(["-n", &router, "qdisc", "del", "dev", &link, "root"])
             .stderr(Stdio::null())
@@ -187,7 +189,7 @@ impl Network {
         format!("{}-n{node}", self.name)
     }
 
-    fn entrance(&self, namespace: &str) -> String {
+    fn nsenter_flag(&self, namespace: &str) -> String {
         format!("--net=/run/netns/{namespace}")
     }
 }
@@ -203,11 +205,11 @@ impl Drop for Network {
 }
 
 fn remove(namespace: &str) {
-    // A test that fails may not have made it yet.
+    // A failed test may not have created the namespace.
     let _ = Command::new("ip").args(["netns", "del", namespace]).stderr(Stdio::null()).status();
 }
 
-/// A test that was killed could not clean up: ends its nodes and removes its namespaces.
+/// Kills the nodes and removes the namespaces that killed tests left behind.
 fn remove_stale() {
     let Ok(entries) = std::fs::read_dir("/run/netns") else { return };
     for entry in entries.flatten() {
@@ -221,7 +223,7 @@ fn remove_stale() {
             for pid in
                 String::from_utf8_lossy(&output.stdout).lines().filter_map(|line| line.trim().parse().ok())
             {
-                // It may have ended meanwhile.
+                // The process may have exited already.
                 let _ = nix::sys::signal::kill(
                     nix::unistd::Pid::from_raw(pid),
                     nix::sys::signal::Signal::SIGKILL,
@@ -232,8 +234,8 @@ fn remove_stale() {
     }
 }
 
-fn ip(words: &[&str]) {
-    run(Command::new("ip").args(words));
+fn ip(args: &[&str]) {
+    run(Command::new("ip").args(args));
 }
 
 #[track_caller]

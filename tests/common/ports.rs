@@ -1,29 +1,28 @@
-//! Ports for servers that a test starts, ends and starts again.
+//! Reserves ports for servers that a test stops and restarts.
 
 use std::sync::Mutex;
 
 use tokio::net::TcpSocket;
 
-/// What keeps the ports that were given out, as long as this process lives.
-static KEPT: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
+/// Sockets that keep the allocated ports reserved until this process exits.
+static RESERVED: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
 
-/// Ports that nobody listens on, chosen by the kernel.
+/// Reserves unused ports, chosen by the kernel.
 ///
-/// Each stays bound by a socket that does not listen, so that the kernel gives it to nobody else, not even as the near
-/// end of an outgoing connection, while its server is not up. `SO_REUSEADDR` (socket(7)), which servers set too, lets
-/// the server bind it beside that socket.
+/// A non-listening socket stays bound to each port, so that the kernel does not reuse it, even as a source port, while
+/// its server is down. The server can still bind it, because both set `SO_REUSEADDR` (socket(7)).
 ///
 /// # Panics
-/// When there is no free port left.
+/// If no port is free.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    (0..count).map(|_| keep().expect("a free port")).collect()
+    (0..count).map(|_| reserve_port().expect("a free port")).collect()
 }
 
-fn keep() -> std::io::Result<u16> {
+fn reserve_port() -> std::io::Result<u16> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind(([127, 0, 0, 1], 0).into())?;
     let port = socket.local_addr()?.port();
-    KEPT.lock().expect("nobody panicked while holding it").push(socket);
+    RESERVED.lock().expect("the mutex is not poisoned").push(socket);
     Ok(port)
 }

@@ -1,4 +1,4 @@
-//! Coordinators of reboots beside a real etcd, on machines that reboot in memory.
+//! Runs reboot coordinators against a real etcd, on machines with simulated reboots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use muster::client::{Client, GetOptions};
 use muster::config::{ClientFragment, ClientSettings, RebootdFragment, RebootdSettings};
 use muster::ids::MachineId;
-use muster::model::REBOOT;
+use muster::model::REBOOT_DIR;
 use muster::model::reboot::{RebootGroup, RebootMethod, RebootRequest};
 use muster::reboot::host::RebootHost;
 use muster::reboot::lock::RebootLock;
@@ -25,63 +25,59 @@ use tokio::task::JoinSet;
 
 use super::etcd::Etcd;
 
-/// How long anything may take that is waited for.
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn id(text: &str) -> MachineId {
     text.parse().expect("a machine id")
 }
 
 pub fn client(etcd: &Etcd) -> Client {
-    client_of(&etcd.url())
+    client_for_url(&etcd.url())
 }
 
-pub fn client_of(url: &str) -> Client {
+pub fn client_for_url(url: &str) -> Client {
     let fragment = ClientFragment { endpoints: Some(vec![url.into()]), ..ClientFragment::default() };
-    Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
+    Client::new(&ClientSettings::try_from(fragment).expect("valid settings")).expect("a client")
 }
 
 pub fn settings() -> RebootdSettings {
-    // The only member runs on this very machine: it can never be spared.
+    // The only store member runs on this machine, so the quorum check would block every reboot.
     let fragment = RebootdFragment { keep_quorum: Some(false), ..RebootdFragment::default() };
-    let settings = RebootdSettings::try_from(fragment).expect("good settings");
+    let settings = RebootdSettings::try_from(fragment).expect("valid settings");
     RebootdSettings { check_interval: Duration::from_millis(50), ..settings }
 }
 
-/// What all machines of a test share: how many are away.
+/// Counts how many of a test's machines are down at the same time.
 #[derive(Default)]
-pub struct Site {
-    pub away: AtomicUsize,
-    pub most_away: AtomicUsize,
+pub struct DownCounter {
+    pub down: AtomicUsize,
+    pub max_down: AtomicUsize,
 }
 
-/// A machine whose reboot is the end of one boot of it.
+/// A simulated machine whose state survives its reboots.
 pub struct Machine {
     pub id: MachineId,
     pub boots: AtomicUsize,
-    /// How often its coordinators have looked how its system is.
-    pub looks: AtomicUsize,
+    /// Number of times a coordinator has queried the system state.
+    pub state_queries: AtomicUsize,
     pub system: Mutex<&'static str>,
-    /// What systemd says after a reboot.
-    pub comes_up: Mutex<&'static str>,
-    /// Who keeps it from going down.
+    /// System state that systemd reports after a reboot.
+    pub state_after_boot: Mutex<&'static str>,
     pub inhibitors: Mutex<Vec<String>>,
-    /// Who does so only when it is about to.
-    pub comes_late: Mutex<Option<String>>,
-    /// A lock that goes to another machine as soon as this one looks how its system is.
-    pub loses: Mutex<Option<RebootLock>>,
-    /// A file that does not outlive a reboot.
+    /// An inhibitor that appears only when the shutdown is requested.
+    pub late_inhibitor: Mutex<Option<String>>,
+    /// A lock that passes to another machine at the next query of the system state.
+    pub lock_to_lose: Mutex<Option<RebootLock>>,
+    /// A file that the next reboot deletes.
     pub run_file: Mutex<Option<PathBuf>>,
     /// A file that the next hook in `post-reboot.d` removes.
     pub removed_by_post_hook: Mutex<Option<PathBuf>>,
-    /// What somebody's commands end with, by what they are for.
+    /// Exit statuses of user-configured commands, by purpose. The default is 0.
     pub statuses: Mutex<BTreeMap<&'static str, i32>>,
-    /// Which were run.
-    pub ran: Mutex<Vec<String>>,
-    /// What else reboots it.
-    pub rivals: Mutex<Vec<String>>,
+    pub commands_run: Mutex<Vec<String>>,
+    pub other_reboot_managers: Mutex<Vec<String>>,
     pub up_since: Mutex<Timestamp>,
-    pub down: tokio::sync::Notify,
+    pub shutdown: tokio::sync::Notify,
 }
 
 impl Machine {
@@ -89,23 +85,23 @@ impl Machine {
         Arc::new(Self {
             id: id(name),
             boots: AtomicUsize::new(1),
-            looks: AtomicUsize::default(),
+            state_queries: AtomicUsize::default(),
             system: Mutex::new("running"),
-            comes_up: Mutex::new("running"),
+            state_after_boot: Mutex::new("running"),
             inhibitors: Mutex::default(),
-            comes_late: Mutex::default(),
-            loses: Mutex::default(),
+            late_inhibitor: Mutex::default(),
+            lock_to_lose: Mutex::default(),
             run_file: Mutex::default(),
             removed_by_post_hook: Mutex::default(),
             statuses: Mutex::default(),
-            ran: Mutex::default(),
-            rivals: Mutex::default(),
+            commands_run: Mutex::default(),
+            other_reboot_managers: Mutex::default(),
             up_since: Mutex::new(Timestamp::now()),
-            down: tokio::sync::Notify::new(),
+            shutdown: tokio::sync::Notify::new(),
         })
     }
 
-    pub fn says(&self, state: &'static str) {
+    pub fn set_system_state(&self, state: &'static str) {
         *self.system.lock().expect("the state") = state;
     }
 
@@ -127,9 +123,9 @@ impl RebootHost for Boot {
     }
 
     async fn system_state(&self) -> Result<String, RebootError> {
-        self.0.looks.fetch_add(1, Ordering::SeqCst);
-        let loses = self.0.loses.lock().expect("the lock").take();
-        if let Some(lock) = loses {
+        self.0.state_queries.fetch_add(1, Ordering::SeqCst);
+        let lock_to_lose = self.0.lock_to_lose.lock().expect("the lock").take();
+        if let Some(lock) = lock_to_lose {
             lock.release(&self.0.id).await?;
             lock.acquire(&id("another")).await?;
         }
@@ -153,7 +149,7 @@ impl RebootHost for Boot {
     }
 
     async fn other_reboot_managers(&self) -> Vec<String> {
-        self.0.rivals.lock().expect("the others").clone()
+        self.0.other_reboot_managers.lock().expect("the other reboot managers").clone()
     }
 
     async fn capabilities(&self) -> RebootCapabilities {
@@ -167,11 +163,11 @@ impl RebootHost for Boot {
     async fn run(
         &self,
         purpose: &'static str,
-        words: &[String],
+        args: &[String],
         _: BTreeMap<String, String>,
     ) -> Result<Ended, RebootError> {
-        self.0.ran.lock().expect("what was run").push(format!("{purpose} {}", words.join(" ")));
-        if words.iter().any(|word| word.contains("post-reboot.d"))
+        self.0.commands_run.lock().expect("the command log").push(format!("{purpose} {}", args.join(" ")));
+        if args.iter().any(|word| word.contains("post-reboot.d"))
             && let Some(file) = self.0.removed_by_post_hook.lock().expect("the file").take()
         {
             std::fs::remove_file(file).expect("the file exists");
@@ -182,7 +178,7 @@ impl RebootHost for Boot {
 
     async fn shut_down(&self, _: RebootMethod) -> Result<(), RebootError> {
         let mut inhibitors = self.0.inhibitors.lock().expect("the inhibitors");
-        inhibitors.extend(self.0.comes_late.lock().expect("the late one").take());
+        inhibitors.extend(self.0.late_inhibitor.lock().expect("the late inhibitor").take());
         if !inhibitors.is_empty() {
             return Err(RebootError::Bus(BusError::Refused {
                 what: "RebootWithFlags".into(),
@@ -190,56 +186,61 @@ impl RebootHost for Boot {
                 message: "Access denied to root due to active block inhibitor".into(),
             }));
         }
-        self.0.down.notify_one();
+        self.0.shutdown.notify_one();
         Ok(())
     }
 }
 
-/// Boot after boot of one machine.
-pub async fn live(machine: Arc<Machine>, site: Arc<Site>, client: Client, settings: RebootdSettings) {
+/// Runs a machine's coordinator forever, and restarts it after each simulated reboot.
+pub async fn run_machine(
+    machine: Arc<Machine>,
+    counter: Arc<DownCounter>,
+    client: Client,
+    settings: RebootdSettings,
+) {
     loop {
-        let driver = RebootCoordinator::new(
+        let coordinator = RebootCoordinator::new(
             client.clone(),
             Boot(machine.clone()),
             machine.id.clone(),
             settings.clone(),
         );
         tokio::select! {
-            ended = driver.run() => panic!("{}: {ended:?}", machine.id),
-            () = machine.down.notified() => {}
+            ended = coordinator.run() => panic!("{}: {ended:?}", machine.id),
+            () = machine.shutdown.notified() => {}
         }
-        drop(driver);
-        let away = site.away.fetch_add(1, Ordering::SeqCst) + 1;
-        site.most_away.fetch_max(away, Ordering::SeqCst);
-        // As long as this machine takes to boot.
+        drop(coordinator);
+        let down = counter.down.fetch_add(1, Ordering::SeqCst) + 1;
+        counter.max_down.fetch_max(down, Ordering::SeqCst);
+        // Simulated boot time.
         tokio::time::sleep(Duration::from_millis(300)).await;
         if let Some(file) = machine.run_file.lock().expect("the file").take() {
             std::fs::remove_file(file).expect("the file is there");
         }
-        machine.says(*machine.comes_up.lock().expect("the state"));
+        machine.set_system_state(*machine.state_after_boot.lock().expect("the state"));
         *machine.up_since.lock().expect("the time") = Timestamp::now();
         machine.boots.fetch_add(1, Ordering::SeqCst);
-        site.away.fetch_sub(1, Ordering::SeqCst);
+        counter.down.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-pub async fn ask(client: &Client, machine: &MachineId) {
+pub async fn request_reboot(client: &Client, machine: &MachineId) {
     let records = RebootRecords::new(client.clone(), RebootGroup::default());
     let request = RebootRequest { reason: "test".into(), ..RebootRequest::default() };
     records.put_request(machine, &request).await.expect("a request");
 }
 
-/// One machine beside a store of its own.
-pub struct Story {
+/// One simulated machine with its own etcd.
+pub struct RebootFixture {
     pub client: Client,
     pub machine: Arc<Machine>,
     pub tasks: JoinSet<()>,
     pub etcd: Etcd,
 }
 
-impl Story {
-    /// `None` where there is no etcd.
-    pub fn begin() -> Option<Self> {
+impl RebootFixture {
+    /// Returns `None` if etcd is not installed.
+    pub fn start() -> Option<Self> {
         let etcd = Etcd::start()?;
         Some(Self { client: client(&etcd), machine: Machine::new("m1"), tasks: JoinSet::new(), etcd })
     }
@@ -252,43 +253,46 @@ impl Story {
         RebootRecords::new(self.client.clone(), RebootGroup::default())
     }
 
-    /// The machine's coordinator runs from now on, boot after boot.
-    pub fn live(&mut self, settings: RebootdSettings) {
+    /// Starts the machine's coordinator and restarts it after each reboot.
+    pub fn start_rebootd(&mut self, settings: RebootdSettings) {
         let (machine, client) = (self.machine.clone(), self.client.clone());
-        self.tasks.spawn(live(machine, Arc::default(), client, settings));
+        self.tasks.spawn(run_machine(machine, Arc::default(), client, settings));
     }
 
-    /// Asks the machine to reboot.
-    pub async fn ask(&self) {
-        ask(&self.client, &self.machine.id).await;
+    pub async fn request_reboot(&self) {
+        request_reboot(&self.client, &self.machine.id).await;
     }
 
-    pub async fn until(&self, what: &str, wanted: impl Fn(&RebootGroupStatus) -> bool) -> RebootGroupStatus {
-        until(&self.client, what, wanted).await
+    pub async fn until(
+        &self,
+        what: &str,
+        predicate: impl Fn(&RebootGroupStatus) -> bool,
+    ) -> RebootGroupStatus {
+        until(&self.client, what, predicate).await
     }
 
-    /// Waits until nothing is left of a reboot, after which the machine is in its boot of this number.
+    /// Waits until no reboot is pending and the machine's boot count equals `boots`.
     pub async fn until_done(&self, boots: usize) {
         self.until("done", |overview| overview.machines.is_empty() && self.machine.boots() == boots).await;
     }
 }
 
-/// Waits until what `wanted` says of the overview holds.
+/// Waits until the default group's status satisfies the predicate, and returns that status.
 pub async fn until(
     client: &Client,
     what: &str,
-    wanted: impl Fn(&RebootGroupStatus) -> bool,
+    predicate: impl Fn(&RebootGroupStatus) -> bool,
 ) -> RebootGroupStatus {
     let mut last = None;
-    let look = async {
+    let poll = async {
         loop {
-            let index = match client.get(REBOOT, &GetOptions::linearizable()).await {
-                Ok(answer) => answer.index,
+            let index = match client.get(REBOOT_DIR, &GetOptions::linearizable()).await {
+                Ok(response) => response.index,
                 Err(error) => error.etcd_error().expect("the store answers").index,
             };
             let overview =
                 RebootGroupStatus::read(client, &RebootGroup::default()).await.expect("an overview");
-            if wanted(&overview) {
+            if predicate(&overview) {
                 return overview;
             }
             last = Some(overview);
@@ -296,11 +300,11 @@ pub async fn until(
             let _ = tokio::time::timeout(Duration::from_secs(1), watch.next()).await;
         }
     };
-    let seen = tokio::time::timeout(LIMIT, look).await;
-    seen.unwrap_or_else(|_| panic!("not {what}: {last:?}"))
+    let seen = tokio::time::timeout(WAIT_TIMEOUT, poll).await;
+    seen.unwrap_or_else(|_| panic!("timed out waiting for {what}: {last:?}"))
 }
 
-/// Whether a machine on its way says what it waits for.
-pub fn does_not_get_on(overview: &RebootGroupStatus) -> bool {
+/// Whether any reboot in progress reports that it is blocked.
+pub fn has_blocked_reboot(overview: &RebootGroupStatus) -> bool {
     overview.machines.iter().any(|line| line.phase != "requested" && line.waits_for.is_some())
 }

@@ -1,4 +1,4 @@
-//! A relay in front of a store: hands requests on, holds some back, breaks off others, and can be cut.
+//! A TCP proxy in front of a store that can delay requests, drop connections and simulate a partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,32 +8,29 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// What becomes of a request.
+/// How the relay handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
-    /// It is handed on.
-    Pass,
-    /// It is handed on after a while.
+pub enum RelayAction {
+    Forward,
     Delay(Duration),
-    /// Nobody hears it: its connection is closed.
-    HangUp,
+    /// Closes the connection without forwarding the request.
+    Disconnect,
 }
 
-/// A relay on a port of its own; ends when dropped.
+/// A relay on its own port. Stops listening on drop.
 pub struct Relay {
-    /// Where it listens.
     pub url: String,
     cut: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl Relay {
-    /// Relays to the store at `store`; `act` is asked with each request's first line.
-    pub fn start(store: &str, act: impl Fn(&str) -> Act + Send + Sync + 'static) -> Self {
+    /// Starts a relay to the URL `store`. `act` is called with the first line of each request.
+    pub fn start(store: &str, act: impl Fn(&str) -> RelayAction + Send + Sync + 'static) -> Self {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
-        listener.set_nonblocking(true).expect("a socket may be so");
+        listener.set_nonblocking(true).expect("set non-blocking mode");
         let listener = TcpListener::from_std(listener).expect("a runtime");
-        let url = format!("http://{}", listener.local_addr().expect("its address"));
+        let url = format!("http://{}", listener.local_addr().expect("the local address"));
         let store = store.trim_start_matches("http://").to_string();
         let act = Arc::new(act);
         let (cut, is_cut) = watch::channel(false);
@@ -52,7 +49,7 @@ impl Relay {
         Self { url, cut, task }
     }
 
-    /// Breaks off all connections and takes no more, until [`Relay::heal`].
+    /// Closes all current and new connections until [`Relay::heal`].
     pub fn cut(&self) {
         self.cut.send_replace(true);
     }
@@ -69,26 +66,27 @@ impl Drop for Relay {
     }
 }
 
-/// Carries one connection to its end.
-async fn relay(client: TcpStream, store: &str, act: &(impl Fn(&str) -> Act + Sync)) {
+/// Forwards one connection until it closes.
+async fn relay(client: TcpStream, store: &str, act: &(impl Fn(&str) -> RelayAction + Sync)) {
     let Ok(store) = TcpStream::connect(store).await else { return };
-    let ((mut asks, mut hears), (mut tells, mut takes)) = (client.into_split(), store.into_split());
+    let ((mut from_client, mut to_client), (mut from_store, mut to_store)) =
+        (client.into_split(), store.into_split());
     let requests = async {
         let mut buffer = vec![0; 64 * 1024];
-        while let Ok(length @ 1..) = asks.read(&mut buffer).await {
+        while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
             let text = String::from_utf8_lossy(&buffer[..length]);
             match act(text.lines().next().unwrap_or_default()) {
-                Act::Pass => {}
-                Act::Delay(delay) => tokio::time::sleep(delay).await,
-                Act::HangUp => return,
+                RelayAction::Forward => {}
+                RelayAction::Delay(delay) => tokio::time::sleep(delay).await,
+                RelayAction::Disconnect => return,
             }
-            if takes.write_all(&buffer[..length]).await.is_err() {
+            if to_store.write_all(&buffer[..length]).await.is_err() {
                 return;
             }
         }
     };
     tokio::select! {
-        _ = tokio::io::copy(&mut tells, &mut hears) => {}
+        _ = tokio::io::copy(&mut from_store, &mut to_client) => {}
         () = requests => {}
     }
 }

@@ -1,4 +1,4 @@
-//! Store nodes as processes of their own, on ports that the kernel chose.
+//! Runs store nodes as child processes, on ports chosen by the kernel.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -8,18 +8,17 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::http::{self, Answer};
+use super::http::{self, RawResponse};
 use super::network::Network;
 use super::ports::free_ports;
 use super::wait_for;
 
-/// How long a start may take.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cluster of store nodes; ends when dropped.
+/// A cluster of store nodes, killed on drop.
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 /// One node, running or not.
@@ -33,31 +32,31 @@ pub struct Node {
     client_port: u16,
     peer_port: u16,
     arguments: Vec<String>,
-    data: PathBuf,
+    data_dir: PathBuf,
     log: PathBuf,
     child: Option<Child>,
-    /// Variables for its next start.
+    /// Environment variables for the node's next start.
     pub environment: Vec<(String, String)>,
 }
 
 impl Cluster {
     /// Starts `count` nodes with further arguments and waits until each of them serves.
-    pub fn start(count: usize, more: &[&str]) -> Self {
-        Self::start_prepared(count, more, |_| {})
+    pub fn start(count: usize, extra_args: &[&str]) -> Self {
+        Self::start_prepared(count, extra_args, |_| {})
     }
 
     /// As [`Cluster::start`]; before they start, `prepare` is called with each node's arguments.
-    pub fn start_prepared(count: usize, more: &[&str], prepare: impl Fn(&[String])) -> Self {
-        let mut cluster = Self::prepare(count, more);
+    pub fn start_prepared(count: usize, extra_args: &[&str], prepare: impl Fn(&[String])) -> Self {
+        let mut cluster = Self::prepare(count, extra_args);
         cluster.nodes.iter().for_each(|node| prepare(&node.arguments));
         cluster.start_all();
         cluster
     }
 
     /// As [`Cluster::start`], with one node in each namespace of `network`.
-    pub fn start_on(network: &Network, more: &[&str]) -> Self {
-        let mut cluster = Self::prepare(network.count, more);
-        cluster.spread_over(network);
+    pub fn start_on(network: &Network, extra_args: &[&str]) -> Self {
+        let mut cluster = Self::prepare(network.count, extra_args);
+        cluster.move_to_network(network);
         cluster.start_all();
         cluster
     }
@@ -69,11 +68,11 @@ impl Cluster {
     }
 
     /// Moves each node from loopback into its namespace of `network`. Call it before the node's first start.
-    pub fn spread_over(&mut self, network: &Network) {
-        for place in 0..self.nodes.len() {
-            let node = &mut self.nodes[place];
+    pub fn move_to_network(&mut self, network: &Network) {
+        for index in 0..self.nodes.len() {
+            let node = &mut self.nodes[index];
             let old_urls = [node.url(), node.peer_url()];
-            (node.address, node.namespace) = (network.address(place), Some(network.namespace(place)));
+            (node.address, node.namespace) = (network.address(index), Some(network.namespace(index)));
             for (old, new) in old_urls.into_iter().zip([node.url(), node.peer_url()]) {
                 let arguments = self.nodes.iter_mut().flat_map(|node| &mut node.arguments);
                 arguments.for_each(|argument| *argument = argument.replace(&old, &new));
@@ -81,43 +80,43 @@ impl Cluster {
         }
     }
 
-    /// `count` nodes with further arguments that know of each other, and are not started yet.
-    pub fn prepare(count: usize, more: &[&str]) -> Self {
-        let folder = TempDir::new().expect("a folder for the nodes' data");
+    /// Configures a cluster of `count` nodes with extra arguments, without starting it.
+    pub fn prepare(count: usize, extra_args: &[&str]) -> Self {
+        let directory = TempDir::new().expect("create the data directory");
         let ports = free_ports(count * 2);
         let peer = |i: usize| format!("http://127.0.0.1:{}", ports[count + i]);
         let list: Vec<String> = (0..count).map(|i| format!("n{i}={}", peer(i))).collect();
         let list = list.join(",");
         let first = ["--initial-cluster", list.as_str()];
-        let more = [first.as_slice(), more].concat();
-        let node = |i: usize| Node::new(i, folder.path(), [ports[i], ports[count + i]], &more);
+        let extra_args = [first.as_slice(), extra_args].concat();
+        let node = |i: usize| Node::new(i, directory.path(), [ports[i], ports[count + i]], &extra_args);
         let nodes = (0..count).map(node).collect();
-        Self { nodes, folder }
+        Self { nodes, directory }
     }
 
-    /// One node more, not started yet, and its place.
-    pub fn newcomer(&mut self, more: &[&str]) -> usize {
-        let place = self.nodes.len();
+    /// Adds a node without starting it and returns its index.
+    pub fn add_node(&mut self, extra_args: &[&str]) -> usize {
+        let index = self.nodes.len();
         let ports = free_ports(2);
-        self.nodes.push(Node::new(place, self.folder.path(), [ports[0], ports[1]], more));
-        place
+        self.nodes.push(Node::new(index, self.directory.path(), [ports[0], ports[1]], extra_args));
+        index
     }
 
-    /// The place of the node that leads, as a running node knows it.
+    /// Waits until a running node reports a leader and returns the leader's index.
     pub fn leader(&self) -> usize {
         let mut found = None;
-        wait_for("a leader", START_LIMIT, || {
+        wait_for("a leader", START_TIMEOUT, || {
             let running = self.nodes.iter().filter(|node| node.child.is_some());
             found = running.filter_map(Node::leader_name).next();
             found.is_some()
         });
         let name = found.expect("the condition held");
-        self.nodes.iter().position(|node| node.name == name).expect("the leader is one of us")
+        self.nodes.iter().position(|node| node.name == name).expect("the leader is a known node")
     }
 
     /// Where the nodes keep their data and logs.
-    pub fn folder(&self) -> &std::path::Path {
-        self.folder.path()
+    pub fn directory(&self) -> &std::path::Path {
+        self.directory.path()
     }
 }
 
@@ -138,10 +137,10 @@ impl Drop for Cluster {
 }
 
 impl Node {
-    fn new(place: usize, folder: &std::path::Path, ports: [u16; 2], more: &[&str]) -> Self {
-        let name = format!("n{place}");
+    fn new(index: usize, directory: &std::path::Path, ports: [u16; 2], extra_args: &[&str]) -> Self {
+        let name = format!("n{index}");
         let [client, peer] = ports.map(|port| format!("http://127.0.0.1:{port}"));
-        let data = folder.join(&name);
+        let data = directory.join(&name);
         let mut arguments: Vec<String> = [
             ("--name", name.as_str()),
             ("--data-dir", &data.display().to_string()),
@@ -153,10 +152,10 @@ impl Node {
         .iter()
         .flat_map(|(flag, value)| [flag.to_string(), value.to_string()])
         .collect();
-        arguments.extend(more.iter().map(|word| word.to_string()));
-        let log = folder.join(format!("{name}.log"));
+        arguments.extend(extra_args.iter().map(|word| word.to_string()));
+        let log = directory.join(format!("{name}.log"));
         let [client_port, peer_port] = ports;
-        // This build's, or the one that somebody wants to see tested.
+        // `MUSTER_BIN` overrides the binary under test.
         let binary = std::env::var_os("MUSTER_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_muster").into());
         Self {
             name,
@@ -166,24 +165,22 @@ impl Node {
             client_port,
             peer_port,
             arguments,
-            data,
+            data_dir: data,
             log,
             child: None,
             environment: Vec::new(),
         }
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its first peer URL.
     pub fn peer_url(&self) -> String {
         format!("http://{}:{}", self.address, self.peer_port)
     }
 
-    /// Listens to other members on another port from its next start on.
+    /// Assigns a new peer port, which takes effect at the next start.
     pub fn move_peer_port(&mut self) {
         let (old, new) = (self.peer_url(), free_ports(1)[0]);
         self.peer_port = new;
@@ -192,35 +189,32 @@ impl Node {
     }
 
     /// Adds arguments for its next starts.
-    pub fn add_arguments(&mut self, more: &[&str]) {
-        self.arguments.extend(more.iter().map(|word| word.to_string()));
+    pub fn add_arguments(&mut self, extra_args: &[&str]) {
+        self.arguments.extend(extra_args.iter().map(|word| word.to_string()));
     }
 
-    /// Takes arguments away again.
-    pub fn take_arguments(&mut self, words: &[&str]) {
-        self.arguments.retain(|word| !words.contains(&word.as_str()));
+    pub fn remove_arguments(&mut self, args: &[&str]) {
+        self.arguments.retain(|word| !args.contains(&word.as_str()));
     }
 
-    /// What it is told of the first members.
+    /// Returns the value of `--initial-cluster`.
     pub fn initial_cluster(&self) -> String {
         let flag = self.arguments.iter().position(|word| word == "--initial-cluster");
         let value = flag.and_then(|at| self.arguments.get(at + 1));
         value.cloned().unwrap_or_default()
     }
 
-    /// Where its data lies.
-    pub fn data(&self) -> &std::path::Path {
-        &self.data
+    pub fn data_dir(&self) -> &std::path::Path {
+        &self.data_dir
     }
 
-    /// Removes its data, as when a disk is lost.
+    /// Deletes the data directory, as if the disk were lost.
     pub fn wipe(&mut self) {
         assert!(self.child.is_none(), "a running node needs its data");
-        std::fs::remove_dir_all(&self.data).expect("there was data");
+        std::fs::remove_dir_all(&self.data_dir).expect("remove the data directory");
     }
 
-    /// Waits until it ends by itself.
-    pub fn wait_for_end(&mut self, limit: Duration) -> ExitStatus {
+    pub fn wait_for_exit(&mut self, limit: Duration) -> ExitStatus {
         let child = self.child.as_mut().expect("the node runs");
         let mut status = None;
         wait_for(&format!("the end of {}", self.name), limit, || {
@@ -231,39 +225,38 @@ impl Node {
         status.expect("the condition held")
     }
 
-    /// What it has logged so far, over all its starts.
+    /// Returns the node's log, including earlier runs.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Its client URL.
     pub fn url(&self) -> String {
         format!("http://{}:{}", self.address, self.client_port)
     }
 
-    /// Starts it again with the same data and waits until it serves.
+    /// Starts the node with its existing data and waits until it is healthy.
     pub fn start(&mut self) {
         self.launch();
         self.wait_until_healthy();
     }
 
-    /// Starts it again with the same data; an error when it ends instead of serving.
+    /// Starts the node with its existing data. Returns an error if it exits before it is healthy.
     pub fn try_start(&mut self) -> Result<(), String> {
         self.launch();
-        let until = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         while !self.is_healthy() {
             let ended = self.child.as_mut().and_then(|child| child.try_wait().expect("the node's state"));
             if let Some(status) = ended {
                 self.child = None;
                 return Err(format!("{} ended at its start: {status}", self.name));
             }
-            assert!(Instant::now() < until, "{} does not serve after {START_LIMIT:?}", self.name);
+            assert!(Instant::now() < deadline, "{} does not serve after {START_TIMEOUT:?}", self.name);
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(())
     }
 
-    /// Starts it without waiting.
+    /// Starts the node without waiting for it.
     pub fn launch(&mut self) {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
         let mut command =
@@ -283,44 +276,43 @@ impl Node {
         self.child = Some(child);
     }
 
-    /// Waits until it answers for the whole cluster.
+    /// Waits until `/health` succeeds and the node has published its client URL.
     pub fn wait_until_healthy(&mut self) {
-        let until = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         while !self.is_healthy() || !self.is_published() {
             let ended = self.child.as_mut().and_then(|child| child.try_wait().expect("the node's state"));
             assert!(ended.is_none(), "{} ended at its start: {ended:?}", self.name);
-            assert!(Instant::now() < until, "{} does not serve after {START_LIMIT:?}", self.name);
+            assert!(Instant::now() < deadline, "{} does not serve after {START_TIMEOUT:?}", self.name);
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
     pub fn is_healthy(&self) -> bool {
-        self.try_request("GET", "/health", None).is_ok_and(|answer| answer.status == 200)
+        self.try_request("GET", "/health", None).is_ok_and(|response| response.status == 200)
     }
 
-    /// Whether its name and its URL are known, which takes an index of the store.
+    /// Whether the node has published its name and URL. Publishing advances the store index.
     fn is_published(&self) -> bool {
         let list = self.try_request("GET", "/v2/members", None);
         list.is_ok_and(|list| list.text().contains(&format!("\"clientURLs\":[\"{}\"]", self.url())))
     }
 
-    /// Kills it, as a crash would.
+    /// Sends SIGKILL and waits for the node to exit.
     pub fn kill(&mut self) {
         let status = self.stop_with(nix::sys::signal::Signal::SIGKILL).expect("the node ran");
         assert_eq!(status.signal(), Some(9));
     }
 
-    /// Asks it to end, and waits for that.
+    /// Sends SIGTERM and asserts that the node exits successfully.
     pub fn terminate(&mut self) {
         let status = self.stop_with(nix::sys::signal::Signal::SIGTERM).expect("the node ran");
         assert!(status.success(), "{} ended with {status}", self.name);
     }
 
-    /// The memory it holds, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let pid = self.child.as_ref().expect("the node runs").id();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a process has memory");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a VmRSS line");
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
     }
 
@@ -338,25 +330,24 @@ impl Node {
         statuses.filter(|status| status.starts_with(&format!("Name:\t{name}\n"))).filter_map(count).sum()
     }
 
-    /// How long it has kept processors busy.
     pub fn cpu_time(&self) -> Duration {
         let pid = self.child.as_ref().expect("the node runs").id();
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("a process");
-        // Behind the name, which may hold blanks: proc(5).
+        // Skip the command name, which may contain spaces; see proc(5).
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let ticks = |field: usize| fields[field].parse::<u64>().expect("a number");
         Duration::from_millis(10 * (ticks(11) + ticks(12)))
     }
 
-    /// How it ended, if it has.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status, or `None` if the node is running or was already reaped.
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().expect("the node's state")?;
         self.child = None;
         Some(status)
     }
 
-    /// From now on no file of it can grow beyond so many bytes; writes beyond fail with EFBIG.
-    pub fn limit_files(&self, bytes: u64) {
+    /// Limits the size of the running node's files. Writes beyond `bytes` fail with EFBIG.
+    pub fn limit_file_size(&self, bytes: u64) {
         let pid = self.child.as_ref().expect("the node runs").id().to_string();
         let limit = format!("--fsize={bytes}:{bytes}");
         let status =
@@ -364,28 +355,33 @@ impl Node {
         assert!(status.success(), "prlimit {limit}");
     }
 
-    /// Sends a signal and leaves it at that.
+    /// Sends a signal without waiting for its effect.
     pub fn signal(&self, signal: nix::sys::signal::Signal) {
         let child = self.child.as_ref().expect("the node runs");
         let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).expect("a process id"));
-        nix::sys::signal::kill(pid, signal).expect("the node takes signals");
+        nix::sys::signal::kill(pid, signal).expect("signal the node");
     }
 
     fn stop_with(&mut self, signal: nix::sys::signal::Signal) -> Option<ExitStatus> {
-        // One that has ended already takes no signals.
+        // Signalling a reaped process would fail.
         if !matches!(self.child.as_mut()?.try_wait(), Ok(Some(_))) {
             self.signal(signal);
         }
         self.child.take()?.wait().ok()
     }
 
-    /// One request on a connection of its own.
-    pub fn request(&self, method: &str, target: &str, form: Option<&str>) -> Answer {
+    /// Sends one request on a new connection.
+    pub fn request(&self, method: &str, target: &str, form: Option<&str>) -> RawResponse {
         self.try_request(method, target, form)
             .unwrap_or_else(|e| panic!("{} {method} {target}: {e}", self.name))
     }
 
-    pub fn try_request(&self, method: &str, target: &str, form: Option<&str>) -> std::io::Result<Answer> {
+    pub fn try_request(
+        &self,
+        method: &str,
+        target: &str,
+        form: Option<&str>,
+    ) -> std::io::Result<RawResponse> {
         http::request(&self.url(), method, target, form)
     }
 
@@ -398,8 +394,9 @@ impl Node {
     }
 
     pub fn leader_name(&self) -> Option<String> {
-        let answer = self.try_request("GET", "/v2/members/leader", None).ok().filter(|a| a.status == 200)?;
+        let response =
+            self.try_request("GET", "/v2/members/leader", None).ok().filter(|a| a.status == 200)?;
         // A member has no name until it has published it.
-        answer.json()["name"].as_str().filter(|name| !name.is_empty()).map(str::to_string)
+        response.json()["name"].as_str().filter(|name| !name.is_empty()).map(str::to_string)
     }
 }

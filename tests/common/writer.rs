@@ -1,4 +1,4 @@
-//! A writer that never rests while nodes die around it: what it was told is stored must be there afterwards.
+//! A background writer for fault tests, which check that every acknowledged write survives.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,54 +10,52 @@ use std::time::{Duration, Instant};
 use super::http::{self, Connection};
 use super::wait_for;
 
-/// How long an answer may take before the next node is asked.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Time after which the writer fails over to the next node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two writes: enough of them to see a gap, and few enough not to make one.
-const PACE: Duration = Duration::from_millis(10);
+/// Delay between writes: short enough to detect an outage, long enough not to overload the store.
+const DEFAULT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Writes one key after the other below a folder until it is stopped or dropped.
+/// Writes numbered keys to a directory until it is stopped or dropped.
 pub struct Writer {
-    folder: String,
+    directory: String,
     stop: Arc<AtomicBool>,
     acknowledged: Arc<Mutex<Vec<(u64, Instant)>>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What a writer was told is stored.
-pub struct Written {
-    folder: String,
+pub struct AcknowledgedWrites {
+    directory: String,
     acknowledged: Vec<(u64, Instant)>,
 }
 
 impl Writer {
-    /// Starts one that talks to the first node of `urls` until that fails it, then to the next.
-    pub fn start(urls: Vec<String>, folder: &str) -> Self {
-        Self::start_paced(urls, folder, PACE)
+    /// Starts a writer that uses the first of `urls` and moves to the next after each failure.
+    pub fn start(urls: Vec<String>, directory: &str) -> Self {
+        Self::start_with_interval(urls, directory, DEFAULT_INTERVAL)
     }
 
     /// As [`Writer::start`], with `interval` between two writes.
-    pub fn start_paced(urls: Vec<String>, folder: &str, interval: Duration) -> Self {
+    pub fn start_with_interval(urls: Vec<String>, directory: &str, interval: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(Mutex::new(Vec::new()));
         let thread = std::thread::spawn({
-            let (stop, acknowledged, folder) = (stop.clone(), acknowledged.clone(), folder.to_string());
-            move || write(&urls, &folder, interval, &stop, &acknowledged)
+            let (stop, acknowledged, directory) = (stop.clone(), acknowledged.clone(), directory.to_string());
+            move || write(&urls, &directory, interval, &stop, &acknowledged)
         });
-        let writer = Self { folder: folder.to_string(), stop, acknowledged, thread: Some(thread) };
+        let writer = Self { directory: directory.to_string(), stop, acknowledged, thread: Some(thread) };
         wait_for("the first writes", Duration::from_secs(30), || {
             writer.acknowledged.lock().expect("the writer has not panicked").len() > 10
         });
         writer
     }
 
-    /// Stops it.
-    pub fn stop(mut self) -> Written {
+    pub fn stop(mut self) -> AcknowledgedWrites {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("it is stopped once");
         thread.join().expect("the writer has not panicked");
-        let acknowledged = std::mem::take(&mut *self.acknowledged.lock().expect("nobody else has it"));
-        Written { folder: std::mem::take(&mut self.folder), acknowledged }
+        let acknowledged = std::mem::take(&mut *self.acknowledged.lock().expect("the mutex is not poisoned"));
+        AcknowledgedWrites { directory: std::mem::take(&mut self.directory), acknowledged }
     }
 }
 
@@ -67,8 +65,7 @@ impl Drop for Writer {
     }
 }
 
-impl Written {
-    /// How many writes were acknowledged.
+impl AcknowledgedWrites {
     pub fn count(&self) -> usize {
         self.acknowledged.len()
     }
@@ -79,14 +76,14 @@ impl Written {
         gaps.max().unwrap_or_default()
     }
 
-    /// Acknowledged writes that the node's own copy does not have.
+    /// Returns the acknowledged writes that a local read at `url` does not find.
     #[track_caller]
     pub fn missing_on(&self, url: &str) -> Vec<u64> {
-        let target = format!("/v2/keys/{}?quorum=false", self.folder);
-        let answer = http::request(url, "GET", &target, None).expect("the node answers");
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        let answer = answer.json();
-        let nodes = answer["node"]["nodes"].as_array().cloned().unwrap_or_default();
+        let target = format!("/v2/keys/{}?quorum=false", self.directory);
+        let response = http::request(url, "GET", &target, None).expect("the node answers");
+        assert_eq!(response.status, 200, "{}", response.text());
+        let response = response.json();
+        let nodes = response["node"]["nodes"].as_array().cloned().unwrap_or_default();
         let stored: BTreeSet<u64> =
             nodes.iter().filter_map(|node| node["value"].as_str()?.parse().ok()).collect();
         let acknowledged = self.acknowledged.iter().map(|(number, _)| *number);
@@ -94,10 +91,10 @@ impl Written {
     }
 }
 
-/// A write without an answer may have happened or not: its number is not used again.
+/// Writes until stopped. A write without a response may have been applied, so its number is never reused.
 fn write(
     urls: &[String],
-    folder: &str,
+    directory: &str,
     interval: Duration,
     stop: &AtomicBool,
     acknowledged: &Mutex<Vec<(u64, Instant)>>,
@@ -108,9 +105,9 @@ fn write(
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        match put(&mut connection, &mut nodes, folder, number) {
+        match put(&mut connection, &mut nodes, directory, number) {
             Ok(()) => {
-                let mut acknowledged = acknowledged.lock().expect("nobody panics with it");
+                let mut acknowledged = acknowledged.lock().expect("the mutex is not poisoned");
                 acknowledged.push((number, Instant::now()));
             }
             Err(_) => connection = None,
@@ -122,19 +119,19 @@ fn write(
 fn put<'a>(
     connection: &mut Option<Connection>,
     nodes: &mut impl Iterator<Item = &'a String>,
-    folder: &str,
+    directory: &str,
     number: u64,
 ) -> io::Result<()> {
     let connection = match connection {
         Some(connection) => connection,
         None => {
             let url = nodes.next().expect("there is a node");
-            connection.insert(Connection::open_within(url, PATIENCE)?)
+            connection.insert(Connection::open_with_timeout(url, REQUEST_TIMEOUT)?)
         }
     };
-    let target = format!("/v2/keys/{folder}/{number}");
-    let answer = connection.request("PUT", &target, Some(&format!("value={number}")))?;
-    match answer.status {
+    let target = format!("/v2/keys/{directory}/{number}");
+    let response = connection.request("PUT", &target, Some(&format!("value={number}")))?;
+    match response.status {
         200 | 201 => Ok(()),
         status => Err(io::Error::other(format!("status {status}"))),
     }

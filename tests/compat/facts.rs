@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use muster::agent::facts::{machine_id, routable_addresses};
 use serde_json::{Deserializer, Value};
 
-use crate::common::http::Answer;
+use crate::common::http::RawResponse;
 
 pub type Facts = BTreeSet<String>;
 
@@ -82,7 +82,7 @@ fn of_metrics(text: &str) -> Facts {
     text.lines().filter_map(describe).collect()
 }
 
-pub fn of_response(response: &Answer) -> Facts {
+pub fn of_response(response: &RawResponse) -> Facts {
     let text = response.text();
     let mut facts = if text.starts_with("# ") { of_metrics(&text) } else { of_json(&text) };
     facts.insert(format!(

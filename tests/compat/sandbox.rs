@@ -11,7 +11,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::common::daemon::Daemon;
-use crate::common::http::{Answer, Connection};
+use crate::common::http::{Connection, RawResponse};
 use crate::common::ports::free_ports;
 use crate::facts::{self, Facts};
 
@@ -98,10 +98,10 @@ impl Sandbox {
     }
 
     /// Sends a request of the form `$URL/PATH [BODY]`.
-    fn send(&self, method: &str, request: &str) -> io::Result<Answer> {
+    fn send(&self, method: &str, request: &str) -> io::Result<RawResponse> {
         let (target, body) = request.split_once(' ').unwrap_or((request, ""));
         let (variable, path) = target.trim_start_matches('$').split_once('/').expect("a path");
-        let mut connection = Connection::open_within(&self.urls[variable], REQUEST_TIMEOUT)?;
+        let mut connection = Connection::open_with_timeout(&self.urls[variable], REQUEST_TIMEOUT)?;
         let format = if body.starts_with(['{', '[']) { "json" } else { "x-www-form-urlencoded" };
         let (host, length) = (connection.host(), body.len());
         let text = format!(

@@ -1,4 +1,4 @@
-//! The client against a real etcd: every method, and watches over its crash.
+//! Tests every client method against a real etcd, including watches across a server crash.
 
 use crate::common;
 
@@ -14,14 +14,14 @@ fn client(endpoints: &[&str]) -> Client {
         request_timeout: Some(HumanDuration(Duration::from_secs(5))),
         ..ClientFragment::default()
     };
-    Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
+    Client::new(&ClientSettings::try_from(fragment).expect("valid settings")).expect("a client")
 }
 
 fn value(text: &str) -> PutOptions {
     PutOptions { value: Some(text.into()), ..PutOptions::default() }
 }
 
-async fn soon(watch: &mut KeyWatch) -> WatchEvent {
+async fn next_event(watch: &mut KeyWatch) -> WatchEvent {
     tokio::time::timeout(Duration::from_secs(20), watch.next())
         .await
         .expect("an event in time")
@@ -29,20 +29,20 @@ async fn soon(watch: &mut KeyWatch) -> WatchEvent {
 }
 
 #[tokio::test]
-async fn keys_are_written_read_and_removed_under_conditions() {
+async fn conditional_writes_and_deletes_work() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     let quorum = GetOptions::linearizable();
 
-    let made = client.put("/a/b", &value("one")).await.expect("a new key");
+    let created = client.put("/a/b", &value("one")).await.expect("a new key");
     assert_eq!(
-        (made.action.as_str(), made.node.value.as_deref(), made.prev_node),
+        (created.action.as_str(), created.node.value.as_deref(), created.prev_node),
         ("set", Some("one"), None)
     );
-    assert!(made.index >= 1 && made.raft_index >= made.index && made.raft_term >= 1);
+    assert!(created.index >= 1 && created.raft_index >= created.index && created.raft_term >= 1);
 
     let read = client.get("a/b", &quorum).await.expect("the key");
-    assert_eq!((read.node.key.as_str(), read.node.modified_index), ("/a/b", made.node.modified_index));
+    assert_eq!((read.node.key.as_str(), read.node.modified_index), ("/a/b", created.node.modified_index));
 
     let missing = client.get("/a/none", &quorum).await.expect_err("no such key");
     assert!(
@@ -53,7 +53,7 @@ async fn keys_are_written_read_and_removed_under_conditions() {
     let again = PutOptions { prev_exist: Some(false), ..value("two") };
     assert!(client.put("/a/b", &again).await.expect_err("it exists").is_already_exists());
 
-    let swap = PutOptions { prev_index: Some(made.node.modified_index), ..value("two") };
+    let swap = PutOptions { prev_index: Some(created.node.modified_index), ..value("two") };
     let swapped = client.put("/a/b", &swap).await.expect("the index holds");
     assert_eq!(swapped.prev_node.and_then(|node| node.value).as_deref(), Some("one"));
     assert!(client.put("/a/b", &swap).await.expect_err("the index moved").is_compare_failed());
@@ -69,7 +69,7 @@ async fn keys_are_written_read_and_removed_under_conditions() {
 }
 
 #[tokio::test]
-async fn any_key_and_any_value_survive_the_round_trip() {
+async fn special_characters_round_trip() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     for key in [
@@ -123,7 +123,7 @@ async fn a_refresh_keeps_the_value_and_moves_the_expiry() {
 }
 
 #[tokio::test]
-async fn members_the_leader_and_raw_pages_are_read() {
+async fn members_leader_and_raw_paths_are_readable() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     let members = client.members().await.expect("members");
@@ -132,11 +132,11 @@ async fn members_the_leader_and_raw_pages_are_read() {
     assert_eq!((leader.name.as_str(), leader.client_urls), ("default", vec![etcd.url()]));
     let endpoint = &client.endpoints()[0];
     assert_eq!(client.get_raw(endpoint, "/health").await.expect("health").0, 200);
-    assert_eq!(client.get_raw(endpoint, "/no/such/page").await.expect("an answer").0, 404);
+    assert_eq!(client.get_raw(endpoint, "/no/such/page").await.expect("a response").0, 404);
 }
 
 #[tokio::test]
-async fn a_watch_tells_every_change_once_and_in_order_even_between_calls() {
+async fn watch_delivers_each_change_once_in_order() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     let start = client.put("/w/zero", &value("0")).await.expect("a key").index;
@@ -147,53 +147,53 @@ async fn a_watch_tells_every_change_once_and_in_order_even_between_calls() {
     let mut watch = client.watch("/w", true, Some(start));
     assert_eq!(watch.index(), Some(start));
     for n in 1..=20 {
-        let event = soon(&mut watch).await;
+        let event = next_event(&mut watch).await;
         assert_eq!(event.node.value, Some(n.to_string()));
         assert_eq!(watch.index(), Some(event.node.modified_index));
     }
     client.delete("/w/3", &DeleteOptions::default()).await.expect("removed");
-    let event = soon(&mut watch).await;
+    let event = next_event(&mut watch).await;
     assert_eq!((event.action.as_str(), event.node.key.as_str()), ("delete", "/w/3"));
     assert_eq!(event.prev_node.and_then(|node| node.value).as_deref(), Some("3"));
 }
 
 #[tokio::test]
-async fn a_watch_from_now_may_be_dropped_and_taken_up_again_without_loss() {
+async fn watch_is_cancel_safe() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     client.put("/w", &value("old")).await.expect("a key");
     let mut watch = client.watch("/w", false, None);
     assert_eq!(watch.index(), None);
-    // Given up while it waits, several times: as in the branches of a select.
+    // Cancel the pending call several times, as `select!` would.
     for _ in 0..3 {
         assert!(tokio::time::timeout(Duration::from_millis(200), watch.next()).await.is_err());
     }
     client.put("/w", &value("new")).await.expect("a key");
-    assert_eq!(soon(&mut watch).await.node.value.as_deref(), Some("new"));
+    assert_eq!(next_event(&mut watch).await.node.value.as_deref(), Some("new"));
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_over_a_crash_of_the_server_without_loss() {
+async fn watch_survives_server_crash_without_loss() {
     let Some(mut etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     client.put("/w", &value("0")).await.expect("a key");
     let mut watch = client.watch("/w", false, None);
     assert!(tokio::time::timeout(Duration::from_millis(300), watch.next()).await.is_err());
     etcd.kill();
-    // The watch notices and starts to look for a server.
+    // The watch detects the crash and starts reconnecting.
     assert!(tokio::time::timeout(Duration::from_millis(500), watch.next()).await.is_err());
     assert!(
-        client.get("/w", &GetOptions::linearizable()).await.expect_err("nobody is there").is_unavailable()
+        client.get("/w", &GetOptions::linearizable()).await.expect_err("the server is down").is_unavailable()
     );
     etcd.restart();
     client.put("/w", &value("1")).await.expect("a key");
     client.put("/w", &value("2")).await.expect("a key");
-    assert_eq!(soon(&mut watch).await.node.value.as_deref(), Some("1"));
-    assert_eq!(soon(&mut watch).await.node.value.as_deref(), Some("2"));
+    assert_eq!(next_event(&mut watch).await.node.value.as_deref(), Some("1"));
+    assert_eq!(next_event(&mut watch).await.node.value.as_deref(), Some("2"));
 }
 
 #[tokio::test]
-async fn a_watch_whose_history_is_gone_says_so() {
+async fn watch_reports_cleared_history() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     let start = client.put("/w", &value("0")).await.expect("a key").index;
@@ -201,15 +201,17 @@ async fn a_watch_whose_history_is_gone_says_so() {
         client.put("/elsewhere", &value(&n.to_string())).await.expect("a key");
     }
     let mut watch = client.watch("/w", false, Some(start));
-    let error =
-        tokio::time::timeout(Duration::from_secs(20), watch.next()).await.expect("soon").expect_err("gone");
+    let error = tokio::time::timeout(Duration::from_secs(20), watch.next())
+        .await
+        .expect("a result before the timeout")
+        .expect_err("gone");
     assert!(
         matches!(&error, ClientError::HistoryCleared { refusal } if refusal.code == 401 && refusal.index > 1000)
     );
 }
 
 #[tokio::test]
-async fn a_watch_on_a_store_that_was_set_up_anew_says_so() {
+async fn watch_reports_recreated_store() {
     let Some(mut etcd) = Etcd::start() else { return };
     let client = client(&[&etcd.url()]);
     let mut last = 0;
@@ -220,15 +222,17 @@ async fn a_watch_on_a_store_that_was_set_up_anew_says_so() {
     assert!(tokio::time::timeout(Duration::from_millis(300), watch.next()).await.is_err());
     etcd.kill();
     etcd.restart_empty();
-    let error =
-        tokio::time::timeout(Duration::from_secs(20), watch.next()).await.expect("soon").expect_err("gone");
+    let error = tokio::time::timeout(Duration::from_secs(20), watch.next())
+        .await
+        .expect("a result before the timeout")
+        .expect_err("gone");
     assert!(matches!(&error, ClientError::HistoryCleared { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn dead_endpoints_are_passed_over_and_the_living_one_is_asked_first_afterwards() {
+async fn dead_endpoint_is_skipped() {
     let Some(etcd) = Etcd::start() else { return };
-    // Nobody listens on port 1.
+    // Port 1 is closed.
     let client = client(&["http://127.0.0.1:1", &etcd.url()]);
     client.put("/a", &value("1")).await.expect("the second endpoint takes the write");
     assert_eq!(

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::common::etcd::Etcd;
 use crate::common::http;
 use crate::common::machines::*;
-use crate::common::relay::{Act, Relay};
+use crate::common::relay::{Relay, RelayAction};
 
 const SINCE: &str = "2026-01-31T12:00:00Z";
 const RUN: &str = "/muster/runs/00000001/run";
@@ -20,14 +20,14 @@ const WITH_ESCAPES: &str = "a\x1b[2Jb\x1b]0;title\x07c\u{9b}d";
 
 fn set(url: &str, key: &str, value: &str) {
     let form = url::form_urlencoded::Serializer::new(String::new()).append_pair("value", value).finish();
-    let answer = http::request(url, "PUT", &format!("/v2/keys{key}"), Some(&form)).expect("an answer");
-    assert!(answer.status < 300, "{}", answer.text());
+    let response = http::request(url, "PUT", &format!("/v2/keys{key}"), Some(&form)).expect("a response");
+    assert!(response.status < 300, "{}", response.text());
 }
 
 async fn muster(url: &str, arguments: &[&str]) -> Output {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_muster"));
     command.args(["--endpoints", url]).args(arguments).env("MUSTER_CONFIG", "/dev/null").kill_on_drop(true);
-    let output = tokio::time::timeout(LIMIT, command.output()).await;
+    let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
     output.unwrap_or_else(|_| panic!("{arguments:?} does not exit")).expect("the program starts")
 }
 
@@ -39,7 +39,7 @@ fn write_before(etcd: &Etcd, method: &str, trigger: &str, key: &str, value: &Val
         if line.starts_with(&request) && !is_written.swap(true, Ordering::SeqCst) {
             set(&url, &key, &value);
         }
-        Act::Pass
+        RelayAction::Forward
     })
 }
 
@@ -70,7 +70,7 @@ async fn attach_again_keeps_an_execution_that_another_retry_has_completed() {
 
 /// Writes `key` after the agent has read the run and before its claim reaches the store.
 fn assert_not_started_after(key: &str, value: &Value) {
-    in_a_cluster(async |etcd| {
+    with_etcd(async |etcd| {
         let (client, relay) = (client(&etcd), write_before(&etcd, "PUT", EXECUTION, key, value));
         set(&etcd.url(), RUN, &run_record(false).to_string());
         let index = client.read_tree(&RunId::new(1).dir()).await.expect("the run").index;
@@ -78,7 +78,7 @@ fn assert_not_started_after(key: &str, value: &Value) {
         let mut machine = Machine::new("m1");
         machine.start_agent_at(&relay.url);
         let mut next = async || {
-            let event = tokio::time::timeout(LIMIT, changes.next()).await.expect("a change in time");
+            let event = tokio::time::timeout(WAIT_TIMEOUT, changes.next()).await.expect("a change in time");
             event.expect("a watch").node.value
         };
         assert!(next().await.is_some(), "the claim");
@@ -98,7 +98,7 @@ fn a_command_does_not_start_after_a_fail_fast_failure() {
 
 #[test]
 fn a_late_result_does_not_overwrite_a_newer_execution() {
-    in_a_cluster(async |etcd| {
+    with_etcd(async |etcd| {
         let (url, is_claimed) = (etcd.url(), AtomicBool::new(false));
         let relay = Relay::start(&etcd.url(), move |line| {
             if line.starts_with(&format!("PUT /v2/keys{EXECUTION}"))
@@ -106,7 +106,7 @@ fn a_late_result_does_not_overwrite_a_newer_execution() {
             {
                 set(&url, EXECUTION, &exited(0).to_string());
             }
-            Act::Pass
+            RelayAction::Forward
         });
         set(&etcd.url(), RUN, &run_record(false).to_string());
         let (client, mut machine) = (client(&etcd), Machine::new("m1"));
@@ -121,7 +121,7 @@ fn a_late_result_does_not_overwrite_a_newer_execution() {
 }
 
 #[tokio::test]
-async fn messages_lose_escape_sequences_and_data_keeps_them() {
+async fn escape_sequences_are_stripped_from_messages_but_not_data() {
     let Some(etcd) = Etcd::start() else { return };
     let url = etcd.url();
     let stdout =
@@ -132,7 +132,7 @@ async fn messages_lose_escape_sequences_and_data_keeps_them() {
     let on_terminal =
         std::process::Command::new("script").args(["-qec", &get, "/dev/null"]).output().expect("script(1)");
     assert_eq!(String::from_utf8_lossy(&on_terminal.stdout).trim(), "abcd");
-    let unit = format!("# \u{9b}\r\n{PLAIN}");
+    let unit = format!("# \u{9b}\r\n{PLAIN_UNIT}");
     launch(&client(&etcd), "a.service", &unit).await;
     assert_eq!(stdout(&["unit", "cat", "a.service"]).await, unit);
 
@@ -184,9 +184,13 @@ async fn member_add_names_the_existing_members_if_the_store_stops_answering() {
     let is_added = AtomicBool::new(false);
     let relay = Relay::start(&etcd.url(), move |line| {
         let was_added = is_added.fetch_or(line.starts_with("POST"), Ordering::SeqCst);
-        if was_added && line.starts_with("GET /v2/members") { Act::HangUp } else { Act::Pass }
+        if was_added && line.starts_with("GET /v2/members") {
+            RelayAction::Disconnect
+        } else {
+            RelayAction::Forward
+        }
     });
-    let peer = Relay::start(&etcd.url(), |_| Act::HangUp);
+    let peer = Relay::start(&etcd.url(), |_| RelayAction::Disconnect);
     let output = muster(&relay.url, &["member", "add", "new", &peer.url]).await;
     assert!(
         String::from_utf8_lossy(&output.stdout).contains("ETCD_INITIAL_CLUSTER=\"default="),
@@ -195,15 +199,19 @@ async fn member_add_names_the_existing_members_if_the_store_stops_answering() {
 }
 
 #[tokio::test]
-async fn commands_for_many_units_name_each_unit_that_the_store_fails_for() {
+async fn bulk_commands_name_each_failed_unit() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
     for unit in ["a.service", "b.service", "c.service"] {
-        launch(&client, unit, PLAIN).await;
+        launch(&client, unit, PLAIN_UNIT).await;
     }
     let failing = |keys: &'static [&'static str]| {
         Relay::start(&etcd.url(), move |line| {
-            if keys.iter().any(|key| line.contains(key)) { Act::HangUp } else { Act::Pass }
+            if keys.iter().any(|key| line.contains(key)) {
+                RelayAction::Disconnect
+            } else {
+                RelayAction::Forward
+            }
         })
     };
     let (partial, total) = (failing(&["/b.service", "/c.service"]), failing(&["/"]));

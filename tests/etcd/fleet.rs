@@ -1,11 +1,11 @@
-//! fleet's API as programs written for fleet meet it: requests, status codes and words as fleet 1.0.0 has them, with real agents behind it.
+//! Checks the fleet API, backed by real agents, against the status codes and messages of fleet 1.0.0.
 
 use crate::common;
 
 use std::sync::Arc;
 
 use common::etcd::Etcd;
-use common::http::{Answer, Connection};
+use common::http::{Connection, RawResponse};
 use common::machines::*;
 use muster::agent::api::AgentApi;
 use muster::client::{Client, PutOptions};
@@ -14,22 +14,23 @@ use muster::serve::HttpServer;
 use serde_json::{Value, json};
 use tokio::task::{spawn_blocking, spawn_local};
 
-const UNIT: &str = "/fleet/v1/units/a.service";
+const UNIT_PATH: &str = "/fleet/v1/units/a.service";
 
-/// Serves the API for a store; the address.
+/// Starts the API server and returns its URL.
 async fn serve(etcd: &Etcd) -> String {
     let fragment = ClientFragment { endpoints: Some(vec![etcd.url()]), ..ClientFragment::default() };
-    let settings = ClientSettings::try_from(fragment).expect("good settings");
+    let settings = ClientSettings::try_from(fragment).expect("valid settings");
     let client = Client::new(&settings).expect("a client");
     let api = Arc::new(AgentApi::new(client, settings, None).expect("an API"));
-    let door = HttpServer::bind_plaintext("127.0.0.1:0".parse().expect("an address")).await.expect("a door");
-    let url = format!("http://{}", door.local_addr().expect("its address"));
-    spawn_local(api.serve(door));
+    let listener = HttpServer::bind_plaintext("127.0.0.1:0".parse().expect("an address"))
+        .await
+        .expect("bind the listener");
+    let url = format!("http://{}", listener.local_addr().expect("the local address"));
+    spawn_local(api.serve(listener));
     url
 }
 
-/// One request with these headers and this body.
-async fn ask(url: &str, method: &str, path: &str, headers: &str, body: &str) -> Answer {
+async fn send_request(url: &str, method: &str, path: &str, headers: &str, body: &str) -> RawResponse {
     let (url, method) = (url.to_string(), method.to_string());
     let text = format!(
         "{method} {path} HTTP/1.1\r\nHost: fleet\r\n{headers}Content-Length: {}\r\n\r\n{body}",
@@ -41,22 +42,22 @@ async fn ask(url: &str, method: &str, path: &str, headers: &str, body: &str) -> 
         let head = connection.read_head()?;
         connection.read_body(&method, head)
     });
-    exchange.await.expect("no panic").expect("an answer")
+    exchange.await.expect("no panic").expect("a response")
 }
 
 async fn get(url: &str, path: &str) -> Value {
-    let answer = ask(url, "GET", path, "", "").await;
+    let response = send_request(url, "GET", path, "", "").await;
     assert_eq!(
-        (answer.status, answer.header("server")),
+        (response.status, response.header("server")),
         (200, Some("fleetd/1.0.0")),
         "{path}: {}",
-        answer.text()
+        response.text()
     );
-    answer.json()
+    response.json()
 }
 
-async fn put(url: &str, path: &str, body: Value) -> Answer {
-    ask(url, "PUT", path, "Content-Type: application/json\r\n", &body.to_string()).await
+async fn put(url: &str, path: &str, body: Value) -> RawResponse {
+    send_request(url, "PUT", path, "Content-Type: application/json\r\n", &body.to_string()).await
 }
 
 fn options(more: &[(&str, &str, &str)]) -> Value {
@@ -66,8 +67,8 @@ fn options(more: &[(&str, &str, &str)]) -> Value {
 }
 
 #[test]
-fn a_unit_goes_all_the_ways_that_fleets_clients_send_it() {
-    in_a_cluster(async |etcd| {
+fn unit_lifecycle_works_through_fleet_api() {
+    with_etcd(async |etcd| {
         let mut machine = Machine::new("m1");
         machine.start_agent(&etcd);
         let url = &serve(&etcd).await;
@@ -76,59 +77,59 @@ fn a_unit_goes_all_the_ways_that_fleets_clients_send_it() {
         for nothing in ["/fleet/v1/units", "/fleet/v1/state", "/v1-alpha/units"] {
             assert_eq!(get(url, nothing).await, json!({}), "{nothing}");
         }
-        let made = put(url, UNIT, json!({ "name": "a.service", "options": options(&[]) })).await;
-        assert_eq!((made.status, made.text().as_str()), (201, ""));
-        let unit = get(url, UNIT).await;
+        let created = put(url, UNIT_PATH, json!({ "name": "a.service", "options": options(&[]) })).await;
+        assert_eq!((created.status, created.text().as_str()), (201, ""));
+        let unit = get(url, UNIT_PATH).await;
         let known = json!({ "currentState": "inactive", "desiredState": "inactive", "name": "a.service", "options": options(&[]) });
         assert_eq!(unit, known);
 
-        let goes = async |desired: &str, active: Option<&str>| {
-            assert_eq!(put(url, UNIT, json!({ "desiredState": desired })).await.status, 204);
-            until(desired, async || get(url, UNIT).await["currentState"] == desired).await;
+        let transition_to = async |desired: &str, active: Option<&str>| {
+            assert_eq!(put(url, UNIT_PATH, json!({ "desiredState": desired })).await.status, 204);
+            until(desired, async || get(url, UNIT_PATH).await["currentState"] == desired).await;
             until("its state", async || {
                 let states = get(url, "/fleet/v1/state?unitName=a.service").await;
                 states["states"][0]["systemdActiveState"].as_str() == active
             })
             .await;
         };
-        goes("launched", Some("active")).await;
-        assert_eq!(get(url, UNIT).await["machineID"], "m1");
+        transition_to("launched", Some("active")).await;
+        assert_eq!(get(url, UNIT_PATH).await["machineID"], "m1");
         let state = get(url, "/fleet/v1/state/a.service").await;
         assert_eq!(state["machineID"], "m1");
         assert_eq!(state["hash"].as_str().map(str::len), Some(40));
         assert_eq!(get(url, "/fleet/v1/state?machineID=m2").await, json!({}));
-        goes("loaded", Some("inactive")).await;
-        goes("launched", Some("active")).await;
+        transition_to("loaded", Some("inactive")).await;
+        transition_to("launched", Some("active")).await;
 
-        // Another file replaces the unit, and the same one does not.
+        // A different unit file replaces the unit. An identical one does not.
         let again = json!({ "desiredState": "launched", "options": options(&[]) });
-        assert_eq!(put(url, UNIT, again).await.status, 204);
+        assert_eq!(put(url, UNIT_PATH, again).await.status, 204);
         let other = options(&[("Unit", "Description", "another")]);
-        let replaced = put(url, UNIT, json!({ "desiredState": "launched", "options": other })).await;
+        let replaced = put(url, UNIT_PATH, json!({ "desiredState": "launched", "options": other })).await;
         assert_eq!(replaced.status, 201, "{}", replaced.text());
-        assert_eq!(get(url, UNIT).await["options"], other);
-        goes("inactive", None).await;
-        assert_eq!(ask(url, "DELETE", UNIT, "", "").await.status, 204);
-        assert_eq!(ask(url, "GET", UNIT, "", "").await.status, 404);
-        let left = client(&etcd).read_tree("/muster/files").await.expect("a folder");
+        assert_eq!(get(url, UNIT_PATH).await["options"], other);
+        transition_to("inactive", None).await;
+        assert_eq!(send_request(url, "DELETE", UNIT_PATH, "", "").await.status, 204);
+        assert_eq!(send_request(url, "GET", UNIT_PATH, "", "").await.status, 404);
+        let left = client(&etcd).read_tree("/muster/files").await.expect("create a directory");
         assert!(left.files.is_empty(), "{left:?}");
     });
 }
 
 #[test]
-fn what_fleet_refuses_is_refused_with_its_status_and_its_words() {
-    in_a_cluster(async |etcd| {
+fn errors_match_fleet_status_and_message() {
+    with_etcd(async |etcd| {
         let url = &serve(&etcd).await;
-        assert_eq!(put(url, UNIT, json!({ "options": options(&[]) })).await.status, 201);
+        assert_eq!(put(url, UNIT_PATH, json!({ "options": options(&[]) })).await.status, 201);
         let template = "/fleet/v1/units/t@.service";
         assert_eq!(put(url, template, json!({ "options": options(&[]) })).await.status, 201);
         let both = options(&[("X-Fleet", "Global", "true"), ("X-Fleet", "MachineID", "m1")]);
         let none = json!({});
-        for (path, body, status, words) in [
+        for (path, body, status, expected) in [
             ("/fleet/v1/units/b.service", none.clone(), 409, "unit does not exist and options field empty"),
-            (UNIT, none.clone(), 409, "must provide DesiredState to update existing unit"),
+            (UNIT_PATH, none.clone(), 409, "must provide DesiredState to update existing unit"),
             (
-                UNIT,
+                UNIT_PATH,
                 json!({ "name": "b.service" }),
                 400,
                 "name in URL \"a.service\" differs from unit name in request body \"b.service\"",
@@ -148,28 +149,28 @@ fn what_fleet_refuses_is_refused_with_its_status_and_its_words() {
                 "MachineID cannot be used with Global",
             ),
             (template, json!({ "desiredState": "launched" }), 400, "cannot activate template \"t@.service\""),
-            (UNIT, json!({ "desiredState": "weird" }), 400, "invalid desired state"),
+            (UNIT_PATH, json!({ "desiredState": "weird" }), 400, "invalid desired state"),
         ] {
-            let answer = put(url, path, body.clone()).await;
-            let error = &answer.json()["error"];
+            let response = put(url, path, body.clone()).await;
+            let error = &response.json()["error"];
             assert_eq!(
-                (answer.status, error["code"].as_u64()),
+                (response.status, error["code"].as_u64()),
                 (status, Some(status.into())),
                 "{path} {body}: {error}"
             );
             assert!(
-                error["message"].as_str().is_some_and(|said| said.starts_with(words)),
+                error["message"].as_str().is_some_and(|message| message.starts_with(expected)),
                 "{path} {body}: {error}"
             );
         }
-        assert_eq!(get(url, UNIT).await["desiredState"], "inactive");
+        assert_eq!(get(url, UNIT_PATH).await["desiredState"], "inactive");
         let json = "Content-Type: application/json; charset=utf-8\r\n";
         for (method, path, headers, body, status) in [
-            ("PUT", UNIT, "", "{}", 415),
-            ("PUT", UNIT, "Content-Type: text/plain\r\n", "{}", 415),
-            ("PUT", UNIT, json, "{", 400),
-            ("PUT", UNIT, json, "", 400),
-            ("PUT", UNIT, json, "{\"desiredState\":\"inactive\"}", 204),
+            ("PUT", UNIT_PATH, "", "{}", 415),
+            ("PUT", UNIT_PATH, "Content-Type: text/plain\r\n", "{}", 415),
+            ("PUT", UNIT_PATH, json, "{", 400),
+            ("PUT", UNIT_PATH, json, "", 400),
+            ("PUT", UNIT_PATH, json, "{\"desiredState\":\"inactive\"}", 204),
             ("GET", "/", "", "", 405),
             ("GET", "/fleet/v1", "", "", 405),
             ("GET", "/fleet/v1/units/", "", "", 404),
@@ -179,28 +180,28 @@ fn what_fleet_refuses_is_refused_with_its_status_and_its_words() {
             ("GET", "/fleet/v1/state/missing.service", "", "", 404),
             ("GET", "/fleet/v1/units?nextPageToken=x", "", "", 400),
             ("PUT", "/fleet/v1/units", json, "{}", 405),
-            ("POST", UNIT, json, "{}", 405),
+            ("POST", UNIT_PATH, json, "{}", 405),
             ("POST", "/fleet/v1/state", json, "{}", 405),
             ("POST", "/fleet/v1/machines", json, "{}", 405),
             ("POST", "/fleet/v1/discovery", json, "{}", 400),
         ] {
-            let answer = ask(url, method, path, headers, body).await;
-            assert_eq!(answer.status, status, "{method} {path} {headers:?} {body}: {}", answer.text());
+            let response = send_request(url, method, path, headers, body).await;
+            assert_eq!(response.status, status, "{method} {path} {headers:?} {body}: {}", response.text());
             assert!(
-                status < 400 || answer.json()["error"]["code"] == status,
+                status < 400 || response.json()["error"]["code"] == status,
                 "{method} {path}: {}",
-                answer.text()
+                response.text()
             );
         }
     });
 }
 
 #[test]
-fn lists_of_thousands_come_page_by_page_and_hold_each_thing_once() {
-    in_a_cluster(async |etcd| {
+fn pagination_returns_each_unit_once() {
+    with_etcd(async |etcd| {
         let url = &serve(&etcd).await;
         let store = client(&etcd);
-        launch(&store, "u@0.service", PLAIN).await;
+        launch(&store, "u@0.service", PLAIN_UNIT).await;
         let record = read::<Value>(&store, "/muster/units/u@0.service").await.expect("a record").to_string();
         for number in 1..1000 {
             let put = PutOptions { value: Some(record.clone()), ..PutOptions::default() };
@@ -213,11 +214,11 @@ fn lists_of_thousands_come_page_by_page_and_hold_each_thing_once() {
             assert_eq!(units.len(), 100);
             names.extend(units.iter().map(|unit| unit["name"].to_string()));
             pages += 1;
-            // Nobody who reads on is told of another moment.
+            // Later pages come from the same snapshot, so this deletion must not affect them.
             store
                 .delete(&format!("/muster/units/u@{}.service", 999 - pages), &Default::default())
                 .await
-                .expect("it");
+                .expect("delete a unit");
             match page["nextPageToken"].as_str() {
                 Some(token) => path = format!("/fleet/v1/units?nextPageToken={token}"),
                 None => break,
@@ -230,22 +231,25 @@ fn lists_of_thousands_come_page_by_page_and_hold_each_thing_once() {
 }
 
 #[test]
-fn metadata_is_set_at_run_time_and_units_go_by_it() {
-    in_a_cluster(async |etcd| {
+fn patched_metadata_affects_placement() {
+    with_etcd(async |etcd| {
         let mut machines = ["m1", "m2"].map(Machine::new);
         machines.iter_mut().for_each(|machine| machine.start_agent(&etcd));
         let url = &serve(&etcd).await;
-        let machine = async |place: usize| get(url, "/fleet/v1/machines").await["machines"][place].clone();
+        let machine = async |index: usize| get(url, "/fleet/v1/machines").await["machines"][index].clone();
         until("both machines", async || machine(1).await["id"] == "m2").await;
         let patch = async |operations: Value| {
-            ask(url, "PATCH", "/fleet/v1/machines", "", &operations.to_string()).await
+            send_request(url, "PATCH", "/fleet/v1/machines", "", &operations.to_string()).await
         };
         let set = json!([{ "op": "add", "path": "/m2/metadata/role", "value": { "value": "db" } }]);
         assert_eq!(patch(set).await.status, 204);
         assert_eq!(machine(1).await, json!({ "id": "m2", "metadata": { "role": "db" } }));
         let wants = options(&[("X-Fleet", "MachineMetadata", "role=db")]);
-        assert_eq!(put(url, UNIT, json!({ "desiredState": "launched", "options": wants })).await.status, 201);
-        until("the unit there", async || machines[1].active("a.service")).await;
+        assert_eq!(
+            put(url, UNIT_PATH, json!({ "desiredState": "launched", "options": wants })).await.status,
+            201
+        );
+        until("the unit there", async || machines[1].is_active("a.service")).await;
         let unknown = json!([{ "op": "add", "path": "/m3/metadata/role", "value": "db" }]);
         assert_eq!(patch(unknown).await.status, 404);
         let half = json!([

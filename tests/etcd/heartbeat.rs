@@ -13,19 +13,19 @@ use muster::heartbeat::list::list_heartbeats;
 use muster::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use muster::heartbeat::tracker::{HeartbeatChange, HeartbeatEvent};
 use muster::heartbeat::watch::watch;
-use muster::model::HEARTBEATS;
+use muster::model::HEARTBEATS_DIR;
 use muster::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn client(etcd: &Etcd) -> Client {
     let fragment = ClientFragment { endpoints: Some(vec![etcd.url()]), ..ClientFragment::default() };
-    Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
+    Client::new(&ClientSettings::try_from(fragment).expect("valid settings")).expect("a client")
 }
 
-fn pulse(client: &Client, ttl: u64) -> HeartbeatSender {
+fn heartbeat_sender(client: &Client, ttl: u64) -> HeartbeatSender {
     let machine = "m1".parse().expect("an id");
     HeartbeatSender::new(client.clone(), &name("web"), &machine, ttl, HeartbeatSource::Beat)
 }
@@ -34,67 +34,71 @@ fn name(text: &str) -> HeartbeatName {
     text.parse().expect("a name")
 }
 
-async fn next(events: &mut KeyWatch) -> String {
-    let event = tokio::time::timeout(LIMIT, events.next()).await.expect("an event in time");
+async fn next_action(events: &mut KeyWatch) -> String {
+    let event = tokio::time::timeout(TIMEOUT, events.next()).await.expect("an event in time");
     event.expect("an event").action
 }
 
 async fn beat_value(client: &Client) -> HeartbeatRecord {
-    let answer = client.get("/muster/heartbeats/web/m1", &GetOptions::linearizable()).await.expect("the key");
-    serde_json::from_str(answer.node.value.as_deref().expect("a value")).expect("a beat")
+    let response =
+        client.get("/muster/heartbeats/web/m1", &GetOptions::linearizable()).await.expect("the key");
+    serde_json::from_str(response.node.value.as_deref().expect("a value")).expect("a beat")
 }
 
-/// What a watcher is told, as it is told.
-fn told(client: &Client) -> (mpsc::UnboundedReceiver<HeartbeatEvent>, JoinHandle<()>) {
+/// Spawns a heartbeat watcher that forwards its events to a channel.
+fn spawn_watcher(client: &Client) -> (mpsc::UnboundedReceiver<HeartbeatEvent>, JoinHandle<()>) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let client = client.clone();
     let task = tokio::spawn(async move {
-        let tell = |change: HeartbeatChange| {
+        let forward = |change: HeartbeatChange| {
             sender.send(change.event).expect("the test listens");
             std::future::ready(Ok::<_, Infallible>(()))
         };
-        match watch(&client, None, tell, |trouble| eprintln!("{trouble}")).await {
+        match watch(&client, None, forward, |error| eprintln!("{error}")).await {
             Ok(never) | Err(never) => match never {},
         }
     });
     (receiver, task)
 }
 
-async fn hear(told: &mut mpsc::UnboundedReceiver<HeartbeatEvent>) -> HeartbeatEvent {
-    tokio::time::timeout(LIMIT, told.recv()).await.expect("news in time").expect("the watcher lives")
+async fn next_event(events: &mut mpsc::UnboundedReceiver<HeartbeatEvent>) -> HeartbeatEvent {
+    tokio::time::timeout(TIMEOUT, events.recv())
+        .await
+        .expect("an event before the timeout")
+        .expect("the watcher lives")
 }
 
 #[tokio::test]
-async fn a_heartbeat_of_five_seconds_expires_between_five_and_six_seconds_after_the_last_beat() {
+async fn heartbeat_expires_within_one_second_after_ttl() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let pulse = pulse(&client, 5);
-    assert_eq!(pulse.beat().await.expect("the first beat"), HeartbeatOutcome::Created);
-    let mut events = client.watch(HEARTBEATS, true, None);
+    let sender = heartbeat_sender(&client, 5);
+    assert_eq!(sender.beat().await.expect("the first beat"), HeartbeatOutcome::Created);
+    let mut events = client.watch(HEARTBEATS_DIR, true, None);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = Instant::now();
-    assert_eq!(pulse.beat().await.expect("the last beat"), HeartbeatOutcome::Refreshed);
+    assert_eq!(sender.beat().await.expect("the last beat"), HeartbeatOutcome::Refreshed);
     let after = Instant::now();
-    assert_eq!(next(&mut events).await, "expire");
+    assert_eq!(next_action(&mut events).await, "expire");
     assert!(before.elapsed() >= Duration::from_secs(5), "after {:?}", before.elapsed());
     assert!(after.elapsed() <= Duration::from_secs(6), "after {:?}", after.elapsed());
 }
 
 #[tokio::test]
-async fn a_beat_wakes_no_watcher_and_keeps_the_value() {
+async fn refresh_keeps_value_and_notifies_no_watcher() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let first = pulse(&client, 20).with_pid(Some(7));
+    let first = heartbeat_sender(&client, 20).with_pid(Some(7));
     first.beat().await.expect("the first beat");
     let since = beat_value(&client).await;
     let index = list_heartbeats(&client, None).await.expect("a list").index;
     for _ in 0..3 {
         first.beat().await.expect("a beat");
     }
-    // Another TTL is worth an event: the value names it.
-    pulse(&client, 30).beat().await.expect("a beat with another TTL");
-    let mut events = client.watch(HEARTBEATS, true, Some(index));
-    assert_eq!(next(&mut events).await, "compareAndSwap");
+    // A TTL change produces an event, because the value contains the TTL.
+    heartbeat_sender(&client, 30).beat().await.expect("a beat with another TTL");
+    let mut events = client.watch(HEARTBEATS_DIR, true, Some(index));
+    assert_eq!(next_action(&mut events).await, "compareAndSwap");
     assert_eq!((since.ttl, since.pid), (20, Some(7)));
     let now = beat_value(&client).await;
     assert_eq!((now.ttl, now.pid, now.source), (30, None, HeartbeatSource::Beat));
@@ -104,29 +108,29 @@ async fn a_beat_wakes_no_watcher_and_keeps_the_value() {
 }
 
 #[tokio::test]
-async fn watchers_tell_lost_from_stopped_and_hear_who_is_back() {
+async fn watcher_reports_lost_back_and_stopped() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let pulse = pulse(&client, 1);
-    pulse.beat().await.expect("a beat");
-    let (mut told, watcher) = told(&client);
-    assert_eq!(hear(&mut told).await, HeartbeatEvent::Lost);
-    pulse.beat().await.expect("a beat");
-    assert_eq!(hear(&mut told).await, HeartbeatEvent::Back);
-    pulse.stop().await.expect("an end");
-    assert_eq!(hear(&mut told).await, HeartbeatEvent::Stopped);
-    pulse.stop().await.expect("a repeated end");
+    let sender = heartbeat_sender(&client, 1);
+    sender.beat().await.expect("a beat");
+    let (mut events, watcher) = spawn_watcher(&client);
+    assert_eq!(next_event(&mut events).await, HeartbeatEvent::Lost);
+    sender.beat().await.expect("a beat");
+    assert_eq!(next_event(&mut events).await, HeartbeatEvent::Back);
+    sender.stop().await.expect("completion");
+    assert_eq!(next_event(&mut events).await, HeartbeatEvent::Stopped);
+    sender.stop().await.expect("a repeated end");
     watcher.abort();
 }
 
 #[tokio::test]
-async fn a_watcher_outlives_the_store_and_learns_what_it_missed() {
+async fn watcher_resyncs_after_store_is_recreated() {
     let Some(mut etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let lasting = pulse(&client, 600);
-    lasting.beat().await.expect("a beat");
-    let (mut told, watcher) = told(&client);
-    // The watcher has seen it once this is heard.
+    let long_lived = heartbeat_sender(&client, 600);
+    long_lived.beat().await.expect("a beat");
+    let (mut events, watcher) = spawn_watcher(&client);
+    // The loss of this second heartbeat proves that the watcher has loaded the first.
     let other = HeartbeatSender::new(
         client.clone(),
         &name("other"),
@@ -135,12 +139,12 @@ async fn a_watcher_outlives_the_store_and_learns_what_it_missed() {
         HeartbeatSource::Beat,
     );
     other.beat().await.expect("a beat");
-    assert_eq!(hear(&mut told).await, HeartbeatEvent::Lost);
+    assert_eq!(next_event(&mut events).await, HeartbeatEvent::Lost);
     etcd.kill();
     etcd.restart_empty();
-    assert_eq!(hear(&mut told).await, HeartbeatEvent::Lost);
-    lasting.beat().await.expect("a beat");
-    assert_eq!(hear(&mut told).await, HeartbeatEvent::Back);
+    assert_eq!(next_event(&mut events).await, HeartbeatEvent::Lost);
+    long_lived.beat().await.expect("a beat");
+    assert_eq!(next_event(&mut events).await, HeartbeatEvent::Back);
     watcher.abort();
 }
 
@@ -154,7 +158,7 @@ fn muster(etcd: &Etcd, arguments: &[&str]) -> Output {
 }
 
 #[tokio::test]
-async fn a_command_that_succeeds_has_stopped_and_one_that_fails_runs_out() {
+async fn heartbeat_is_removed_on_success_and_left_to_expire_on_failure() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
     let beats = async || list_heartbeats(&client, None).await.expect("a list").heartbeats;
@@ -181,7 +185,7 @@ async fn a_command_that_succeeds_has_stopped_and_one_that_fails_runs_out() {
 }
 
 #[tokio::test]
-async fn one_beat_is_one_command() {
+async fn beat_command_creates_heartbeat() {
     let Some(etcd) = Etcd::start() else { return };
     let beat = ["beat", "worker", "--ttl", "60s", "--machine", "m1"];
     assert!(muster(&etcd, &beat).status.success());

@@ -1,4 +1,4 @@
-//! `muster kv` and `muster member` as a person runs them, against a real etcd.
+//! Runs `muster kv` and `muster member` against a real etcd.
 
 use crate::common;
 
@@ -20,26 +20,26 @@ fn run(etcd: &Etcd, arguments: &[&str]) -> Output {
     muster(etcd).args(arguments).stdin(Stdio::null()).output().expect("muster runs")
 }
 
-/// What a successful run prints.
-fn prints(etcd: &Etcd, arguments: &[&str]) -> String {
+/// Runs a command that must succeed with empty standard error, and returns its standard output.
+fn run_ok(etcd: &Etcd, arguments: &[&str]) -> String {
     let output = run(etcd, arguments);
-    let complaints = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {complaints}");
-    assert!(complaints.is_empty(), "{arguments:?}: {complaints}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{arguments:?}: {stderr}");
+    assert!(stderr.is_empty(), "{arguments:?}: {stderr}");
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// Exit status and complaint of a run that fails and prints nothing.
-fn fails(etcd: &Etcd, arguments: &[&str]) -> (i32, String) {
+/// Runs a command that must have empty standard output, and returns its exit status and standard error.
+fn run_failing(etcd: &Etcd, arguments: &[&str]) -> (i32, String) {
     let output = run(etcd, arguments);
     assert!(output.stdout.is_empty(), "{arguments:?} printed {}", String::from_utf8_lossy(&output.stdout));
     (output.status.code().expect("an exit status"), String::from_utf8(output.stderr).expect("text"))
 }
 
-/// The command's standard output line by line while it runs.
+/// Spawns a command and returns it with a reader for its standard output.
 fn start(mut command: Command) -> (Child, BufReader<ChildStdout>) {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("muster runs");
-    let lines = BufReader::new(child.stdout.take().expect("its output"));
+    let lines = BufReader::new(child.stdout.take().expect("piped stdout"));
     (child, lines)
 }
 
@@ -54,47 +54,47 @@ fn signal(child: &Child, signal: Signal) {
     kill(Pid::from_raw(id), signal).expect("the signal is sent");
 }
 
-/// The index at which the store stands.
-fn index(etcd: &Etcd) -> String {
-    let text = prints(etcd, &["kv", "set", "-o", "extended", "/mark", "x"]);
+/// Writes a marker key and returns the resulting store index.
+fn current_index(etcd: &Etcd) -> String {
+    let text = run_ok(etcd, &["kv", "set", "-o", "extended", "/mark", "x"]);
     let line = text.lines().find_map(|line| line.strip_prefix("Index: ")).expect("an index");
     line.to_string()
 }
 
 #[test]
-fn verbs_print_values_and_say_no_with_status_4() {
+fn commands_print_values_and_exit_4_on_store_error() {
     let Some(etcd) = Etcd::start() else { return };
-    assert_eq!(prints(&etcd, &["kv", "set", "/a", "1"]), "1\n");
-    assert_eq!(prints(&etcd, &["kv", "get", "/a"]), "1\n");
-    assert_eq!(prints(&etcd, &["kv", "update", "/a", "-2", "--ttl", "1m"]), "-2\n");
-    assert_eq!(prints(&etcd, &["kv", "set", "--swap-with-value", "-2", "/a", "3"]), "3\n");
-    assert_eq!(prints(&etcd, &["kv", "mkdir", "/d"]), "");
-    assert_eq!(prints(&etcd, &["kv", "mk", "/d/x", "v"]), "v\n");
-    assert_eq!(prints(&etcd, &["kv", "updatedir", "/d", "--ttl", "1000"]), "");
-    assert_eq!(prints(&etcd, &["kv", "setdir", "/d/e"]), "");
-    assert_eq!(prints(&etcd, &["kv", "ls", "-r", "-p", "--sort"]), "/a\n/d/\n/d/e/\n/d/x\n");
-    assert_eq!(prints(&etcd, &["kv", "rmdir", "/d/e"]), "");
-    assert_eq!(prints(&etcd, &["kv", "rm", "/a"]), "PrevNode.Value: 3\n");
-    assert_eq!(prints(&etcd, &["kv", "rm", "-r", "/d"]), "");
+    assert_eq!(run_ok(&etcd, &["kv", "set", "/a", "1"]), "1\n");
+    assert_eq!(run_ok(&etcd, &["kv", "get", "/a"]), "1\n");
+    assert_eq!(run_ok(&etcd, &["kv", "update", "/a", "-2", "--ttl", "1m"]), "-2\n");
+    assert_eq!(run_ok(&etcd, &["kv", "set", "--swap-with-value", "-2", "/a", "3"]), "3\n");
+    assert_eq!(run_ok(&etcd, &["kv", "mkdir", "/d"]), "");
+    assert_eq!(run_ok(&etcd, &["kv", "mk", "/d/x", "v"]), "v\n");
+    assert_eq!(run_ok(&etcd, &["kv", "updatedir", "/d", "--ttl", "1000"]), "");
+    assert_eq!(run_ok(&etcd, &["kv", "setdir", "/d/e"]), "");
+    assert_eq!(run_ok(&etcd, &["kv", "ls", "-r", "-p", "--sort"]), "/a\n/d/\n/d/e/\n/d/x\n");
+    assert_eq!(run_ok(&etcd, &["kv", "rmdir", "/d/e"]), "");
+    assert_eq!(run_ok(&etcd, &["kv", "rm", "/a"]), "PrevNode.Value: 3\n");
+    assert_eq!(run_ok(&etcd, &["kv", "rm", "-r", "/d"]), "");
 
-    let (status, complaint) = fails(&etcd, &["kv", "get", "/a"]);
+    let (status, error) = run_failing(&etcd, &["kv", "get", "/a"]);
     assert_eq!(status, 4);
-    assert!(complaint.starts_with("Error:  100: Key not found (/a) ["), "{complaint}");
-    prints(&etcd, &["kv", "mkdir", "/d"]);
-    assert_eq!(fails(&etcd, &["kv", "get", "/d"]), (1, "/d: is a directory\n".into()));
-    assert_eq!(fails(&etcd, &["kv", "set", "/a"]), (1, "Error:  value required\n".into()));
-    assert_eq!(fails(&etcd, &["kv", "set", "/a", "1", "--ttl", "soon"]).0, 64);
-    assert_eq!(fails(&etcd, &["kv", "get"]).0, 64);
+    assert!(error.starts_with("Error:  100: Key not found (/a) ["), "{error}");
+    run_ok(&etcd, &["kv", "mkdir", "/d"]);
+    assert_eq!(run_failing(&etcd, &["kv", "get", "/d"]), (1, "/d: is a directory\n".into()));
+    assert_eq!(run_failing(&etcd, &["kv", "set", "/a"]), (1, "Error:  value required\n".into()));
+    assert_eq!(run_failing(&etcd, &["kv", "set", "/a", "1", "--ttl", "soon"]).0, 64);
+    assert_eq!(run_failing(&etcd, &["kv", "get"]).0, 64);
 }
 
 #[test]
-fn the_three_forms_of_a_new_key() {
+fn extended_and_json_formats_show_new_key() {
     let Some(etcd) = Etcd::start() else { return };
-    let text = prints(&etcd, &["kv", "mk", "-o", "extended", "/a", "1"]);
+    let text = run_ok(&etcd, &["kv", "mk", "-o", "extended", "/a", "1"]);
     let n = text.lines().find_map(|line| line.strip_prefix("Index: ")).expect("an index").to_string();
     assert_eq!(text, format!("Key: /a\nCreated-Index: {n}\nModified-Index: {n}\nTTL: 0\nIndex: {n}\n\n1\n"));
     assert_eq!(
-        prints(&etcd, &["kv", "get", "-o", "json", "/a"]),
+        run_ok(&etcd, &["kv", "get", "-o", "json", "/a"]),
         format!(
             "{{\"action\":\"get\",\"node\":{{\"key\":\"/a\",\"value\":\"1\",\"nodes\":null,\"createdIndex\":{n},\
              \"modifiedIndex\":{n}}},\"prevNode\":null}}\n"
@@ -103,7 +103,7 @@ fn the_three_forms_of_a_new_key() {
 }
 
 #[test]
-fn a_value_may_come_from_standard_input_and_keeps_its_last_newline() {
+fn value_from_stdin_keeps_trailing_newline() {
     let Some(etcd) = Etcd::start() else { return };
     let mut child = muster(&etcd)
         .args(["kv", "set", "/a"])
@@ -111,49 +111,46 @@ fn a_value_may_come_from_standard_input_and_keeps_its_last_newline() {
         .stdout(Stdio::null())
         .spawn()
         .expect("muster runs");
-    child.stdin.take().expect("its input").write_all("two\nlines\n".as_bytes()).expect("it reads");
-    assert!(child.wait().expect("it ends").success());
-    assert_eq!(prints(&etcd, &["kv", "get", "/a"]), "two\nlines\n\n");
+    child.stdin.take().expect("piped stdin").write_all("two\nlines\n".as_bytes()).expect("write to stdin");
+    assert!(child.wait().expect("wait for the process").success());
+    assert_eq!(run_ok(&etcd, &["kv", "get", "/a"]), "two\nlines\n\n");
 }
 
 #[test]
-fn a_dead_endpoint_in_the_list_does_not_matter_and_only_dead_ones_end_with_status_4() {
+fn command_exits_4_only_if_all_endpoints_are_dead() {
     let Some(etcd) = Etcd::start() else { return };
     let both = format!("127.0.0.1:1,{}", etcd.url());
-    assert_eq!(prints(&etcd, &["--endpoints", &both, "kv", "set", "/a", "1"]), "1\n");
+    assert_eq!(run_ok(&etcd, &["--endpoints", &both, "kv", "set", "/a", "1"]), "1\n");
     for verb in [["kv", "get", "/a"], ["kv", "watch", "/a"]] {
-        let (status, complaint) = fails(&etcd, &[&["--endpoints", "127.0.0.1:1"], &verb[..]].concat());
+        let (status, error) = run_failing(&etcd, &[&["--endpoints", "127.0.0.1:1"], &verb[..]].concat());
         assert_eq!(status, 4);
-        assert!(
-            complaint.starts_with("Error:  no store endpoint is available: http://127.0.0.1:1"),
-            "{complaint}"
-        );
+        assert!(error.starts_with("Error:  no store endpoint is available: http://127.0.0.1:1"), "{error}");
     }
 }
 
 #[test]
 fn watch_prints_changes_until_it_is_interrupted() {
     let Some(etcd) = Etcd::start() else { return };
-    let start_index = index(&etcd);
+    let start_index = current_index(&etcd);
     let mut command = muster(&etcd);
     command.args(["kv", "watch", "-r", "-f", "--after-index", &start_index, "/w"]);
     let (mut child, mut lines) = start(command);
-    prints(&etcd, &["kv", "set", "/w/a", "1"]);
-    prints(&etcd, &["kv", "mkdir", "/w/d"]);
-    prints(&etcd, &["kv", "rm", "/w/a"]);
+    run_ok(&etcd, &["kv", "set", "/w/a", "1"]);
+    run_ok(&etcd, &["kv", "mkdir", "/w/d"]);
+    run_ok(&etcd, &["kv", "rm", "/w/a"]);
     for expected in ["[set] /w/a\n", "1\n", "[delete] /w/a\n", "PrevNode.Value: 1\n"] {
         assert_eq!(line(&mut lines), expected);
     }
     signal(&child, Signal::SIGINT);
-    assert_eq!(child.wait().expect("it ends").code(), Some(0));
+    assert_eq!(child.wait().expect("wait for the process").code(), Some(0));
 }
 
 #[test]
-fn exec_watch_runs_its_command_for_every_change_made_meanwhile() {
+fn exec_watch_runs_command_for_every_change() {
     let Some(etcd) = Etcd::start() else { return };
-    let start_index = index(&etcd);
+    let start_index = current_index(&etcd);
     for n in 1..=5 {
-        prints(&etcd, &["kv", "set", "/w", &n.to_string()]);
+        run_ok(&etcd, &["kv", "set", "/w", &n.to_string()]);
     }
     let mut command = muster(&etcd);
     command.args(["kv", "exec-watch", "--after-index", &start_index, "/w", "--", "sh", "-c"]).arg(
@@ -165,14 +162,14 @@ fn exec_watch_runs_its_command_for_every_change_made_meanwhile() {
         assert_eq!(line(&mut lines), format!("set /w {n} {}\n", first + n));
     }
     signal(&child, Signal::SIGTERM);
-    assert_eq!(child.wait().expect("it ends").code(), Some(0));
+    assert_eq!(child.wait().expect("wait for the process").code(), Some(0));
 }
 
 #[test]
-fn exec_watch_hands_signals_to_its_command_and_ends_with_it() {
+fn exec_watch_forwards_signals_and_exits() {
     let Some(etcd) = Etcd::start() else { return };
-    let start_index = index(&etcd);
-    prints(&etcd, &["kv", "set", "/w", "1"]);
+    let start_index = current_index(&etcd);
+    run_ok(&etcd, &["kv", "set", "/w", "1"]);
     let mut command = muster(&etcd);
     command.args(["kv", "exec-watch", "--after-index", &start_index, "/w", "--", "sh", "-c"]);
     command.arg("trap 'echo told; exit 0' TERM; echo ready; while :; do sleep 0.05; done");
@@ -180,24 +177,24 @@ fn exec_watch_hands_signals_to_its_command_and_ends_with_it() {
     assert_eq!(line(&mut lines), "ready\n");
     signal(&child, Signal::SIGTERM);
     assert_eq!(line(&mut lines), "told\n");
-    assert_eq!(child.wait().expect("it ends").code(), Some(0));
+    assert_eq!(child.wait().expect("wait for the process").code(), Some(0));
 }
 
 #[test]
-fn a_command_that_cannot_start_ends_exec_watch_with_status_1() {
+fn exec_watch_exits_1_if_command_cannot_start() {
     let Some(etcd) = Etcd::start() else { return };
-    let start_index = index(&etcd);
-    prints(&etcd, &["kv", "set", "/w", "1"]);
+    let start_index = current_index(&etcd);
+    run_ok(&etcd, &["kv", "set", "/w", "1"]);
     let arguments = ["kv", "exec-watch", "--after-index", &start_index, "/w", "--", "/no/such/program"];
-    let (status, complaint) = fails(&etcd, &arguments);
+    let (status, error) = run_failing(&etcd, &arguments);
     assert_eq!(status, 1);
-    assert!(complaint.contains("/no/such/program"), "{complaint}");
+    assert!(error.contains("/no/such/program"), "{error}");
 }
 
 #[test]
-fn members_are_listed_with_a_mark_at_the_leader() {
+fn member_list_marks_leader() {
     let Some(etcd) = Etcd::start() else { return };
-    let table = prints(&etcd, &["member", "ls"]);
+    let table = run_ok(&etcd, &["member", "ls"]);
     let rows: Vec<&str> = table.lines().collect();
     assert_eq!(rows.len(), 2, "{table}");
     assert!(rows[0].starts_with("ID "), "{table}");
@@ -206,7 +203,7 @@ fn members_are_listed_with_a_mark_at_the_leader() {
         "{table}"
     );
     let json: serde_json::Value =
-        serde_json::from_str(&prints(&etcd, &["member", "ls", "-o", "json"])).expect("JSON");
+        serde_json::from_str(&run_ok(&etcd, &["member", "ls", "-o", "json"])).expect("JSON");
     assert_eq!(json[0]["leader"], true);
     assert_eq!(json[0]["clientURLs"][0], etcd.url());
 }

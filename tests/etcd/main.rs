@@ -1,4 +1,4 @@
-//! The helpers beside a real etcd: what they write and read there, and what they make of it.
+//! Tests the client, agent, rebootd and heartbeats against a real etcd.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -6,12 +6,12 @@ mod common;
 mod agent;
 mod client;
 mod commands;
-mod complaints;
 mod fleet;
+mod fleet_regressions;
 mod fleetlock;
 mod heartbeat;
 mod kv;
 mod locksmith;
+mod permissions;
 mod reboot;
 mod reboot_queue;
-mod rights;

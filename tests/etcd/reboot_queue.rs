@@ -7,11 +7,11 @@ use muster::model::RecordTime;
 use muster::model::reboot::{RebootPhase, RebootRecord};
 
 use crate::common::reboot::*;
-use crate::common::relay::{Act, Relay};
+use crate::common::relay::{Relay, RelayAction};
 
 #[tokio::test]
 async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_cancel_before_it() {
-    let Some(mut story) = Story::begin() else { return };
+    let Some(mut story) = RebootFixture::start() else { return };
     let (lock, records) = (story.lock(), story.records());
     let listings = Arc::new(AtomicUsize::new(0));
     let counter = listings.clone();
@@ -19,7 +19,7 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
         let is_listing = request.contains("/holders?")
             || request.contains("/reboot?") && request.contains("recursive=true");
         counter.fetch_add(usize::from(is_listing), Ordering::SeqCst);
-        Act::Pass
+        RelayAction::Forward
     });
     let ahead: Vec<_> = (10..30).map(|number| id(&format!("ahead{number}"))).collect();
     let queued = RebootRecord {
@@ -32,8 +32,13 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
     }
     let mut holder = id("operator");
     lock.acquire(&holder).await.expect("the slot");
-    story.tasks.spawn(live(story.machine.clone(), Arc::default(), client_of(&relay.url), settings()));
-    story.ask().await;
+    story.tasks.spawn(run_machine(
+        story.machine.clone(),
+        Arc::default(),
+        client_for_url(&relay.url),
+        settings(),
+    ));
+    story.request_reboot().await;
     story
         .until("queued", |status| {
             status.machines.last().is_some_and(|last| {

@@ -1,4 +1,4 @@
-//! Machines whose only configuration is the drop-in that cloud-init wrote for etcd 0.4 come together as a cluster.
+//! Machines form a cluster using only the drop-in that cloud-init wrote for etcd 0.4.
 
 use crate::common;
 
@@ -7,9 +7,9 @@ use std::time::Duration;
 use common::http;
 use common::lab::{Lab, Machine, wait_for};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where cloud-init put it for etcd's unit.
+/// File name of cloud-init's drop-in for the etcd unit.
 const DROP_IN: &str = "20-cloudinit.conf";
 
 fn store_url(machine: Machine<'_>) -> String {
@@ -18,14 +18,14 @@ fn store_url(machine: Machine<'_>) -> String {
 
 #[track_caller]
 fn wait_until_serving(url: &str) {
-    wait_for(&format!("{url} to serve"), LIMIT, || {
-        http::request(url, "GET", "/v2/keys/?quorum=true", None).is_ok_and(|answer| answer.status == 200)
+    wait_for(&format!("{url} to serve"), TIMEOUT, || {
+        http::request(url, "GET", "/v2/keys/?quorum=true", None).is_ok_and(|response| response.status == 200)
     });
 }
 
 #[test]
-fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
-    // Without TLS, as etcd 0.4 was used: that is what the drop-in says.
+fn cloud_init_drop_in_bootstraps_cluster() {
+    // The drop-in configures no TLS, as was usual with etcd 0.4.
     let lab = Lab::up_installed(4);
     lab.enter_network();
     let service = lab.machine(4);
@@ -33,7 +33,7 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
     service.ok(&["systemctl", "start", "muster-store.service"]);
     let service_url = format!("http://{}:2379", service.address());
     wait_until_serving(&service_url);
-    let url = http::request(&service_url, "GET", "/new?size=3", None).expect("an answer").text();
+    let url = http::request(&service_url, "GET", "/new?size=3", None).expect("a response").text();
 
     for number in 1..=3 {
         let machine = lab.machine(number);
@@ -42,7 +42,7 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
             "[Service]\nEnvironment=\"ETCD_ADDR={address}:4001\"\nEnvironment=\"ETCD_PEER_ADDR={address}:7001\"\n\
              Environment=\"ETCD_DISCOVERY={url}\"\n"
         );
-        // One machine calls the unit by etcd's name, for which cloud-init meant it.
+        // One machine uses the unit name that cloud-init expects, `etcd.service`.
         let unit = if number == 3 { "etcd.service" } else { "muster-store.service" };
         if number == 3 {
             let link = "/etc/systemd/system/etcd.service";
@@ -54,14 +54,14 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
     }
     for number in 1..=3 {
         let machine = lab.machine(number);
-        wait_for("the unit to be ready", LIMIT, || {
+        wait_for("the unit to be ready", TIMEOUT, || {
             machine.succeeds(&["systemctl", "is-active", "--quiet", "muster-store.service"])
         });
         wait_until_serving(&store_url(machine));
     }
-    let list = || http::request(&store_url(lab.machine(1)), "GET", "/v2/members", None).expect("an answer");
+    let list = || http::request(&store_url(lab.machine(1)), "GET", "/v2/members", None).expect("a response");
     // A member serves reads before it has published its client URLs.
-    wait_for("all client URLs to be published", LIMIT, || {
+    wait_for("all client URLs to be published", TIMEOUT, || {
         let listed = list().text();
         (1..=3).all(|number| listed.contains(&store_url(lab.machine(number))))
     });
@@ -76,11 +76,11 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
         machine.ok(&["test", "-d", &format!("/var/lib/muster/{}.muster", machine.name())]);
     }
 
-    // The drop-in stays when the service that brought them together has gone.
+    // A restart works after the discovery service in the drop-in is gone.
     service.kill();
     let second = lab.machine(2);
     second.ok(&["systemctl", "restart", "muster-store.service"]);
     wait_until_serving(&store_url(second));
-    let put = http::request(&store_url(second), "PUT", "/v2/keys/a", Some("value=x")).expect("an answer");
+    let put = http::request(&store_url(second), "PUT", "/v2/keys/a", Some("value=x")).expect("a response");
     assert_eq!(put.status, 201, "{}", put.text());
 }

@@ -1,4 +1,4 @@
-//! What becomes of services on real machines, and what the store, a hook, the DNS and a load balancer make of that, in seconds after the fact.
+//! Measures how quickly the store, a hook, DNS and a load balancer notice service failures on real machines.
 
 use crate::common;
 
@@ -13,24 +13,24 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-const SOON: Duration = Duration::from_secs(60);
-const REBOOT: Duration = Duration::from_secs(150);
-/// How long a service may be silent: as long as its machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(150);
+/// Heartbeat TTL, equal to the machine's presence TTL.
 const TTL: Duration = Duration::from_secs(6);
-/// A look every third of that; the last one may have been just before.
-const LOOK: Duration = Duration::from_millis(2100);
-/// Until the store, the DNS and this test have noticed, with other labs on the same processors.
+/// Health checks run every third of the TTL, so the last one can precede a fault by this much.
+const CHECK_INTERVAL: Duration = Duration::from_millis(2100);
+/// Allowance for propagation and polling delays while other labs share the processors.
 const SLACK: Duration = Duration::from_secs(3);
 /// Added if the store loses its leader as well: TTLs stand still until the next one is elected.
-const ELECTION: Duration = Duration::from_secs(4);
-/// A load balancer is given a new file once nothing has changed for a moment.
-const QUIET: Duration = Duration::from_secs(1);
+const ELECTION_SLACK: Duration = Duration::from_secs(4);
+/// Time without changes after which the load balancer's configuration is rewritten.
+const RENDER_DEBOUNCE: Duration = Duration::from_secs(1);
 
 const WEB: &str = "[Service]\nExecStart=/usr/local/bin/web %i\n\
     [X-Fleet]\nConflicts=web@*\n\
     [X-Muster]\nHeartbeat=yes\nPort=%i\nTag=rack=%i\nHealthCheck=http://127.0.0.1:%i/\n";
 
-const BALANCER: &str = "\
+const HAPROXY_TEMPLATE: &str = "\
 defaults
     mode http
     timeout connect 1s
@@ -49,10 +49,10 @@ backend web
 {% endfor %}
 ";
 
-/// A program of this computer inside the lab's network, until it is dropped.
-struct Program(Child);
+/// A host process in the lab's network, terminated on drop.
+struct HostProcess(Child);
 
-impl Program {
+impl HostProcess {
     fn start(lab: &Lab, words: &[&str]) -> Self {
         let mut command: Command = lab.exec(words);
         command.stdout(Stdio::null()).stderr(Stdio::null());
@@ -60,48 +60,50 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for HostProcess {
     fn drop(&mut self) {
         let pid = Pid::from_raw(self.0.id().try_into().expect("a process id"));
-        // It has processes of its own to end.
+        // SIGTERM lets the process stop its children.
         let _ = kill(pid, Signal::SIGTERM);
         let _ = self.0.wait();
     }
 }
 
-/// All that looks at the services from outside.
-struct Outside<'a> {
+/// The consumers of service discovery: hook, DNS server and load balancer.
+struct Observers<'a> {
     lab: &'a Lab,
-    folder: TempDir,
-    _programs: Vec<Program>,
+    directory: TempDir,
+    _programs: Vec<HostProcess>,
 }
 
-impl<'a> Outside<'a> {
+impl<'a> Observers<'a> {
     fn start(lab: &'a Lab) -> Self {
-        let folder = TempDir::new().expect("a folder");
-        let path = |name: &str| folder.path().join(name).display().to_string();
-        fs::write(path("haproxy.cfg.j2"), BALANCER).expect("the template");
+        let directory = TempDir::new().expect("create a directory");
+        let path = |name: &str| directory.path().join(name).display().to_string();
+        fs::write(path("haproxy.cfg.j2"), HAPROXY_TEMPLATE).expect("the template");
         let (hook, reload) = (
             format!("echo $MUSTER_HEARTBEAT_EVENT $MUSTER_HEARTBEAT_NAME >>{}", path("hook")),
             format!("kill -USR2 $(cat {})", path("pid")),
         );
-        // The first file, for it to begin with.
+        // Render HAProxy's initial configuration.
         let template = path("haproxy.cfg.j2");
-        let first =
-            lab.exec(&[binary(), "heartbeat", "render", &template, "--once"]).output().expect("it is run");
+        let first = lab
+            .exec(&[binary(), "heartbeat", "render", &template, "--once"])
+            .output()
+            .expect("run the command");
         assert!(first.status.success(), "{first:?}");
         let programs = [
             vec![binary(), "heartbeat", "watch", "web", "--exec", &hook],
             vec![binary(), "dns"],
             vec!["haproxy", "-W", "-db", "-f", &path("haproxy.cfg"), "-p", &path("pid")],
         ]
-        .map(|words| Program::start(lab, &words));
-        wait_for("the load balancer", SOON, || folder.path().join("pid").exists());
-        let render = Program::start(lab, &[binary(), "heartbeat", "render", &template, "--exec", &reload]);
-        Self { lab, _programs: programs.into_iter().chain([render]).collect(), folder }
+        .map(|words| HostProcess::start(lab, &words));
+        wait_for("the load balancer", TIMEOUT, || directory.path().join("pid").exists());
+        let render =
+            HostProcess::start(lab, &[binary(), "heartbeat", "render", &template, "--exec", &reload]);
+        Self { lab, _programs: programs.into_iter().chain([render]).collect(), directory }
     }
 
-    /// What the DNS says.
     fn dig(&self, name: &str, kind: &str) -> Vec<String> {
         let mut command =
             self.lab.exec(&["dig", "+short", "+tries=1", "+time=2", "@127.0.0.1", "-p", "8600", name, kind]);
@@ -112,70 +114,78 @@ impl<'a> Outside<'a> {
     }
 
     /// How often the hook was run for an event.
-    fn heard(&self, event: &str) -> usize {
-        let told = fs::read_to_string(self.folder.path().join("hook")).unwrap_or_default();
+    fn hook_runs(&self, event: &str) -> usize {
+        let told = fs::read_to_string(self.directory.path().join("hook")).unwrap_or_default();
         told.lines().filter(|line| *line == event).count()
     }
 
-    /// Whether the load balancer sends customers to a unit.
-    fn balances(&self, unit: &str) -> bool {
+    /// Whether the load balancer has `unit` as a backend.
+    fn has_backend(&self, unit: &str) -> bool {
         let row = format!("web,{},", unit.replace('@', "-"));
         let table = http::request("http://127.0.0.1:8404", "GET", "/;csv", None);
-        // It may be just changing.
-        table.map_or(true, |answer| answer.text().lines().any(|line| line.starts_with(&row)))
+        // HAProxy may be reloading.
+        table.map_or(true, |response| response.text().lines().any(|line| line.starts_with(&row)))
     }
 
     /// Whether the store has a key for a unit.
-    fn lists(&self, unit: &str) -> bool {
-        let output = self.lab.exec(&[binary(), "heartbeat", "ls", unit]).output().expect("it is run");
+    fn has_heartbeat(&self, unit: &str) -> bool {
+        let output = self.lab.exec(&[binary(), "heartbeat", "ls", unit]).output().expect("run the command");
         String::from_utf8_lossy(&output.stdout).contains(unit)
     }
 
-    /// Waits until all four know that a unit is gone by `event`, and says of each after how long.
-    /// `heard` is the number of such events before the fault.
-    fn gone(&self, unit: &str, event: &str, heard: usize, began: Instant) -> [Duration; 4] {
+    /// Returns the time until the store, the hook, DNS and HAProxy each report `unit` as gone. `earlier_events` counts
+    /// the hook's runs for `event` before the fault.
+    fn measure_removal(
+        &self,
+        unit: &str,
+        event: &str,
+        earlier_events: usize,
+        started: Instant,
+    ) -> [Duration; 4] {
         let name = format!("{unit}.muster");
         let event = format!("{event} {unit}");
         let is_gone = |from: &str| match from {
-            "the store" => !self.lists(unit),
-            "the hook" => self.heard(&event) > heard,
+            "the store" => !self.has_heartbeat(unit),
+            "the hook" => self.hook_runs(&event) > earlier_events,
             "the DNS" => self.dig(&name, "A").is_empty(),
-            _ => !self.balances(unit),
+            _ => !self.has_backend(unit),
         };
         let wait = |from: &str| {
-            sample_until(&format!("{unit} to be gone from {from}"), SOON, || is_gone(from));
-            began.elapsed()
+            sample_until(&format!("{unit} to be gone from {from}"), TIMEOUT, || is_gone(from));
+            started.elapsed()
         };
         let wait = &wait;
-        // Each by itself: a command that first asks the machine that is lost takes a while.
+        // Poll in parallel, because a command that tries the lost machine first is slow.
         thread::scope(|scope| {
             ["the store", "the hook", "the DNS", "HAProxy"]
                 .map(|from| scope.spawn(move || wait(from)))
-                .map(|time| time.join().expect("it is gone"))
+                .map(|time| time.join().expect("the unit is removed"))
         })
     }
 
-    /// Waits until all know that a unit is there.
+    /// Waits until the store, DNS and HAProxy all list `unit`.
     fn wait_for(&self, unit: &str) {
         let name = format!("{unit}.muster");
-        wait_for(&format!("{unit} to be found"), REBOOT, || {
-            self.lists(unit) && !self.dig(&name, "A").is_empty() && self.balances(unit)
+        wait_for(&format!("{unit} to be found"), REBOOT_TIMEOUT, || {
+            self.has_heartbeat(unit) && !self.dig(&name, "A").is_empty() && self.has_backend(unit)
         });
     }
 
-    /// One unit is lost, and all are told of that between its time and a moment later.
-    fn assert_lost(&self, how: &str, unit: &str, began: Instant, election: Duration) {
-        let times = self.gone(unit, "lost", self.heard(&format!("lost {unit}")), began);
+    /// Asserts that every observer notices the loss of `unit` after about one TTL.
+    fn assert_lost(&self, fault: &str, unit: &str, started: Instant, election: Duration) {
+        let times = self.measure_removal(unit, "lost", self.hook_runs(&format!("lost {unit}")), started);
         let [key, hook, dns, balancer] = times;
-        println!("  {how}: key gone after {key:.1?}, hook {hook:.1?}, DNS {dns:.1?}, HAProxy {balancer:.1?}");
-        assert!(times.iter().all(|time| *time >= TTL - LOOK), "{how}: {times:?}");
-        assert!([key, hook, dns].iter().all(|time| *time <= TTL + election + SLACK), "{how}: {times:?}");
-        assert!(balancer <= TTL + election + SLACK + QUIET, "{how}: {times:?}");
+        println!(
+            "  {fault}: key gone after {key:.1?}, hook {hook:.1?}, DNS {dns:.1?}, HAProxy {balancer:.1?}"
+        );
+        assert!(times.iter().all(|time| *time >= TTL - CHECK_INTERVAL), "{fault}: {times:?}");
+        assert!([key, hook, dns].iter().all(|time| *time <= TTL + election + SLACK), "{fault}: {times:?}");
+        assert!(balancer <= TTL + election + SLACK + RENDER_DEBOUNCE, "{fault}: {times:?}");
     }
 }
 
 /// Three machines with a web server each.
-fn site() -> Lab {
+fn start_web_cluster() -> Lab {
     let lab = Lab::up_timed(3);
     lab.enter_network();
     let one = lab.machine(1);
@@ -191,102 +201,104 @@ fn site() -> Lab {
 }
 
 #[test]
-fn who_beats_is_found_and_who_does_not_is_gone_in_time() {
-    let lab = site();
-    let outside = Outside::start(&lab);
+fn discovery_lists_live_services_and_drops_dead_ones_in_time() {
+    let lab = start_web_cluster();
+    let observers = Observers::start(&lab);
     let units = ["web@8081.service", "web@8082.service", "web@8083.service"];
-    units.iter().for_each(|unit| outside.wait_for(unit));
-    let ports = outside.dig("_web._tcp.service.muster", "SRV");
+    units.iter().for_each(|unit| observers.wait_for(unit));
+    let ports = observers.dig("_web._tcp.service.muster", "SRV");
     assert!(ports.len() == 3 && ports[0].starts_with("1 1 8081 m"), "{ports:?}");
-    assert_eq!(outside.dig("web@8082.service.muster", "TXT"), ["\"rack=8082\""]);
-    assert_eq!(outside.dig("m2.machine.muster", "A"), [lab.machine(2).address()]);
+    assert_eq!(observers.dig("web@8082.service.muster", "TXT"), ["\"rack=8082\""]);
+    assert_eq!(observers.dig("m2.machine.muster", "A"), [lab.machine(2).address()]);
 
-    step!(one_is_killed(&outside, units[0]));
-    step!(one_hangs(&outside, units[1]));
+    step!(killed_service_is_dropped(&observers, units[0]));
+    step!(hung_service_is_dropped(&observers, units[1]));
     // The worst case: the clients outside ask m1 first.
-    let on_first = units.iter().find(|unit| lab.home(unit).name() == "m1").expect("each machine runs one");
-    step!(its_machine_is_lost(&outside, on_first));
-    step!(its_machine_is_switched_off(&outside, units[0]));
-    step!(a_store_that_is_away_is_no_death(&outside, &units));
+    let on_first =
+        units.iter().find(|unit| lab.machine_running(unit).name() == "m1").expect("each machine runs one");
+    step!(service_on_lost_machine_is_dropped(&observers, on_first));
+    step!(poweroff_drops_service_before_ttl(&observers, units[0]));
+    step!(store_outage_drops_no_service(&observers, &units));
 }
 
-fn one_is_killed(outside: &Outside<'_>, unit: &str) {
-    let began = Instant::now();
-    outside.lab.home(unit).ok(&["systemctl", "kill", "-s", "KILL", unit]);
-    // A check may miss it before systemd says so: then it counts when it last answered.
-    outside.assert_lost("killed", unit, began, Duration::ZERO);
-    outside.lab.machine(1).ok(&["muster", "unit", "start", unit]);
-    outside.wait_for(unit);
+fn killed_service_is_dropped(observers: &Observers<'_>, unit: &str) {
+    let started = Instant::now();
+    observers.lab.machine_running(unit).ok(&["systemctl", "kill", "-s", "KILL", unit]);
+    // If a health check fails before systemd reports the exit, the TTL counts from the last successful check.
+    observers.assert_lost("killed", unit, started, Duration::ZERO);
+    observers.lab.machine(1).ok(&["muster", "unit", "start", unit]);
+    observers.wait_for(unit);
 }
 
-/// systemd still calls it active.
-fn one_hangs(outside: &Outside<'_>, unit: &str) {
-    let home = outside.lab.home(unit);
-    let began = Instant::now();
-    home.ok(&["systemctl", "kill", "-s", "STOP", unit]);
-    // What counts is when it last answered.
-    outside.assert_lost("frozen", unit, began, Duration::ZERO);
-    home.ok(&["systemctl", "kill", "-s", "CONT", unit]);
-    outside.wait_for(unit);
+/// systemd still reports a frozen service as active.
+fn hung_service_is_dropped(observers: &Observers<'_>, unit: &str) {
+    let host = observers.lab.machine_running(unit);
+    let started = Instant::now();
+    host.ok(&["systemctl", "kill", "-s", "STOP", unit]);
+    // The TTL counts from the last successful health check.
+    observers.assert_lost("frozen", unit, started, Duration::ZERO);
+    host.ok(&["systemctl", "kill", "-s", "CONT", unit]);
+    observers.wait_for(unit);
 }
 
-/// Cut off as the store's leader, and without power as a follower.
-fn its_machine_is_lost(outside: &Outside<'_>, unit: &str) {
-    let home = outside.lab.home(unit);
+/// Partitions the machine while it is the store leader, then kills it while it is a follower.
+fn service_on_lost_machine_is_dropped(observers: &Observers<'_>, unit: &str) {
+    let host = observers.lab.machine_running(unit);
     let other =
-        outside.lab.machines().find(|machine| machine.name() != home.name()).expect("there are three");
+        observers.lab.machines().find(|machine| machine.name() != host.name()).expect("there are three");
     let move_leader = |name: String| {
-        wait_for(&format!("{name} to lead"), SOON, || {
+        wait_for(&format!("{name} to lead"), TIMEOUT, || {
             other.succeeds(&["muster", "member", "move-leader", &name])
         })
     };
-    move_leader(home.name());
-    let began = Instant::now();
-    home.cut();
-    outside.assert_lost("cut off", unit, began, ELECTION);
-    home.heal();
-    outside.wait_for(unit);
+    move_leader(host.name());
+    let started = Instant::now();
+    host.cut();
+    observers.assert_lost("cut off", unit, started, ELECTION_SLACK);
+    host.heal();
+    observers.wait_for(unit);
     move_leader(other.name());
-    let began = Instant::now();
-    home.kill();
-    outside.assert_lost("without power", unit, began, Duration::ZERO);
-    home.start();
-    outside.wait_for(unit);
+    let started = Instant::now();
+    host.kill();
+    observers.assert_lost("without power", unit, started, Duration::ZERO);
+    host.start();
+    observers.wait_for(unit);
 }
 
-/// That is an end on purpose: it is told before the network is gone, and nobody waits for a TTL.
-fn its_machine_is_switched_off(outside: &Outside<'_>, unit: &str) {
-    let home = outside.lab.home(unit);
-    let heard = outside.heard(&format!("stopped {unit}"));
-    let began = Instant::now();
-    home.run(&["systemctl", "poweroff"]);
-    let times = outside.gone(unit, "stopped", heard, began);
+/// A clean shutdown is reported before the network stops, without waiting for the TTL.
+fn poweroff_drops_service_before_ttl(observers: &Observers<'_>, unit: &str) {
+    let host = observers.lab.machine_running(unit);
+    let earlier_events = observers.hook_runs(&format!("stopped {unit}"));
+    let started = Instant::now();
+    host.run(&["systemctl", "poweroff"]);
+    let times = observers.measure_removal(unit, "stopped", earlier_events, started);
     println!("  switched off: {times:.1?}");
     let [key, hook, dns, balancer] = times;
     assert!(
-        [key, hook, dns].iter().all(|time| *time < TTL - LOOK) && balancer < TTL - LOOK + QUIET,
+        [key, hook, dns].iter().all(|time| *time < TTL - CHECK_INTERVAL)
+            && balancer < TTL - CHECK_INTERVAL + RENDER_DEBOUNCE,
         "{times:?}"
     );
-    home.start();
-    outside.wait_for(unit);
+    host.start();
+    observers.wait_for(unit);
 }
 
-/// One node first, then all of them.
-fn a_store_that_is_away_is_no_death(outside: &Outside<'_>, units: &[&str]) {
-    let before = outside.dig("web.service.muster", "A");
+/// Stops one store node, then all three.
+fn store_outage_drops_no_service(observers: &Observers<'_>, units: &[&str]) {
+    let before = observers.dig("web.service.muster", "A");
     assert_eq!(before.len(), units.len());
-    let lost = || units.iter().map(|unit| outside.heard(&format!("lost {unit}"))).sum::<usize>();
-    let before_that = lost();
+    let lost = || units.iter().map(|unit| observers.hook_runs(&format!("lost {unit}"))).sum::<usize>();
+    let lost_before = lost();
     for count in [1, 3] {
-        let nodes = || outside.lab.machines().take(count);
+        let nodes = || observers.lab.machines().take(count);
         nodes().for_each(|machine| drop(machine.ok(&["systemctl", "stop", "muster-store"])));
-        let began = Instant::now();
-        sample_until("more than the TTL to pass", SOON, || {
-            assert_eq!(outside.dig("web.service.muster", "A"), before, "{count} away");
-            began.elapsed() > TTL + SLACK
+        let started = Instant::now();
+        sample_until("more than the TTL to pass", TIMEOUT, || {
+            assert_eq!(observers.dig("web.service.muster", "A"), before, "{count} away");
+            started.elapsed() > TTL + SLACK
         });
         nodes().for_each(|machine| drop(machine.ok(&["systemctl", "start", "--no-block", "muster-store"])));
-        units.iter().for_each(|unit| outside.wait_for(unit));
+        units.iter().for_each(|unit| observers.wait_for(unit));
     }
-    assert_eq!(lost(), before_that, "nobody was lost");
+    assert_eq!(lost(), lost_before, "a service was reported as lost");
 }

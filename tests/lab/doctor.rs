@@ -1,4 +1,4 @@
-//! `muster doctor` names what somebody has broken, and the command that mends it does.
+//! `muster doctor` diagnoses faults and prints commands that fix them.
 
 use crate::common;
 
@@ -7,10 +7,10 @@ use std::time::Duration;
 use common::lab::{Lab, Machine, wait_for};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is wrong on a machine: the check, how it is, and what mends it.
-fn wrong(machine: Machine<'_>) -> Vec<[String; 3]> {
+/// Returns the name, message and suggested fix of each failed check.
+fn failed_checks(machine: Machine<'_>) -> Vec<[String; 3]> {
     let output = machine.run(&["muster", "-o", "json", "doctor"]);
     let findings: Vec<Value> = serde_json::from_slice(&output.stdout).expect("a list");
     let text = |finding: &Value, part: &str| finding[part].as_str().unwrap_or_default().to_string();
@@ -24,20 +24,20 @@ fn wrong(machine: Machine<'_>) -> Vec<[String; 3]> {
 }
 
 #[track_caller]
-fn names(machine: Machine<'_>, check: &str, says: &str) -> String {
-    let found = wrong(machine);
-    let one = found.iter().find(|[about, how, _]| about == check && how.contains(says));
-    one.unwrap_or_else(|| panic!("{check}: {says} is not in {found:#?}"))[2].clone()
+fn expect_finding(machine: Machine<'_>, check: &str, message: &str) -> String {
+    let found = failed_checks(machine);
+    let one = found.iter().find(|[name, actual, _]| name == check && actual.contains(message));
+    one.unwrap_or_else(|| panic!("{check}: {message} is not in {found:#?}"))[2].clone()
 }
 
 #[test]
-fn whatever_is_broken_is_named_and_mended_by_what_it_says() {
+fn doctor_diagnoses_faults_and_suggests_working_fixes() {
     let lab = Lab::up(3);
     let (one, three) = (lab.machine(1), lab.machine(3));
-    wait_for("a cluster in which all is well", SOON, || wrong(one).is_empty());
+    wait_for("a healthy cluster", TIMEOUT, || failed_checks(one).is_empty());
 
-    // Each of these is mended by the very words that are printed.
-    for (broken, check, says) in [
+    // Running the printed command must fix each of these faults.
+    for (broken, check, message) in [
         ("systemctl stop muster-rebootd", "muster-rebootd", "is not running"),
         ("systemctl disable --quiet muster-agent", "muster-agent", "will not start at boot"),
         ("chmod 644 /etc/muster/tls/machine.key", "keys", "machine.key"),
@@ -48,32 +48,34 @@ fn whatever_is_broken_is_named_and_mended_by_what_it_says() {
         ),
     ] {
         one.ok(&["sh", "-c", broken]);
-        let mend = names(one, check, says);
-        one.ok(&["sh", "-c", &mend]);
-        wait_for(&format!("{mend} to mend it"), SOON, || wrong(one).is_empty());
+        let fix = expect_finding(one, check, message);
+        one.ok(&["sh", "-c", &fix]);
+        wait_for(&format!("{fix} to fix the fault"), TIMEOUT, || failed_checks(one).is_empty());
     }
 
     one.write("/etc/muster/muster.toml.d/typo.toml", "[agent]\npresense_ttl = '5s'");
-    names(one, "configuration", "presense_ttl");
+    expect_finding(one, "configuration", "presense_ttl");
     one.ok(&["rm", "/etc/muster/muster.toml.d/typo.toml"]);
 
-    // What a firewall does is told from a program that does not run.
+    // Dropped packets are distinguished from a stopped service.
     three.cut();
-    names(one, "network", "m3 at https://10.77.0.13:2379/ does not respond");
+    expect_finding(one, "network", "m3 at https://10.77.0.13:2379/ does not respond");
     three.heal();
     three.ok(&["systemctl", "stop", "muster-store"]);
-    names(one, "network", "nothing listens on port 2379");
+    expect_finding(one, "network", "nothing listens on port 2379");
     let status = one.run(&["muster", "status"]);
-    let said = String::from_utf8_lossy(&status.stdout).into_owned();
-    assert_eq!(status.status.code(), Some(1), "{said}");
-    assert!(said.starts_with("Degraded") && said.contains("1 of 3 members is unhealthy: m3"), "{said}");
-    // Another program has its port, and it is started again and again.
-    let thief = ["systemd-socket-activate", "--accept", "--listen=2379", "/bin/cat"];
-    three.ok(&[&["systemd-run", "--unit=thief"], &thief[..]].concat());
-    wait_for("the port to be taken", SOON, || three.succeeds(&["sh", "-c", "ss -ltn | grep -q :2379"]));
+    let output = String::from_utf8_lossy(&status.stdout).into_owned();
+    assert_eq!(status.status.code(), Some(1), "{output}");
+    assert!(output.starts_with("Degraded") && output.contains("1 of 3 members is unhealthy: m3"), "{output}");
+    // The store restarts in a loop because its port is in use.
+    let port_holder = ["systemd-socket-activate", "--accept", "--listen=2379", "/bin/cat"];
+    three.ok(&[&["systemd-run", "--unit=thief"], &port_holder[..]].concat());
+    wait_for("the port to be taken", TIMEOUT, || three.succeeds(&["sh", "-c", "ss -ltn | grep -q :2379"]));
     three.ok(&["systemctl", "start", "--no-block", "muster-store"]);
-    wait_for("a reason", SOON, || wrong(three).iter().any(|[_, says, _]| says.contains("fails to start")));
-    assert!(names(three, "muster-store", "fails to start").contains("journalctl -u muster-store"));
+    wait_for("a reason", TIMEOUT, || {
+        failed_checks(three).iter().any(|[_, message, _]| message.contains("fails to start"))
+    });
+    assert!(expect_finding(three, "muster-store", "fails to start").contains("journalctl -u muster-store"));
     lab.machine(2).ok(&["systemctl", "stop", "muster-store"]);
-    wait_for("no quorum", SOON, || one.run(&["muster", "status"]).status.code() == Some(2));
+    wait_for("no quorum", TIMEOUT, || one.run(&["muster", "status"]).status.code() == Some(2));
 }

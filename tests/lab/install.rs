@@ -1,4 +1,4 @@
-//! One machine from the bare binary to its removal, with the mistakes of a first hour.
+//! Installs, upgrades and removes the bare binary on one machine, including common first-time mistakes.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ fn services_refuse_to_run_twice(machine: Machine<'_>) {
     }
 }
 
-fn a_changed_machine_id_is_named(machine: Machine<'_>) {
+fn changed_machine_id_is_reported(machine: Machine<'_>) {
     shell(machine, "cp /etc/machine-id /root/id; systemd-id128 new >/etc/machine-id");
     for (command, status) in [("muster agent", 64), ("muster heartbeat beat a", 64), ("muster doctor", 1)] {
         assert_fails(machine, command, status, "/etc/machine-id has changed");
@@ -92,6 +92,6 @@ fn the_bare_binary_installs_upgrades_and_removes_itself() {
     step!(init_names_the_install_command(machine));
     step!(an_unfinished_init_is_diagnosed_and_resumed(machine));
     step!(services_refuse_to_run_twice(machine));
-    step!(a_changed_machine_id_is_named(machine));
+    step!(changed_machine_id_is_reported(machine));
     step!(unloadable_services_fail_neither_upgrade_nor_removal(machine));
 }

@@ -1,4 +1,4 @@
-//! What units write, read from any machine without ssh.
+//! `muster unit logs` reads the logs of units from any machine, without SSH.
 
 use crate::common;
 
@@ -10,21 +10,21 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use common::lab::{Lab, Machine, wait_for};
 
-const SOON: Duration = Duration::from_secs(30);
-/// It writes down when it writes.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// A unit that logs the current time five times a second.
 const TICK: &str = "[Service]\nExecStart=/bin/sh -c 'while :; do date +%%s%%N; sleep 0.2; done'\n";
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn refused(output: &Output, why: &str) {
-    let said = text(&output.stderr);
-    assert!(output.status.code() == Some(1) && said.contains(why), "{said}{}", text(&output.stdout));
+fn assert_fails(output: &Output, reason: &str) {
+    let printed = text(&output.stderr);
+    assert!(output.status.code() == Some(1) && printed.contains(reason), "{printed}{}", text(&output.stdout));
 }
 
 #[test]
-fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
+fn unit_logs_are_readable_and_followable_from_any_machine() {
     let lab = Lab::up_timed(3);
     let one = lab.machine(1);
     one.write("/root/tick@.service", TICK);
@@ -32,46 +32,46 @@ fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
     one.ok(&["muster", "unit", "start", "/root/tick@1.service", "/root/tick@2.service", "/root/all.service"]);
 
     for machine in lab.machines() {
-        wait_for("three lines of its own", SOON, || {
-            let said = machine.ok(&["muster", "unit", "logs", "-n", "3", "tick@1"]);
-            said.lines().count() == 3 && said.lines().all(|line| line.contains(" tick@1["))
+        wait_for("three log lines of tick@1", TIMEOUT, || {
+            let output = machine.ok(&["muster", "unit", "logs", "-n", "3", "tick@1"]);
+            output.lines().count() == 3 && output.lines().all(|line| line.contains(" tick@1["))
         });
     }
-    step!(several_are_told_in_the_order_of_time(one));
-    step!(lines_come_at_once(one));
-    step!(only_some_may_read_all(one));
+    step!(merged_logs_are_sorted_by_time(one));
+    step!(follow_is_faster_than_journalctl(one));
+    step!(roles_restrict_log_access(one));
     step!(no_entry_is_lost_after_the_cursor_of_another_unit(one));
-    step!(whoever_is_revoked_hears_no_more(one));
-    step!(a_follower_goes_with_the_unit(&lab));
-    step!(a_reader_that_takes_nothing_costs_little(one));
+    step!(revocation_ends_log_stream(one));
+    step!(follow_continues_after_unit_moves(&lab));
+    step!(stalled_readers_use_little_memory(one));
 
     one.ok(&["muster", "unit", "destroy", "tick@1"]);
-    wait_for("the last lines of a destroyed unit", SOON, || {
+    wait_for("the last lines of a destroyed unit", TIMEOUT, || {
         one.ok(&["muster", "unit", "logs", "-n", "5", "tick@1"]).contains("Stopped tick@1.service")
     });
-    refused(&one.run(&["muster", "unit", "logs", "nonsense"]), "unit nonsense.service not found");
-    refused(&one.run(&["muster", "unit", "logs", "all", "nonsense"]), "unit nonsense.service not found");
-    refused(&one.run(&["muster", "unit", "logs", "-g", "(", "all"]), "(");
-    step!(the_last_ones_of_a_span_are_told(one));
-    let said = one.ok(&["muster", "-o", "json", "unit", "logs", "-n", "6", "-g", "^[0-9]", "all"]);
+    assert_fails(&one.run(&["muster", "unit", "logs", "nonsense"]), "unit nonsense.service not found");
+    assert_fails(&one.run(&["muster", "unit", "logs", "all", "nonsense"]), "unit nonsense.service not found");
+    assert_fails(&one.run(&["muster", "unit", "logs", "-g", "(", "all"]), "(");
+    step!(line_limit_selects_end_of_time_range(one));
+    let output = one.ok(&["muster", "-o", "json", "unit", "logs", "-n", "6", "-g", "^[0-9]", "all"]);
     let time = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["time_us"].as_i64();
-    let times: Vec<i64> = said.lines().filter_map(time).collect();
-    assert!(times.len() == 6 && times.is_sorted(), "the last ones that match, in their order: {said}");
+    let times: Vec<i64> = output.lines().filter_map(time).collect();
+    assert!(times.len() == 6 && times.is_sorted(), "the last ones that match, in their order: {output}");
     assert!(
         one.ok(&["muster", "unit", "logs", "muster-agent"]).contains("muster-agent["),
-        "any unit will do"
+        "local units must be readable"
     );
 
-    step!(whoever_cannot_be_asked_is_named(&lab));
+    step!(unreachable_machines_are_reported(&lab));
 }
 
-fn the_last_ones_of_a_span_are_told(one: Machine<'_>) {
+fn line_limit_selects_end_of_time_range(one: Machine<'_>) {
     let age_of_first = |span: &[&str]| {
-        let asked = ["muster", "-o", "json", "unit", "logs", "-m", "m1", "-n", "3"];
-        let said = one.ok(&[&asked[..], span, &["all"]].concat());
+        let args = ["muster", "-o", "json", "unit", "logs", "-m", "m1", "-n", "3"];
+        let output = one.ok(&[&args[..], span, &["all"]].concat());
         let read = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["time_us"].as_u64();
-        let times: Vec<u64> = said.lines().filter_map(read).collect();
-        assert!(times.len() == 3 && times.is_sorted(), "{said}");
+        let times: Vec<u64> = output.lines().filter_map(read).collect();
+        assert!(times.len() == 3 && times.is_sorted(), "{output}");
         UNIX_EPOCH.elapsed().expect("it is later than 1970") - Duration::from_micros(times[0])
     };
     let (early, late) = (Duration::from_secs(4), Duration::from_secs(8));
@@ -80,31 +80,31 @@ fn the_last_ones_of_a_span_are_told(one: Machine<'_>) {
     assert!(before > early && before < late, "{before:?}");
 }
 
-fn several_are_told_in_the_order_of_time(one: Machine<'_>) {
-    wait_for("all machines to have written", SOON, || {
-        let said = one.ok(&["muster", "unit", "logs", "-n", "100", "all"]);
-        ["m1 ", "m2 ", "m3 "].iter().all(|name| said.contains(name)) && said.lines().count() > 15
+fn merged_logs_are_sorted_by_time(one: Machine<'_>) {
+    wait_for("all machines to have written", TIMEOUT, || {
+        let output = one.ok(&["muster", "unit", "logs", "-n", "100", "all"]);
+        ["m1 ", "m2 ", "m3 "].iter().all(|name| output.contains(name)) && output.lines().count() > 15
     });
-    let said =
+    let output =
         one.ok(&["muster", "-o", "json", "unit", "logs", "--since", "10s", "-g", "^[0-9]", "all", "tick@*"]);
     let read = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("an object in each line");
-    let entries: Vec<serde_json::Value> = said.lines().map(read).collect();
+    let entries: Vec<serde_json::Value> = output.lines().map(read).collect();
     let times: Vec<i64> = entries.iter().filter_map(|entry| entry["time_us"].as_i64()).collect();
-    assert!(times.len() > 10 && times.is_sorted(), "{said}");
+    assert!(times.len() > 10 && times.is_sorted(), "{output}");
     for unit in ["all.service", "tick@1.service", "tick@2.service"] {
-        assert!(entries.iter().any(|entry| entry["unit"] == unit), "{unit}: {said}");
+        assert!(entries.iter().any(|entry| entry["unit"] == unit), "{unit}: {output}");
     }
 }
 
-/// Beside journalctl on the unit's own machine, which hears of a line a quarter of a second later.
-fn lines_come_at_once(one: Machine<'_>) {
+/// Compares the latency with a local `journalctl -f`, which takes about 250 ms.
+fn follow_is_faster_than_journalctl(one: Machine<'_>) {
     let median = |command: &str| {
         let script = format!(
             "timeout 8 {command} | while read -r line; do n=${{line##* }}; now=$(date +%s%N); echo $(( (now-n)/1000 )); done | sort -n"
         );
-        let said = one.ok(&["bash", "-c", &script]);
-        let times: Vec<i64> = said.lines().filter_map(|line| line.parse().ok()).collect();
-        assert!(times.len() > 10, "{said}");
+        let output = one.ok(&["bash", "-c", &script]);
+        let times: Vec<i64> = output.lines().filter_map(|line| line.parse().ok()).collect();
+        assert!(times.len() > 10, "{output}");
         times[times.len() / 2]
     };
     let (ours, theirs) =
@@ -115,32 +115,32 @@ fn lines_come_at_once(one: Machine<'_>) {
     assert!(ours * 2 < theirs, "{ours} us, journalctl itself {theirs} us");
 }
 
-fn only_some_may_read_all(one: Machine<'_>) {
+fn roles_restrict_log_access(one: Machine<'_>) {
     for (name, role) in [("ann", "viewer"), ("bob", "operator"), ("viewer", "viewer")] {
         one.ok(&["muster", "user", "cert", name, "--out", "/root"]);
         one.ok(&["muster", "user", "grant", name, "--roles", role]);
     }
-    let by = |name: &str, unit: &str| {
+    let read_as = |name: &str, unit: &str| {
         let (cert, key) = (format!("/root/{name}.crt"), format!("/root/{name}.key"));
         one.run(&["muster", "--cert", &cert, "--key", &key, "unit", "logs", "-m", "m2", "-n", "1", unit])
     };
-    assert!(by("viewer", "all").status.success());
-    refused(&by("viewer", "muster-agent"), "is not a cluster unit");
-    assert!(by("ann", "all").status.success(), "by her role, whatever she is called");
-    refused(&by("ann", "muster-agent"), "is not a cluster unit");
-    assert!(by("bob", "muster-agent").status.success(), "who may change units may read everything");
+    assert!(read_as("viewer", "all").status.success());
+    assert_fails(&read_as("viewer", "muster-agent"), "is not a cluster unit");
+    assert!(read_as("ann", "all").status.success(), "access depends on the role, not the user name");
+    assert_fails(&read_as("ann", "muster-agent"), "is not a cluster unit");
+    assert!(read_as("bob", "muster-agent").status.success(), "operators may read all logs");
     one.ok(&["muster", "user", "revoke", "ann", "--roles", "viewer"]);
     let ann = ["curl", "-sk", "--cert", "/root/ann.crt", "--key", "/root/ann.key"];
     let journal = "https://10.77.0.12:2390/muster/v1/journal?unit=all.service";
-    let told = one.ok(&[&ann[..], &[journal]].concat());
-    assert!(told.contains("ann may not read all.service"), "{told}");
+    let response = one.ok(&[&ann[..], &[journal]].concat());
+    assert!(response.contains("ann may not read all.service"), "{response}");
     let machine = ["--cert", "/etc/muster/tls/machine.crt", "--key", "/etc/muster/tls/machine.key"];
     let agent = "https://10.77.0.12:2390/muster/v1/journal?unit=all.service";
     let mut stolen = vec!["curl", "-sk"];
     stolen.extend(machine);
     stolen.push(agent);
     assert!(one.ok(&stolen).contains("may not read all.service"));
-    assert!(!one.succeeds(&["curl", "-sk", agent]), "without a certificate nobody is let in");
+    assert!(!one.succeeds(&["curl", "-sk", agent]), "a client certificate is required");
 }
 
 fn no_entry_is_lost_after_the_cursor_of_another_unit(one: Machine<'_>) {
@@ -161,70 +161,70 @@ fn no_entry_is_lost_after_the_cursor_of_another_unit(one: Machine<'_>) {
     assert_ne!(first_after(&first), first);
 }
 
-fn whoever_is_revoked_hears_no_more(one: Machine<'_>) {
-    let shown = ["curl", "-skN", "--cert", "/root/viewer.crt", "--key", "/root/viewer.key"];
-    let figures = [&shown[..], &["https://10.77.0.12:2390/metrics"]].concat();
-    assert!(one.ok(&figures).contains("muster_agent_"), "everybody with a certificate may read figures");
+fn revocation_ends_log_stream(one: Machine<'_>) {
+    let curl = ["curl", "-skN", "--cert", "/root/viewer.crt", "--key", "/root/viewer.key"];
+    let get_metrics = [&curl[..], &["https://10.77.0.12:2390/metrics"]].concat();
+    assert!(one.ok(&get_metrics).contains("muster_agent_"), "any valid certificate may read metrics");
     let journal = "https://10.77.0.12:2390/muster/v1/journal?unit=all.service&follow=true";
-    let mut follower = one.spawn(&[&shown[..], &[journal]].concat());
-    let mut lines = BufReader::new(follower.stdout.take().expect("it is piped")).lines();
+    let mut follower = one.spawn(&[&curl[..], &[journal]].concat());
+    let mut lines = BufReader::new(follower.stdout.take().expect("piped stdout")).lines();
     let first = lines.next().expect("a line").expect("text");
     assert!(first.contains("MESSAGE"), "{first}");
     one.ok(&["muster", "cert", "revoke", "viewer"]);
     let last = lines.map_while(Result::ok).last().expect("the end");
     assert!(last.contains("was revoked"), "{last}");
-    end(follower);
-    assert!(one.ok(&figures).contains("was revoked"));
+    kill_and_wait(follower);
+    assert!(one.ok(&get_metrics).contains("was revoked"));
 }
 
-fn a_follower_goes_with_the_unit(lab: &Lab) {
+fn follow_continues_after_unit_moves(lab: &Lab) {
     let one = lab.machine(1);
-    let home = lab.home("tick@2.service").name();
+    let host = lab.machine_running("tick@2.service").name();
     let mut follower = one.spawn(&["muster", "unit", "logs", "-f", "-n", "1", "tick@2"]);
     let mut lines =
-        BufReader::new(follower.stdout.take().expect("it is piped")).lines().map_while(Result::ok);
-    let mut heard = Vec::new();
-    let mut until = |such: &dyn Fn(&str) -> bool| {
+        BufReader::new(follower.stdout.take().expect("piped stdout")).lines().map_while(Result::ok);
+    let mut received = Vec::new();
+    let mut until = |predicate: &dyn Fn(&str) -> bool| {
         for line in lines.by_ref() {
-            heard.push(line);
-            if such(heard.last().expect("it was just pushed")) {
+            received.push(line);
+            if predicate(received.last().expect("it was just pushed")) {
                 return;
             }
         }
-        panic!("the follower has ended: {heard:?}");
+        panic!("the follower has ended: {received:?}");
     };
-    until(&|line| line.starts_with(&format!("{home} ")) && line.contains("tick@2["));
-    one.ok(&["muster", "machine", "drain", &home]);
+    until(&|line| line.starts_with(&format!("{host} ")) && line.contains("tick@2["));
+    one.ok(&["muster", "machine", "drain", &host]);
     // The two lines come from different machines, in either order.
     let (has_moved, has_stopped) = (Cell::new(false), Cell::new(false));
     until(&|line| {
-        let is_from_home = line.starts_with(&format!("{home} "));
+        let is_from_home = line.starts_with(&format!("{host} "));
         has_moved.set(has_moved.get() || (!is_from_home && line.contains("tick@2[")));
         has_stopped.set(has_stopped.get() || (is_from_home && line.contains("Stopped")));
         has_moved.get() && has_stopped.get()
     });
-    // Also back to where it was before, without what was told already.
-    one.ok(&["muster", "machine", "undrain", &home]);
-    let other = lab.home("tick@2.service").name();
+    // Move the unit again, possibly back to its first machine. No line may be repeated.
+    one.ok(&["muster", "machine", "undrain", &host]);
+    let other = lab.machine_running("tick@2.service").name();
     one.ok(&["muster", "machine", "drain", &other]);
     until(&|line| !line.starts_with(&format!("{other} ")) && line.contains("tick@2["));
     one.ok(&["muster", "machine", "undrain", &other]);
-    end(follower);
+    kill_and_wait(follower);
     let mut times: Vec<&str> =
-        heard.iter().filter_map(|line| line.split_once("tick@2[")?.1.split(' ').nth(1)).collect();
+        received.iter().filter_map(|line| line.split_once("tick@2[")?.1.split(' ').nth(1)).collect();
     let count = times.len();
     times.sort();
     times.dedup();
-    assert_eq!(times.len(), count, "nothing is told twice: {heard:?}");
+    assert_eq!(times.len(), count, "duplicate lines: {received:?}");
 }
 
-fn end(mut child: Child) {
-    child.kill().expect("it runs");
-    child.wait().expect("it has ended");
+fn kill_and_wait(mut child: Child) {
+    child.kill().expect("kill the process");
+    child.wait().expect("the process exited");
 }
 
-/// Megabytes wait for somebody who does not read.
-fn a_reader_that_takes_nothing_costs_little(one: Machine<'_>) {
+/// Readers stall while 30 MB of logs are pending.
+fn stalled_readers_use_little_memory(one: Machine<'_>) {
     one.write(
         "/root/loud.service",
         "[Service]\nType=oneshot\nRemainAfterExit=yes\nLogRateLimitIntervalSec=0\nExecStart=/bin/sh -c 'head -c 30000000 /dev/zero | tr \"\\\\0\" x | fold -w 1000'\n[X-Fleet]\nMachineID=m1\n",
@@ -233,7 +233,7 @@ fn a_reader_that_takes_nothing_costs_little(one: Machine<'_>) {
     let memory = || {
         let pid = one.ok(&["systemctl", "show", "-P", "MainPID", "muster-agent"]);
         let status = one.ok(&["cat", &format!("/proc/{pid}/status")]);
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("it has memory");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a VmRSS line");
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number")
     };
     let before = memory();
@@ -241,25 +241,25 @@ fn a_reader_that_takes_nothing_costs_little(one: Machine<'_>) {
         (0..4).map(|_| one.spawn(&["muster", "unit", "logs", "-n", "all", "loud"])).collect();
     for reader in &mut idle {
         let mut byte = [0];
-        reader.stdout.as_mut().expect("it is piped").read_exact(&mut byte).expect("it has begun");
+        reader.stdout.as_mut().expect("piped stdout").read_exact(&mut byte).expect("it has begun");
     }
-    // Longer than it takes to read all of it.
+    // Wait long enough for the agent to read the whole log.
     thread::sleep(Duration::from_secs(3));
     let after = memory();
-    idle.into_iter().for_each(end);
+    idle.into_iter().for_each(kill_and_wait);
     assert!(after < before + 8 * 1024, "{before} kB before, {after} kB with four idle readers");
 }
 
-fn whoever_cannot_be_asked_is_named(lab: &Lab) {
+fn unreachable_machines_are_reported(lab: &Lab) {
     let (one, two) = (lab.machine(1), lab.machine(2));
     two.write("/etc/muster/muster.toml.d/quiet.toml", "[agent]\nlisten = \"\"");
     two.ok(&["systemctl", "restart", "muster-agent"]);
-    wait_for("it to be known", SOON, || {
-        let said = one.run(&["muster", "unit", "logs", "-n", "1", "all"]);
-        said.status.code() == Some(1)
-            && text(&said.stderr).contains("skipped machines")
-            && text(&said.stderr).contains("m2/")
+    wait_for("m2 to be reported as skipped", TIMEOUT, || {
+        let output = one.run(&["muster", "unit", "logs", "-n", "1", "all"]);
+        output.status.code() == Some(1)
+            && text(&output.stderr).contains("skipped machines")
+            && text(&output.stderr).contains("m2/")
     });
-    let said = two.ok(&["muster", "unit", "logs", "-m", "m2", "-n", "1", "all"]);
-    assert!(said.starts_with("m2 "), "here a socket will do: {said}");
+    let output = two.ok(&["muster", "unit", "logs", "-m", "m2", "-n", "1", "all"]);
+    assert!(output.starts_with("m2 "), "local logs must be readable through the socket: {output}");
 }

@@ -1,4 +1,4 @@
-//! Real systemd machines: each file is a story of its own, on a lab of its own (`contrib/lab`).
+//! Tests on real systemd machines. Each test boots its own lab with `contrib/lab`.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -12,22 +12,24 @@ macro_rules! step {
 
 mod budgets;
 mod cloudinit;
+mod commands;
+mod data_directories;
 mod discovery;
 mod doctor;
+mod documentation;
+mod end_to_end;
 mod etcd;
 mod faults;
 mod fleet;
-mod folders;
 mod guard;
 mod hardening;
+mod harness;
 mod heartbeats;
 mod install;
-mod itself;
 mod locks;
 mod logs;
 mod monitoring;
 mod package;
-mod pages;
 mod placement;
 mod reboots;
 mod restore;
@@ -35,9 +37,7 @@ mod rollout;
 mod runs;
 mod safety;
 mod soft_reboot;
-mod story;
 mod systemd;
 mod trust;
 mod units;
-mod verbs;
 mod watchdog;

@@ -1,4 +1,4 @@
-//! What Prometheus is told, and whether alerts and the dashboard ask for figures that there are.
+//! Checks the Prometheus metrics, and that the alerts and the dashboard use only metrics that exist.
 
 use crate::common;
 
@@ -10,45 +10,47 @@ use std::time::Duration;
 
 use common::lab::{Lab, expect_success, wait_for};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const SETTINGS: &str =
     "[rebootd]\nlisten = \"127.0.0.1:2391\"\nmetrics = true\n\n[dns]\nmetrics = \"127.0.0.1:8601\"";
 
-/// The names of figures in a text.
-fn names(text: &str) -> BTreeSet<String> {
+/// Extracts the metric names from `text`, without histogram suffixes.
+fn metric_names(text: &str) -> BTreeSet<String> {
     let is_part = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let words = text.split(|character| !is_part(character));
     let own =
         words.filter(|word| ["muster_", "etcd_", "process_"].iter().any(|begin| word.starts_with(begin)));
-    let whole = |word: &str| {
+    let base_name = |word: &str| {
         let parts = ["_bucket", "_count", "_sum"];
         parts.iter().find_map(|part| word.strip_suffix(part)).unwrap_or(word).to_string()
     };
-    own.map(whole).collect()
+    own.map(base_name).collect()
 }
 
 #[test]
-fn alerts_and_dashboard_ask_for_figures_that_there_are() {
+fn alerts_and_dashboard_use_existing_metrics() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib");
-    let rules: Vec<_> =
-        fs::read_dir(root.join("alerts")).expect("a folder").map(|file| file.unwrap().path()).collect();
+    let rules: Vec<_> = fs::read_dir(root.join("alerts"))
+        .expect("create a directory")
+        .map(|file| file.unwrap().path())
+        .collect();
     expect_success(Command::new("promtool").args(["check", "rules"]).args(&rules));
     let board = fs::read_to_string(root.join("dashboards/muster.json")).expect("a dashboard");
     let board: serde_json::Value = serde_json::from_str(&board).expect("JSON");
     let panels = board["panels"].as_array().expect("panels");
     let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().cloned().unwrap_or_default());
     let expressions: Vec<String> = targets
-        .map(|target| target["expr"].as_str().expect("a question").replace("$__rate_interval", "5m"))
+        .map(|target| target["expr"].as_str().expect("a query").replace("$__rate_interval", "5m"))
         .collect();
     assert!(expressions.len() > 20);
-    // promtool judges questions in rules alone.
+    // promtool validates queries only inside rule files.
     let mut file = "groups:\n  - name: board\n    rules:\n".to_string();
-    for (place, expression) in expressions.iter().enumerate() {
-        file.push_str(&format!("      - record: board:{place}\n        expr: {expression:?}\n"));
+    for (index, expression) in expressions.iter().enumerate() {
+        file.push_str(&format!("      - record: board:{index}\n        expr: {expression:?}\n"));
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("board.yml");
-    fs::write(&path, file).expect("it can be written");
+    let directory = tempfile::tempdir().expect("create a directory");
+    let path = directory.path().join("board.yml");
+    fs::write(&path, file).expect("write the file");
     expect_success(Command::new("promtool").args(["check", "rules"]).arg(&path));
 
     let lab = Lab::up(1);
@@ -69,17 +71,17 @@ fn alerts_and_dashboard_ask_for_figures_that_there_are() {
     let all = || {
         let more = ["http://127.0.0.1:2391/metrics", "http://127.0.0.1:8601/metrics"]
             .map(|url| String::from_utf8_lossy(&one.run(&["curl", "-sS", url]).stdout).into_owned());
-        names(&format!("{agent}{store}{}{}", more[0], more[1]))
+        metric_names(&format!("{agent}{store}{}{}", more[0], more[1]))
     };
-    let mut asked = names(&expressions.join(" "));
+    let mut referenced = metric_names(&expressions.join(" "));
     for path in rules {
         let text = fs::read_to_string(&path).expect("rules");
-        let questions = text.lines().filter(|line| line.trim_start().starts_with("expr:"));
-        asked.extend(names(&questions.collect::<Vec<_>>().join(" ")));
+        let queries = text.lines().filter(|line| line.trim_start().starts_with("expr:"));
+        referenced.extend(metric_names(&queries.collect::<Vec<_>>().join(" ")));
     }
-    wait_for("all that is asked for", SOON, || {
-        let there = all();
-        let missing: Vec<&String> = asked.iter().filter(|name| !there.contains(*name)).collect();
+    wait_for("all referenced metrics", TIMEOUT, || {
+        let exported = all();
+        let missing: Vec<&String> = referenced.iter().filter(|name| !exported.contains(*name)).collect();
         if !missing.is_empty() {
             println!("not there: {missing:?}");
         }
@@ -88,11 +90,12 @@ fn alerts_and_dashboard_ask_for_figures_that_there_are() {
     let documented = ["metrics", "reboots", "heartbeats", "units"]
         .map(|page| fs::read_to_string(root.join(format!("doc/{page}.md"))).expect("a page"))
         .concat();
-    let of_agents = names(&agent);
-    let hidden: Vec<&String> = of_agents.iter().filter(|name| !documented.contains(*name)).collect();
-    assert!(hidden.is_empty(), "contrib/doc does not say what these are: {hidden:?}");
+    let agent_metrics = metric_names(&agent);
+    let undocumented: Vec<&String> =
+        agent_metrics.iter().filter(|name| !documented.contains(*name)).collect();
+    assert!(undocumented.is_empty(), "metrics missing from contrib/doc: {undocumented:?}");
     let mut check = Command::new("promtool");
-    fs::write(folder.path().join("agent"), format!("{agent}\n")).expect("it can be written");
-    let input = fs::File::open(folder.path().join("agent")).expect("it was just written");
+    fs::write(directory.path().join("agent"), format!("{agent}\n")).expect("write the file");
+    let input = fs::File::open(directory.path().join("agent")).expect("it was just written");
     expect_success(check.args(["check", "metrics"]).stdin(input));
 }

@@ -10,12 +10,12 @@ use common::lab::{Lab, Machine, WRITE_INTERVAL, binary, expect_success, sample_u
 use common::writer::Writer;
 use tempfile::TempDir;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICES: [&str; 4] =
     ["muster-store", "muster-agent", "muster-rebootd", "muster-heartbeat@dbus.service.service"];
 const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity";
 
-fn main_process(machine: Machine<'_>, unit: &str) -> String {
+fn main_pid(machine: Machine<'_>, unit: &str) -> String {
     machine.ok(&["systemctl", "show", "--property=MainPID", "--value", unit])
 }
 
@@ -23,34 +23,34 @@ fn is_active(machine: Machine<'_>, unit: &str) -> bool {
     machine.succeeds(&["systemctl", "is-active", "--quiet", unit])
 }
 
-/// Makes packages of this build; gives the folder, and the files in it.
-fn packages(kind: &str, options: &[&str]) -> (TempDir, Vec<PathBuf>) {
-    let folder = tempfile::tempdir().expect("a folder");
+/// Builds packages of the binary under test. Returns their directory and paths.
+fn build_packages(kind: &str, options: &[&str]) -> (TempDir, Vec<PathBuf>) {
+    let directory = tempfile::tempdir().expect("create a directory");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging").join(kind);
     let mut make = Command::new(script);
-    make.arg("--uncompressed").args(options).arg(binary()).arg(folder.path());
-    let made = expect_success(&mut make).lines().map(PathBuf::from).collect();
-    (folder, made)
+    make.arg("--uncompressed").args(options).arg(binary()).arg(directory.path());
+    let built = expect_success(&mut make).lines().map(PathBuf::from).collect();
+    (directory, built)
 }
 
-/// Puts a file into /root of a machine, and gives its place there.
+/// Copies a file to `/root` on a machine and returns its path there.
 fn copy(machine: Machine<'_>, file: &Path) -> String {
-    let place = format!("/root/{}", file.file_name().expect("a file").to_string_lossy());
-    let mut copy = machine.command(&["sh", "-c", &format!("cat >{place}")]);
+    let remote_path = format!("/root/{}", file.file_name().expect("a file").to_string_lossy());
+    let mut copy = machine.command(&["sh", "-c", &format!("cat >{remote_path}")]);
     expect_success(copy.stdin(Stdio::from(std::fs::File::open(file).expect("the file"))));
-    place
+    remote_path
 }
 
 #[test]
-fn a_bare_machine_runs_a_unit_after_apt_install_and_init_and_forgets_all_when_purged() {
-    let (_folder, made) = packages("deb", &[]);
+fn deb_installs_runs_unit_and_purges_cleanly() {
+    let (_folder, built) = build_packages("deb", &[]);
     let lab = Lab::up_bare(1);
     let machine = lab.machine(1);
-    let places: Vec<String> = made.iter().map(|package| copy(machine, package)).collect();
-    // The image leaves out what nobody reads there.
+    let remote_paths: Vec<String> = built.iter().map(|package| copy(machine, package)).collect();
+    // The image configures dpkg to skip documentation files.
     machine.ok(&["sh", "-c", "rm -f /etc/dpkg/dpkg.cfg.d/*"]);
     let mut install = vec!["apt-get", "install", "--yes"];
-    install.extend(places.iter().map(String::as_str));
+    install.extend(remote_paths.iter().map(String::as_str));
     machine.ok(&install);
     for command in ["muster install", "muster install --remove"] {
         let refusal = machine.ok(&["sh", "-c", &format!("! {command} 2>&1")]);
@@ -74,7 +74,7 @@ fn a_bare_machine_runs_a_unit_after_apt_install_and_init_and_forgets_all_when_pu
     );
 
     machine.ok(&["systemctl", "enable", "--quiet", "--now", SERVICES[3]]);
-    let web = main_process(machine, "web.service");
+    let web = main_pid(machine, "web.service");
     machine.ok(&[
         "dpkg",
         "--remove",
@@ -88,7 +88,7 @@ fn a_bare_machine_runs_a_unit_after_apt_install_and_init_and_forgets_all_when_pu
     }
     let kept = ["test", "-d", "/var/lib/muster/store", "-a", "-e", "/etc/muster/muster.toml"];
     assert!(machine.succeeds(&kept));
-    assert_eq!(main_process(machine, "web.service"), web, "neither has touched the unit");
+    assert_eq!(main_pid(machine, "web.service"), web, "package removal must not restart the unit");
     machine.ok(&["dpkg", "--purge", "muster"]);
     for gone in ["/var/lib/muster", "/var/lib/muster-agent", "/etc/muster"] {
         assert!(!machine.succeeds(&["test", "-e", gone]), "{gone}");
@@ -96,15 +96,17 @@ fn a_bare_machine_runs_a_unit_after_apt_install_and_init_and_forgets_all_when_pu
     assert_eq!(machine.ok(&["find", "/etc/systemd/system", "-name", "muster-*"]), "");
 }
 
-/// Has the store's node and the agent play the next version from their next start on.
-const NEXT: &str = "for unit in muster-store muster-agent; do mkdir -p /etc/systemd/system/$unit.service.d; \
+/// Script that makes the store and the agent simulate the next version after a restart.
+const SIMULATE_NEXT_VERSION: &str = "for unit in muster-store muster-agent; do mkdir -p /etc/systemd/system/$unit.service.d; \
     printf '[Service]\\nEnvironment=MUSTER_TEST_NEXT_VERSION=1\\n' >/etc/systemd/system/$unit.service.d/next.conf; done";
 
 #[test]
-fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarted() {
-    let (_folder, made) = packages("deb", &["--version", "0.2.0-rc.1"]);
-    let package =
-        made.iter().find(|path| path.to_string_lossy().contains("/muster_0.2.0~rc.1_")).expect("the package");
+fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
+    let (_folder, built) = build_packages("deb", &["--version", "0.2.0-rc.1"]);
+    let package = built
+        .iter()
+        .find(|path| path.to_string_lossy().contains("/muster_0.2.0~rc.1_"))
+        .expect("the package");
     let lab = Lab::up_timed(3);
     let machines: Vec<Machine<'_>> = lab.machines().collect();
     let one = machines[0];
@@ -116,36 +118,36 @@ fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarte
         machines.iter().map(|machine| machine.ok(&["sh", "-c", running])).collect()
     };
     let before = units();
-    assert!(before.iter().all(|said| said.starts_with("web@")), "{before:?}");
-    let processes =
-        |unit: &str| machines.iter().map(|machine| main_process(*machine, unit)).collect::<Vec<_>>();
+    assert!(before.iter().all(|output| output.starts_with("web@")), "{before:?}");
+    let processes = |unit: &str| machines.iter().map(|machine| main_pid(*machine, unit)).collect::<Vec<_>>();
     let (stores, agents) = (processes("muster-store"), processes("muster-agent"));
 
     lab.enter_network();
-    let writing = Writer::start_paced(machines.iter().map(Machine::url).collect(), "upgrade", WRITE_INTERVAL);
-    // All at once, as one who has a tool for that does it.
+    let writing =
+        Writer::start_with_interval(machines.iter().map(Machine::url).collect(), "upgrade", WRITE_INTERVAL);
+    // Upgrade all machines at once, as a configuration management tool would.
     for machine in &machines {
-        let place = copy(*machine, package);
-        machine.ok(&["sh", "-c", NEXT]);
-        machine.ok(&["dpkg", "--install", &place]);
+        let remote_path = copy(*machine, package);
+        machine.ok(&["sh", "-c", SIMULATE_NEXT_VERSION]);
+        machine.ok(&["dpkg", "--install", &remote_path]);
     }
-    let mut fewest = machines.len();
+    let mut min_running = machines.len();
     sample_until("every node to be restarted", Duration::from_secs(120), || {
         let running = machines.iter().filter(|machine| is_active(**machine, "muster-store")).count();
-        fewest = fewest.min(running);
+        min_running = min_running.min(running);
         let now = processes("muster-store");
         running == machines.len() && now.iter().zip(&stores).all(|(now, before)| now != before)
     });
-    assert!(fewest >= machines.len() - 1, "only {fewest} nodes of the store ran at one time");
-    wait_for("every agent to be restarted", SOON, || {
+    assert!(min_running >= machines.len() - 1, "only {min_running} nodes of the store ran at one time");
+    wait_for("every agent to be restarted", TIMEOUT, || {
         processes("muster-agent").iter().zip(&agents).all(|(now, before)| now != before)
     });
-    wait_for("the next version", SOON, || {
+    wait_for("the next version", TIMEOUT, || {
         one.ok(&["muster", "member", "ls"]).ends_with("Cluster version: 0.2")
     });
     let written = writing.stop();
     for machine in &machines {
-        wait_for("everything on every node", SOON, || written.missing_on(&machine.url()).is_empty());
+        wait_for("all writes on every node", TIMEOUT, || written.missing_on(&machine.url()).is_empty());
         assert!(!machine.succeeds(&["systemctl", "is-failed", "--quiet", "muster-store-restart"]));
     }
     println!("{} writes, the longest gap {:?}", written.count(), written.longest_gap());
@@ -154,12 +156,16 @@ fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarte
 }
 
 #[test]
-fn the_archive_installs_and_removes_itself_and_leaves_what_is_not_its_own() {
-    let (_folder, made) = packages("tarball", &[]);
+fn tarball_install_and_removal_keep_foreign_files() {
+    let (_folder, built) = build_packages("tarball", &[]);
     let lab = Lab::up_bare(1);
     let machine = lab.machine(1);
-    let place = copy(machine, &made[0]);
-    machine.ok(&["sh", "-c", &format!("cd /root && tar xf {place} && rm {place} && mv muster-* unpacked")]);
+    let remote_path = copy(machine, &built[0]);
+    machine.ok(&[
+        "sh",
+        "-c",
+        &format!("cd /root && tar xf {remote_path} && rm {remote_path} && mv muster-* unpacked"),
+    ]);
     machine.write("/usr/bin/etcdctl", "#!/bin/sh\necho the host");
     machine.ok(&["/root/unpacked/install", "--links"]);
     machine.ok(&["muster", "init"]);
@@ -169,11 +175,9 @@ fn the_archive_installs_and_removes_itself_and_leaves_what_is_not_its_own() {
         machine.ok(&["cat", "/usr/bin/etcdctl"]).contains("the host"),
         "another program of that name stays"
     );
-    let agent = main_process(machine, "muster-agent");
+    let agent = main_pid(machine, "muster-agent");
     machine.ok(&["/root/unpacked/install"]);
-    wait_for("the agent to go on with the new program", SOON, || {
-        main_process(machine, "muster-agent") != agent
-    });
+    wait_for("the agent to restart", TIMEOUT, || main_pid(machine, "muster-agent") != agent);
     machine.ok(&["/root/unpacked/install", "--remove"]);
     let left = machine.ok(&[
         "sh",
@@ -201,20 +205,20 @@ test ! -e "$ROOT/usr/bin/muster" -a ! -e "$ROOT/usr/lib/systemd/system/muster-ag
 
 #[test]
 fn the_rpm_installs_verifies_and_removes_itself() {
-    let (folder, made) = packages("rpm", &["--version", "0.2.0-rc-1"]);
-    assert!(made.iter().all(|path| path.to_string_lossy().contains("-0.2.0~rc.1-1.")), "{made:?}");
-    assert_eq!(made.len(), 4);
+    let (directory, built) = build_packages("rpm", &["--version", "0.2.0-rc-1"]);
+    assert!(built.iter().all(|path| path.to_string_lossy().contains("-0.2.0~rc.1-1.")), "{built:?}");
+    assert_eq!(built.len(), 4);
     let lab = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/lab");
     let image = expect_success(Command::new(lab).arg("image"));
     let mut install = Command::new("unshare");
     install.args(["--mount", "--propagation", "private", "bash", "-euxc", RPM, "rpm"]);
-    install.arg(folder.path()).arg(image.lines().next().expect("an image")).args(&made);
-    let said = expect_success(install.env("ROOT", folder.path().join("root")));
-    assert_eq!(said.lines().filter(|line| line.contains(env!("CARGO_PKG_VERSION"))).count(), 1, "{said}");
+    install.arg(directory.path()).arg(image.lines().next().expect("an image")).args(&built);
+    let output = expect_success(install.env("ROOT", directory.path().join("root")));
+    assert_eq!(output.lines().filter(|line| line.contains(env!("CARGO_PKG_VERSION"))).count(), 1, "{output}");
 }
 
 /// The unit that `contrib/cloud-init/muster.bu` writes for a system extension.
-fn unit_of_butane() -> String {
+fn butane_unit() -> String {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/cloud-init/muster.bu");
     let text = std::fs::read_to_string(file).expect("the file");
     let (_, unit) = text.split_once("contents: |\n").expect("a unit");
@@ -222,24 +226,26 @@ fn unit_of_butane() -> String {
 }
 
 #[test]
-fn a_system_extension_joins_at_the_first_boot_and_is_there_after_the_next() {
-    let (folder, made) = packages("sysext", &[]);
+fn sysext_joins_at_first_boot_and_survives_reboot() {
+    let (directory, built) = build_packages("sysext", &[]);
     let lab = Lab::up_bare(2);
-    let unpacked = folder.path().join("muster");
+    let unpacked = directory.path().join("muster");
     expect_success(
-        Command::new("unsquashfs").args(["-quiet", "-no-progress", "-dest"]).arg(&unpacked).arg(&made[0]),
+        Command::new("unsquashfs").args(["-quiet", "-no-progress", "-dest"]).arg(&unpacked).arg(&built[0]),
     );
-    let archive = folder.path().join("muster.tar");
-    expect_success(Command::new("tar").arg("-cf").arg(&archive).arg("-C").arg(folder.path()).arg("muster"));
+    let archive = directory.path().join("muster.tar");
+    expect_success(
+        Command::new("tar").arg("-cf").arg(&archive).arg("-C").arg(directory.path()).arg("muster"),
+    );
     for machine in lab.machines() {
-        let place = copy(machine, &archive);
-        // A container has no loop devices: the extension is a folder there.
+        let remote_path = copy(machine, &archive);
+        // Containers have no loop devices, so install the extension as a directory.
         machine.ok(&[
             "sh",
             "-c",
-            &format!("mkdir -p /var/lib/extensions && tar xf {place} -C /var/lib/extensions && rm {place}"),
+            &format!("mkdir -p /var/lib/extensions && tar xf {remote_path} -C /var/lib/extensions && rm {remote_path}"),
         ]);
-        machine.write("/etc/systemd/system/muster-sysext.service", &unit_of_butane());
+        machine.write("/etc/systemd/system/muster-sysext.service", &butane_unit());
         machine.ok(&["systemctl", "enable", "--quiet", "systemd-sysext.service", "muster-sysext.service"]);
     }
     let (one, two) = (lab.machine(1), lab.machine(2));
@@ -253,12 +259,12 @@ fn a_system_extension_joins_at_the_first_boot_and_is_there_after_the_next() {
     let token = line.split_whitespace().find(|word| word.starts_with("muster1_")).expect("a token");
     two.write("/etc/muster/token", token);
     for machine in [two, one] {
-        let before = machine.boot_id().expect("it runs");
+        let before = machine.boot_id().expect("the machine is up");
         machine.run(&["systemctl", "reboot"]);
         machine.wait_until_booted(Some(&before));
         wait_for("both machines in the cluster", Duration::from_secs(120), || {
             one.sees("m1") && one.sees("m2")
         });
     }
-    assert!(!two.succeeds(&["test", "-e", "/etc/muster/token"]), "it is used up");
+    assert!(!two.succeeds(&["test", "-e", "/etc/muster/token"]), "the token file must be deleted");
 }

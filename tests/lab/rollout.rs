@@ -1,5 +1,4 @@
-//! A group of five machines updates itself at night: all reboot, two at a time at most, while customers are served and the store is
-//! written to; then with what can go wrong on the way.
+//! Five machines reboot, at most two at a time, under HTTP and store load, with and without faults.
 
 use crate::common;
 
@@ -12,36 +11,35 @@ use std::time::Duration;
 
 use common::http::Connection;
 use common::lab::{Lab, Machine, WRITE_INTERVAL, binary, sample_until, wait_for};
-use common::writer::{Writer, Written};
+use common::writer::{AcknowledgedWrites, Writer};
 use jiff::Timestamp;
 use serde_json::Value;
 
 const MACHINES: usize = 5;
-/// The first of them run a node of the store.
+/// Number of machines, starting at m1, that run a store node.
 const STORES: usize = 3;
-const SOON: Duration = Duration::from_secs(90);
-/// A change of leader, and a connection to another node.
-const CHANGE_OF_LEADER: Duration = Duration::from_secs(5);
-/// How long a customer waits for a connection before trying the next machine.
-const CONNECT: Duration = Duration::from_millis(200);
-/// Delay between two customers.
-const CUSTOMER_INTERVAL: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Time allowed for a leader election and a reconnect.
+const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
+/// Time after which the HTTP client tries the next machine.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between two reads of the lock, which a machine holds for seconds. Quorum reads are costly in a debug build.
 const HISTORY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Most seconds between two reboots. A machine that waits for a timeout instead of the freed lock exceeds them.
+/// Maximum seconds between two reboots. A machine exceeds this if it waits for a timeout instead of the lock release.
 const MAX_HANDOVER_S: f64 = 15.0;
 /// How long the store is down.
 const OUTAGE: Duration = Duration::from_secs(20);
 
-/// systemd's names of what it says when a machine goes down, and when all is started.
+/// Journal `MESSAGE_ID`s that systemd logs at shutdown and when startup has finished.
 const SHUTDOWN: &str = "98268866d1d54a499c4e98921d93bc40";
 const STARTED: &str = "eed00a68ffd84e31882105fd973abdd1";
 
-/// It is open now, whatever the time.
+/// A reboot window that is always open.
 const SETTINGS: &str = "[[rebootd.windows]]\nstart = \"*-*-* *:00/10\"\nlength = \"1h\"";
 
-/// Answers everybody until it is told to end, and begins to serve before it counts as started.
+/// HTTP server that listens before systemd considers it started, and serves until SIGTERM.
 const SERVER: &str = r#"#!/usr/bin/perl
 use IO::Socket::INET;
 my $door = IO::Socket::INET->new(LocalPort => 8080, Listen => 128, ReuseAddr => 1) or die $!;
@@ -56,7 +54,7 @@ const WEB: &str = "[Service]\nType=forking\nExecStart=/usr/local/bin/web\n[X-Fle
 
 const BROKEN: &str = "[Service]\nType=oneshot\nExecStart=/bin/false\n[Install]\nWantedBy=multi-user.target";
 
-/// Kills the coordinator once in each phase, as soon as it has said that this begins.
+/// Kills rebootd once in each phase, as soon as it logs the transition.
 const KILLER: &str = r#"#!/bin/bash
 mkdir -p /root/killed
 journalctl -b -f -n all -o cat -u muster-rebootd | while read -r said from arrow phase reason; do
@@ -67,82 +65,82 @@ journalctl -b -f -n all -o cat -u muster-rebootd | while read -r said from arrow
 done"#;
 const KILLER_UNIT: &str = "[Service]\nExecStart=/usr/local/bin/killer\n[Install]\nWantedBy=multi-user.target";
 
-/// What is done again and again beside the test until it is stopped or dropped.
-struct Beside<T> {
-    over: Arc<AtomicBool>,
+/// A thread that repeats a step until it is stopped or dropped.
+struct BackgroundLoop<T> {
+    stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<T>>,
 }
 
-impl<T: Default + Send + 'static> Beside<T> {
-    /// `step` is given what has come of it so far. It also runs once before this returns and once after `stop` is called.
+impl<T: Default + Send + 'static> BackgroundLoop<T> {
+    /// Calls `step` repeatedly with the accumulated result, including once before this returns and once after `stop` is
+    /// called.
     fn start(interval: Duration, mut step: impl FnMut(&mut T) + Send + 'static) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
-        let is_over = over.clone();
+        let stopped = Arc::new(AtomicBool::new(false));
+        let is_stopped = stopped.clone();
         let mut so_far = T::default();
         step(&mut so_far);
         let thread = thread::spawn(move || {
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_stopped.load(Ordering::Relaxed) {
                 step(&mut so_far);
                 thread::sleep(interval);
             }
             step(&mut so_far);
             so_far
         });
-        Self { over, thread: Some(thread) }
+        Self { stopped, thread: Some(thread) }
     }
 
     fn stop(mut self) -> T {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         self.thread.take().expect("it is stopped once").join().expect("it has not panicked")
     }
 }
 
-impl<T> Drop for Beside<T> {
+impl<T> Drop for BackgroundLoop<T> {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
     }
 }
 
-/// How customers were served.
 #[derive(Default)]
-struct Served {
-    asked: usize,
-    /// Nobody answered them.
+struct RequestStats {
+    total: usize,
+    /// Times of the requests that no machine answered.
     failed: Vec<Timestamp>,
 }
 
-/// Customers come as through a load balancer: each to the next machine, and on from there until one answers.
-fn customers(lab: &Lab) -> Beside<Served> {
+/// Sends HTTP requests like a load balancer: round-robin, with failover to the next machine.
+fn start_http_load(lab: &Lab) -> BackgroundLoop<RequestStats> {
     let urls: Vec<String> =
         lab.machines().map(|machine| format!("http://{}:8080", machine.address())).collect();
     let answers = |url: &String| {
-        let mut connection = Connection::open_within(url, CONNECT)?;
-        connection.set_patience(Duration::from_secs(2))?;
+        let mut connection = Connection::open_with_timeout(url, CONNECT_TIMEOUT)?;
+        connection.set_read_timeout(Duration::from_secs(2))?;
         connection.request("GET", "/", None)
     };
-    Beside::start(CUSTOMER_INTERVAL, move |served: &mut Served| {
-        served.asked += 1;
-        let mut machines = urls.iter().cycle().skip(served.asked % MACHINES).take(MACHINES);
-        if !machines.any(|url| answers(url).is_ok_and(|answer| answer.body == b"ok\n")) {
+    BackgroundLoop::start(REQUEST_INTERVAL, move |served: &mut RequestStats| {
+        served.total += 1;
+        let mut machines = urls.iter().cycle().skip(served.total % MACHINES).take(MACHINES);
+        if !machines.any(|url| answers(url).is_ok_and(|response| response.body == b"ok\n")) {
             served.failed.push(Timestamp::now());
         }
     })
 }
 
-/// What the store says of the group's reboots.
+/// The lock holders and reboot phases in the store.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Group {
+struct GroupState {
     holders: BTreeSet<String>,
     phases: BTreeMap<String, String>,
 }
 
-/// Every state that the group was seen in, and from when.
-type History = Vec<(Timestamp, Group)>;
+/// Each observed state of the group, with the time it was first seen.
+type History = Vec<(Timestamp, GroupState)>;
 
-fn look(connection: &mut Connection) -> std::io::Result<Group> {
+fn read_group_state(connection: &mut Connection) -> std::io::Result<GroupState> {
     let mut read = |key: &str| {
-        let answer = connection.request("GET", &format!("/v2/keys/{key}?quorum=true"), None)?;
-        if answer.status >= 500 { Err(std::io::Error::other(answer.text())) } else { Ok(answer.json()) }
+        let response = connection.request("GET", &format!("/v2/keys/{key}?quorum=true"), None)?;
+        if response.status >= 500 { Err(std::io::Error::other(response.text())) } else { Ok(response.json()) }
     };
     let document = |node: &Value| -> Value {
         serde_json::from_str(node["value"].as_str().unwrap_or_default()).unwrap_or_default()
@@ -155,18 +153,18 @@ fn look(connection: &mut Connection) -> std::io::Result<Group> {
         let id = node["key"].as_str()?.rsplit('/').next()?.to_string();
         Some((id, document(node)["phase"].as_str()?.to_string()))
     };
-    Ok(Group { holders: ids.map(Into::into).collect(), phases: records.filter_map(phase).collect() })
+    Ok(GroupState { holders: ids.map(Into::into).collect(), phases: records.filter_map(phase).collect() })
 }
 
-fn history(lab: &Lab) -> Beside<History> {
-    let mut nodes = stores(lab).into_iter().cycle();
+fn start_history(lab: &Lab) -> BackgroundLoop<History> {
+    let mut nodes = store_urls(lab).into_iter().cycle();
     let mut connection = None;
-    Beside::start(HISTORY_INTERVAL, move |history: &mut History| {
+    BackgroundLoop::start(HISTORY_INTERVAL, move |history: &mut History| {
         if connection.is_none() {
             let url = nodes.next().expect("there is a node");
-            connection = Connection::open_within(&url, Duration::from_secs(2)).ok();
+            connection = Connection::open_with_timeout(&url, Duration::from_secs(2)).ok();
         }
-        match connection.as_mut().map(look) {
+        match connection.as_mut().map(read_group_state) {
             Some(Ok(group)) if history.last().is_none_or(|(_, last)| *last != group) => {
                 history.push((Timestamp::now(), group));
             }
@@ -176,54 +174,54 @@ fn history(lab: &Lab) -> Beside<History> {
     })
 }
 
-fn stores(lab: &Lab) -> Vec<String> {
+fn store_urls(lab: &Lab) -> Vec<String> {
     lab.machines().take(STORES).map(|machine| machine.url()).collect()
 }
 
-/// One roll-out, and what was seen of it.
+/// Observations from one rollout.
 struct Rollout {
     began: Timestamp,
     ended: Timestamp,
-    /// `muster reboot plan`, asked beforehand.
+    /// Output of `muster reboot plan` before the rollout.
     plan: Value,
-    served: Served,
-    written: Written,
+    served: RequestStats,
+    written: AcknowledgedWrites,
     history: History,
 }
 
 /// Runs `muster` on this computer, which stays up.
-fn muster(lab: &Lab, words: &[&str]) -> Output {
-    let output = lab.exec(&[&[binary()], words].concat()).output();
+fn muster(lab: &Lab, args: &[&str]) -> Output {
+    let output = lab.exec(&[&[binary()], args].concat()).output();
     output.expect("contrib/lab can be run")
 }
 
-fn json(lab: &Lab, words: &[&str]) -> Value {
-    let output = muster(lab, &[&["-o", "json"], words].concat());
+fn json(lab: &Lab, args: &[&str]) -> Value {
+    let output = muster(lab, &[&["-o", "json"], args].concat());
     serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:?}"))
 }
 
-/// Asks all machines that are there to reboot and follows them to the end, with `meanwhile` in the middle.
+/// Reboots all present machines and waits for the rollout to finish. Runs `meanwhile` right after the request.
 fn roll_out(lab: &Lab, name: &str, meanwhile: impl FnOnce()) -> Rollout {
     println!("{name}");
     let plan = json(lab, &["reboot", "plan", "--all"]);
-    let (customers, writer, history) = (
-        customers(lab),
-        Writer::start_paced(stores(lab), &name.replace(' ', "-"), WRITE_INTERVAL),
-        history(lab),
+    let (http_load, writer, history) = (
+        start_http_load(lab),
+        Writer::start_with_interval(store_urls(lab), &name.replace(' ', "-"), WRITE_INTERVAL),
+        start_history(lab),
     );
-    let began = Timestamp::now();
-    let asked = muster(lab, &["reboot", "request", "--all", "--reason", "update"]);
-    assert!(asked.status.success(), "{asked:?}");
+    let started = Timestamp::now();
+    let requested = muster(lab, &["reboot", "request", "--all", "--reason", "update"]);
+    assert!(requested.status.success(), "{requested:?}");
     meanwhile();
     let watched = muster(lab, &["reboot", "watch"]);
     assert!(watched.status.success(), "{watched:?}");
     let ended = Timestamp::now();
-    let (served, written, history) = (customers.stop(), writer.stop(), history.stop());
-    Rollout { began, ended, plan, served, written, history }
+    let (served, written, history) = (http_load.stop(), writer.stop(), history.stop());
+    Rollout { began: started, ended, plan, served, written, history }
 }
 
-/// A machine's way, as seen from outside.
-struct Way {
+/// Observed times of one machine's reboot.
+struct RebootTimeline {
     name: String,
     id: String,
     locked: Timestamp,
@@ -233,43 +231,56 @@ struct Way {
 }
 
 impl Rollout {
-    /// What holds whatever happens: the machines went, at most `most` of them at a time, and nobody has noticed.
-    fn judge(&self, lab: &Lab, most: usize, went: &[Machine<'_>]) {
-        let away: Vec<_> = went.iter().map(|machine| absence(*machine, self.began)).collect();
-        let at = |time: Timestamp| away.iter().filter(|(down, up)| *down <= time && time < *up).count();
-        let at_once = away.iter().map(|(down, _)| at(*down)).max().unwrap_or_default();
+    /// Asserts that the machines rebooted within the concurrency limit, without a failed request or a lost write.
+    fn assert_invariants(&self, lab: &Lab, max_down: usize, rebooted: &[Machine<'_>]) {
+        let downtimes: Vec<_> = rebooted.iter().map(|machine| downtime(*machine, self.began)).collect();
+        let at = |time: Timestamp| downtimes.iter().filter(|(down, up)| *down <= time && time < *up).count();
+        let at_once = downtimes.iter().map(|(down, _)| at(*down)).max().unwrap_or_default();
         let holders = self.history.iter().map(|(_, group)| group.holders.len()).max().unwrap_or_default();
         let (served, written) = (&self.served, &self.written);
-        println!("  {} customers, {} of them in vain", served.asked, served.failed.len());
+        println!("  {} requests, {} failed", served.total, served.failed.len());
         println!("  {} writes, the longest gap {:.1?}", written.count(), written.longest_gap());
         println!("  away at once: {at_once}, holders of the lock at once: {holders}");
-        assert!(at_once <= most && holders <= most, "{away:?} {:?}", self.history);
-        assert_eq!(self.history.last().map(|(_, group)| group), Some(&Group::default()), "all is over");
-        assert!(served.failed.is_empty(), "nobody answered at {:?}: {:?}", served.failed, self.history);
-        for url in stores(lab) {
-            wait_for("every acknowledged write", SOON, || written.missing_on(&url).is_empty());
+        assert!(at_once <= max_down && holders <= max_down, "{downtimes:?} {:?}", self.history);
+        assert_eq!(
+            self.history.last().map(|(_, group)| group),
+            Some(&GroupState::default()),
+            "the rollout must leave no holders or records"
+        );
+        assert!(served.failed.is_empty(), "requests failed at {:?}: {:?}", served.failed, self.history);
+        for url in store_urls(lab) {
+            wait_for("every acknowledged write", TIMEOUT, || written.missing_on(&url).is_empty());
         }
     }
 
-    /// The machines' ways in the order in which they went, which is the planned one if they went one after the other (`most` at a time).
-    fn ways(&self, lab: &Lab, most: usize) -> Vec<Way> {
-        let mut ways: Vec<Way> = lab.machines().map(|machine| self.way(machine)).collect();
-        ways.sort_by_key(|way| way.locked);
+    /// Returns the timelines in reboot order. With a limit of one machine, asserts that this is the planned order.
+    fn timelines(&self, lab: &Lab, max_down: usize) -> Vec<RebootTimeline> {
+        let mut timelines: Vec<RebootTimeline> =
+            lab.machines().map(|machine| self.timeline(machine)).collect();
+        timelines.sort_by_key(|timeline| timeline.locked);
         let turns = self.plan["turns"].as_array().expect("turns");
         let time = |turn: &Value, key: &str| -> Timestamp {
             turn[key].as_str().and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("{turn}"))
         };
-        let planned =
-            |way: &Way| time(turns.iter().find(|turn| turn["machine"] == *way.id).expect("a turn"), "from");
-        // Of two that may go at once, the one that finds a node of the store just busy lets the other pass by.
-        let names = |ways: &[&Way]| ways.iter().map(|way| way.name.clone()).collect::<Vec<_>>().join(" ");
-        let went: Vec<&Way> = ways.iter().collect();
-        let mut meant = went.clone();
-        meant.sort_by_key(|way| planned(way));
-        println!("  planned: {}; went: {}", names(&meant), names(&went));
-        assert!(most > 1 || names(&meant) == names(&went), "{} {:?}", self.plan, self.history);
+        let planned = |timeline: &RebootTimeline| {
+            time(turns.iter().find(|turn| turn["machine"] == *timeline.id).expect("a turn"), "from")
+        };
+        // With two slots, a machine that waits for another store node can be overtaken.
+        let names = |timelines: &[&RebootTimeline]| {
+            timelines.iter().map(|timeline| timeline.name.clone()).collect::<Vec<_>>().join(" ")
+        };
+        let rebooted: Vec<&RebootTimeline> = timelines.iter().collect();
+        let mut planned_order = rebooted.clone();
+        planned_order.sort_by_key(|timeline| planned(timeline));
+        println!("  planned: {}; went: {}", names(&planned_order), names(&rebooted));
+        assert!(
+            max_down > 1 || names(&planned_order) == names(&rebooted),
+            "{} {:?}",
+            self.plan,
+            self.history
+        );
         let after = |time: Timestamp| time.duration_since(self.began).as_secs_f64();
-        for Way { name, locked, leaving, up, free, .. } in &ways {
+        for RebootTimeline { name, locked, leaving, up, free, .. } in &timelines {
             let [locked, leaving, up, free] = [locked, leaving, up, free].map(|time| after(*time));
             println!(
                 "  {name}: lock after {locked:.1} s, leaves {leaving:.1}, up {up:.1}, lock back {free:.1}"
@@ -277,42 +288,54 @@ impl Rollout {
         }
         let planned = turns.iter().map(|turn| time(turn, "to")).max().expect("turns");
         println!("  planned to take {:.0} s, took {:.0} s", after(planned), after(self.ended));
-        ways
+        timelines
     }
 
-    fn way(&self, machine: Machine<'_>) -> Way {
+    fn timeline(&self, machine: Machine<'_>) -> RebootTimeline {
         let id = machine.ok(&["cat", "/etc/machine-id"]);
-        let first = |is: &dyn Fn(&Group) -> bool| {
+        let first = |is: &dyn Fn(&GroupState) -> bool| {
             let found = self.history.iter().find(|(_, group)| is(group));
-            found.unwrap_or_else(|| panic!("{} was not seen so: {:?}", machine.name(), self.history)).0
+            found
+                .unwrap_or_else(|| {
+                    panic!("{} never reached the expected state: {:?}", machine.name(), self.history)
+                })
+                .0
         };
-        // Of two nodes of the store that take a slot at once, one gives it back.
-        let without = |(_, group): &&(Timestamp, Group)| !group.holders.contains(&id);
+        // Use the last time the lock was held: if two store members take a slot at once, one releases it again.
+        let without = |(_, group): &&(Timestamp, GroupState)| !group.holders.contains(&id);
         let before = self.history.iter().rev().skip_while(without).position(|it| without(&it));
         let held = self.history.iter().rev().skip_while(without).take(before.unwrap_or_default());
         let locked = held.last().expect("it has held the lock").0;
         let leaving = first(&|group| group.phases.get(&id).is_some_and(|phase| phase == "leaving"));
         let held = self.history.iter().rposition(|(_, group)| group.holders.contains(&id));
         let free = self.history.get(held.expect("it was seen") + 1).expect("the lock goes back").0;
-        Way { name: machine.name(), id, locked, leaving, up: absence(machine, self.began).1, free }
+        RebootTimeline {
+            name: machine.name(),
+            id,
+            locked,
+            leaving,
+            up: downtime(machine, self.began).1,
+            free,
+        }
     }
 }
 
-/// From when until when a machine was away, as its systemd says.
-fn absence(machine: Machine<'_>, since: Timestamp) -> (Timestamp, Timestamp) {
+/// Returns a machine's shutdown and startup times from its journal.
+fn downtime(machine: Machine<'_>, since: Timestamp) -> (Timestamp, Timestamp) {
     let since = format!("--since=@{}", since.as_second());
     let time = |message: &str| {
         let message = format!("MESSAGE_ID={message}");
-        let told = machine.ok(&["journalctl", "-q", "-o", "json", "-n", "1", &since, &message]);
-        let told: Value = serde_json::from_str(&told).unwrap_or_else(|e| panic!("{}: {e}", machine.name()));
-        let time = told["__REALTIME_TIMESTAMP"].as_str().expect("a time").parse().expect("a number");
+        let output = machine.ok(&["journalctl", "-q", "-o", "json", "-n", "1", &since, &message]);
+        let output: Value =
+            serde_json::from_str(&output).unwrap_or_else(|e| panic!("{}: {e}", machine.name()));
+        let time = output["__REALTIME_TIMESTAMP"].as_str().expect("a time").parse().expect("a number");
         Timestamp::from_microsecond(time).expect("a time of today")
     };
     (time(SHUTDOWN), time(STARTED))
 }
 
-/// Machines that serve customers, whoever of them is away, and may reboot at any time.
-fn fleet() -> Lab {
+/// Starts a cluster with a replicated web service and an open reboot window.
+fn start_web_cluster() -> Lab {
     let lab = Lab::up_timed(MACHINES);
     lab.enter_network();
     for machine in lab.machines() {
@@ -329,23 +352,23 @@ fn fleet() -> Lab {
 }
 
 #[test]
-fn a_group_updates_itself_at_night_and_nobody_notices() {
-    let lab = fleet();
-    let night = roll_out(&lab, "night", || {});
-    night.judge(&lab, 2, &lab.machines().collect::<Vec<_>>());
-    night.ways(&lab, 2);
-    let gap = night.written.longest_gap();
-    assert!(gap < CHANGE_OF_LEADER, "the store had no quorum for {gap:?}");
+fn rollout_causes_no_downtime() {
+    let lab = start_web_cluster();
+    let rollout = roll_out(&lab, "night", || {});
+    rollout.assert_invariants(&lab, 2, &lab.machines().collect::<Vec<_>>());
+    rollout.timelines(&lab, 2);
+    let gap = rollout.written.longest_gap();
+    assert!(gap < MAX_WRITE_GAP, "the store had no quorum for {gap:?}");
 }
 
-/// The time that one reboot after the other takes beyond that of the reboots themselves.
-fn one_after_the_other(lab: &Lab) {
+/// Measures the coordination overhead between sequential reboots.
+fn sequential_reboots_hand_over_quickly(lab: &Lab) {
     let machines: Vec<_> = lab.machines().collect();
     muster(lab, &["reboot", "set-max", "1"]);
-    let night = roll_out(lab, "one after the other", || {});
-    night.judge(lab, 1, &machines);
-    let ways = night.ways(lab, 1);
-    for pair in ways.windows(2) {
+    let rollout = roll_out(lab, "one after the other", || {});
+    rollout.assert_invariants(lab, 1, &machines);
+    let timelines = rollout.timelines(lab, 1);
+    for pair in timelines.windows(2) {
         let before = pair[1].leaving.duration_since(pair[0].free).as_secs_f64();
         let after = pair[1].free.duration_since(pair[1].up).as_secs_f64();
         println!("  {}: {before:.1} s until it leaves, {after:.1} s until the next may go", pair[1].name);
@@ -354,32 +377,32 @@ fn one_after_the_other(lab: &Lab) {
     muster(lab, &["reboot", "set-max", "2"]);
 }
 
-/// The machine that stands so, if there is one.
-fn in_phase<'a>(lab: &'a Lab, phase: &str) -> Option<Machine<'a>> {
+/// Returns a machine that is in the given reboot phase.
+fn machine_in_phase<'a>(lab: &'a Lab, phase: &str) -> Option<Machine<'a>> {
     let status = json(lab, &["reboot", "status"]);
     let lines = status["machines"].as_array().into_iter().flatten();
     let name = lines.filter(|line| line["phase"] == phase).find_map(|line| line["hostname"].as_str())?;
     lab.machines().find(|machine| machine.name() == name)
 }
 
-fn one_reboots_out_of_turn(lab: &Lab) {
+fn machine_reboots_out_of_turn(lab: &Lab) {
     let mut by_hand = None;
-    let night = roll_out(lab, "one reboots out of turn", || {
-        sample_until("one to leave", SOON, || in_phase(lab, "leaving").is_some());
-        by_hand = in_phase(lab, "waiting-for-lock");
+    let rollout = roll_out(lab, "one reboots out of turn", || {
+        sample_until("a machine to shut down", TIMEOUT, || machine_in_phase(lab, "leaving").is_some());
+        by_hand = machine_in_phase(lab, "waiting-for-lock");
         let machine = by_hand.expect("others wait");
         let before = machine.boot_id();
         machine.run(&["systemctl", "reboot"]);
         machine.wait_until_booted(before.as_deref());
     });
     let sent = lab.machines().filter(|machine| Some(machine.name()) != by_hand.map(|it| it.name()));
-    night.judge(lab, 2, &sent.collect::<Vec<_>>());
+    rollout.assert_invariants(lab, 2, &sent.collect::<Vec<_>>());
 }
 
-fn the_store_is_down_for_a_while(lab: &Lab) {
-    let night = roll_out(lab, "the store is down", || {
-        sample_until("one to leave", SOON, || in_phase(lab, "leaving").is_some());
-        // One that is away has its node alone when it is back: that is no quorum.
+fn store_outage_during_rollout(lab: &Lab) {
+    let rollout = roll_out(lab, "the store is down", || {
+        sample_until("a machine to shut down", TIMEOUT, || machine_in_phase(lab, "leaving").is_some());
+        // A rebooting machine restarts its store node, but one node is not a quorum.
         let nodes: Vec<_> = lab.machines().take(STORES).collect();
         nodes.iter().for_each(|machine| drop(machine.run(&["systemctl", "stop", "muster-store"])));
         let boots = || lab.machines().map(|machine| machine.boot_id()).collect::<Vec<_>>();
@@ -392,12 +415,11 @@ fn the_store_is_down_for_a_while(lab: &Lab) {
             machine.wait_until_booted(None);
             machine.ok(&["systemctl", "start", "--no-block", "muster-store"]);
         }
-        wait_for("the store to serve again", SOON, || muster(lab, &["kv", "ls", "/"]).status.success());
+        wait_for("the store to serve again", TIMEOUT, || muster(lab, &["kv", "ls", "/"]).status.success());
     });
-    night.judge(lab, 2, &lab.machines().collect::<Vec<_>>());
+    rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
 }
 
-/// On every machine, as soon as the coordinator has said that the phase begins.
 fn coordinators_are_killed_in_each_phase(lab: &Lab) {
     for machine in lab.machines() {
         machine.write("/usr/local/bin/killer", KILLER);
@@ -405,70 +427,70 @@ fn coordinators_are_killed_in_each_phase(lab: &Lab) {
         machine.ok(&["chmod", "+x", "/usr/local/bin/killer"]);
         machine.ok(&["systemctl", "enable", "--now", "killer.service"]);
     }
-    let night = roll_out(lab, "coordinators are killed", || {});
-    night.judge(lab, 2, &lab.machines().collect::<Vec<_>>());
+    let rollout = roll_out(lab, "coordinators are killed", || {});
+    rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
     for machine in lab.machines() {
         let killed = machine.ok(&["ls", "/root/killed"]);
-        // A machine that leaves may be faster.
+        // In the `leaving` phase, the shutdown can come before the kill.
         let others: Vec<&str> = killed.lines().filter(|phase| *phase != "leaving").collect();
         assert_eq!(others, ["back", "checking", "draining", "releasing"]);
         machine.ok(&["systemctl", "disable", "--now", "killer.service"]);
     }
 }
 
-/// The first that goes, so that others have yet to.
-fn one_comes_back_broken(lab: &Lab) {
+/// Breaks the machine that reboots first, so that others are still pending.
+fn machine_returns_unhealthy(lab: &Lab) {
     let first =
         lab.machines().min_by_key(|machine| machine.ok(&["cat", "/etc/machine-id"])).expect("machines");
     first.write("/etc/systemd/system/broken.service", BROKEN);
     first.ok(&["systemctl", "enable", "broken.service"]);
-    let night = roll_out(lab, "one comes back broken", || {
+    let rollout = roll_out(lab, "one comes back broken", || {
         let watched = muster(lab, &["reboot", "watch"]);
-        let said = String::from_utf8_lossy(&watched.stderr);
+        let output = String::from_utf8_lossy(&watched.stderr);
         let stopped = format!("stopped at {}/", first.name());
-        assert!(watched.status.code() == Some(2) && said.contains(&stopped), "{watched:?}");
+        assert!(watched.status.code() == Some(2) && output.contains(&stopped), "{watched:?}");
         first.ok(&["systemctl", "disable", "broken.service"]);
         first.ok(&["systemctl", "reset-failed"]);
         let is_stuck = || {
             let status = json(lab, &["reboot", "status"]);
             status["machines"].as_array().into_iter().flatten().any(|line| line["stuck"] == true)
         };
-        wait_for("it to be well", SOON, || !is_stuck());
+        wait_for("the machine to be healthy", TIMEOUT, || !is_stuck());
     });
-    night.judge(lab, 2, &lab.machines().collect::<Vec<_>>());
+    rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
 }
 
 /// The last machine becomes a copy of the one before it.
-fn one_has_the_id_of_another(lab: &Lab) {
+fn cloned_machine_is_rejected(lab: &Lab) {
     let (original, copy) = (lab.machine(MACHINES - 1), lab.machine(MACHINES));
     let daemons = ["muster-agent.service", "muster-rebootd.service"];
     copy.ok(&["systemctl", "stop", daemons[0], daemons[1]]);
-    wait_for("it to be absent", SOON, || !lab.machine(1).sees(&copy.name()));
+    wait_for("the clone to be absent", TIMEOUT, || !lab.machine(1).sees(&copy.name()));
     for file in ["/etc/machine-id", "/etc/muster/tls/machine.crt", "/etc/muster/tls/machine.key"] {
         copy.write(file, &original.ok(&["cat", file]));
     }
     let boot = copy.boot_id();
-    // Whoever is there has the id, so the original stays until the copy has been refused.
+    // The id belongs to the machine that is present, so keep the original up until the clone has been rejected.
     muster(lab, &["reboot", "pause", "--reason", "copied", "--machine", &original.name()]);
-    let night = roll_out(lab, "one has the id of another", || {
+    let rollout = roll_out(lab, "one has the id of another", || {
         copy.run(&["systemctl", "start", "--no-block", daemons[0], daemons[1]]);
         for daemon in daemons {
             let state = || copy.ok(&["systemctl", "show", "-P", "ActiveState", daemon]);
-            wait_for(&format!("{daemon} to end"), SOON, || state() == "failed");
+            wait_for(&format!("{daemon} to end"), TIMEOUT, || state() == "failed");
         }
         muster(lab, &["reboot", "resume", "--machine", &original.name()]);
     });
-    night.judge(lab, 2, &lab.machines().take(MACHINES - 1).collect::<Vec<_>>());
-    assert_eq!(copy.boot_id(), boot, "nobody has asked the copy");
+    rollout.assert_invariants(lab, 2, &lab.machines().take(MACHINES - 1).collect::<Vec<_>>());
+    assert_eq!(copy.boot_id(), boot, "the clone must not reboot");
 }
 
 #[test]
-fn whatever_happens_on_the_way_all_reboot_and_nobody_notices() {
-    let lab = fleet();
-    step!(one_after_the_other(&lab));
-    step!(one_reboots_out_of_turn(&lab));
-    step!(the_store_is_down_for_a_while(&lab));
+fn rollout_completes_without_downtime_under_faults() {
+    let lab = start_web_cluster();
+    step!(sequential_reboots_hand_over_quickly(&lab));
+    step!(machine_reboots_out_of_turn(&lab));
+    step!(store_outage_during_rollout(&lab));
     step!(coordinators_are_killed_in_each_phase(&lab));
-    step!(one_comes_back_broken(&lab));
-    step!(one_has_the_id_of_another(&lab));
+    step!(machine_returns_unhealthy(&lab));
+    step!(cloned_machine_is_rejected(&lab));
 }

@@ -1,4 +1,4 @@
-//! Commands on all machines: never too many away at a time, never twice, whoever crashes.
+//! `muster run` respects its concurrency limit and never repeats a command, even after crashes.
 
 use crate::common;
 
@@ -9,216 +9,216 @@ use std::time::Duration;
 
 use common::lab::{Lab, Machine, SAMPLE_INTERVAL, sample_until, wait_for};
 
-const SOON: Duration = Duration::from_secs(60);
-const LONG: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(240);
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 #[track_caller]
-fn ends(output: &Output, status: i32, said: &[&str]) {
+fn assert_exit(output: &Output, status: i32, expected: &[&str]) {
     let all = text(&output.stdout) + &text(&output.stderr);
     assert_eq!(output.status.code(), Some(status), "{all}");
-    said.iter().for_each(|part| assert!(all.contains(part), "{part}: {all}"));
+    expected.iter().for_each(|part| assert!(all.contains(part), "{part}: {all}"));
 }
 
-/// The last run's name.
-fn last(one: Machine<'_>) -> String {
+fn last_run_name(one: Machine<'_>) -> String {
     let listed = one.ok(&["muster", "run", "ls"]);
     listed.lines().nth(1).and_then(|line| line.split(' ').next()).expect("a run").into()
 }
 
 #[test]
-fn a_command_runs_once_on_every_machine_whoever_crashes() {
+fn command_runs_once_per_machine_despite_crashes() {
     let lab = Lab::up(3);
     let (one, two, three) = (lab.machine(1), lab.machine(2), lab.machine(3));
-    wait_for("all machines to be known", SOON, || ["m1", "m2", "m3"].iter().all(|name| one.sees(name)));
-    let run = |words: &[&str]| one.run(&[&["muster", "run"], words].concat());
-    ends(&run(&["--", "hostname"]), 0, &["m1: m1\n", "m2: m2\n", "m3: m3\n", "MACHINE", "done"]);
-    ends(
+    wait_for("all machines to be known", TIMEOUT, || ["m1", "m2", "m3"].iter().all(|name| one.sees(name)));
+    let run = |args: &[&str]| one.run(&[&["muster", "run"], args].concat());
+    assert_exit(&run(&["--", "hostname"]), 0, &["m1: m1\n", "m2: m2\n", "m3: m3\n", "MACHINE", "done"]);
+    assert_exit(
         &run(&["-m", "m2", "--", "sh", "-c", "echo one; echo two >&2; exit 7"]),
         7,
         &["m2: one\nm2: two\n", "status 7"],
     );
-    ends(&run(&["-m", "m2", "--", "sh", "-c", "kill -9 $$"]), 137, &["signal 9"]);
-    ends(&run(&["-m", "m2", "--limit", "1s", "--", "sleep", "60"]), 124, &["timed out"]);
-    ends(&run(&["-m", "m2", "--as-user", "nobody", "--", "id", "-un"]), 0, &["m2: nobody"]);
-    ends(&run(&["-m", "m2", "--", "sh", "-c", "cd ~ && pwd"]), 0, &["m2: /root\n"]);
-    // It would write to the journal itself, and be gone before that has looked whose words they are.
+    assert_exit(&run(&["-m", "m2", "--", "sh", "-c", "kill -9 $$"]), 137, &["signal 9"]);
+    assert_exit(&run(&["-m", "m2", "--limit", "1s", "--", "sleep", "60"]), 124, &["timed out"]);
+    assert_exit(&run(&["-m", "m2", "--as-user", "nobody", "--", "id", "-un"]), 0, &["m2: nobody"]);
+    assert_exit(&run(&["-m", "m2", "--", "sh", "-c", "cd ~ && pwd"]), 0, &["m2: /root\n"]);
+    // By default systemctl would log directly to the journal and exit before journald can attribute the message to the
+    // unit.
     let failed = run(&["--", "systemctl", "restart", "nosuch"]);
-    ends(&failed, 5, &["m1: Failed to restart", "m2: Failed to restart", "m3: Failed to restart"]);
-    ends(&run(&["--", "nonesuch"]), 125, &["program nonesuch not found"]);
-    ends(
+    assert_exit(&failed, 5, &["m1: Failed to restart", "m2: Failed to restart", "m3: Failed to restart"]);
+    assert_exit(&run(&["--", "nonesuch"]), 125, &["program nonesuch not found"]);
+    assert_exit(
         &run(&["--fail-fast", "--max-away", "1", "--", "false"]),
         1,
         &["exited with status 1", "not started"],
     );
-    ends(&run(&["-m", "m9", "--", "true"]), 1, &["machine \"m9\" not found"]);
-    ends(&run(&["--on", "a=b", "--", "true"]), 1, &["no machine matches"]);
-    ends(&run(&["--budget", "none", "--", "true"]), 1, &["budget \"none\" not found"]);
-    ends(&run(&["attach", "zz"]), 1, &["run \"zz\" not found"]);
-    ends(&run(&[]), 64, &["missing command; usage: muster run"]);
+    assert_exit(&run(&["-m", "m9", "--", "true"]), 1, &["machine \"m9\" not found"]);
+    assert_exit(&run(&["--on", "a=b", "--", "true"]), 1, &["no machine matches"]);
+    assert_exit(&run(&["--budget", "none", "--", "true"]), 1, &["budget \"none\" not found"]);
+    assert_exit(&run(&["attach", "zz"]), 1, &["run \"zz\" not found"]);
+    assert_exit(&run(&[]), 64, &["missing command; usage: muster run"]);
     one.ok(&["muster", "machine", "label", "m3", "disk=ssd"]);
     let only = run(&["--on", "disk=ssd", "--", "hostname"]);
-    ends(&only, 0, &["m3: m3\n"]);
+    assert_exit(&only, 0, &["m3: m3\n"]);
     assert!(!text(&only.stdout).contains("m1"));
 
     let many = run(&["-m", "m2", "--", "seq", "60000"]);
     assert_eq!(
         text(&many.stdout).lines().filter(|line| line.starts_with("m2: ")).count(),
         60_000,
-        "nothing is left out"
+        "output lines are missing"
     );
 
-    step!(whoever_has_asked_may_go(&lab));
-    step!(who_was_cut_off_counts_until_it_has_done(&lab));
-    step!(an_agent_that_crashes_does_nothing_twice(&lab));
-    step!(a_machine_that_dies_leaves_a_question(&lab));
+    step!(run_continues_after_client_exits(&lab));
+    step!(partitioned_machine_keeps_slot_until_done(&lab));
+    step!(agent_crash_does_not_repeat_command(&lab));
+    step!(machine_crash_reports_unknown_result(&lab));
 
     one.ok(&["muster", "run", "--detach", "--", "sleep", "300"]);
-    let name = last(one);
-    wait_for("it to run", SOON, || {
+    let name = last_run_name(one);
+    wait_for("the command to run", TIMEOUT, || {
         two.succeeds(&["systemctl", "status", &format!("muster-run-{name}")]) || {
             let state = two.run(&["systemctl", "show", "-P", "ActiveState", &format!("muster-run-{name}")]);
             text(&state.stdout).trim() == "activating"
         }
     });
     one.ok(&["muster", "run", "stop", &name]);
-    ends(&run(&["attach", &name]), 130, &["was stopped"]);
-    assert!(!three.succeeds(&["pgrep", "-x", "sleep"]), "nothing is left of it");
-    assert!(!one.succeeds(&["muster", "run", "stop", &name]), "it is over");
+    assert_exit(&run(&["attach", &name]), 130, &["was stopped"]);
+    assert!(!three.succeeds(&["pgrep", "-x", "sleep"]), "the command must be killed");
+    assert!(!one.succeeds(&["muster", "run", "stop", &name]), "a finished run cannot be stopped");
 }
 
-/// Appends a line to a file, so that it shows how often that was done.
-fn counted(name: &str, rest: &str) -> String {
+/// Prefixes a script with a command that appends one line per execution to `/root/{name}`.
+fn counting_script(name: &str, rest: &str) -> String {
     format!("echo x >>/root/{name}; {rest}")
 }
 
 #[track_caller]
-fn expect_once(lab: &Lab, name: &str) {
+fn assert_ran_once(lab: &Lab, name: &str) {
     for machine in lab.machines() {
         assert_eq!(machine.ok(&["cat", &format!("/root/{name}")]), "x", "on {}", machine.name());
     }
 }
 
-fn whoever_has_asked_may_go(lab: &Lab) {
+fn run_continues_after_client_exits(lab: &Lab) {
     let one = lab.machine(1);
-    let script = counted("asked", "sleep 2; echo said later");
-    let mut asked = one.spawn(&["muster", "run", "--max-away", "1", "--", "sh", "-c", &script]);
-    sample_until("the first to begin", SOON, || {
+    let script = counting_script("asked", "sleep 2; echo said later");
+    let mut client = one.spawn(&["muster", "run", "--max-away", "1", "--", "sh", "-c", &script]);
+    sample_until("the first machine to start", TIMEOUT, || {
         lab.machines().any(|machine| machine.succeeds(&["test", "-e", "/root/asked"]))
     });
-    asked.kill().expect("it runs");
-    asked.wait().expect("it has ended");
-    let said = one.ok(&["muster", "run", "attach"]);
-    assert_eq!(said.matches("said later").count(), 3, "{said}");
-    expect_once(lab, "asked");
+    client.kill().expect("kill the process");
+    client.wait().expect("the process exited");
+    let output = one.ok(&["muster", "run", "attach"]);
+    assert_eq!(output.matches("said later").count(), 3, "{output}");
+    assert_ran_once(lab, "asked");
 }
 
-/// Its command goes on meanwhile, and nobody else begins.
-fn who_was_cut_off_counts_until_it_has_done(lab: &Lab) {
+/// The command keeps running during the partition, so no other machine may start.
+fn partitioned_machine_keeps_slot_until_done(lab: &Lab) {
     let one = lab.machine(1);
     let script = "touch /root/cut; sleep 20; touch /root/cut-done";
     let name =
         one.ok(&["muster", "run", "-m", "m2,m3", "--max-away", "1", "--detach", "--", "sh", "-c", script]);
     let has = |machine: Machine<'_>, file: &str| machine.succeeds(&["test", "-e", file]);
     let begun = || [2, 3].into_iter().find(|number| has(lab.machine(*number), "/root/cut"));
-    sample_until("the first to begin", SOON, || begun().is_some());
+    sample_until("the first machine to start", TIMEOUT, || begun().is_some());
     let first = begun().expect("it has begun");
     let (first, other) = (lab.machine(first), lab.machine(5 - first));
     first.cut();
-    wait_for("it to be missed", SOON, || !one.sees(&first.name()));
+    wait_for("the machine to be absent", TIMEOUT, || !one.sees(&first.name()));
     first.heal();
-    sample_until("it to have done", SOON, || {
+    sample_until("the command to finish", TIMEOUT, || {
         let is_early = has(other, "/root/cut") && !has(first, "/root/cut-done");
         assert!(!is_early, "two at a time");
         has(first, "/root/cut-done")
     });
-    let said = one.ok(&["muster", "run", "attach", &name]);
-    assert_eq!(said.matches(" done ").count(), 2, "{said}");
+    let output = one.ok(&["muster", "run", "attach", &name]);
+    assert_eq!(output.matches(" done ").count(), 2, "{output}");
 }
 
-fn an_agent_that_crashes_does_nothing_twice(lab: &Lab) {
+fn agent_crash_does_not_repeat_command(lab: &Lab) {
     let one = lab.machine(1);
-    let script = counted("crashed", "sleep 4; echo done it");
+    let script = counting_script("crashed", "sleep 4; echo done it");
     let name = one.ok(&["muster", "run", "--detach", "--", "sh", "-c", &script]);
     for machine in lab.machines() {
-        sample_until("it to begin", SOON, || machine.succeeds(&["test", "-e", "/root/crashed"]));
+        sample_until("the command to start", TIMEOUT, || machine.succeeds(&["test", "-e", "/root/crashed"]));
         machine.ok(&["systemctl", "kill", "--signal=KILL", "muster-agent"]);
     }
-    let said = one.ok(&["muster", "run", "attach", &name]);
-    assert_eq!(said.matches("done it").count(), 3, "{said}");
-    expect_once(lab, "crashed");
+    let output = one.ok(&["muster", "run", "attach", &name]);
+    assert_eq!(output.matches("done it").count(), 3, "{output}");
+    assert_ran_once(lab, "crashed");
 }
 
-fn a_machine_that_dies_leaves_a_question(lab: &Lab) {
+fn machine_crash_reports_unknown_result(lab: &Lab) {
     let (one, three) = (lab.machine(1), lab.machine(3));
-    let script = counted("died", "sync; sleep 6");
+    let script = counting_script("died", "sync; sleep 6");
     let name = one.ok(&["muster", "run", "--detach", "--", "sh", "-c", &script]);
-    sample_until("it to begin", SOON, || three.succeeds(&["test", "-e", "/root/died"]));
+    sample_until("the command to start", TIMEOUT, || three.succeeds(&["test", "-e", "/root/died"]));
     let before = three.boot_id();
     three.kill();
-    ends(
+    assert_exit(
         &one.run(&["muster", "run", "attach", &name]),
         125,
         &["result unknown: lost contact with the machine"],
     );
-    ends(&one.run(&["muster", "run", "-m", "m3", "--", "true"]), 1, &["m3/", "is absent"]);
-    ends(&one.run(&["muster", "run", "--", "true"]), 125, &["done", "the machine was absent"]);
-    let without = last(one);
+    assert_exit(&one.run(&["muster", "run", "-m", "m3", "--", "true"]), 1, &["m3/", "is absent"]);
+    assert_exit(&one.run(&["muster", "run", "--", "true"]), 125, &["done", "the machine was absent"]);
+    let without = last_run_name(one);
     three.start();
     three.wait_until_booted(before.as_deref());
-    wait_for("it to be back", SOON, || one.sees("m3"));
-    let said = one.ok(&["muster", "run", "attach", "--again", &without]);
-    assert_eq!(said.matches(" done ").count(), 3, "{said}");
-    ends(&one.run(&["muster", "run", "attach", &name]), 125, &["result unknown"]);
-    expect_once(lab, "died");
-    ends(&one.run(&["muster", "run", "attach", "--again", &name]), 0, &["done"]);
-    assert_eq!(three.ok(&["cat", "/root/died"]), "x\nx", "when it is asked for");
-    assert_eq!(one.ok(&["cat", "/root/died"]), "x", "and only where it has not succeeded");
+    wait_for("m3 to be present", TIMEOUT, || one.sees("m3"));
+    let output = one.ok(&["muster", "run", "attach", "--again", &without]);
+    assert_eq!(output.matches(" done ").count(), 3, "{output}");
+    assert_exit(&one.run(&["muster", "run", "attach", &name]), 125, &["result unknown"]);
+    assert_ran_once(lab, "died");
+    assert_exit(&one.run(&["muster", "run", "attach", "--again", &name]), 0, &["done"]);
+    assert_eq!(three.ok(&["cat", "/root/died"]), "x\nx", "--again must repeat the command");
+    assert_eq!(one.ok(&["cat", "/root/died"]), "x", "--again must skip machines that succeeded");
 }
 
-/// The machines that are away: down, or at work for a command.
-fn away(lab: &Lab) -> Vec<String> {
-    let is_well = |machine: &Machine<'_>| machine.succeeds(&["test", "!", "-e", "/run/at-work"]);
-    lab.machines().filter(|machine| !is_well(machine)).map(|machine| machine.name()).collect()
+/// Returns the machines that are down or running the command.
+fn unavailable_machines(lab: &Lab) -> Vec<String> {
+    let is_available = |machine: &Machine<'_>| machine.succeeds(&["test", "!", "-e", "/run/at-work"]);
+    lab.machines().filter(|machine| !is_available(machine)).map(|machine| machine.name()).collect()
 }
 
 #[test]
-fn a_command_a_drain_and_a_reboot_share_one_budget() {
+fn run_drain_and_reboot_share_budget() {
     let lab = Lab::up(3);
     let one = lab.machine(1);
     for name in ["m2", "m3"] {
-        wait_for("the machine to be known", SOON, || one.sees(name));
+        wait_for("the machine to be known", TIMEOUT, || one.sees(name));
         one.ok(&["muster", "machine", "label", name, "role=db"]);
     }
     let set = one.ok(&["muster", "budget", "set", "db", "--machines", "role=db", "--max-unavailable", "1"]);
     assert_eq!(set, "db: at most 1 of 2 may be unavailable");
-    let over = AtomicBool::new(false);
-    let most = thread::scope(|scope| {
-        let watching = scope.spawn(|| {
-            let mut most = Vec::new();
-            while !over.load(Ordering::Relaxed) {
-                let now = away(&lab);
-                // One may have come back while the other was looked at.
-                let sure: Vec<String> = if now.len() > 1 {
-                    away(&lab).into_iter().filter(|name| now.contains(name)).collect()
+    let finished = AtomicBool::new(false);
+    let peak = thread::scope(|scope| {
+        let monitor = scope.spawn(|| {
+            let mut peak = Vec::new();
+            while !finished.load(Ordering::Relaxed) {
+                let now = unavailable_machines(&lab);
+                // Check twice: one machine may have returned while the other was queried.
+                let confirmed: Vec<String> = if now.len() > 1 {
+                    unavailable_machines(&lab).into_iter().filter(|name| now.contains(name)).collect()
                 } else {
                     now
                 };
-                if sure.len() > most.len() {
-                    most = sure;
+                if confirmed.len() > peak.len() {
+                    peak = confirmed;
                 }
                 thread::sleep(SAMPLE_INTERVAL);
             }
-            most
+            peak
         });
         let work = "touch /run/at-work; sleep 3; rm /run/at-work";
         let running = scope.spawn(|| {
-            let said =
+            let output =
                 one.run(&["muster", "run", "--on", "role=db", "--budget", "db", "--", "sh", "-c", work]);
-            ends(&said, 0, &["done"]);
+            assert_exit(&output, 0, &["done"]);
         });
         let rebooting = scope.spawn(|| {
             one.ok(&["muster", "reboot", "request", "--machine", "m3", "--reason", "test", "--wait"]);
@@ -228,16 +228,16 @@ fn a_command_a_drain_and_a_reboot_share_one_budget() {
             one.ok(&["muster", "machine", "undrain", "m2"]);
         });
         let done = [running, rebooting, draining].map(|work| work.join());
-        over.store(true, Ordering::Relaxed);
-        done.into_iter().for_each(|work| work.expect("it is done"));
-        watching.join().expect("no panic")
+        finished.store(true, Ordering::Relaxed);
+        done.into_iter().for_each(|work| work.expect("the worker succeeds"));
+        monitor.join().expect("no panic")
     });
-    assert!(most.len() <= 1, "away at one time: {most:?}");
-    wait_for("all slots to be given back", LONG, || {
-        let said = one.ok(&["muster", "budget", "ls"]);
-        said.lines().count() == 2
-            && said.contains("db")
-            && !said.contains("muster run")
-            && !said.contains("reboot of")
+    assert!(peak.len() <= 1, "away at one time: {peak:?}");
+    wait_for("all slots to be released", LONG_TIMEOUT, || {
+        let output = one.ok(&["muster", "budget", "ls"]);
+        output.lines().count() == 2
+            && output.contains("db")
+            && !output.contains("muster run")
+            && !output.contains("reboot of")
     });
 }

@@ -10,7 +10,7 @@ const GUARDED: &str = "TimeoutStopSec=5\n[X-Muster]\nOnPartition=stop\n";
 
 #[test]
 fn aliases_links_and_sandboxes_work_on_recent_systemd() {
-    let lab = Lab::up_of(1, "trixie");
+    let lab = Lab::up_with_releases(1, "trixie");
     let machine = lab.machine(1);
     step!(new_units_are_not_changed_on_disk(machine));
     step!(an_alias_has_a_heartbeat(machine));

@@ -1,4 +1,4 @@
-//! From bare machines and the package to a cluster over a network that nobody trusts, on real systemd machines.
+//! Tests enrollment, TLS and access control on real machines with an untrusted network.
 
 use crate::common;
 
@@ -14,23 +14,23 @@ use muster::trust::fingerprint::Fingerprint;
 use muster::trust::token::ParsedJoinToken;
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Words that stand in a key and a value; whoever can read the network must not read them.
+/// A key and a value that must never appear on the network in plaintext.
 const KEY: &str = "a-key-that-nobody-reads";
 const VALUE: &str = "a-value-that-nobody-reads";
-/// What is sent openly, so that it is known that the listener hears.
-const CONTROL: &str = "a-word-that-everybody-reads";
+/// Marker sent in plaintext to prove that the packet capture works.
+const PLAINTEXT_MARKER: &str = "a-word-that-everybody-reads";
 
-/// Every protocol, as packet(7) wants it.
+/// `ETH_P_ALL`; see packet(7).
 const ALL_PROTOCOLS: u16 = 3;
 
-/// Hears everything that goes over the lab's network.
-struct Eavesdropper {
+/// Captures all packets on the lab's network.
+struct PacketCapture {
     stop: Arc<AtomicBool>,
-    heard: JoinHandle<Vec<u8>>,
+    thread: JoinHandle<Vec<u8>>,
 }
 
-impl Eavesdropper {
-    fn listen(lab: &Lab) -> Self {
+impl PacketCapture {
+    fn start(lab: &Lab) -> Self {
         let open = || {
             lab.enter_network();
             let protocol = Protocol::from(i32::from(ALL_PROTOCOLS.to_be()));
@@ -39,13 +39,13 @@ impl Eavesdropper {
             socket.set_recv_buffer_size(64 << 20).expect("room for packets");
             socket
         };
-        // Whoever enters that network stays there.
+        // Use a separate thread, because entering the network namespace is permanent.
         let mut socket = std::thread::scope(|scope| scope.spawn(open).join()).expect("the network is there");
         let stop = Arc::new(AtomicBool::new(false));
         let ended = stop.clone();
-        let heard = std::thread::spawn(move || {
+        let captured = std::thread::spawn(move || {
             let (mut all, mut packet) = (Vec::new(), vec![0; 64 << 10]);
-            // What was sent before the end may still be waiting to be read.
+            // Keep reading for a second after the stop, to drain queued packets.
             let mut until = None;
             while until.is_none_or(|until| Instant::now() < until) {
                 if until.is_none() && ended.load(Ordering::Relaxed) {
@@ -59,20 +59,20 @@ impl Eavesdropper {
             }
             all
         });
-        Self { stop, heard }
+        Self { stop, thread: captured }
     }
 
-    fn end(self) -> Vec<u8> {
+    fn finish(self) -> Vec<u8> {
         self.stop.store(true, Ordering::Relaxed);
-        self.heard.join().expect("it has listened to the end")
+        self.thread.join().expect("it has listened to the end")
     }
 }
 
-fn holds(bytes: &[u8], word: &str) -> bool {
+fn contains_text(bytes: &[u8], word: &str) -> bool {
     bytes.windows(word.len()).any(|window| window == word.as_bytes())
 }
 
-/// Runs `muster join` with this on its standard input; what it says, and whether it succeeds.
+/// Runs `muster join` with `line` as its input. Returns whether it succeeded, and its output.
 fn join(machine: &Machine<'_>, line: &str) -> (bool, String) {
     let mut command = machine.command(&["muster", "join", "-"]);
     let mut child = command
@@ -80,30 +80,30 @@ fn join(machine: &Machine<'_>, line: &str) -> (bool, String) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("it starts");
-    child.stdin.take().expect("a pipe").write_all(line.as_bytes()).expect("it reads");
-    let output = child.wait_with_output().expect("it ends");
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+        .expect("spawn the command");
+    child.stdin.take().expect("a pipe").write_all(line.as_bytes()).expect("write to stdin");
+    let output = child.wait_with_output().expect("run the command");
+    let printed = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8_lossy(&printed).into_owned())
 }
 
 #[test]
-fn three_bare_machines_become_a_cluster_that_nobody_on_the_network_can_read() {
+fn init_and_join_create_encrypted_authenticated_cluster() {
     let lab = Lab::up_installed(3);
     let [one, two, three] = [1, 2, 3].map(|number| lab.machine(number));
-    let ear = Eavesdropper::listen(&lab);
+    let capture = PacketCapture::start(&lab);
 
     let line = one.ok(&["muster", "init"]);
     assert_eq!(one.ok(&["muster", "init"]).split('_').next(), line.split('_').next(), "it may be run again");
     for machine in [&two, &three] {
-        let (joined, said) = join(machine, &line);
-        assert!(joined && said.contains("as a store member"), "{said}");
+        let (joined, output) = join(machine, &line);
+        assert!(joined && output.contains("as a store member"), "{output}");
     }
-    // Whoever is in the group muster may restart services, and not read this.
+    // Members of the group `muster` may restart services but must not read the keys.
     let keys = "cd /etc/muster/tls && stat -c '%n %U:%G %a' *.key";
     let keys = one.ok(&["bash", "-c", keys]);
     assert!(keys.contains("store.key root:muster-keys 640") && !keys.contains(":muster "), "{keys}");
-    // The agent renews what does not fit any more, locked up as it is.
+    // The sandboxed agent can renew a certificate after an address change.
     let serial = || one.ok(&["sha256sum", "/etc/muster/tls/store.crt"]);
     let before = serial();
     one.ok(&["ip", "address", "add", "10.77.0.99/24", "dev", "host0"]);
@@ -119,43 +119,49 @@ fn three_bare_machines_become_a_cluster_that_nobody_on_the_network_can_read() {
     let guest = "muster --endpoints https://10.77.0.11:2379 --cert /etc/muster/tls/machine.crt --key /etc/muster/tls/machine.key";
     assert!(
         !two.succeeds(&["sh", "-c", &format!("{guest} kv get /{KEY}")]),
-        "a machine reads what is its own"
+        "a machine certificate must not read other keys"
     );
-    let stranger =
+    let anonymous =
         ["curl", "-s", "--cacert", "/etc/muster/tls/ca.crt", "https://m1:2379/v2/keys/?recursive=true"];
     for change in [&[][..], &["-X", "PUT", "-d", "value=x"]] {
-        let told = two.ok(&[&stranger[..], change].concat());
-        assert!(told.contains("110") && !told.contains("muster"), "without a certificate: {told}");
+        let response = two.ok(&[&anonymous[..], change].concat());
+        assert!(
+            response.contains("110") && !response.contains("muster"),
+            "without a certificate: {response}"
+        );
     }
     for request in [&["-XGET"][..], &["-XPUT", "-dvalue=x"]] {
         let url = format!("{}/v2/keys/muster/tokens/x", one.url());
         let answer =
             lab.exec(&[&["curl", "-sk"], request, &[url.as_str()]].concat()).output().expect("curl runs");
         let answer = String::from_utf8_lossy(&answer.stdout).into_owned();
-        assert!(answer.contains("\"errorCode\":110"), "whoever has no certificate may {request:?}: {answer}");
+        assert!(
+            answer.contains("\"errorCode\":110"),
+            "a client without a certificate was allowed {request:?}: {answer}"
+        );
     }
-    two.ok(&["bash", "-c", &format!("echo {CONTROL} >/dev/udp/10.77.0.11/9")]);
-    step!(the_first_machine_finds_the_others_without_its_own_node(&one, &three));
-    let heard = ear.end();
-    assert!(holds(&heard, CONTROL), "nothing was heard at all");
+    two.ok(&["bash", "-c", &format!("echo {PLAINTEXT_MARKER} >/dev/udp/10.77.0.11/9")]);
+    step!(first_machine_works_without_local_store(&one, &three));
+    let captured = capture.finish();
+    assert!(contains_text(&captured, PLAINTEXT_MARKER), "the capture missed the plaintext marker");
     for word in [KEY, VALUE] {
-        assert!(!holds(&heard, word), "{word} went over the network openly");
+        assert!(!contains_text(&captured, word), "{word} went over the network openly");
     }
 
-    step!(the_authority_is_changed_under_a_writer_that_loses_nothing([&one, &two, &three]));
-    step!(a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(&three));
-    step!(a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(&one, &three));
+    step!(ca_rotation_loses_no_write([&one, &two, &three]));
+    step!(store_starts_when_unsealing_fails(&three));
+    step!(removed_machine_loses_access_and_can_rejoin(&one, &three));
     for machine in [&one, &two, &three] {
-        keeps_secrets(machine, &line);
+        assert_no_leaked_secrets(machine, &line);
     }
-    step!(what_a_person_has_is_taken_back(&one));
-    step!(whoever_blocks_the_engine_does_so_for_a_moment(&one));
-    step!(root_does_not_start_the_services_node(&one));
-    step!(a_member_that_the_store_needs_is_not_removed([&one, &two, &three]));
-    step!(the_first_machine_leaves_and_the_others_go_on(&one, &two));
+    step!(revoked_user_certificate_is_rejected(&one));
+    step!(scheduler_recovers_from_invalid_lease(&one));
+    step!(store_refuses_to_run_as_root(&one));
+    step!(removal_that_breaks_quorum_is_refused([&one, &two, &three]));
+    step!(first_machine_can_leave(&one, &two));
 }
 
-/// While one is not in yet, the store does without no other.
+/// Until all three members vote, the store cannot tolerate the loss of a voter.
 fn wait_for_three_voters(machine: &Machine<'_>) {
     wait_for("three voters", Duration::from_secs(30), || {
         let members = machine.ok(&["muster", "member", "ls"]);
@@ -163,26 +169,26 @@ fn wait_for_three_voters(machine: &Machine<'_>) {
     });
 }
 
-/// What is secret stands neither in a log nor in the list of processes.
-fn keeps_secrets(machine: &Machine<'_>, line: &str) {
+/// Asserts that no token or private key appears in the journal or in a command line.
+fn assert_no_leaked_secrets(machine: &Machine<'_>, line: &str) {
     let token = line.split_whitespace().find(|word| word.starts_with("muster1_")).expect("a token");
     let secret = token.parse::<ParsedJoinToken>().expect("a token").secret;
-    let said =
+    let output =
         machine.ok(&["sh", "-c", "journalctl --no-pager -o json; cat /proc/[0-9]*/cmdline | tr '\\0' ' '"]);
-    assert!(said.contains("muster-agent"), "nothing was said at all");
+    assert!(output.contains("muster-agent"), "the journal has no agent entries");
     for word in ["muster1_", secret.reveal().as_str(), "PRIVATE KEY"] {
-        assert!(!said.contains(word), "a secret stands in the journal or the list of processes: {word}");
+        assert!(!output.contains(word), "a secret appears in the journal or the list of processes: {word}");
     }
 }
 
-fn the_first_machine_finds_the_others_without_its_own_node(one: &Machine<'_>, three: &Machine<'_>) {
-    // The agent writes them down, and was restarted since they joined.
+fn first_machine_works_without_local_store(one: &Machine<'_>, three: &Machine<'_>) {
+    // The agent saves the members in the configuration, and was restarted after they joined.
     wait_for("the members in the configuration", Duration::from_secs(90), || {
         one.ok(&["cat", "/etc/muster/muster.toml"]).contains("https://10.77.0.13:2379")
     });
     one.ok(&["systemctl", "stop", "muster-store"]);
     assert_eq!(one.ok(&["muster", "kv", "get", &format!("/{KEY}")]), VALUE);
-    // Without its data it would be a cluster of its own; with others to ask it is refused.
+    // With an empty data directory, the node must fail instead of bootstrapping a new cluster.
     one.ok(&["mv", "/var/lib/muster/store", "/var/lib/muster/kept"]);
     one.ok(&["systemctl", "start", "--no-block", "muster-store"]);
     wait_for("the empty node to end", Duration::from_secs(60), || {
@@ -195,7 +201,7 @@ fn the_first_machine_finds_the_others_without_its_own_node(one: &Machine<'_>, th
     });
 }
 
-/// Writes one number after the other, each by a command of its own and so with a handshake of its own.
+/// Writes consecutive numbers, each with a new process and therefore a new TLS handshake.
 const WRITER: &str = r#"
 n=0
 while [ ! -e /root/enough ]; do
@@ -204,13 +210,13 @@ while [ ! -e /root/enough ]; do
     sleep 0.1
 done"#;
 
-/// Begins a change of the authority, and kills what drives it as soon as anybody can see it.
-const BROKEN_OFF: &str = r#"
+/// Starts a CA rotation and kills the command as soon as the rotation is visible.
+const INTERRUPTED_ROTATION: &str = r#"
 muster cert rotate-ca &
 until muster cert rotate-ca --status | grep step; do sleep 0.1; done
 kill -KILL $!"#;
 
-fn the_authority_is_changed_under_a_writer_that_loses_nothing(machines: [&Machine<'_>; 3]) {
+fn ca_rotation_loses_no_write(machines: [&Machine<'_>; 3]) {
     let [one, two, three] = machines;
     let runs = |machine: &&Machine<'_>| {
         machine.ok(&[
@@ -232,27 +238,27 @@ fn the_authority_is_changed_under_a_writer_that_loses_nothing(machines: [&Machin
     wait_for("the first writes", Duration::from_secs(20), || count() > 3);
     machines.iter().for_each(|machine| drop(machine.ok(&["muster", "cert", "renew"])));
 
-    // Broken off in the middle, and finished on another machine.
-    one.ok(&["bash", "-c", BROKEN_OFF]);
+    // Interrupt the rotation and finish it on another machine.
+    one.ok(&["bash", "-c", INTERRUPTED_ROTATION]);
     let status = one.status();
     assert!(status.contains("CA rotation in progress"), "{status}");
-    let said = two.ok(&["muster", "cert", "rotate-ca"]);
-    assert!(said.contains("the cluster has a new CA"), "{said}");
+    let output = two.ok(&["muster", "cert", "rotate-ca"]);
+    assert!(output.contains("the cluster has a new CA"), "{output}");
     assert_ne!(authority(), old);
     let (status, listed) = (one.status(), one.ok(&["muster", "cert", "ls"]));
     assert!(!status.contains("CA\n") && !listed.contains("CA "), "{status}\n{listed}");
 
     three.ok(&["touch", "/root/enough"]);
-    writer.wait().expect("it ends");
-    let complaints = three.ok(&["sh", "-c", "cat /root/complaints"]);
-    assert_eq!(complaints, "", "writes have failed");
-    let there = three.ok(&["muster", "kv", "ls", "/numbers"]);
-    assert_eq!(there.lines().count(), count(), "acknowledged, and not there");
+    writer.wait().expect("wait for the process");
+    let errors = three.ok(&["sh", "-c", "cat /root/complaints"]);
+    assert_eq!(errors, "", "writes have failed");
+    let stored = three.ok(&["muster", "kv", "ls", "/numbers"]);
+    assert_eq!(stored.lines().count(), count(), "acknowledged writes are missing");
     assert_eq!(machines.each_ref().map(runs), before, "something was restarted");
 }
 
-/// Its disk came from another machine, or this one has lost its TPM.
-fn a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(machine: &Machine<'_>) {
+/// Simulates a disk moved from another machine, or a lost TPM.
+fn store_starts_when_unsealing_fails(machine: &Machine<'_>) {
     let sealed = "/etc/credstore.encrypted/muster-authority.key";
     machine.ok(&["sh", "-c", &format!("echo c3RyYW5nZQ== >{sealed}")]);
     machine.ok(&["systemctl", "restart", "muster-store", "muster-agent"]);
@@ -266,7 +272,7 @@ fn a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(machine: &Machine<'
     });
 }
 
-fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine<'_>, three: &Machine<'_>) {
+fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machine<'_>) {
     let at_one = "muster --endpoints https://10.77.0.11:2379 kv";
     let seen = || three.ok(&["sh", "-c", "cat /root/seen 2>/dev/null || true"]);
     let mut watching = three.spawn(&["sh", "-c", &format!("{at_one} watch --forever /watched >/root/seen")]);
@@ -274,7 +280,7 @@ fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine
         one.ok(&["muster", "kv", "set", "/watched", "before"]);
         seen().contains("before")
     });
-    // What a machine has written without a TTL goes with it.
+    // Removing a machine also deletes the keys that it wrote without a TTL.
     let id = three.ok(&["cat", "/etc/machine-id"]);
     let beat =
         r#"{"since":"2026-01-31T12:00:00Z","ttl":600,"address":"10.66.6.6","port":5432,"source":"beat"}"#;
@@ -287,9 +293,9 @@ fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine
     }
     assert!(one.ok(&["muster", "heartbeat", "ls"]).contains("10.66.6.6"));
     let records = one.run(&["muster", "doctor"]);
-    let mend = "muster kv rm --recursive /muster/budgets/b";
-    assert!(String::from_utf8_lossy(&records.stdout).contains(mend));
-    one.ok(&["sh", "-c", mend]);
+    let fix = "muster kv rm --recursive /muster/budgets/b";
+    assert!(String::from_utf8_lossy(&records.stdout).contains(fix));
+    one.ok(&["sh", "-c", fix]);
     one.ok(&["muster", "machine", "remove", "m3"]);
     assert!(!one.ok(&["muster", "heartbeat", "ls"]).contains("10.66.6.6"));
     for key in [&own, &guard] {
@@ -305,46 +311,46 @@ fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine
     assert!(!refused.status.success(), "{refused:?}");
     for child in [&mut watching, &mut control] {
         child.kill().expect("it runs or has ended");
-        child.wait().expect("it ends");
+        child.wait().expect("wait for the process");
     }
 
-    // Its node is told, and would look for the others for ever otherwise.
-    wait_for("the end of its node", Duration::from_secs(30), || {
+    // The node must learn of its removal, or it would retry its peers forever.
+    wait_for("the removed node to exit", Duration::from_secs(30), || {
         three.ok(&["systemctl", "show", "-P", "ExecMainStatus", "muster-store"]) == "3"
     });
     let left = three.run(&["muster", "leave"]);
-    let said = String::from_utf8_lossy(&left.stderr).into_owned();
+    let output = String::from_utf8_lossy(&left.stderr).into_owned();
     assert!(
-        !left.status.success() && said.contains("was removed from its cluster: run `muster leave --force`"),
-        "{said}"
+        !left.status.success() && output.contains("was removed from its cluster: run `muster leave --force`"),
+        "{output}"
     );
     three.ok(&["muster", "leave", "--force"]);
-    a_machine_without_a_node_comes_and_goes(one, three);
+    machine_without_store_joins_and_leaves(one, three);
     let line = one.ok(&["muster", "token", "create"]);
     let word = line.split_whitespace().find(|word| word.starts_with("muster1_")).expect("a token");
     let token: ParsedJoinToken = word.parse().expect("a token");
-    // Somebody else's cluster at the same address.
+    // Simulate a different cluster at the same address.
     let other = ParsedJoinToken::new(token.addresses().to_vec(), Fingerprint([7; 32]), token.secret.clone());
-    let (joined, said) = join(three, &other.expect("a token").reveal());
-    assert!(!joined && said.contains("does not match the token"), "{said}");
-    let (joined, said) = join(three, &line);
-    assert!(joined, "{said}");
+    let (joined, output) = join(three, &other.expect("a token").reveal());
+    assert!(!joined && output.contains("does not match the token"), "{output}");
+    let (joined, output) = join(three, &line);
+    assert!(joined, "{output}");
     wait_for("three members", Duration::from_secs(30), || one.status().matches(" healthy ").count() == 3);
     let used = one.ok(&["muster", "token", "ls"]);
     assert!(used.lines().any(|line| line.contains("  0  ") && line.ends_with("m3")), "{used}");
 }
 
-fn a_machine_without_a_node_comes_and_goes(one: &Machine<'_>, three: &Machine<'_>) {
-    let (joined, said) = join(three, &one.ok(&["muster", "token", "create", "--no-store"]));
-    assert!(joined && said.contains("without a store node"), "{said}");
+fn machine_without_store_joins_and_leaves(one: &Machine<'_>, three: &Machine<'_>) {
+    let (joined, output) = join(three, &one.ok(&["muster", "token", "create", "--no-store"]));
+    assert!(joined && output.contains("without a store node"), "{output}");
     wait_for("the machine", Duration::from_secs(30), || one.sees("m3"));
     let logs = ["muster", "unit", "logs", "-m", "m3", "-n", "1", "muster-agent"];
-    wait_for("what it writes", Duration::from_secs(30), || {
-        let said = one.run(&logs);
-        said.status.success() && String::from_utf8_lossy(&said.stdout).contains("muster-agent[")
+    wait_for("the logs of m3", Duration::from_secs(30), || {
+        let output = one.run(&logs);
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("muster-agent[")
     });
     three.run(&["systemctl", "start", "--no-block", "muster-store"]);
-    wait_for("the node to end that would found a store of its own", Duration::from_secs(30), || {
+    wait_for("the store to refuse to bootstrap", Duration::from_secs(30), || {
         three.ok(&["systemctl", "show", "-P", "ExecMainStatus", "muster-store"]) == "64"
     });
     three.ok(&["muster", "leave"]);
@@ -352,8 +358,7 @@ fn a_machine_without_a_node_comes_and_goes(one: &Machine<'_>, three: &Machine<'_
     assert!(!known.contains("m3"), "it is gone at once: {known}");
 }
 
-/// Such as a certificate on a laptop that was lost.
-fn what_a_person_has_is_taken_back(one: &Machine<'_>) {
+fn revoked_user_certificate_is_rejected(one: &Machine<'_>) {
     one.ok(&["muster", "user", "cert", "ann", "--out", "/root"]);
     one.ok(&["muster", "user", "grant", "ann", "--roles", "viewer"]);
     let as_ann = ["muster", "--cert", "/root/ann.crt", "--key", "/root/ann.key", "machine", "ls"];
@@ -367,44 +372,41 @@ fn what_a_person_has_is_taken_back(one: &Machine<'_>) {
     one.ok(&["muster", "user", "remove", "bob"]);
     one.ok(&["muster", "user", "add", "bob:password"]);
     one.ok(&["muster", "user", "grant", "bob", "--roles", "viewer"]);
-    assert!(!one.succeeds(&as_bob), "what the former bob had is barred");
-    for nobody in ["ann", "nobody", "root"] {
-        assert!(
-            !one.succeeds(&["muster", "cert", "revoke", nobody]),
-            "there is nothing to take from {nobody}"
-        );
+    assert!(!one.succeeds(&as_bob), "the removed user's certificate must be revoked");
+    for user in ["ann", "nobody", "root"] {
+        assert!(!one.succeeds(&["muster", "cert", "revoke", user]), "revocation must fail for {user}");
     }
 }
 
-/// A machine's key is good for that, and may be a thief's.
-fn whoever_blocks_the_engine_does_so_for_a_moment(one: &Machine<'_>) {
+/// Any machine certificate, including a stolen one, can write the scheduler lease.
+fn scheduler_recovers_from_invalid_lease(one: &Machine<'_>) {
     let lease = "/muster/lease/engine";
     let is_taken = || {
         let holder = one.run(&["muster", "kv", "get", lease]);
         holder.status.success() && String::from_utf8_lossy(&holder.stdout).contains("holder")
     };
-    wait_for("an engine", Duration::from_secs(30), is_taken);
+    wait_for("a scheduler", Duration::from_secs(30), is_taken);
     one.ok(&["muster", "kv", "set", lease, "mine for ever"]);
-    wait_for("an engine in spite of a lease without an end", Duration::from_secs(60), is_taken);
+    wait_for("a scheduler to replace the lease without a TTL", Duration::from_secs(60), is_taken);
     one.ok(&["muster", "kv", "rm", lease]);
-    // The one that has lost it may be quicker.
+    // The scheduler may recreate the lease first.
     if one.succeeds(&["muster", "kv", "mkdir", lease]) {
-        wait_for("an engine in spite of a directory", Duration::from_secs(60), is_taken);
+        wait_for("a scheduler to replace the directory", Duration::from_secs(60), is_taken);
     }
 }
 
-fn root_does_not_start_the_services_node(one: &Machine<'_>) {
+fn store_refuses_to_run_as_root(one: &Machine<'_>) {
     let refused = one.run(&["muster", "store", "--force-new-cluster"]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(64) && said.contains("runuser -u muster --"), "{said}");
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(refused.status.code() == Some(64) && output.contains("runuser -u muster --"), "{output}");
 }
 
-fn a_member_that_the_store_needs_is_not_removed([one, two, three]: [&Machine<'_>; 3]) {
+fn removal_that_breaks_quorum_is_refused([one, two, three]: [&Machine<'_>; 3]) {
     wait_for_three_voters(one);
     two.pause();
     let removed = one.run(&["muster", "machine", "remove", "m3"]);
-    let said = String::from_utf8_lossy(&removed.stderr).into_owned();
-    assert!(!removed.status.success() && said.contains("nothing was changed"), "{said}");
+    let output = String::from_utf8_lossy(&removed.stderr).into_owned();
+    assert!(!removed.status.success() && output.contains("nothing was changed"), "{output}");
     three.ok(&["muster", "kv", "set", "/needed", "yes"]);
     two.resume();
     // No member may leave until the leader has heard from m2 again.
@@ -413,22 +415,22 @@ fn a_member_that_the_store_needs_is_not_removed([one, two, three]: [&Machine<'_>
     });
 }
 
-/// The machine that has founded the cluster is one like the others.
-fn the_first_machine_leaves_and_the_others_go_on(one: &Machine<'_>, two: &Machine<'_>) {
+/// The machine that bootstrapped the cluster has no special role.
+fn first_machine_can_leave(one: &Machine<'_>, two: &Machine<'_>) {
     let refused = one.run(&["muster", "machine", "remove", "m1"]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("run `muster leave` instead"), "{said}");
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && output.contains("run `muster leave` instead"), "{output}");
     one.ok(&["muster", "leave"]);
     assert!(!one.succeeds(&["test", "-e", "/etc/muster/tls/root.crt"]));
     wait_for("two members", Duration::from_secs(30), || two.status().matches(" healthy ").count() == 2);
 }
 
-/// One that fits anywhere, and one that fits beside no other of its kind.
+/// `ROAM` has no placement constraints. Instances of `WEB` conflict with each other.
 const ROAM: &str = "[Service]\nExecStart=/bin/sleep infinity";
 const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service";
 
 #[test]
-fn a_machine_that_leaves_stops_its_units_once_they_run_elsewhere() {
+fn leave_moves_units_before_stopping_them() {
     let lab = Lab::up(3);
     let [one, two, three] = [1, 2, 3].map(|number| lab.machine(number));
     one.write("/root/roam@.service", ROAM);
@@ -446,41 +448,41 @@ fn a_machine_that_leaves_stops_its_units_once_they_run_elsewhere() {
             .map(str::to_string)
             .collect::<Vec<_>>()
     };
-    wait_for("every machine to have one", Duration::from_secs(30), || {
+    wait_for("a unit on every machine", Duration::from_secs(30), || {
         lab.machines().all(|machine| !runs(&machine).is_empty())
     });
-    step!(who_cannot_leave_stays_and_takes_units(&one, &two));
-    let home =
+    step!(failed_leave_keeps_machine_schedulable(&one, &two));
+    let host =
         lab.machines().find(|machine| runs(machine).contains(&"roam@1.service".into())).expect("it runs");
     let others: Vec<_> =
-        [one, two, three].into_iter().filter(|machine| machine.name() != home.name()).collect();
+        [one, two, three].into_iter().filter(|machine| machine.name() != host.name()).collect();
 
-    let left = home.run(&["muster", "leave"]);
-    let said = String::from_utf8_lossy(&left.stderr).into_owned();
-    assert!(left.status.success(), "{said}");
-    assert!(said.contains("roam@1.service: active (running) on "), "{said}");
-    assert!(said.contains(": cannot be moved: ") && said.contains("conflicts with web@"), "{said}");
-    assert_eq!(runs(&home), Vec::<String>::new());
+    let left = host.run(&["muster", "leave"]);
+    let output = String::from_utf8_lossy(&left.stderr).into_owned();
+    assert!(left.status.success(), "{output}");
+    assert!(output.contains("roam@1.service: active (running) on "), "{output}");
+    assert!(output.contains(": cannot be moved: ") && output.contains("conflicts with web@"), "{output}");
+    assert_eq!(runs(&host), Vec::<String>::new());
     assert_eq!(others.iter().flat_map(runs).filter(|unit| unit == "roam@1.service").count(), 1);
     let members = others[0].ok(&["muster", "member", "ls"]);
-    assert!(!members.contains(&home.address()), "{members}");
-    assert!(!home.succeeds(&["test", "-e", "/etc/muster/muster.toml"]));
+    assert!(!members.contains(&host.address()), "{members}");
+    assert!(!host.succeeds(&["test", "-e", "/etc/muster/muster.toml"]));
 }
 
-/// The store would lose its quorum, which shows when the units have gone already.
-fn who_cannot_leave_stays_and_takes_units(home: &Machine<'_>, other: &Machine<'_>) {
+/// The leave would break the quorum, which is detected only after the drain.
+fn failed_leave_keeps_machine_schedulable(host: &Machine<'_>, other: &Machine<'_>) {
     other.ok(&["systemctl", "stop", "muster-store"]);
-    let left = home.run(&["muster", "leave", "--wait", "5s"]);
-    let said = String::from_utf8_lossy(&left.stderr).into_owned();
-    assert!(!left.status.success() && said.contains("only 1 of 2 voters would be running"), "{said}");
-    let machines = home.ok(&["muster", "machine", "ls"]);
+    let left = host.run(&["muster", "leave", "--wait", "5s"]);
+    let output = String::from_utf8_lossy(&left.stderr).into_owned();
+    assert!(!left.status.success() && output.contains("only 1 of 2 voters would be running"), "{output}");
+    let machines = host.ok(&["muster", "machine", "ls"]);
     assert!(!machines.contains("leaving the cluster"), "{machines}");
-    let pinned = format!("{ROAM}\n[X-Fleet]\nMachineID={}", home.ok(&["cat", "/etc/machine-id"]));
-    home.write("/root/pinned.service", &pinned);
-    home.ok(&["muster", "unit", "start", "/root/pinned.service"]);
-    home.ok(&["muster", "unit", "destroy", "pinned.service"]);
+    let pinned = format!("{ROAM}\n[X-Fleet]\nMachineID={}", host.ok(&["cat", "/etc/machine-id"]));
+    host.write("/root/pinned.service", &pinned);
+    host.ok(&["muster", "unit", "start", "/root/pinned.service"]);
+    host.ok(&["muster", "unit", "destroy", "pinned.service"]);
     other.ok(&["systemctl", "start", "muster-store"]);
     wait_for("all members to serve", Duration::from_secs(30), || {
-        home.status().matches(" healthy ").count() == 3
+        host.status().matches(" healthy ").count() == 3
     });
 }

@@ -1,4 +1,4 @@
-//! The systemd units, as packages install them: they load without complaint, come up at boot, and end quickly.
+//! The packaged systemd units pass verification, start at boot and stop quickly.
 
 use crate::common;
 
@@ -9,7 +9,7 @@ use common::lab::{Lab, wait_for};
 const DAEMONS: [&str; 3] = ["muster-store.service", "muster-agent.service", "muster-rebootd.service"];
 
 #[test]
-fn the_daemons_come_up_at_boot_and_go_down_without_delay() {
+fn daemons_start_at_boot_and_stop_quickly() {
     let lab = Lab::up(1);
     let machine = lab.machine(1);
     assert_eq!(machine.state(), "running");
@@ -37,14 +37,14 @@ fn the_daemons_come_up_at_boot_and_go_down_without_delay() {
     );
 
     let before = machine.boot_id();
-    let began = Instant::now();
+    let started = Instant::now();
     machine.run(&["systemctl", "reboot"]);
     machine.wait_until_booted(before.as_deref());
-    assert!(began.elapsed() < Duration::from_secs(20), "a reboot took {:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(20), "a reboot took {:?}", started.elapsed());
 }
 
 #[test]
-fn a_heartbeat_instance_beats_for_the_unit_it_is_named_after() {
+fn heartbeat_instance_monitors_named_unit() {
     let lab = Lab::up(1);
     let machine = lab.machine(1);
     machine.ok(&["systemd-run", "--quiet", "--unit=my-web@1.service", "sleep", "infinity"]);
@@ -55,7 +55,7 @@ fn a_heartbeat_instance_beats_for_the_unit_it_is_named_after() {
 }
 
 #[test]
-fn no_daemon_takes_another_along_when_it_stops() {
+fn stopping_store_leaves_other_daemons_running() {
     let lab = Lab::up(1);
     let machine = lab.machine(1);
     machine.ok(&["systemctl", "stop", DAEMONS[0]]);

@@ -1,4 +1,4 @@
-//! A machine that has lost the cluster reboots, if somebody wants that.
+//! With `machine_watchdog` enabled, a machine reboots when it loses the cluster.
 
 use crate::common;
 
@@ -6,54 +6,58 @@ use std::time::{Duration, Instant};
 
 use common::lab::{Lab, Machine, wait_for};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICE: &str = "muster-watchdog.service";
 
-/// Where a device of the test's own lies: systemd leaves `/dev` open to the service.
-const DOG: &str = "/dev/dog";
+/// Path of the fake watchdog device. The service's sandbox allows access to `/dev`.
+const FAKE_DEVICE: &str = "/dev/dog";
 
 fn configure(machine: Machine<'_>, text: &str) {
     machine.write("/etc/muster/muster.toml.d/watchdog.toml", text);
     machine.ok(&["systemctl", "restart", "muster-agent"]);
 }
 
-fn eaten(machine: Machine<'_>) -> String {
-    machine.ok(&["stat", "-c", "%s", DOG])
+fn bytes_written(machine: Machine<'_>) -> String {
+    machine.ok(&["stat", "-c", "%s", FAKE_DEVICE])
 }
 
 #[test]
-fn the_watchdog_is_fed_while_the_store_answers_and_then_the_machine_reboots() {
+fn watchdog_reboots_machine_when_store_is_unreachable() {
     let lab = Lab::up(1);
     let one = lab.machine(1);
-    assert!(!one.succeeds(&["systemctl", "is-active", SERVICE]), "nobody has asked for it");
+    assert!(!one.succeeds(&["systemctl", "is-active", SERVICE]), "the watchdog must be off by default");
 
-    one.ok(&["touch", DOG]);
-    configure(one, &format!("[agent]\nmachine_watchdog = true\nwatchdog_device = '{DOG}'"));
-    wait_for("the device to be fed", SOON, || eaten(one) != "0");
+    one.ok(&["touch", FAKE_DEVICE]);
+    configure(one, &format!("[agent]\nmachine_watchdog = true\nwatchdog_device = '{FAKE_DEVICE}'"));
+    wait_for("the device to be fed", TIMEOUT, || bytes_written(one) != "0");
     one.ok(&["systemctl", "stop", "muster-store"]);
-    let (mut last, mut since) = (eaten(one), Instant::now());
-    wait_for("the device to be left alone", SOON, || {
-        let now = eaten(one);
+    let (mut last, mut since) = (bytes_written(one), Instant::now());
+    wait_for("the keep-alives to stop", TIMEOUT, || {
+        let now = bytes_written(one);
         if now != last {
             (last, since) = (now, Instant::now());
         }
         since.elapsed() > Duration::from_secs(4)
     });
     one.ok(&["systemctl", "start", "muster-store"]);
-    wait_for("the device to be fed again", SOON, || eaten(one) != last);
+    wait_for("the device to be fed again", TIMEOUT, || bytes_written(one) != last);
     one.ok(&["systemctl", "stop", SERVICE]);
-    assert_eq!(one.ok(&["tail", "-c", "1", DOG]), "V", "it is closed on purpose");
+    assert_eq!(
+        one.ok(&["tail", "-c", "1", FAKE_DEVICE]),
+        "V",
+        "a clean stop must write the magic close character"
+    );
 
-    // Without a device systemd does it.
+    // Without a device, systemd's service watchdog triggers the reboot.
     one.write(&format!("/etc/systemd/system/{SERVICE}.d/soon.conf"), "[Service]\nWatchdogSec=5s");
     one.ok(&["systemctl", "daemon-reload"]);
     configure(one, "[agent]\nmachine_watchdog = true\nwatchdog_device = '/dev/none'");
     let log = || one.ok(&["journalctl", "-b", "-o", "cat", "-u", SERVICE]);
-    wait_for("it to be armed", SOON, || log().contains("no watchdog device"));
+    wait_for("the watchdog to be armed", TIMEOUT, || log().contains("no watchdog device"));
     let boot = one.boot_id();
     one.ok(&["systemctl", "stop", "muster-store"]);
     one.wait_until_booted(boot.as_deref());
 
     configure(one, "");
-    wait_for("it to be switched off", SOON, || !one.succeeds(&["systemctl", "is-active", SERVICE]));
+    wait_for("the watchdog to stop", TIMEOUT, || !one.succeeds(&["systemctl", "is-active", SERVICE]));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster::ids::{MachineId, UnitName};
 use muster::model;
 use muster::model::tree::VersionedValue;
-use muster::model::unit::ScheduleRecord;
+use muster::model::unit::PlacementRecord;
 use muster::schedule::balance::next_move;
 use muster::schedule::cluster::ClusterEntries;
 use muster::schedule::incremental::IncrementalPlanner;
@@ -81,7 +81,7 @@ fn add_units(cluster: &mut ClusterState, count: usize, options: &str) {
 fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
     for action in actions {
         let PlacementAction::Place { unit, machine, reason } = action else { continue };
-        let record = ScheduleRecord {
+        let record = PlacementRecord {
             machine: Some(machine.clone()),
             generation: 1,
             reason,

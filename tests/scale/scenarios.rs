@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use muster::client::{GetOptions, Mirror};
 use muster::model::reboot::RebootGroup;
-use muster::model::{BALANCE, BALANCE_REQUEST, HEARTBEATS, MACHINES, RecordTime, SCHEDULE};
+use muster::model::{
+    HEARTBEATS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime,
+};
 use muster::reboot::lock::RebootLock;
 use tokio::time::sleep;
 
@@ -76,7 +78,8 @@ impl Cluster {
     async fn start_units(&mut self, count: usize, options: &str) {
         let attempts = connection_attempts();
         timed("start all units", async {
-            let (mut mirror, total) = (Mirror::open(&self.store.client, MACHINES), self.unit_count + count);
+            let (mut mirror, total) =
+                (Mirror::open(&self.store.client, MACHINES_DIR), self.unit_count + count);
             while self.unit_count < total {
                 begin_step("start a batch of units");
                 self.submit(MAX_UNITS_PER_BATCH.min(self.size).min(total - self.unit_count), options).await;
@@ -118,15 +121,18 @@ pub async fn units(size: usize) {
 
     timed("explain a tenth more units that fit nowhere", async {
         cluster.submit(running / 10, UNPLACEABLE).await;
-        cluster.wait_for_unit_keys(SCHEDULE).await;
+        cluster.wait_for_unit_keys(PLACEMENTS_DIR).await;
     })
     .await;
     cluster.scheduler.report_stall();
 
     timed("rebalance the even cluster", async {
         let request = serde_json::json!({ "since": RecordTime::new(Timestamp::now()) });
-        client.put(BALANCE_REQUEST, &put_value(request.to_string())).await.expect("request a rebalance");
-        wait_for(&client, BALANCE, |tree| !tree.files.contains_key(BALANCE_REQUEST)).await;
+        client
+            .put(REBALANCE_REQUEST_KEY, &put_value(request.to_string()))
+            .await
+            .expect("request a rebalance");
+        wait_for(&client, REBALANCE_DIR, |tree| !tree.files.contains_key(REBALANCE_REQUEST_KEY)).await;
     })
     .await;
     cluster.scheduler.report_stall();
@@ -189,7 +195,7 @@ pub async fn heartbeats(size: usize) {
         cluster.submit(1, &pinned).await;
         sleep(POLL_INTERVAL).await;
     }
-    cluster.wait_for_unit_keys(HEARTBEATS).await;
+    cluster.wait_for_unit_keys(HEARTBEATS_DIR).await;
     // Presence refreshes come in bursts, so the idle rate applies only to whole cycles.
     let cycles = started.elapsed().div_duration_f64(SAMPLE_TIME).ceil();
     observe(SAMPLE_TIME.mul_f64(cycles).saturating_sub(started.elapsed())).await;
@@ -197,7 +203,7 @@ pub async fn heartbeats(size: usize) {
     report(&format!("writes to start {count} units in turn on one machine"), format!("{writes:.0}"));
 
     cluster.start_units(size * UNITS_PER_MACHINE - count, OPTIONS).await;
-    cluster.wait_for_unit_keys(HEARTBEATS).await;
+    cluster.wait_for_unit_keys(HEARTBEATS_DIR).await;
     observe(SETTLE_TIME).await;
     let refresh_rate = rate(async || cluster.store.writes().await).await - idle_rate;
     report("heartbeat writes", format!("{refresh_rate:.0} /s"));
@@ -215,7 +221,7 @@ pub async fn dns(size: usize) {
 
     let (probe, cpu) = (LatencyProbe::dns(), cpu_seconds(server.pid()));
     cluster.start_units(size * UNITS_PER_MACHINE, "[X-Muster]\nHeartbeat=web\nPort=%i\n").await;
-    wait_for(&cluster.store.client, MACHINES, |tree| {
+    wait_for(&cluster.store.client, MACHINES_DIR, |tree| {
         tree.files.keys().filter(|key| key.contains("/beats/")).count() == cluster.unit_count
     })
     .await;
@@ -252,7 +258,7 @@ pub async fn outage(size: usize, duration: Duration) {
     let probes = MEMBERS.map(LatencyProbe::put);
     begin_step("all machines present");
     // TTLs do not run during an outage, so a presence counts only if it was refreshed or created afterwards.
-    while !client.get(MACHINES, &options).await.is_ok_and(|listing| {
+    while !client.get(MACHINES_DIR, &options).await.is_ok_and(|listing| {
         let expirations =
             listing.node.nodes.iter().filter_map(|node| node.expiration.as_ref()?.parse::<Timestamp>().ok());
         expirations.filter(|expiration| *expiration > latest_old_expiration).count() == size

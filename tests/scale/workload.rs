@@ -9,7 +9,7 @@ use muster::ids::UnitName;
 use muster::model::options::UnitOptions;
 use muster::model::tree::DirectoryTree;
 use muster::model::unit::{DesiredUnitState, UnitRecord};
-use muster::model::{self, MACHINES, unitfile};
+use muster::model::{self, MACHINES_DIR, unitfile};
 
 pub const UNITS_PER_MACHINE: usize = 10;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -83,7 +83,7 @@ pub async fn wait_for_mirror(mirror: &mut Mirror, condition: impl Fn(&DirectoryT
 
 /// Waits until exactly `count` machines are present.
 pub async fn wait_for_machines(client: &Client, count: usize) {
-    wait_for(client, MACHINES, |tree| {
+    wait_for(client, MACHINES_DIR, |tree| {
         tree.files.keys().filter(|key| key.ends_with("/info")).count() == count
     })
     .await;
@@ -91,7 +91,7 @@ pub async fn wait_for_machines(client: &Client, count: usize) {
 
 /// Waits until exactly `count` distinct units are active.
 pub async fn wait_for_units(client: &Client, count: usize) {
-    wait_for(client, MACHINES, |tree| active_units(tree) == count).await;
+    wait_for(client, MACHINES_DIR, |tree| active_units(tree) == count).await;
 }
 
 pub fn active_units(machines: &DirectoryTree) -> usize {

@@ -37,7 +37,7 @@ fn the_log_says_that_a_peer_name_does_not_resolve() {
     let mut bootstrapping = Cluster::prepare(1, &[]);
     let node = &mut bootstrapping.nodes[0];
     let members = node.initial_cluster();
-    node.take_arguments(&["--initial-cluster", &members]);
+    node.remove_arguments(&["--initial-cluster", &members]);
     node.add_arguments(&["--initial-cluster", &format!("{members},other={url}")]);
     node.launch();
     wait_for("the cause during bootstrap", TIMEOUT, || node.log().contains(&expected));

@@ -1,4 +1,4 @@
-//! Who has changed what: lines of JSON in the log, and fields in the journal.
+//! Audit records, as JSON lines in the log and as journal fields.
 
 use crate::common;
 
@@ -17,7 +17,7 @@ use common::wait_for;
 use muster::client::{Client, DeleteOptions, PutOptions};
 use muster::config::{ClientFragment, ClientSettings};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn client(url: &str, user: &str, password: &str) -> Client {
     let fragment = ClientFragment {
@@ -26,15 +26,15 @@ fn client(url: &str, user: &str, password: &str) -> Client {
         password: Some(password.into()),
         ..ClientFragment::default()
     };
-    Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
+    Client::new(&ClientSettings::try_from(fragment).expect("valid settings")).expect("a client")
 }
 
-fn put(value: &str) -> PutOptions {
+fn put_options(value: &str) -> PutOptions {
     PutOptions { value: Some(value.into()), ..PutOptions::default() }
 }
 
-/// Makes root and a user `ann`, and turns access control on.
-async fn guard(url: &str) -> (Client, Client) {
+/// Creates the users `root` and `ann`, enables access control and returns their clients.
+async fn enable_auth(url: &str) -> (Client, Client) {
     let root = client(url, "root", "hunter2");
     root.put_user("root", "hunter2").await.expect("a user");
     root.set_auth_enabled(true).await.expect("access control");
@@ -42,15 +42,15 @@ async fn guard(url: &str) -> (Client, Client) {
     (root, client(url, "ann", "hunter2"))
 }
 
-/// The lines about changes in a log, each as a document.
-fn lines(log: &str) -> Vec<serde_json::Value> {
+/// Parses the audit records in a log.
+fn audit_records(log: &str) -> Vec<serde_json::Value> {
     log.lines()
         .filter(|line| line.contains("\"MUSTER_AUDIT\""))
         .filter_map(|line| serde_json::from_str(line).ok())
         .collect()
 }
 
-fn told<'a>(lines: &'a [serde_json::Value], key: &str) -> Vec<[&'a str; 4]> {
+fn records_for_key<'a>(lines: &'a [serde_json::Value], key: &str) -> Vec<[&'a str; 4]> {
     let word = |line: &'a serde_json::Value, name: &str| line[name].as_str().unwrap_or("-");
     let about = lines.iter().filter(|line| line["MUSTER_AUDIT_KEY"] == key);
     about
@@ -62,39 +62,46 @@ fn told<'a>(lines: &'a [serde_json::Value], key: &str) -> Vec<[&'a str; 4]> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_change_is_written_down_with_who_and_what_and_never_the_value() {
+async fn audit_records_user_and_action_but_never_the_value() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.nodes[0].environment = vec![("MUSTER_LOG".into(), "debug".into())];
     cluster.nodes[0].start();
     let node = &cluster.nodes[0];
     let open = client(&node.url(), "root", "hunter2");
-    open.put("/before", &put("hunter2")).await.expect("a write");
-    let (root, ann) = guard(&node.url()).await;
-    let written = root.put("/app/key", &put("hunter2")).await.expect("a write");
-    let swap = PutOptions { prev_value: Some("other".into()), ..put("hunter2") };
+    open.put("/before", &put_options("hunter2")).await.expect("a write");
+    let (root, ann) = enable_auth(&node.url()).await;
+    let written = root.put("/app/key", &put_options("hunter2")).await.expect("a write");
+    let swap = PutOptions { prev_value: Some("other".into()), ..put_options("hunter2") };
     assert!(root.put("/app/key", &swap).await.expect_err("another value").is_compare_failed());
-    assert!(ann.put("/app/key", &put("hunter2")).await.expect_err("no right").is_denied());
-    assert!(ann.remove_user("root").await.expect_err("no right").is_denied());
-    let beat = PutOptions { refresh: true, ttl: Some(60), prev_exist: Some(true), ..PutOptions::default() };
-    root.put("/app/key", &beat).await.expect("a refresh");
+    assert!(
+        ann.put("/app/key", &put_options("hunter2")).await.expect_err("permission is denied").is_denied()
+    );
+    assert!(ann.remove_user("root").await.expect_err("permission is denied").is_denied());
+    let refresh =
+        PutOptions { refresh: true, ttl: Some(60), prev_exist: Some(true), ..PutOptions::default() };
+    root.put("/app/key", &refresh).await.expect("a refresh");
     root.delete("/app", &DeleteOptions { recursive: true, ..DeleteOptions::default() })
         .await
         .expect("a removal");
-    wait_for("the last line", LIMIT, || !told(&lines(&node.log()), "/app").is_empty());
-    let lines = lines(&node.log());
+    wait_for("the last line", TIMEOUT, || !records_for_key(&audit_records(&node.log()), "/app").is_empty());
+    let lines = audit_records(&node.log());
     assert_eq!(
-        told(&lines, "/app/key"),
+        records_for_key(&lines, "/app/key"),
         [
             ["root", "set", "-", "done"],
             ["root", "compareAndSwap", "prevValue", "refused"],
             ["ann", "write", "-", "denied"],
         ]
     );
-    assert_eq!(told(&lines, "/app"), [["root", "delete", "recursive", "done"]]);
-    assert_eq!(told(&lines, "/v2/auth/enable"), [["root", "access control", "-", "done"]]);
-    assert_eq!(told(&lines, "/v2/auth/users/ann"), [["root", "user", "-", "done"]]);
-    assert_eq!(told(&lines, "/v2/auth/users/root"), [["ann", "user", "-", "denied"]], "it was off before");
-    assert!(told(&lines, "/before").is_empty());
+    assert_eq!(records_for_key(&lines, "/app"), [["root", "delete", "recursive", "done"]]);
+    assert_eq!(records_for_key(&lines, "/v2/auth/enable"), [["root", "access control", "-", "done"]]);
+    assert_eq!(records_for_key(&lines, "/v2/auth/users/ann"), [["root", "user", "-", "done"]]);
+    assert_eq!(
+        records_for_key(&lines, "/v2/auth/users/root"),
+        [["ann", "user", "-", "denied"]],
+        "it was off before"
+    );
+    assert!(records_for_key(&lines, "/before").is_empty());
     let set = lines.iter().find(|line| line["MUSTER_AUDIT_ACTION"] == "set").expect("a line");
     assert_eq!(set["MUSTER_AUDIT_INDEX"], written.node.modified_index);
     assert_eq!(
@@ -104,54 +111,56 @@ async fn every_change_is_written_down_with_who_and_what_and_never_the_value() {
     assert!(!node.log().contains("hunter2"), "no value and no password");
 }
 
-/// What goes by a token or a certificate heeds no password: neither is one's name believed there, nor is anybody kept waiting by it.
+/// Endpoints that authenticate by token or certificate ignore basic auth. The unverified user name must not be audited,
+/// and such requests must not delay password users.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_stands_in_the_log_or_waits_for_what_others_ask_in_their_name() {
+async fn unverified_user_name_is_not_audited_and_blocks_no_user() {
     const CALLERS: usize = 1100;
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
-    let (root, _) = guard(&node.url()).await;
+    let (root, _) = enable_auth(&node.url()).await;
     let head = "POST /muster/v1/join HTTP/1.1\r\nHost: h\r\nAuthorization: Basic YW5uOng=\r\nContent-Length: 9\r\n\r\n{";
-    let calling = |_| {
-        let mut stream = TcpStream::connect(node.url().trim_start_matches("http://")).expect("a connection");
-        stream.write_all(head.as_bytes()).expect("sent");
+    let connect = |_| {
+        let mut stream =
+            TcpStream::connect(node.url().trim_start_matches("http://")).expect("set up the connection");
+        stream.write_all(head.as_bytes()).expect("send the request");
         stream
     };
-    let callers: Vec<TcpStream> = (0..CALLERS).map(calling).collect();
-    root.put("/beside", &put("x")).await.expect("there is a place for people");
+    let callers: Vec<TcpStream> = (0..CALLERS).map(connect).collect();
+    root.put("/beside", &put_options("x")).await.expect("password users are still served");
     drop(callers);
     let about = || {
-        told(&lines(&node.log()), "/muster/v1/join")
+        records_for_key(&audit_records(&node.log()), "/muster/v1/join")
             .iter()
             .map(|line| line[0].to_string())
             .collect::<Vec<_>>()
     };
-    wait_for("a line", LIMIT, || !about().is_empty());
+    wait_for("a line", TIMEOUT, || !about().is_empty());
     assert!(about().iter().all(|user| user == "-"), "{:?}", about());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refreshes_are_written_down_on_demand_and_nothing_at_all_as_well() {
+async fn audit_all_includes_refreshes_and_off_logs_nothing() {
     let mut cluster = Cluster::prepare(1, &[]);
     for (scope, count) in [("all", 2), ("off", 0)] {
         let node = &mut cluster.nodes[0];
         node.environment = vec![("MUSTER_STORE_AUDIT".into(), scope.into())];
         node.start();
         let url = node.url();
-        let root = if scope == "all" { guard(&url).await.0 } else { client(&url, "root", "hunter2") };
+        let root = if scope == "all" { enable_auth(&url).await.0 } else { client(&url, "root", "hunter2") };
         let key = format!("/{scope}");
-        root.put(&key, &put("x")).await.expect("a write");
-        let beat =
+        root.put(&key, &put_options("x")).await.expect("a write");
+        let refresh =
             PutOptions { refresh: true, ttl: Some(60), prev_exist: Some(true), ..PutOptions::default() };
-        root.put(&key, &beat).await.expect("a refresh");
-        // Everything has been written by the time that the node has ended.
+        root.put(&key, &refresh).await.expect("a refresh");
+        // The node flushes all audit records before it exits.
         node.terminate();
-        assert_eq!(told(&lines(&node.log()), &key).len(), count, "{scope}");
+        assert_eq!(records_for_key(&audit_records(&node.log()), &key).len(), count, "{scope}");
     }
 }
 
-/// The fields of an entry in the journal's own protocol: `NAME=VALUE`, or the name, a length and that many bytes.
-fn fields(mut entry: &[u8]) -> BTreeMap<String, String> {
+/// Parses an entry of the native journal protocol. A field is `NAME=VALUE`, or a name, a length and that many bytes.
+fn parse_journal_entry(mut entry: &[u8]) -> BTreeMap<String, String> {
     let mut fields = BTreeMap::new();
     while let Some(end) = entry.iter().position(|byte| *byte == b'\n') {
         let (line, rest) = (&entry[..end], &entry[end + 1..]);
@@ -173,24 +182,24 @@ fn fields(mut entry: &[u8]) -> BTreeMap<String, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_journal_gets_fields_that_can_be_asked_for() {
+async fn audit_entries_reach_the_journal_as_fields() {
     if !nix::unistd::geteuid().is_root() {
-        common::skip("a journal of one's own takes root");
+        common::skip("a private journal socket requires root");
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let journal = UnixDatagram::bind(folder.path().join("socket")).expect("a journal");
-    journal.set_read_timeout(Some(LIMIT)).expect("a limit");
-    let said = folder.path().join("said");
-    let about = std::fs::File::create(&said).and_then(|file| file.metadata()).expect("a file");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let journal = UnixDatagram::bind(directory.path().join("socket")).expect("a journal");
+    journal.set_read_timeout(Some(TIMEOUT)).expect("a limit");
+    let log_path = directory.path().join("said");
+    let about = std::fs::File::create(&log_path).and_then(|file| file.metadata()).expect("access the file");
     let ports = free_ports(2);
     let [url, peer] = [ports[0], ports[1]].map(|port| format!("http://127.0.0.1:{port}"));
-    // In a view of the file system of its own the journal's socket is ours.
+    // A private mount namespace replaces the journal socket with the test's socket.
     let setup = "mount -t tmpfs tmpfs /run && mkdir -p /run/systemd/journal && \
                  mount --bind \"$0\" /run/systemd/journal && exec \"$@\"";
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", setup]).arg(folder.path()).arg(env!("CARGO_BIN_EXE_muster"));
-    command.args(["store", "--name", "a", "--data-dir"]).arg(folder.path().join("data"));
+    command.args(["--mount", "sh", "-c", setup]).arg(directory.path()).arg(env!("CARGO_BIN_EXE_muster"));
+    command.args(["store", "--name", "a", "--data-dir"]).arg(directory.path().join("data"));
     command.args([
         "--listen-client-urls",
         &url,
@@ -201,20 +210,20 @@ async fn the_journal_gets_fields_that_can_be_asked_for() {
     ]);
     command.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("a={peer}")]);
     command.env("JOURNAL_STREAM", format!("{}:{}", about.dev(), about.ino()));
-    let mut node = Daemon::start(&mut command, &said);
+    let mut node = Daemon::start(&mut command, &log_path);
     let entries = std::thread::spawn(move || {
         let mut entry = vec![0; 1 << 16];
         loop {
             let length = journal.recv(&mut entry).expect("an entry");
-            let fields = fields(&entry[..length]);
+            let fields = parse_journal_entry(&entry[..length]);
             if fields.get("MUSTER_AUDIT_KEY").is_some_and(|key| key == "/app/a\nb") {
                 return fields;
             }
         }
     });
-    node.wait_until_answers(&url, "/health");
-    let (root, _) = guard(&url).await;
-    root.put("/app/a\nb", &put("hunter2")).await.expect("a write");
+    node.wait_for_http_ok(&url, "/health");
+    let (root, _) = enable_auth(&url).await;
+    root.put("/app/a\nb", &put_options("hunter2")).await.expect("a write");
     let fields = entries.join().expect("the entry");
     for (name, value) in [
         ("MUSTER_AUDIT", "1"),

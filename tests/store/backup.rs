@@ -1,4 +1,4 @@
-//! Backups of a running cluster, and restores into it and into a new one.
+//! Backups of a running cluster, restored into the same cluster or a new one.
 
 use crate::common;
 
@@ -8,20 +8,20 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common::http::{self, Answer, Connection};
+use common::http::{self, Connection, RawResponse};
 use common::store::{Cluster, Node};
 use common::wait_for;
 use common::writer::Writer;
 use muster::ids::AdmissionId;
 use muster::keyspace::KeyspaceRecord;
 use muster::keyspace::backup::{self, BackupError};
-use muster::model::certificate::{self, AUTHORITY};
+use muster::model::certificate::{self, CA_RECORD_KEY};
 use muster::model::token;
 use muster::store::{OfflineBackupError, read_backup};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `muster` with these arguments, against these nodes.
+/// Builds a `muster` command that uses `nodes` as its endpoints.
 fn command(nodes: &[Node], arguments: &[&str]) -> Command {
     let endpoints: Vec<String> = nodes.iter().map(Node::url).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
@@ -37,16 +37,16 @@ fn run(nodes: &[Node], arguments: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn run_well(nodes: &[Node], arguments: &[&str]) -> String {
+fn run_ok(nodes: &[Node], arguments: &[&str]) -> String {
     let output = run(nodes, arguments);
     let (text, errors) = (text(&output.stdout), text(&output.stderr));
     assert!(output.status.success(), "{arguments:?}: {}: {errors}", output.status);
     text
 }
 
-/// Exit status and what was said, of a command that must fail.
+/// Runs a command that must fail and returns its exit status and standard error.
 #[track_caller]
-fn run_badly(nodes: &[Node], arguments: &[&str]) -> (i32, String) {
+fn run_failing(nodes: &[Node], arguments: &[&str]) -> (i32, String) {
     let output = run(nodes, arguments);
     assert!(!output.status.success(), "{arguments:?} succeeded");
     (output.status.code().expect("an exit status"), text(&output.stderr))
@@ -57,7 +57,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn path(cluster: &Cluster, name: &str) -> (PathBuf, String) {
-    let path = cluster.folder().join(name);
+    let path = cluster.directory().join(name);
     let text = path.display().to_string();
     (path, text)
 }
@@ -68,27 +68,27 @@ fn put(node: &Node, key: &str, form: &str) {
     assert!(matches!(answer.status, 200 | 201), "{key}: {}", answer.text());
 }
 
-/// Everything below a key as this node has it; what runs out without its time, which passes.
+/// Returns the recursive listing of `key` without the time-dependent `ttl` and `expiration` fields.
 fn tree(node: &Node, key: &str) -> serde_json::Value {
     let target = format!("/v2/keys{key}?recursive=true&sorted=true&quorum=true");
     let mut tree = node.request("GET", &target, None).json();
-    without_time(&mut tree);
+    strip_expiry(&mut tree);
     tree
 }
 
-fn without_time(value: &mut serde_json::Value) {
+fn strip_expiry(value: &mut serde_json::Value) {
     match value {
         serde_json::Value::Object(members) => {
             members.retain(|name, _| name != "ttl" && name != "expiration");
-            members.values_mut().for_each(without_time);
+            members.values_mut().for_each(strip_expiry);
         }
-        serde_json::Value::Array(items) => items.iter_mut().for_each(without_time),
+        serde_json::Value::Array(items) => items.iter_mut().for_each(strip_expiry),
         _ => {}
     }
 }
 
-/// Files of a backup with their values.
-fn contents(file: &Path) -> BTreeMap<String, Vec<u8>> {
+/// Returns the keys and values in a backup, excluding directories.
+fn read_backup_keys(file: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut input = std::fs::File::open(file).expect("the backup");
     let take = |chunk: &[u8]| {
@@ -107,7 +107,7 @@ fn contents(file: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn a_restore_brings_everything_back_on_all_nodes_while_clients_write() {
+fn restore_replaces_keyspace_on_all_nodes_under_writes() {
     let cluster = Cluster::start(3, &[]);
     let nodes = &cluster.nodes;
     for n in 0..200 {
@@ -118,36 +118,36 @@ fn a_restore_brings_everything_back_on_all_nodes_while_clients_write() {
     put(&nodes[0], "/d/brief", "value=b&ttl=1000");
     let before = tree(&nodes[0], "");
     let (file, name) = path(&cluster, "backup");
-    let told = run_well(nodes, &["backup", "-o", "json", &name]);
-    let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
+    let stdout = run_ok(nodes, &["backup", "-o", "json", &name]);
+    let stdout: serde_json::Value = serde_json::from_str(&stdout).expect("JSON");
     let whole = std::fs::metadata(&file).expect("the file").len();
-    assert_eq!((told["keys"].as_u64(), told["bytes"].as_u64()), (Some(202), Some(whole)));
+    assert_eq!((stdout["keys"].as_u64(), stdout["bytes"].as_u64()), (Some(202), Some(whole)));
 
     let writer = Writer::start(nodes.iter().map(Node::url).collect(), "w");
-    let gone = nodes[1].request("DELETE", "/v2/keys/d/3?recursive=true", None);
-    assert_eq!(gone.status, 200, "{}", gone.text());
+    let deleted = nodes[1].request("DELETE", "/v2/keys/d/3?recursive=true", None);
+    assert_eq!(deleted.status, 200, "{}", deleted.text());
     put(&nodes[2], "/d/0/0", "value=changed");
     put(&nodes[2], "/new/x", "value=new");
     put(&nodes[2], "/d/brief", "value=permanent");
-    let mut watch = Connection::open(&nodes[1].url()).expect("a connection");
+    let mut watch = Connection::open(&nodes[1].url()).expect("set up the connection");
     watch.send("GET", "/v2/keys/nowhere?wait=true", None).expect("a watch");
     let head = watch.read_head().expect("the head of the watch");
-    let at_that_time = head.index();
+    let watch_index = head.index();
 
-    let told = run_well(nodes, &["restore", "-o", "json", "--yes", &name]);
-    let index = serde_json::from_str::<serde_json::Value>(&told).expect("JSON")["index"].as_u64();
+    let stdout = run_ok(nodes, &["restore", "-o", "json", "--yes", &name]);
+    let index = serde_json::from_str::<serde_json::Value>(&stdout).expect("JSON")["index"].as_u64();
     let index = index.expect("an index");
-    assert!(index > at_that_time, "{index} is not above {at_that_time}");
+    assert!(index > watch_index, "{index} is not above {watch_index}");
     assert_eq!(watch.read_body("GET", head).expect("the end of the watch").body, b"");
 
     let written = writer.stop();
     assert!(written.count() > 10);
     for node in nodes {
-        assert_eq!(tree(node, "/d")["node"], find(&before, "/d"), "{}", node.url());
+        assert_eq!(tree(node, "/d")["node"], root_child(&before, "/d"), "{}", node.url());
         assert_eq!(node.request("GET", "/v2/keys/new", None).status, 404);
         let brief = node.request("GET", "/v2/keys/d/brief", None).json();
         assert!((900..=1000).contains(&brief["node"]["ttl"].as_i64().expect("a ttl")), "{brief}");
-        for since in [1, at_that_time, index] {
+        for since in [1, watch_index, index] {
             let target = format!("/v2/keys/d?wait=true&recursive=true&waitIndex={since}");
             let answer = node.request("GET", &target, None);
             assert_eq!((answer.status, answer.json()["errorCode"].as_u64()), (400, Some(401)));
@@ -160,14 +160,13 @@ fn a_restore_brings_everything_back_on_all_nodes_while_clients_write() {
     assert_eq!(event["node"]["key"], "/d/after");
 }
 
-/// A child of the root.
-fn find(tree: &serde_json::Value, key: &str) -> serde_json::Value {
+fn root_child(tree: &serde_json::Value, key: &str) -> serde_json::Value {
     let nodes = tree["node"]["nodes"].as_array().expect("children");
     nodes.iter().find(|node| node["key"] == key).expect(key).clone()
 }
 
 #[test]
-fn a_backup_never_shows_a_later_write_without_the_earlier_one() {
+fn backup_is_consistent_under_concurrent_writes() {
     let cluster = Cluster::start(3, &[]);
     let nodes = &cluster.nodes;
     let stop = AtomicBool::new(false);
@@ -175,7 +174,7 @@ fn a_backup_never_shows_a_later_write_without_the_earlier_one() {
         for (writer, node) in nodes.iter().enumerate() {
             let stop = &stop;
             scope.spawn(move || {
-                let mut connection = Connection::open(&node.url()).expect("a connection");
+                let mut connection = Connection::open(&node.url()).expect("set up the connection");
                 for n in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
@@ -183,7 +182,7 @@ fn a_backup_never_shows_a_later_write_without_the_earlier_one() {
                     for half in ["first", "second"] {
                         let target = format!("/v2/keys/{half}/{writer}/{}", n % 500);
                         let form = format!("value={n}");
-                        connection.request("PUT", &target, Some(&form)).expect("an answer");
+                        connection.request("PUT", &target, Some(&form)).expect("receive a response");
                     }
                 }
             });
@@ -196,7 +195,7 @@ fn a_backup_never_shows_a_later_write_without_the_earlier_one() {
                 stop.store(true, Ordering::Relaxed);
                 panic!("{}", text(&output.stderr));
             }
-            let files = contents(&file);
+            let files = read_backup_keys(&file);
             for (key, value) in files.iter().filter(|(key, _)| key.starts_with("/second")) {
                 let number = |value: &[u8]| text(value).parse::<u64>().expect("a number");
                 let first = files.get(&key.replace("/second", "/first"));
@@ -213,47 +212,47 @@ fn a_backup_never_shows_a_later_write_without_the_earlier_one() {
     });
 }
 
-/// One request with a body of any bytes.
-fn ask(node: &Node, method: &str, target: &str, body: &[u8]) -> Answer {
-    let mut connection = Connection::open(&node.url()).expect("a connection");
+/// Sends one request with a binary body.
+fn request_with_bytes(node: &Node, method: &str, target: &str, body: &[u8]) -> RawResponse {
+    let mut connection = Connection::open(&node.url()).expect("set up the connection");
     let head = format!("{method} {target} HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n", body.len());
     connection.send_raw(&[head.as_bytes(), body].concat()).expect("the request is sent");
-    let head = connection.read_head().expect("an answer");
-    connection.read_body(method, head).expect("its body")
+    let head = connection.read_head().expect("receive a response");
+    connection.read_body(method, head).expect("read the body")
 }
 
-/// The last log entry that a node has applied.
+/// Returns the index of the last log entry that the node applied.
 fn raft_index(node: &Node) -> u64 {
     let answer = node.request("GET", "/v2/keys/?quorum=false", None);
     answer.header("x-raft-index").and_then(|index| index.parse().ok()).expect("an index of the log")
 }
 
-/// Ends when dropped, or when it has ended.
-struct Running(Child);
+/// A child process that is killed on drop.
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 #[test]
-fn a_restore_goes_on_when_the_leader_and_the_node_it_talks_to_are_killed() {
+fn restore_survives_crash_of_leader_and_endpoint() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", "20"]);
     let big = "x".repeat(200_000);
     for n in 0..60 {
         put(&cluster.nodes[0], &format!("/d/{n}"), &format!("value={n}{big}"));
     }
     let (_, name) = path(&cluster, "backup");
-    run_well(&cluster.nodes, &["backup", &name]);
+    run_ok(&cluster.nodes, &["backup", &name]);
     let before = tree(&cluster.nodes[0], "/d")["node"].clone();
     for round in 0..2 {
         put(&cluster.nodes[1], "/d/5", "value=changed");
         put(&cluster.nodes[1], "/other", "value=new");
         let leader = cluster.leader();
-        // The first time the leader itself is talked to, then another node, which outlives it.
+        // The first round connects to the leader. The second connects to a follower that survives it.
         cluster.nodes.swap(0, (leader + round) % 3);
         let victim = cluster.leader();
         let begin = raft_index(&cluster.nodes[victim]);
@@ -262,12 +261,14 @@ fn a_restore_goes_on_when_the_leader_and_the_node_it_talks_to_are_killed() {
             .stderr(Stdio::piped())
             .spawn()
             .expect("muster runs");
-        let mut restore = Running(restore);
-        wait_for("a part of the backup to arrive", LIMIT, || raft_index(&cluster.nodes[victim]) >= begin + 4);
+        let mut restore = ChildGuard(restore);
+        wait_for("a part of the backup to arrive", TIMEOUT, || {
+            raft_index(&cluster.nodes[victim]) >= begin + 4
+        });
         cluster.nodes[victim].kill();
         let mut status = None;
-        wait_for("the restore's end", LIMIT, || {
-            status = restore.0.try_wait().expect("its state");
+        wait_for("the restore's end", TIMEOUT, || {
+            status = restore.0.try_wait().expect("poll the process");
             status.is_some()
         });
         assert!(status.is_some_and(|status| status.success()), "{status:?}");
@@ -280,11 +281,11 @@ fn a_restore_goes_on_when_the_leader_and_the_node_it_talks_to_are_killed() {
 }
 
 #[test]
-fn a_restore_that_is_not_finished_changes_nothing_even_when_all_nodes_are_killed() {
+fn uncommitted_restore_has_no_effect_across_restarts() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", "5"]);
     put(&cluster.nodes[0], "/a", "value=old");
     let (file, name) = path(&cluster, "backup");
-    run_well(&cluster.nodes, &["backup", &name]);
+    run_ok(&cluster.nodes, &["backup", &name]);
     put(&cluster.nodes[0], "/a", "value=new");
     let (mut chunks, mut input) = (Vec::new(), std::fs::File::open(&file).expect("the backup"));
     let summary = read_backup::<OfflineBackupError>(&mut input, |chunk| {
@@ -293,11 +294,11 @@ fn a_restore_that_is_not_finished_changes_nothing_even_when_all_nodes_are_killed
     });
     let chain = summary.expect("a whole backup").chunks_checksum.map(|byte| format!("{byte:02x}")).concat();
     let page = |node: &Node, method: &str, rest: &str, body: &[u8]| {
-        ask(node, method, &format!("/muster/v1/restore/ab{rest}"), body)
+        request_with_bytes(node, method, &format!("/muster/v1/restore/ab{rest}"), body)
     };
     assert_eq!(page(&cluster.nodes[0], "POST", "", b"").status, 200);
     assert_eq!(page(&cluster.nodes[1], "PUT", "/0", &chunks[0]).status, 200);
-    // More entries than one snapshot takes, so that what is staged goes through one.
+    // Trigger a snapshot, so that the staged restore has to survive one.
     for n in 0..12 {
         put(&cluster.nodes[2], &format!("/n/{n}"), "value=x");
     }
@@ -334,7 +335,7 @@ fn a_restore_that_is_not_finished_changes_nothing_even_when_all_nodes_are_killed
 
     for commit in [wrong, missing] {
         let ask = |method: &str, rest: &str, body: &[u8]| {
-            ask(&cluster.nodes[0], method, &format!("/muster/v1/restore/cd{rest}"), body)
+            request_with_bytes(&cluster.nodes[0], method, &format!("/muster/v1/restore/cd{rest}"), body)
         };
         assert_eq!(ask("POST", "", b"").status, 200);
         assert_eq!(ask("PUT", "/0", &chunks[0]).status, 200);
@@ -345,28 +346,28 @@ fn a_restore_that_is_not_finished_changes_nothing_even_when_all_nodes_are_killed
     assert_eq!(cluster.nodes[0].request("GET", "/v2/keys/later", None).status, 200);
 }
 
-/// The records of `muster init` by their names, beside the rest.
+/// A restore keeps the current CA and revocation records and drops the backup's join tokens.
 #[test]
-fn a_restore_lets_nobody_in_who_was_barred_and_no_token_either() {
+fn restore_keeps_revocations_and_drops_join_tokens() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
-    let barred = certificate::revocation_key(&AdmissionId::new(7));
+    let revocation = certificate::revocation_key(&AdmissionId::new(7));
     let token = token::key("a");
-    for key in [AUTHORITY, &token, "/app"] {
+    for key in [CA_RECORD_KEY, &token, "/app"] {
         put(node, key, "value=before");
     }
     let (_, name) = path(&cluster, "backup");
-    run_well(&cluster.nodes, &["backup", &name]);
-    for key in [AUTHORITY, &barred, "/app"] {
+    run_ok(&cluster.nodes, &["backup", &name]);
+    for key in [CA_RECORD_KEY, &revocation, "/app"] {
         put(node, key, "value=after");
     }
-    run_well(&cluster.nodes, &["restore", &name, "--yes"]);
+    run_ok(&cluster.nodes, &["restore", &name, "--yes"]);
     let value = |key: &str| {
         let answer = node.request("GET", &format!("/v2/keys{key}"), None).json();
         answer["node"]["value"].as_str().map(str::to_string)
     };
-    let there = [AUTHORITY, &barred, &token, "/app"].map(value);
-    assert_eq!(there.each_ref().map(Option::as_deref), [Some("after"), Some("after"), None, Some("before")]);
+    let values = [CA_RECORD_KEY, &revocation, &token, "/app"].map(value);
+    assert_eq!(values.each_ref().map(Option::as_deref), [Some("after"), Some("after"), None, Some("before")]);
 }
 
 #[test]
@@ -377,12 +378,12 @@ fn a_new_cluster_starts_with_the_keys_of_a_backup() {
     }
     put(&old.nodes[0], "/brief", "value=x&ttl=500");
     let (_, name) = path(&old, "backup");
-    run_well(&old.nodes, &["backup", &name]);
+    run_ok(&old.nodes, &["backup", &name]);
     let before = tree(&old.nodes[0], "");
     let index = old.nodes[0].request("GET", "/v2/keys/", None).index();
     let old_id = old.nodes[0].request("GET", "/v2/keys/", None);
     let old_id = old_id.header("x-etcd-cluster-id").expect("a cluster id").to_string();
-    let keep = tempfile::tempdir().expect("a folder");
+    let keep = tempfile::tempdir().expect("create a temporary directory");
     let copy = keep.path().join("backup").display().to_string();
     std::fs::copy(&name, &copy).expect("a copy of the backup");
     drop(old);
@@ -392,9 +393,9 @@ fn a_new_cluster_starts_with_the_keys_of_a_backup() {
         let pairs = arguments.chunks(2).filter(|pair| flags.contains(&pair[0])).flatten();
         let pairs: Vec<&str> = pairs.map(String::as_str).collect();
         let arguments = [&["restore", &copy][..], &pairs].concat();
-        run_well(&[], &arguments);
-        let (status, why) = run_badly(&[], &arguments);
-        assert!(status == 64 && why.contains("not empty"), "{status}: {why}");
+        run_ok(&[], &arguments);
+        let (status, reason) = run_failing(&[], &arguments);
+        assert!(status == 64 && reason.contains("not empty"), "{status}: {reason}");
     });
     for node in &new.nodes {
         assert_eq!(tree(node, ""), before);
@@ -423,12 +424,12 @@ fn a_new_cluster_starts_with_the_keys_of_a_backup() {
 }
 
 #[test]
-fn whatever_is_no_whole_backup_is_refused_and_changes_nothing() {
+fn invalid_backup_is_rejected_without_side_effects() {
     let cluster = Cluster::start(1, &[]);
     let nodes = &cluster.nodes;
     put(&nodes[0], "/a", "value=1");
     let (file, name) = path(&cluster, "backup");
-    run_well(nodes, &["backup", &name]);
+    run_ok(nodes, &["backup", &name]);
     put(&nodes[0], "/a", "value=2");
     let index = nodes[0].request("GET", "/v2/keys/a", None).index();
     let whole = std::fs::read(&file).expect("the backup");
@@ -441,8 +442,8 @@ fn whatever_is_no_whole_backup_is_refused_and_changes_nothing() {
     );
     let longer = [&whole[..], b"x"].concat();
     let (bad, bad_name) = path(&cluster, "bad");
-    let fresh = cluster.folder().join("fresh").display().to_string();
-    for (bytes, why) in [
+    let fresh = cluster.directory().join("fresh").display().to_string();
+    for (bytes, reason) in [
         (&flipped[..], "damaged"),
         (&whole[..whole.len() - 1], "truncated"),
         (&whole[..20], "truncated"),
@@ -459,12 +460,12 @@ fn whatever_is_no_whole_backup_is_refused_and_changes_nothing() {
             &["restore", &bad_name, "--data-dir", &fresh],
             &["backup", "--verify", &bad_name],
         ] {
-            let (status, said) = run_badly(nodes, arguments);
-            assert!(status == 1 && said.contains(why), "{arguments:?}: {status}: {said}");
+            let (status, stderr) = run_failing(nodes, arguments);
+            assert!(status == 1 && stderr.contains(reason), "{arguments:?}: {status}: {stderr}");
         }
-        assert!(!Path::new(&fresh).exists(), "{why}: a data folder was made");
+        assert!(!Path::new(&fresh).exists(), "{reason}: a data folder was made");
     }
-    for (arguments, why) in [
+    for (arguments, reason) in [
         (&["restore", &name][..], "--yes"),
         (&["restore", "--yes", "-"], "file"),
         (&["restore", &name, "--name", "x"], "--data-dir"),
@@ -472,20 +473,20 @@ fn whatever_is_no_whole_backup_is_refused_and_changes_nothing() {
         (&["backup", &name], "--force"),
         (&["backup"], "FILE"),
     ] {
-        let (status, said) = run_badly(nodes, arguments);
-        assert!(status == 64 && said.contains(why), "{arguments:?}: {status}: {said}");
+        let (status, stderr) = run_failing(nodes, arguments);
+        assert!(status == 64 && stderr.contains(reason), "{arguments:?}: {status}: {stderr}");
     }
     let answer = nodes[0].request("GET", "/v2/keys/a", None);
     assert_eq!((answer.json()["node"]["value"].as_str(), answer.index()), (Some("2"), index));
     assert_eq!(std::fs::read(&file).expect("the backup"), whole);
-    let (status, said) = run_badly(&[], &["--endpoints", "127.0.0.1:1", "backup", "--force", &name]);
-    assert!(status == 1 && said.contains("127.0.0.1:1"), "{status}: {said}");
-    assert!(!cluster.folder().join("backup.part").exists());
+    let (status, stderr) = run_failing(&[], &["--endpoints", "127.0.0.1:1", "backup", "--force", &name]);
+    assert!(status == 1 && stderr.contains("127.0.0.1:1"), "{status}: {stderr}");
+    assert!(!cluster.directory().join("backup.part").exists());
     assert_eq!(std::fs::read(&file).expect("the backup"), whole);
 }
 
 #[test]
-fn a_backup_comes_from_any_node_that_answers() {
+fn backup_fails_over_to_a_reachable_node() {
     let mut cluster = Cluster::start(3, &[]);
     put(&cluster.nodes[0], "/a", "value=1");
     cluster.nodes[0].kill();
@@ -494,26 +495,26 @@ fn a_backup_comes_from_any_node_that_answers() {
     assert!(output.stdout.starts_with(b"muster backup 2 0.1\n"));
     assert!(text(&output.stderr).contains("Keys: 1"), "{}", text(&output.stderr));
     cluster.nodes[1].kill();
-    let (status, said) = run_badly(&cluster.nodes, &["--timeout", "3s", "backup", "-"]);
-    assert!(status == 1 && said.contains("no store endpoint"), "{status}: {said}");
+    let (status, stderr) = run_failing(&cluster.nodes, &["--timeout", "3s", "backup", "-"]);
+    assert!(status == 1 && stderr.contains("no store endpoint"), "{status}: {stderr}");
 }
 
 #[test]
-fn the_data_folder_of_a_dead_node_gives_a_backup_and_a_running_one_does_not() {
+fn offline_backup_requires_a_stopped_node() {
     let mut cluster = Cluster::start(1, &["--snapshot-count", "10"]);
     for n in 0..35 {
         put(&cluster.nodes[0], &format!("/d/{n}"), &format!("value=v{n}"));
     }
     let (file, name) = path(&cluster, "backup");
-    let folder = cluster.folder().join("n0").display().to_string();
-    let (status, said) = run_badly(&[], &["backup", "--data-dir", &folder, &name]);
-    assert!(status == 1 && said.contains("another process"), "{status}: {said}");
-    let (status, said) = run_badly(&[], &["backup", "--data-dir", "/nowhere", &name]);
-    assert!(status == 1 && said.contains("/nowhere"), "{status}: {said}");
+    let directory = cluster.directory().join("n0").display().to_string();
+    let (status, stderr) = run_failing(&[], &["backup", "--data-dir", &directory, &name]);
+    assert!(status == 1 && stderr.contains("another process"), "{status}: {stderr}");
+    let (status, stderr) = run_failing(&[], &["backup", "--data-dir", "/nowhere", &name]);
+    assert!(status == 1 && stderr.contains("/nowhere"), "{status}: {stderr}");
     assert!(!file.exists());
     cluster.nodes[0].kill();
-    run_well(&[], &["backup", "--data-dir", &folder, &name]);
-    let files = contents(&file);
+    run_ok(&[], &["backup", "--data-dir", &directory, &name]);
+    let files = read_backup_keys(&file);
     assert_eq!(files.len(), 35);
     assert_eq!(files.get("/d/34").map(Vec::as_slice), Some(&b"v34"[..]));
     cluster.nodes[0].start();
@@ -521,65 +522,76 @@ fn the_data_folder_of_a_dead_node_gives_a_backup_and_a_running_one_does_not() {
 }
 
 #[test]
-fn only_root_may_take_a_backup_or_restore_one_and_users_come_back_with_the_keys() {
+fn backup_and_restore_require_root() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
     put(node, "/a", "value=1");
     let (file, name) = path(&cluster, "backup");
-    run_well(&cluster.nodes, &["backup", &name]);
+    run_ok(&cluster.nodes, &["backup", &name]);
     let user = br#"{"user":"root","password":"pw"}"#;
-    assert_eq!(ask(node, "PUT", "/v2/auth/users/root", user).status, 201);
-    assert_eq!(ask(node, "PUT", "/v2/auth/enable", b"").status, 200);
+    assert_eq!(request_with_bytes(node, "PUT", "/v2/auth/users/root", user).status, 201);
+    assert_eq!(request_with_bytes(node, "PUT", "/v2/auth/enable", b"").status, 200);
     for (method, page) in
         [("GET", "backup"), ("POST", "restore/1"), ("PUT", "restore/1/0"), ("DELETE", "restore/1")]
     {
-        assert_eq!(ask(node, method, &format!("/muster/v1/{page}"), b"").status, 401, "{method} {page}");
+        assert_eq!(
+            request_with_bytes(node, method, &format!("/muster/v1/{page}"), b"").status,
+            401,
+            "{method} {page}"
+        );
     }
     let before = std::fs::read(&file).expect("the backup");
     for arguments in [&["backup", "--force", &name][..], &["restore", "--yes", &name]] {
-        let (status, said) = run_badly(&cluster.nodes, arguments);
-        assert!(status == 1 && said.contains("Insufficient credentials"), "{status}: {said}");
+        let (status, stderr) = run_failing(&cluster.nodes, arguments);
+        assert!(status == 1 && stderr.contains("Insufficient credentials"), "{status}: {stderr}");
     }
     assert_eq!(std::fs::read(&file).expect("the backup"), before);
     put(node, "/a", "value=2");
 }
 
 #[test]
-fn root_takes_and_restores_backups_by_flag_variables_and_configuration() {
+fn backup_credentials_come_from_flags_environment_or_config() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
     put(node, "/a", "value=1");
     let ((before, open), (file, closed)) = (path(&cluster, "open"), path(&cluster, "closed"));
-    run_well(&cluster.nodes, &["backup", &open]);
+    run_ok(&cluster.nodes, &["backup", &open]);
     let user = |name: &str, password: &str| {
         let body = format!("{{\"user\":\"{name}\",\"password\":\"{password}\"}}");
-        ask(node, "PUT", &format!("/v2/auth/users/{name}"), body.as_bytes())
+        request_with_bytes(node, "PUT", &format!("/v2/auth/users/{name}"), body.as_bytes())
     };
     assert_eq!((user("root", "p:w").status, user("u", "pw").status), (201, 201));
-    assert_eq!(ask(node, "PUT", "/v2/auth/enable", b"").status, 200);
+    assert_eq!(request_with_bytes(node, "PUT", "/v2/auth/enable", b"").status, 200);
 
-    run_well(&cluster.nodes, &["backup", "-u", "root:p:w", &closed]);
-    for who in ["root:b4d", "u:pw", "nobody:pw"] {
-        let (status, said) = run_badly(&cluster.nodes, &["backup", "--force", "-u", who, &closed]);
-        assert!(status == 1 && said.contains("Insufficient credentials"), "{who}: {status}: {said}");
-        let (status, said) = run_badly(&cluster.nodes, &["restore", "--yes", "-u", who, &closed]);
-        assert!(status == 1 && said.contains("Insufficient credentials"), "{who}: {status}: {said}");
-        assert!(!said.contains(":pw") && !said.contains("b4d"), "{said}");
+    run_ok(&cluster.nodes, &["backup", "-u", "root:p:w", &closed]);
+    for credentials in ["root:b4d", "u:pw", "nobody:pw"] {
+        let (status, stderr) =
+            run_failing(&cluster.nodes, &["backup", "--force", "-u", credentials, &closed]);
+        assert!(
+            status == 1 && stderr.contains("Insufficient credentials"),
+            "{credentials}: {status}: {stderr}"
+        );
+        let (status, stderr) = run_failing(&cluster.nodes, &["restore", "--yes", "-u", credentials, &closed]);
+        assert!(
+            status == 1 && stderr.contains("Insufficient credentials"),
+            "{credentials}: {status}: {stderr}"
+        );
+        assert!(!stderr.contains(":pw") && !stderr.contains("b4d"), "{stderr}");
     }
-    let whole = contents(&file);
+    let whole = read_backup_keys(&file);
     assert_eq!(whole.get("/a").map(Vec::as_slice), Some(&b"1"[..]));
 
-    let config = cluster.folder().join("muster.toml");
-    std::fs::write(&config, "[client]\nusername = \"root\"\npassword = \"p:w\"\n").expect("written");
+    let config = cluster.directory().join("muster.toml");
+    std::fs::write(&config, "[client]\nusername = \"root\"\npassword = \"p:w\"\n").expect("write succeeds");
     let config = config.display().to_string();
     type Variables<'a> = &'a [(&'a str, &'a str)];
-    let ways: [(&[&str], Variables<'_>); 4] = [
+    let cases: [(&[&str], Variables<'_>); 4] = [
         (&["--config", &config], &[]),
         (&[], &[("MUSTER_USERNAME", "root"), ("MUSTER_PASSWORD", "p:w")]),
         (&[], &[("MUSTER_USERNAME", "root:p:w")]),
         (&[], &[("MUSTER_CLIENT_USERNAME", "root"), ("MUSTER_CLIENT_PASSWORD", "p:w")]),
     ];
-    for (flags, variables) in ways {
+    for (flags, variables) in cases {
         put(node, "/a", "value=2");
         for arguments in
             [&["backup", "--force", &format!("{closed}.more")][..], &["restore", "--yes", &closed]]
@@ -591,46 +603,47 @@ fn root_takes_and_restores_backups_by_flag_variables_and_configuration() {
         assert_eq!(tree(node, "/a")["node"]["value"], "1");
     }
 
-    // The users are the backup's again, and with them the password that brought them back.
+    // A restore brings back the backup's users and passwords.
     let words = ["kv", "-u", "root:p:w", "user", "remove", "u"];
-    run_well(&cluster.nodes, &words);
-    run_well(&cluster.nodes, &["restore", "--yes", "-u", "root:p:w", &closed]);
-    let listed = run_well(&cluster.nodes, &["kv", "-u", "root:p:w", "user", "list"]);
+    run_ok(&cluster.nodes, &words);
+    run_ok(&cluster.nodes, &["restore", "--yes", "-u", "root:p:w", &closed]);
+    let listed = run_ok(&cluster.nodes, &["kv", "-u", "root:p:w", "user", "list"]);
     assert_eq!(listed.lines().collect::<Vec<_>>(), ["root", "u"]);
 
-    // One from before they mattered has none.
-    run_well(&cluster.nodes, &["restore", "--yes", "-u", "root:p:w", &open]);
-    assert_eq!(ask(node, "GET", "/v2/auth/enable", b"").text(), "{\"enabled\":false}\n");
-    run_well(&cluster.nodes, &["backup", "--force", &open]);
-    assert_eq!(contents(&before), whole);
+    // Restoring a backup from before access control was enabled disables it.
+    run_ok(&cluster.nodes, &["restore", "--yes", "-u", "root:p:w", &open]);
+    assert_eq!(request_with_bytes(node, "GET", "/v2/auth/enable", b"").text(), "{\"enabled\":false}\n");
+    run_ok(&cluster.nodes, &["backup", "--force", &open]);
+    assert_eq!(read_backup_keys(&before), whole);
 }
 
 #[test]
-fn a_large_backup_needs_little_memory_and_comes_back_whole() {
+fn large_backup_uses_little_memory_and_restores_fully() {
     const VALUES: u64 = 100;
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
-    let mut connection = Connection::open(&node.url()).expect("a connection");
+    let mut connection = Connection::open(&node.url()).expect("set up the connection");
     let big = "x".repeat(1 << 20);
     for n in 0..VALUES {
         let form = format!("value={n}{big}");
-        connection.request("PUT", &format!("/v2/keys/d/{n}"), Some(&form)).expect("an answer");
+        connection.request("PUT", &format!("/v2/keys/d/{n}"), Some(&form)).expect("receive a response");
     }
     let (file, name) = path(&cluster, "backup");
     let before = node.resident_bytes();
-    let mut most = before;
+    let mut peak = before;
     let backup = command(&cluster.nodes, &["backup", &name]).stdout(Stdio::null()).spawn();
-    let mut backup = Running(backup.expect("muster runs"));
-    wait_for("the backup", LIMIT, || {
-        most = most.max(node.resident_bytes());
-        backup.0.try_wait().expect("its state").is_some()
+    let mut backup = ChildGuard(backup.expect("muster runs"));
+    wait_for("the backup", TIMEOUT, || {
+        peak = peak.max(node.resident_bytes());
+        backup.0.try_wait().expect("poll the process").is_some()
     });
-    assert!(most - before < 40 << 20, "the copy took {} MiB", (most - before) >> 20);
+    assert!(peak - before < 40 << 20, "the copy took {} MiB", (peak - before) >> 20);
     assert!(std::fs::metadata(&file).expect("the backup").len() > VALUES << 20);
-    let gone = http::request(&node.url(), "DELETE", "/v2/keys/d?recursive=true", None).expect("an answer");
-    assert_eq!(gone.status, 200);
-    let told = run_well(&cluster.nodes, &["restore", "--yes", &name]);
-    assert!(told.contains(&format!("Restored: {VALUES} keys")), "{told}");
+    let deleted =
+        http::request(&node.url(), "DELETE", "/v2/keys/d?recursive=true", None).expect("receive a response");
+    assert_eq!(deleted.status, 200);
+    let stdout = run_ok(&cluster.nodes, &["restore", "--yes", &name]);
+    assert!(stdout.contains(&format!("Restored: {VALUES} keys")), "{stdout}");
     let last = node.request("GET", &format!("/v2/keys/d/{}", VALUES - 1), None);
     assert_eq!(last.json()["node"]["value"].as_str().map(str::len), Some(big.len() + 2));
 }
@@ -642,12 +655,12 @@ fn a_form_1_backup_restores_keys_ttls_users_and_roles() {
     let recorded: serde_json::Value =
         serde_json::from_str(include_str!("../data/form-1/keys.json")).expect("JSON");
     let running = Cluster::start(1, &[]);
-    run_well(&running.nodes, &["restore", "--yes", file]);
+    run_ok(&running.nodes, &["restore", "--yes", file]);
     let mut new = Cluster::prepare(1, &[]);
     let node = &mut new.nodes[0];
-    let (data, members) = (node.data().display().to_string(), node.initial_cluster());
+    let (data, members) = (node.data_dir().display().to_string(), node.initial_cluster());
     let identity = ["--name", node.name(), "--initial-advertise-peer-urls", &node.peer_url()];
-    run_well(
+    run_ok(
         &[],
         &[&["restore", file, "--data-dir", &data, "--initial-cluster", &members], &identity[..]].concat(),
     );
@@ -658,8 +671,8 @@ fn a_form_1_backup_restores_keys_ttls_users_and_roles() {
         assert_eq!(get("/app?recursive=true&sorted=true"), recorded["node"]);
         assert_eq!(get("/_hidden")["value"], "hidden");
         assert!((80_000..=86_400).contains(&get("/lease")["ttl"].as_u64().expect("a TTL")));
-        run_well(nodes, &["--username", "ann:ann-password", "kv", "set", "/app/new", "1"]);
-        run_badly(nodes, &["--username", "ann:ann-password", "kv", "set", "/other", "1"]);
-        run_badly(nodes, &["--username", "ann:wrong", "kv", "set", "/app/new", "1"]);
+        run_ok(nodes, &["--username", "ann:ann-password", "kv", "set", "/app/new", "1"]);
+        run_failing(nodes, &["--username", "ann:ann-password", "kv", "set", "/other", "1"]);
+        run_failing(nodes, &["--username", "ann:wrong", "kv", "set", "/app/new", "1"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Three nodes: any of them serves, one may fail, and what was acknowledged stays.
+//! A three-node cluster: every node serves requests, one may fail, and acknowledged writes survive.
 
 use crate::common;
 
@@ -9,10 +9,10 @@ use common::http::Connection;
 use common::store::Cluster;
 use common::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-fn any_node_takes_writes_and_any_other_shows_them_at_once() {
+fn write_on_any_node_is_immediately_readable_on_another() {
     let cluster = Cluster::start(3, &[]);
     for round in 0..30 {
         let (writer, reader) = (&cluster.nodes[round % 3], &cluster.nodes[(round + 1) % 3]);
@@ -26,9 +26,9 @@ fn any_node_takes_writes_and_any_other_shows_them_at_once() {
     assert!(ids.iter().all(|text| text == &ids[0] && text.matches("clientURLs").count() == 3), "{ids:?}");
 }
 
-/// Writes numbered keys through whichever node answers, until told to stop; gives back what was acknowledged and the
-/// longest time between two acknowledgements.
-fn write_through(urls: &[String], stop: &AtomicBool) -> (Vec<u64>, Duration) {
+/// Writes numbered keys through any reachable node until `stop` is set. Returns the acknowledged numbers and the longest
+/// gap between two acknowledgements.
+fn write_until_stopped(urls: &[String], stop: &AtomicBool) -> (Vec<u64>, Duration) {
     let (mut acknowledged, mut gap, mut last) = (Vec::new(), Duration::ZERO, Instant::now());
     let mut connections: Vec<Option<Connection>> = urls.iter().map(|_| None).collect();
     let mut at = 0;
@@ -56,7 +56,7 @@ fn write_through(urls: &[String], stop: &AtomicBool) -> (Vec<u64>, Duration) {
     (acknowledged, gap)
 }
 
-fn lost(cluster: &Cluster, node: usize, acknowledged: &[u64]) -> Vec<u64> {
+fn lost_writes(cluster: &Cluster, node: usize, acknowledged: &[u64]) -> Vec<u64> {
     let listing = cluster.nodes[node].request("GET", "/v2/keys/n", None).json();
     let nodes = listing["node"]["nodes"].as_array().expect("a listing").clone();
     let have: std::collections::HashSet<String> =
@@ -64,7 +64,6 @@ fn lost(cluster: &Cluster, node: usize, acknowledged: &[u64]) -> Vec<u64> {
     acknowledged.iter().copied().filter(|n| !have.contains(&format!("/n/{n}"))).collect()
 }
 
-/// Runs a closure when dropped.
 struct OnDrop<F: Fn()>(F);
 
 impl<F: Fn()> Drop for OnDrop<F> {
@@ -74,14 +73,14 @@ impl<F: Fn()> Drop for OnDrop<F> {
 }
 
 #[test]
-fn a_leader_that_is_asked_to_stop_hands_over_and_one_that_is_killed_is_replaced() {
+fn stopped_or_killed_leader_is_replaced_without_data_loss() {
     let mut cluster = Cluster::start(3, &[]);
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url()).collect();
     for kill in [false, true] {
         let stop = AtomicBool::new(false);
         let (acknowledged, gap) = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_through(&urls, &stop));
-            // The writer must end even when the rest fails, or the scope would wait for ever.
+            let writer = scope.spawn(|| write_until_stopped(&urls, &stop));
+            // Stop the writer on a panic too, or the scope would never end.
             let end = OnDrop(|| stop.store(true, Ordering::Relaxed));
             for _ in 0..2 {
                 let leader = cluster.leader();
@@ -91,7 +90,7 @@ fn a_leader_that_is_asked_to_stop_hands_over_and_one_that_is_killed_is_replaced(
                 } else {
                     node.terminate();
                 }
-                wait_for("another leader", LIMIT, || cluster.leader() != leader);
+                wait_for("another leader", TIMEOUT, || cluster.leader() != leader);
                 cluster.nodes[leader].start();
             }
             drop(end);
@@ -100,40 +99,44 @@ fn a_leader_that_is_asked_to_stop_hands_over_and_one_that_is_killed_is_replaced(
         println!("kill {kill}: {} writes, longest gap {gap:?}", acknowledged.len());
         assert!(acknowledged.len() > 10);
         for node in 0..3 {
-            assert_eq!(lost(&cluster, node, &acknowledged), [] as [u64; 0], "kill {kill}, node {node}");
+            assert_eq!(
+                lost_writes(&cluster, node, &acknowledged),
+                [] as [u64; 0],
+                "kill {kill}, node {node}"
+            );
         }
     }
 }
 
 #[test]
-fn a_node_that_was_away_for_long_catches_up_by_snapshot() {
+fn lagging_node_catches_up_by_snapshot() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", "100"]);
-    let away = (cluster.leader() + 1) % 3;
-    cluster.nodes[away].kill();
-    let working = (away + 1) % 3;
-    let mut connection = Connection::open(&cluster.nodes[working].url()).expect("a connection");
+    let offline = (cluster.leader() + 1) % 3;
+    cluster.nodes[offline].kill();
+    let working = (offline + 1) % 3;
+    let mut connection = Connection::open(&cluster.nodes[working].url()).expect("set up the connection");
     for number in 0..600 {
         let answer = connection.request("PUT", &format!("/v2/keys/n/{}", number % 100), Some("value=x"));
         assert!(answer.is_ok_and(|a| a.status < 300));
     }
-    cluster.nodes[away].start();
+    cluster.nodes[offline].start();
     let target = cluster.nodes[working].request("GET", "/v2/keys/n", None);
-    wait_for("the node to catch up", LIMIT, || {
-        let local = cluster.nodes[away].request("GET", "/v2/keys/n?quorum=false", None);
+    wait_for("the node to catch up", TIMEOUT, || {
+        let local = cluster.nodes[offline].request("GET", "/v2/keys/n?quorum=false", None);
         local.index() == target.index() && local.body == target.body
     });
-    // What happened before the snapshot can still be watched on it.
-    let past = cluster.nodes[away].request("GET", "/v2/keys/n/7?wait=true&waitIndex=500", None);
+    // The snapshot includes the watch history.
+    let past = cluster.nodes[offline].request("GET", "/v2/keys/n/7?wait=true&waitIndex=500", None);
     assert!(past.json()["node"]["modifiedIndex"].as_u64() >= Some(500));
 }
 
 #[test]
-fn without_a_quorum_nothing_is_acknowledged_and_only_explicitly_local_reads_are_answered() {
+fn only_local_reads_succeed_without_quorum() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.nodes[0].request("PUT", "/v2/keys/a", Some("value=1"));
     let survivor = (cluster.leader() + 1) % 3;
-    // It may have been acknowledged by the other two.
-    wait_for("the key on the survivor", LIMIT, || {
+    // The other two nodes may have committed the write without this one.
+    wait_for("the key on the survivor", TIMEOUT, || {
         cluster.nodes[survivor].request("GET", "/v2/keys/a?quorum=false", None).status == 200
     });
     for node in (0..3).filter(|node| *node != survivor) {
@@ -149,7 +152,7 @@ fn without_a_quorum_nothing_is_acknowledged_and_only_explicitly_local_reads_are_
 }
 
 #[test]
-fn a_cluster_that_was_stopped_whole_comes_back_with_everything() {
+fn data_survives_a_crash_of_all_nodes() {
     let mut cluster = Cluster::start(3, &[]);
     let put = cluster.nodes[1].request("PUT", "/v2/keys/a", Some("value=1"));
     for node in &mut cluster.nodes {
@@ -164,7 +167,7 @@ fn a_cluster_that_was_stopped_whole_comes_back_with_everything() {
 }
 
 #[test]
-fn a_follower_turns_to_the_new_leader_when_the_old_one_hangs() {
+fn follower_forwards_to_new_leader_when_old_one_hangs() {
     use nix::sys::signal::Signal;
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
@@ -174,7 +177,7 @@ fn a_follower_turns_to_the_new_leader_when_the_old_one_hangs() {
     let put = follower.request("PUT", "/v2/keys/a", Some("value=1"));
     cluster.nodes[leader].signal(Signal::SIGCONT);
     assert_eq!(put.status, 201, "{}", put.text());
-    wait_for("the old leader to follow", LIMIT, || cluster.nodes[leader].is_healthy());
+    wait_for("the old leader to follow", TIMEOUT, || cluster.nodes[leader].is_healthy());
     let got = cluster.nodes[leader].request("GET", "/v2/keys/a", None);
     assert_eq!(got.json()["node"]["modifiedIndex"], put.index(), "written once, and seen by the old leader");
 }

@@ -1,4 +1,4 @@
-//! The disk: full, failing, and no fuller than it must be.
+//! Full disks, I/O errors and bounds on disk usage.
 
 use crate::common;
 
@@ -12,21 +12,21 @@ use common::http::Connection;
 use common::store::{Cluster, Node};
 use common::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A small file system of its own on a folder; unmounted when dropped.
+/// A size-limited tmpfs that is unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// `None`, with a word why, on a machine where nothing can be mounted.
-    fn mount(folder: &Path, size: &str) -> Option<Self> {
+    /// Mounts the tmpfs, or reports the test as skipped and returns `None`.
+    fn mount(directory: &Path, size: &str) -> Option<Self> {
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(folder);
+        mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(directory);
         if !nix::unistd::geteuid().is_root() || !mount.status().is_ok_and(|status| status.success()) {
             common::skip("a file system can be mounted by root only");
             return None;
         }
-        Some(Self(folder.to_path_buf()))
+        Some(Self(directory.to_path_buf()))
     }
 
     fn remount(&self, options: &str) {
@@ -37,15 +37,15 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a node that is about to end may still have files open.
+        // Unmount lazily, because an exiting node may still have files open.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
 
-/// Writes keys one after the other until the node refuses; gives back how many were acknowledged.
+/// Writes numbered keys and returns the number of the first write that fails.
 fn write_until_it_fails(node: &Node, from: u64) -> u64 {
     let value = "x".repeat(10_000);
-    let mut connection = Connection::open(&node.url()).expect("a connection");
+    let mut connection = Connection::open(&node.url()).expect("set up the connection");
     for number in from..from + 100_000 {
         let put = connection.request("PUT", &format!("/v2/keys/d/{number}"), Some(&format!("value={value}")));
         if !put.is_ok_and(|answer| answer.status < 300) {
@@ -58,65 +58,69 @@ fn write_until_it_fails(node: &Node, from: u64) -> u64 {
 fn wait_for_end(node: &mut Node) -> ExitStatus {
     let began = Instant::now();
     loop {
-        if let Some(status) = node.ended() {
+        if let Some(status) = node.try_wait() {
             return status;
         }
-        assert!(began.elapsed() < LIMIT, "the node goes on with a disk that fails");
+        assert!(began.elapsed() < TIMEOUT, "the node goes on with a disk that fails");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Everything acknowledged is there.
-fn check_whole(node: &Node, count: u64) {
-    let mut connection = Connection::open(&node.url()).expect("a connection");
+/// Asserts that the first `count` keys exist.
+fn assert_keys_exist(node: &Node, count: u64) {
+    let mut connection = Connection::open(&node.url()).expect("set up the connection");
     for number in 0..count {
-        let answer = connection.request("GET", &format!("/v2/keys/d/{number}"), None).expect("an answer");
+        let answer =
+            connection.request("GET", &format!("/v2/keys/d/{number}"), None).expect("receive a response");
         assert_eq!(answer.status, 200, "acknowledged and lost: {number} of {count}: {}", answer.text());
     }
 }
 
-/// The last line of a node's log that is the end of the program.
-fn last_words(cluster: &Cluster) -> String {
-    let log = std::fs::read_to_string(cluster.folder().join("n0.log")).expect("the log");
+/// Returns the last fatal error in the first node's log.
+fn fatal_error(cluster: &Cluster) -> String {
+    let log = std::fs::read_to_string(cluster.directory().join("n0.log")).expect("the log");
     log.lines()
         .rfind(|line| line.starts_with("muster:"))
-        .unwrap_or_else(|| panic!("no last words:\n{log}"))
+        .unwrap_or_else(|| panic!("no fatal error in the log:\n{log}"))
         .to_string()
 }
 
 #[test]
-fn a_full_disk_stops_the_node_with_a_clear_message_and_costs_nothing_acknowledged() {
+fn full_disk_stops_node_without_losing_acknowledged_writes() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.nodes[0].kill();
-    let Some(disk) = SmallDisk::mount(&cluster.folder().join("n0"), "40m") else { return };
+    let Some(disk) = SmallDisk::mount(&cluster.directory().join("n0"), "40m") else { return };
     cluster.nodes[0].start();
     let count = write_until_it_fails(&cluster.nodes[0], 0);
     assert!(count > 100, "only {count} fit");
     let status = wait_for_end(&mut cluster.nodes[0]);
     assert_eq!(status.code(), Some(1), "{status}");
-    let words = last_words(&cluster);
+    let message = fatal_error(&cluster);
     assert!(
-        words.contains("No space left on device") && words.contains("stopped to protect its data"),
-        "{words}"
+        message.contains("No space left on device") && message.contains("stopped to protect its data"),
+        "{message}"
     );
-    // Nobody has made room yet: it says so at once, and never that it serves.
+    // While the disk is still full, the node must fail at startup without reporting that it is ready.
     let ready = |cluster: &Cluster| cluster.nodes[0].log().matches("ready to serve client requests").count();
     let before = ready(&cluster);
     for _ in 0..2 {
         cluster.nodes[0].launch();
         assert_eq!(wait_for_end(&mut cluster.nodes[0]).code(), Some(1));
-        let words = last_words(&cluster);
-        assert!(words.contains("No space left on device") && words.contains("free up disk space"), "{words}");
+        let message = fatal_error(&cluster);
+        assert!(
+            message.contains("No space left on device") && message.contains("free up disk space"),
+            "{message}"
+        );
     }
     assert_eq!(ready(&cluster), before, "it said that it serves, on a full disk");
     disk.remount("size=160m");
     cluster.nodes[0].start();
-    check_whole(&cluster.nodes[0], count);
+    assert_keys_exist(&cluster.nodes[0], count);
     assert!(cluster.nodes[0].request("PUT", "/v2/keys/after", Some("value=x")).status < 300);
 }
 
 #[test]
-fn a_disk_that_returns_errors_stops_the_node_with_a_clear_message_and_costs_nothing_acknowledged() {
+fn io_error_stops_node_without_losing_acknowledged_writes() {
     let mut cluster = Cluster::start(1, &[]);
     let value = "x".repeat(1000);
     for number in 0..20 {
@@ -124,112 +128,120 @@ fn a_disk_that_returns_errors_stops_the_node_with_a_clear_message_and_costs_noth
             cluster.nodes[0].request("PUT", &format!("/v2/keys/d/{number}"), Some(&format!("value={value}")));
         assert!(put.status < 300);
     }
-    // Its words go to a file as well, and stay below that.
-    cluster.nodes[0].limit_files(256 << 10);
+    // The limit also applies to the node's log output, which stays smaller.
+    cluster.nodes[0].limit_file_size(256 << 10);
     let count = write_until_it_fails(&cluster.nodes[0], 20);
     let status = wait_for_end(&mut cluster.nodes[0]);
     assert_eq!(status.code(), Some(1), "{status}");
-    let words = last_words(&cluster);
-    assert!(words.contains("File too large") && words.contains("stopped to protect its data"), "{words}");
+    let message = fatal_error(&cluster);
+    assert!(
+        message.contains("File too large") && message.contains("stopped to protect its data"),
+        "{message}"
+    );
     cluster.nodes[0].start();
-    check_whole(&cluster.nodes[0], count);
+    assert_keys_exist(&cluster.nodes[0], count);
 }
 
-/// All bytes that a folder takes on the disk.
-fn taken(folder: &Path) -> u64 {
-    let entries = std::fs::read_dir(folder).expect("a folder").flatten();
-    // A file may go while it is looked at.
+/// Returns the bytes allocated on disk for a directory tree.
+fn disk_usage(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).expect("access the directory").flatten();
+    // A file may be deleted during the scan.
     let sizes = entries.filter_map(|entry| {
         let meta = entry.metadata().ok()?;
-        Some(if meta.is_dir() { taken(&entry.path()) } else { meta.blocks() * 512 })
+        Some(if meta.is_dir() { disk_usage(&entry.path()) } else { meta.blocks() * 512 })
     });
     sizes.sum()
 }
 
-/// Writes over 10,000 keys for as long as the log takes to be renewed many times.
+/// Overwrites 10,000 keys until the log has been compacted many times.
 #[test]
-fn steady_writes_do_not_grow_the_data_folder_beyond_a_multiple_of_the_data() {
+fn disk_usage_is_bounded_under_steady_writes() {
     const KEYS: u64 = 10_000;
-    const VALUE: usize = 100;
-    /// A segment of the log.
-    const SEGMENT: u64 = 16 << 20;
-    /// Snapshots over keys and values: two, while one replaces the other, each with the history and what keys take.
-    const MULTIPLE: u64 = 6;
+    const VALUE_BYTES: usize = 100;
+    const SEGMENT_BYTES: u64 = 16 << 20;
+    /// Allowed ratio of snapshot size to payload. Two snapshots coexist during replacement, each with history and
+    /// per-key overhead.
+    const MAX_SNAPSHOT_RATIO: u64 = 6;
     let writes =
         std::env::var("MUSTER_TORTURE_WRITES").map_or(40_000, |text| text.parse().expect("a number"));
     let cluster = Cluster::start(1, &["--snapshot-count", "400", "--history-events", "1000"]);
     let url = cluster.nodes[0].url();
-    let (next, most) = (AtomicU64::new(0), AtomicU64::new(0));
-    let data = cluster.folder().join("n0");
+    let (next, peak) = (AtomicU64::new(0), AtomicU64::new(0));
+    let data = cluster.directory().join("n0");
     std::thread::scope(|scope| {
         for _ in 0..16 {
             scope.spawn(|| {
-                let mut connection = Connection::open(&url).expect("a connection");
+                let mut connection = Connection::open(&url).expect("set up the connection");
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     if number >= writes {
                         return;
                     }
-                    let form = format!("value={number:0VALUE$}");
+                    let form = format!("value={number:0VALUE_BYTES$}");
                     let target = format!("/v2/keys/steady/{}", number % KEYS);
                     let put = connection.request("PUT", &target, Some(&form));
                     assert!(put.is_ok_and(|answer| answer.status < 300));
                     if number.is_multiple_of(500) {
-                        most.fetch_max(taken(&data), Ordering::Relaxed);
+                        peak.fetch_max(disk_usage(&data), Ordering::Relaxed);
                     }
                 }
             });
         }
     });
-    let payload = KEYS * (VALUE as u64 + "/steady/1234".len() as u64);
-    let most = most.into_inner();
-    println!("{writes} writes: at most {most} bytes on disk for {payload} bytes of keys and values");
-    // The entries that are kept lie in the newest segment or the one before, and the next one is made ahead.
-    assert!(most < MULTIPLE * payload + 3 * SEGMENT, "{most} bytes on disk for {payload} bytes of data");
+    let payload = KEYS * (VALUE_BYTES as u64 + "/steady/1234".len() as u64);
+    let peak = peak.into_inner();
+    println!("{writes} writes: at most {peak} bytes on disk for {payload} bytes of keys and values");
+    // Retained entries span at most two segments, and a third is preallocated.
+    assert!(
+        peak < MAX_SNAPSHOT_RATIO * payload + 3 * SEGMENT_BYTES,
+        "{peak} bytes on disk for {payload} bytes of data"
+    );
 }
 
-/// What the room on disk is made for in these tests, instead of 512 MiB.
-const BASE: u64 = 256 << 20;
+/// Base of the disk budget in these tests; the default is 512 MiB.
+const BASE_BUDGET_BYTES: u64 = 256 << 20;
 
-/// Starts nodes whose room on disk has the smaller base.
-fn start_small(count: usize) -> Cluster {
+/// Starts a cluster with the reduced disk budget.
+fn start_with_small_budget(count: usize) -> Cluster {
     let mut cluster = Cluster::start(count, &[]);
     for node in &mut cluster.nodes {
         node.terminate();
-        node.environment.push(("MUSTER_TEST_DISK_BASE".into(), BASE.to_string()));
+        node.environment.push(("MUSTER_TEST_DISK_BASE".into(), BASE_BUDGET_BYTES.to_string()));
     }
     cluster.nodes.iter_mut().for_each(Node::launch);
     cluster.nodes.iter_mut().for_each(Node::wait_until_healthy);
     cluster
 }
 
-/// A figure of a node's.
-fn figure(node: &Node, name: &str) -> u64 {
+fn metric(node: &Node, name: &str) -> u64 {
     let metrics = node.request("GET", "/metrics", None).text();
     let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no {name}")).parse().expect("a number")
 }
 
-/// Writes to the leader until the log of `full` has no room, and goes on until a write is not acknowledged in time:
-/// meanwhile everybody reads what was acknowledged. Then a snapshot makes room, and writes are taken again.
-fn writes_wait_and_reads_do_not(mut cluster: Cluster, leader: usize, full: usize) {
-    let hold = cluster.folder().join("hold");
-    std::fs::write(&hold, "").expect("a file");
+/// Fills the log of node `full` until a write times out and checks that reads succeed meanwhile. Then allows a snapshot
+/// and checks that writes resume.
+fn assert_full_log_blocks_only_writes(mut cluster: Cluster, leader: usize, full: usize) {
+    let hold = cluster.directory().join("hold");
+    std::fs::write(&hold, "").expect("access the file");
     let node = &mut cluster.nodes[full];
     node.terminate();
     node.environment.push(("MUSTER_TEST_DISK_BASE".into(), "0".into()));
     node.environment.push(("MUSTER_TEST_HOLD_SNAPSHOTS".into(), hold.display().to_string()));
     node.start();
-    wait_for("a leader", LIMIT, || cluster.leader() == leader);
+    wait_for("a leader", TIMEOUT, || cluster.leader() == leader);
     let url = cluster.nodes[leader].url();
     let form = format!("value={}", "x".repeat(1_000_000));
     let put = |key: &str| {
-        let mut connection = Connection::open_within(&url, LIMIT).expect("a connection");
-        connection.request("PUT", &format!("/v2/keys/large/{key}"), Some(&form)).expect("an answer").status
+        let mut connection = Connection::open_with_timeout(&url, TIMEOUT).expect("set up the connection");
+        connection
+            .request("PUT", &format!("/v2/keys/large/{key}"), Some(&form))
+            .expect("receive a response")
+            .status
     };
     let longest = std::thread::scope(|scope| {
         let writing = scope.spawn(|| while put("one") < 300 {});
-        wait_for("a full log", LIMIT, || figure(&cluster.nodes[full], "muster_disk_writes_held_total") > 0);
+        wait_for("a full log", TIMEOUT, || metric(&cluster.nodes[full], "muster_disk_writes_held_total") > 0);
         let mut longest = Duration::ZERO;
         while !writing.is_finished() {
             for node in &cluster.nodes {
@@ -243,29 +255,29 @@ fn writes_wait_and_reads_do_not(mut cluster: Cluster, leader: usize, full: usize
     });
     println!("the longest read while writes waited: {longest:?}");
     assert!(longest < Duration::from_secs(2), "a read waited for {longest:?}");
-    assert_eq!(cluster.leader(), leader, "another leads");
+    assert_eq!(cluster.leader(), leader, "the leader changed");
     std::fs::remove_file(&hold).expect("the file");
-    wait_for("writes go on", LIMIT, || put("two") < 300);
+    wait_for("writes to resume", TIMEOUT, || put("two") < 300);
     let copy = "/v2/keys/large/two?quorum=false";
     for node in &cluster.nodes {
-        wait_for("it is everywhere", LIMIT, || node.request("GET", copy, None).status == 200);
+        wait_for("the write to replicate", TIMEOUT, || node.request("GET", copy, None).status == 200);
     }
 }
 
 #[test]
-fn while_the_log_of_a_follower_has_no_room_writes_wait_and_heartbeats_and_reads_do_not() {
+fn full_follower_log_blocks_writes_but_not_heartbeats_or_reads() {
     let cluster = Cluster::start(2, &[]);
     let leader = cluster.leader();
-    writes_wait_and_reads_do_not(cluster, leader, 1 - leader);
+    assert_full_log_blocks_only_writes(cluster, leader, 1 - leader);
 }
 
 #[test]
-fn while_the_log_of_a_node_has_no_room_writes_wait_and_reads_do_not() {
-    writes_wait_and_reads_do_not(Cluster::start(1, &[]), 0, 0);
+fn full_log_blocks_writes_but_not_reads() {
+    assert_full_log_blocks_only_writes(Cluster::start(1, &[]), 0, 0);
 }
 
 #[test]
-fn a_leader_that_has_lost_its_quorum_writes_nothing_more_and_says_that_nothing_has_happened() {
+fn leader_without_quorum_rejects_writes_before_appending() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let others: Vec<usize> = (0..3).filter(|other| *other != leader).collect();
@@ -273,16 +285,17 @@ fn a_leader_that_has_lost_its_quorum_writes_nothing_more_and_says_that_nothing_h
         cluster.nodes[*other].kill();
     }
     let node = &cluster.nodes[leader];
-    wait_for("the leader to know", LIMIT, || figure(node, "etcd_server_has_leader") == 0);
-    let bytes = || figure(node, "etcd_disk_wal_write_bytes_total");
+    wait_for("the leader to notice the quorum loss", TIMEOUT, || metric(node, "etcd_server_has_leader") == 0);
+    let bytes = || metric(node, "etcd_disk_wal_write_bytes_total");
     let (before, form) = (bytes(), format!("value={}", "x".repeat(1_000_000)));
     std::thread::scope(|scope| {
         for number in 0..8 {
             let (url, form) = (node.url(), &form);
             scope.spawn(move || {
-                let mut connection = Connection::open_within(&url, LIMIT).expect("a connection");
+                let mut connection =
+                    Connection::open_with_timeout(&url, TIMEOUT).expect("set up the connection");
                 let put = connection.request("PUT", &format!("/v2/keys/lost/{number}"), Some(form));
-                let answer = put.expect("an answer");
+                let answer = put.expect("receive a response");
                 assert_eq!(answer.json()["cause"], "etcdserver: no leader", "{}", answer.text());
             });
         }
@@ -300,33 +313,34 @@ fn a_leader_that_has_lost_its_quorum_writes_nothing_more_and_says_that_nothing_h
     }
 }
 
-/// The most that was on the disk while something was done.
-fn measured(folders: &[PathBuf], work: impl FnOnce()) -> u64 {
+/// Returns the highest disk usage of any of the directories while `work` runs.
+fn peak_disk_usage(directories: &[PathBuf], work: impl FnOnce()) -> u64 {
     let done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| {
-            let mut most = 0;
+            let mut peak = 0;
             while !done.load(Ordering::Acquire) {
-                most = folders.iter().map(|folder| taken(folder)).fold(most, u64::max);
+                peak = directories.iter().map(|directory| disk_usage(directory)).fold(peak, u64::max);
                 std::thread::sleep(Duration::from_millis(2));
             }
-            most
+            peak
         });
         let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         done.store(true, Ordering::Release);
-        let most = watch.join().expect("the measurement");
-        worked.map_or_else(|panic| std::panic::resume_unwind(panic), |()| most)
+        let peak = watch.join().expect("the measurement");
+        worked.map_or_else(|panic| std::panic::resume_unwind(panic), |()| peak)
     })
 }
 
-/// Four clients write values of so many bytes to the keys that `key` names, until they have written so much.
+/// Writes `bytes` in total from four clients, in values of `size` bytes.
 fn write_steadily(url: &str, bytes: u64, size: usize, key: impl Fn(u64) -> String + Sync) {
     let next = AtomicU64::new(0);
     let form = format!("value={}", "x".repeat(size));
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                let mut connection = Connection::open_within(url, LIMIT).expect("a connection");
+                let mut connection =
+                    Connection::open_with_timeout(url, TIMEOUT).expect("set up the connection");
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     if number * size as u64 >= bytes {
@@ -340,56 +354,65 @@ fn write_steadily(url: &str, bytes: u64, size: usize, key: impl Fn(u64) -> Strin
     });
 }
 
-/// Bytes that a test writes of large values: more than its disk may take.
-fn load() -> u64 {
-    std::env::var("MUSTER_TORTURE_BYTES").map_or(BASE + BASE / 4, |text| text.parse().expect("a number"))
+/// Returns the total number of bytes to write, by default more than the disk budget.
+fn bytes_to_write() -> u64 {
+    std::env::var("MUSTER_TORTURE_BYTES")
+        .map_or(BASE_BUDGET_BYTES + BASE_BUDGET_BYTES / 4, |text| text.parse().expect("a number"))
 }
 
 #[test]
-fn large_values_that_are_written_again_and_again_take_at_most_three_times_the_data_and_the_base() {
+fn overwriting_large_values_stays_within_disk_budget() {
     const SIZE: usize = 1_000_000;
-    let cluster = start_small(1);
-    let folders = [cluster.folder().join("n0")];
+    let cluster = start_with_small_budget(1);
+    let directories = [cluster.directory().join("n0")];
     let url = cluster.nodes[0].url();
-    let most = measured(&folders, || write_steadily(&url, load(), SIZE, |n| format!("/large/{}", n % 4)));
-    let bound = 3 * 4 * SIZE as u64 + BASE;
-    println!("{} bytes written over 4 keys of {SIZE} bytes: at most {most} bytes on disk of {bound}", load());
-    assert!(most <= bound, "{most} bytes on disk, {bound} are allowed");
-    // Then keys that come and go again.
-    let most = measured(&folders, || {
+    let peak = peak_disk_usage(&directories, || {
+        write_steadily(&url, bytes_to_write(), SIZE, |n| format!("/large/{}", n % 4))
+    });
+    let bound = 3 * 4 * SIZE as u64 + BASE_BUDGET_BYTES;
+    println!(
+        "{} bytes written over 4 keys of {SIZE} bytes: at most {peak} bytes on disk of {bound}",
+        bytes_to_write()
+    );
+    assert!(peak <= bound, "{peak} bytes on disk, {bound} are allowed");
+    // Next, create and delete many keys.
+    let peak = peak_disk_usage(&directories, || {
         for round in 0..2 {
             write_steadily(&url, 40_000_000, 100_000, |n| format!("/many/{round}/{n}"));
-            let gone =
+            let deleted =
                 cluster.nodes[0].request("DELETE", &format!("/v2/keys/many/{round}?recursive=true"), None);
-            assert!(gone.status < 300, "{}", gone.text());
+            assert!(deleted.status < 300, "{}", deleted.text());
         }
     });
-    println!("40 MB written and deleted, twice: at most {most} bytes on disk of {}", bound + 3 * 40_000_000);
-    assert!(most <= bound + 3 * 40_000_000, "{most} bytes on disk");
+    println!("40 MB written and deleted, twice: at most {peak} bytes on disk of {}", bound + 3 * 40_000_000);
+    assert!(peak <= bound + 3 * 40_000_000, "{peak} bytes on disk");
 }
 
 #[test]
-fn a_follower_that_sleeps_does_not_make_the_leader_keep_the_log_and_catches_up_by_a_snapshot() {
+fn paused_follower_does_not_block_compaction_and_catches_up() {
     const SIZE: usize = 1_000_000;
-    let cluster = start_small(3);
+    let cluster = start_with_small_budget(3);
     let leader = cluster.leader();
-    let sleeper = (leader + 1) % 3;
-    let folders: Vec<PathBuf> = (0..3).map(|n| cluster.folder().join(format!("n{n}"))).collect();
+    let paused = (leader + 1) % 3;
+    let directories: Vec<PathBuf> = (0..3).map(|n| cluster.directory().join(format!("n{n}"))).collect();
     let url = cluster.nodes[leader].url();
-    cluster.nodes[sleeper].signal(nix::sys::signal::Signal::SIGSTOP);
-    let most = measured(&folders, || {
-        write_steadily(&url, load(), SIZE, |n| format!("/large/{}", n % 4));
-        cluster.nodes[sleeper].signal(nix::sys::signal::Signal::SIGCONT);
+    cluster.nodes[paused].signal(nix::sys::signal::Signal::SIGSTOP);
+    let peak = peak_disk_usage(&directories, || {
+        write_steadily(&url, bytes_to_write(), SIZE, |n| format!("/large/{}", n % 4));
+        cluster.nodes[paused].signal(nix::sys::signal::Signal::SIGCONT);
         let put = cluster.nodes[leader].request("PUT", "/v2/keys/after", Some("value=x"));
         assert!(put.status < 300);
-        wait_for("the follower has it", LIMIT, || {
-            let got = cluster.nodes[sleeper].try_request("GET", "/v2/keys/after?quorum=false", None);
+        wait_for("the follower to catch up", TIMEOUT, || {
+            let got = cluster.nodes[paused].try_request("GET", "/v2/keys/after?quorum=false", None);
             got.is_ok_and(|answer| answer.status == 200)
         });
     });
-    let bound = 3 * 4 * SIZE as u64 + BASE;
-    println!("{} bytes written while a follower slept: at most {most} bytes on a disk of {bound}", load());
-    assert!(most <= bound, "{most} bytes on disk, {bound} are allowed");
+    let bound = 3 * 4 * SIZE as u64 + BASE_BUDGET_BYTES;
+    println!(
+        "{} bytes written while a follower slept: at most {peak} bytes on a disk of {bound}",
+        bytes_to_write()
+    );
+    assert!(peak <= bound, "{peak} bytes on disk, {bound} are allowed");
     let sent = cluster.nodes.iter().any(|node| node.log().contains("snapshot sent"));
     assert!(sent, "it was not caught up by a snapshot");
 }
@@ -397,7 +420,7 @@ fn a_follower_that_sleeps_does_not_make_the_leader_keep_the_log_and_catches_up_b
 #[test]
 fn an_offline_backup_reads_a_full_or_read_only_disk() {
     let mut cluster = Cluster::prepare(1, &["--snapshot-count", "20"]);
-    let (data, file) = (cluster.nodes[0].data().to_path_buf(), cluster.folder().join("backup"));
+    let (data, file) = (cluster.nodes[0].data_dir().to_path_buf(), cluster.directory().join("backup"));
     std::fs::create_dir_all(&data).expect("a data directory");
     let Some(disk) = SmallDisk::mount(&data, "64m") else { return };
     let node = &mut cluster.nodes[0];
@@ -423,7 +446,7 @@ fn an_offline_backup_reads_a_full_or_read_only_disk() {
         // Remounting fails while a process that another test has just forked still holds the file open.
         let mut remount = Command::new("mount");
         remount.args(["-o", &format!("remount,{mode}")]).arg(&disk.0);
-        wait_for("the remount", LIMIT, || remount.status().expect("mount runs").success());
+        wait_for("the remount", TIMEOUT, || remount.status().expect("mount runs").success());
         let summary = backup();
         assert!(summary.contains("\"keys\":50"), "{mode}: {summary}");
         assert!(unfinished.exists(), "the backup changed the data directory");

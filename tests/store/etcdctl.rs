@@ -1,4 +1,4 @@
-//! Debian's etcdctl, speaking v2, against a node of ours and against a real etcd: the same output and exit status.
+//! Runs Debian's etcdctl (API v2) against Muster and etcd and compares output and exit status.
 
 use crate::common;
 
@@ -11,32 +11,30 @@ use common::http;
 use common::store::Cluster;
 use common::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn etcdctl(url: &str, words: &[&str]) -> Command {
+fn etcdctl(url: &str, args: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");
     // The default of 2 s is too short for bcrypt on a busy computer.
     command.args(["--timeout", "20s", "--total-timeout", "20s"]);
-    command.env("ETCDCTL_API", "2").env("ETCDCTL_ENDPOINTS", url).args(words).stdin(Stdio::null());
+    command.env("ETCDCTL_API", "2").env("ETCDCTL_ENDPOINTS", url).args(args).stdin(Stdio::null());
     command
 }
 
-/// Both servers, and etcdctl to talk to them.
-struct Both {
+struct Servers {
     cluster: Cluster,
     etcd: Etcd,
 }
 
-/// What a command printed and how it ended.
 #[derive(Debug, PartialEq, Eq)]
-struct Ending {
+struct CommandResult {
     code: Option<i32>,
     stdout: String,
     stderr: String,
 }
 
-impl Both {
-    /// `None` when etcd or its client is not installed.
+impl Servers {
+    /// Starts both servers. Returns `None` if etcd or etcdctl is not installed.
     fn start() -> Option<Self> {
         let etcd = Etcd::start()?;
         let has = etcdctl("", &["--version"]).stdout(Stdio::null()).status().is_ok();
@@ -44,73 +42,79 @@ impl Both {
             common::skip("no etcdctl on this machine (Debian: apt install etcd-client)");
             return None;
         }
-        let both = Self { cluster: Cluster::start(1, &[]), etcd };
-        both.level();
-        Some(both)
+        let servers = Self { cluster: Cluster::start(1, &[]), etcd };
+        servers.align_indexes();
+        Some(servers)
     }
 
     fn urls(&self) -> [String; 2] {
         [self.cluster.nodes[0].url(), self.etcd.url()]
     }
 
-    /// Raises the lower index by harmless writes, so that what is printed is the same.
-    fn level(&self) {
+    /// Writes a hidden key until both indexes are equal, so that printed indexes match.
+    fn align_indexes(&self) {
         let urls = self.urls();
         loop {
-            let index = |url: &String| http::request(url, "GET", "/v2/keys/", None).expect("served").index();
+            let index = |url: &String| {
+                http::request(url, "GET", "/v2/keys/", None).expect("receive a response").index()
+            };
             let [ours, theirs] = urls.each_ref().map(index);
             if ours == theirs {
                 return;
             }
             let lower = &urls[usize::from(ours > theirs)];
-            http::request(lower, "PUT", "/v2/keys/_level", Some("value=")).expect("written");
+            http::request(lower, "PUT", "/v2/keys/_level", Some("value=")).expect("write succeeds");
         }
     }
 
-    /// Runs the same command on both and compares; `code` is how it must end.
-    fn run(&self, words: &[&str], code: i32) -> String {
+    /// Runs a command against both servers and asserts equal output and the exit status `code`.
+    fn run(&self, args: &[&str], code: i32) -> String {
         let [ours, theirs] = self.urls().map(|url| {
-            let output = etcdctl(&url, words).output().expect("etcdctl runs");
-            let text = |bytes: &[u8]| without_names(&url, String::from_utf8_lossy(bytes).into_owned());
-            Ending { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+            let output = etcdctl(&url, args).output().expect("etcdctl runs");
+            let text = |bytes: &[u8]| normalize_output(&url, String::from_utf8_lossy(bytes).into_owned());
+            CommandResult {
+                code: output.status.code(),
+                stdout: text(&output.stdout),
+                stderr: text(&output.stderr),
+            }
         });
-        assert_eq!(ours, theirs, "etcdctl {words:?}");
-        assert_eq!(theirs.code, Some(code), "etcdctl {words:?}: {theirs:?}");
+        assert_eq!(ours, theirs, "etcdctl {args:?}");
+        assert_eq!(theirs.code, Some(code), "etcdctl {args:?}: {theirs:?}");
         theirs.stdout
     }
 
-    /// Starts the same command on both; it ends when dropped.
-    fn spawn(&self, words: &[&str]) -> [Running; 2] {
+    /// Starts the same command against both servers. The processes are killed on drop.
+    fn spawn(&self, args: &[&str]) -> [ChildGuard; 2] {
         self.urls().map(|url| {
-            let mut command = etcdctl(&url, words);
+            let mut command = etcdctl(&url, args);
             let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("etcdctl runs");
-            Running(child)
+            ChildGuard(child)
         })
     }
 }
 
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Running {
-    /// Its output and exit code, once it has ended.
-    fn ending(mut self) -> (Option<i32>, Vec<String>) {
-        wait_for("the watch to end", LIMIT, || self.0.try_wait().expect("its state").is_some());
+impl ChildGuard {
+    /// Waits for the process and returns its exit code and output lines.
+    fn wait_for_output(mut self) -> (Option<i32>, Vec<String>) {
+        wait_for("the watch to end", TIMEOUT, || self.0.try_wait().expect("poll the process").is_some());
         let lines = BufReader::new(self.0.stdout.take().expect("its output")).lines();
         (self.0.wait().expect("its end").code(), lines.map(|line| line.expect("a line")).collect())
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Output with a server's own names, ids, URLs and instants replaced.
-fn without_names(url: &str, mut text: String) -> String {
-    let members = http::request(url, "GET", "/v2/members", None).expect("served").json();
+/// Replaces server-specific names, IDs, URLs and times in the output.
+fn normalize_output(url: &str, mut text: String) -> String {
+    let members = http::request(url, "GET", "/v2/members", None).expect("receive a response").json();
     for member in members["members"].as_array().expect("members") {
         for list in ["clientURLs", "peerURLs"] {
             for url in member[list].as_array().expect("URLs") {
@@ -137,7 +141,7 @@ fn without_names(url: &str, mut text: String) -> String {
 
 #[test]
 fn keys_are_written_read_listed_and_removed() {
-    let Some(both) = Both::start() else { return };
+    let Some(servers) = Servers::start() else { return };
     let table: [(&[&str], i32); 52] = [
         (&["set", "/a", "1"], 0),
         (&["get", "/a"], 0),
@@ -192,34 +196,35 @@ fn keys_are_written_read_listed_and_removed() {
         (&["ls", "--sort", "--recursive"], 0),
         (&["get", "--quorum", "/t"], 0),
     ];
-    for (words, code) in table {
-        both.run(words, code);
+    for (args, code) in table {
+        servers.run(args, code);
     }
 }
 
 #[test]
 fn the_cluster_is_healthy_and_its_members_are_listed() {
-    let Some(both) = Both::start() else { return };
-    let members = both.run(&["member", "list"], 0);
+    let Some(servers) = Servers::start() else { return };
+    let members = servers.run(&["member", "list"], 0);
     assert_eq!(members, "ID: name=NAME peerURLs=peerURLs clientURLs=clientURLs isLeader=true\n");
-    let health = both.run(&["cluster-health"], 0);
+    let health = servers.run(&["cluster-health"], 0);
     assert_eq!(health, "member ID is healthy: got healthy result from clientURLs\ncluster is healthy\n");
-    both.run(&["--no-sync", "set", "/a", "1"], 0);
-    both.run(&["--no-sync", "get", "/a"], 0);
-    both.run(&["ls", "/a"], 0);
+    servers.run(&["--no-sync", "set", "/a", "1"], 0);
+    servers.run(&["--no-sync", "get", "/a"], 0);
+    servers.run(&["ls", "/a"], 0);
 }
 
 #[test]
-fn watches_print_what_happens() {
-    let Some(both) = Both::start() else { return };
-    // A watch that begins in the past needs no waiting for it to be under way.
-    both.run(&["set", "/w/a", "1"], 0);
-    let index = http::request(&both.etcd.url(), "GET", "/v2/keys/", None).expect("served").index();
-    both.run(&["set", "/w/b", "2"], 0);
-    both.run(&["rm", "/w/a"], 0);
+fn watch_output_matches_etcd() {
+    let Some(servers) = Servers::start() else { return };
+    // Watches that start in the history cannot race with the writes.
+    servers.run(&["set", "/w/a", "1"], 0);
+    let index =
+        http::request(&servers.etcd.url(), "GET", "/v2/keys/", None).expect("receive a response").index();
+    servers.run(&["set", "/w/b", "2"], 0);
+    servers.run(&["rm", "/w/a"], 0);
     let after = index.to_string();
     let before = (index - 1).to_string();
-    for words in [
+    for args in [
         &["watch", "/w/b", "--after-index", &after][..],
         &["watch", "/w/a", "--after-index", &after],
         &["watch", "/w/a", "--after-index", &before],
@@ -227,29 +232,30 @@ fn watches_print_what_happens() {
         &["-o", "json", "watch", "--recursive", "--after-index", &before, "/w"],
         &["-o", "extended", "watch", "/w/b", "--after-index", &before],
     ] {
-        both.run(words, 0);
+        servers.run(args, 0);
     }
-    watch_live(&both, &["watch", "/live"], "/live");
-    watch_live(&both, &["watch", "--recursive", "/tree"], "/tree/deep");
+    watch_live(&servers, &["watch", "/live"], "/live");
+    watch_live(&servers, &["watch", "--recursive", "/tree"], "/tree/deep");
 }
 
-/// Starts a watch and writes `key` until it has heard of it: the first event ends it.
-fn watch_live(both: &Both, words: &[&str], key: &str) {
-    let mut running = both.spawn(words);
-    for (running, url) in running.iter_mut().zip(both.urls()) {
-        wait_for("the watch to hear of a write", LIMIT, || {
-            http::request(&url, "PUT", &format!("/v2/keys{key}"), Some("value=heard")).expect("written");
-            running.0.try_wait().expect("its state").is_some()
+/// Starts a watch and writes `key` until the watch exits on its first event.
+fn watch_live(servers: &Servers, args: &[&str], key: &str) {
+    let mut running = servers.spawn(args);
+    for (running, url) in running.iter_mut().zip(servers.urls()) {
+        wait_for("the watch to hear of a write", TIMEOUT, || {
+            http::request(&url, "PUT", &format!("/v2/keys{key}"), Some("value=heard"))
+                .expect("write succeeds");
+            running.0.try_wait().expect("poll the process").is_some()
         });
     }
-    let [ours, theirs] = running.map(Running::ending);
-    assert_eq!(ours, theirs, "etcdctl {words:?}");
+    let [ours, theirs] = running.map(ChildGuard::wait_for_output);
+    assert_eq!(ours, theirs, "etcdctl {args:?}");
     assert_eq!((theirs.0, theirs.1.last().map(String::as_str)), (Some(0), Some("heard")));
 }
 
 #[test]
-fn users_roles_and_the_switch() {
-    let Some(both) = Both::start() else { return };
+fn user_role_and_auth_commands_match_etcd() {
+    let Some(servers) = Servers::start() else { return };
     let root: &[&str] = &["-u", "root:r"];
     let user: &[&str] = &["-u", "u:p"];
     let table: [(&[&str], &[&str], i32); 46] = [
@@ -300,7 +306,7 @@ fn users_roles_and_the_switch() {
         (root, &["user", "remove", "root"], 1),
         (root, &["auth", "disable"], 0),
     ];
-    for (credentials, words, code) in table {
-        both.run(&[credentials, words].concat(), code);
+    for (credentials, args, code) in table {
+        servers.run(&[credentials, args].concat(), code);
     }
 }

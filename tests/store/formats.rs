@@ -1,8 +1,8 @@
-//! Data folders that earlier versions wrote are read for ever: they lie in `tests/data/VERSION/folder`, without the
-//! zeros at the end of their files, whose whole sizes stand in `tests/data/VERSION/sizes.txt`.
+//! Data directories of all earlier versions must stay readable. The fixtures are in `tests/data/VERSION/folder` with
+//! trailing zeros removed; `tests/data/VERSION/sizes.txt` lists the full sizes.
 //!
-//! A version that writes something new gets a folder of its own, made by
-//! `cargo nextest run --run-ignored only --test store record_a_data_folder`; the others stay as they are.
+//! If a version changes the format, add its fixture with `cargo nextest run --run-ignored only --test store
+//! record_a_data_folder` and keep the older ones unchanged.
 
 use crate::common;
 
@@ -14,19 +14,16 @@ use std::time::Duration;
 use common::store::{Cluster, Node};
 use common::wait_for;
 
-/// The versions whose folders are there.
-const RECORDED: [&str; 1] = ["0.1"];
+const RECORDED_VERSIONS: [&str; 1] = ["0.1"];
 
-/// So many keys, of which the last are only in the log.
+/// Number of keys. The last ones are only in the log, not in a snapshot.
 const KEYS: usize = 45;
 
-/// Snapshots come after so many entries.
 const SNAPSHOT_COUNT: &str = "20";
 
-/// A lifetime that no test outlives, in seconds.
-const LONG: u64 = 3_000_000_000;
+const LONG_TTL_SECONDS: u64 = 3_000_000_000;
 
-fn data(version: &str) -> PathBuf {
+fn fixture_dir(version: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(version)
 }
 
@@ -35,12 +32,12 @@ fn put(node: &Node, key: &str, form: &str) {
     assert!([200, 201].contains(&answer.status), "{key}: {}", answer.text());
 }
 
-/// Every kind of thing that a folder may hold.
-fn fill(node: &Node) {
+/// Writes every kind of record that a data directory can hold.
+fn write_fixture_data(node: &Node) {
     for number in 0..KEYS {
         put(node, &format!("/kept/{number}"), &format!("value=v{number}"));
     }
-    put(node, "/mortal", &format!("value=x&ttl={LONG}"));
+    put(node, "/mortal", &format!("value=x&ttl={LONG_TTL_SECONDS}"));
     put(node, "/gone", "value=x");
     node.request("DELETE", "/v2/keys/gone", None);
     for number in 0..3 {
@@ -52,8 +49,7 @@ fn fill(node: &Node) {
     assert_eq!(answer.status, 200, "{}", answer.text());
 }
 
-/// All of it is there.
-fn look(node: &Node, version: &str) {
+fn assert_fixture_data(node: &Node, version: &str) {
     let json = |target: &str| node.request("GET", target, None).json();
     for number in 0..KEYS {
         let node = &json(&format!("/v2/keys/kept/{number}"))["node"];
@@ -61,7 +57,10 @@ fn look(node: &Node, version: &str) {
         assert_eq!(node["createdIndex"], node["modifiedIndex"], "{version}");
     }
     let left = json("/v2/keys/mortal")["node"]["ttl"].as_u64();
-    assert!(left.is_some_and(|left| (LONG - 60..=LONG).contains(&left)), "{version}: {left:?}");
+    assert!(
+        left.is_some_and(|left| (LONG_TTL_SECONDS - 60..=LONG_TTL_SECONDS).contains(&left)),
+        "{version}: {left:?}"
+    );
     assert_eq!(node.request("GET", "/v2/keys/gone", None).status, 404, "{version}");
     let ordered = json("/v2/keys/ordered?sorted=true");
     let values = ordered["node"]["nodes"].as_array().into_iter().flatten();
@@ -69,20 +68,20 @@ fn look(node: &Node, version: &str) {
     assert_eq!(values, ["o0", "o1", "o2"], "{version}");
     assert_eq!(json("/v2/auth/users/root")["user"], "root", "{version}");
     assert_eq!(json("/v2/members")["members"][0]["name"], "n0", "{version}");
-    // Changes from before are remembered: the last key was made by one of them.
+    // The watch history is preserved too: it contains the creation of the last key.
     let made =
         json(&format!("/v2/keys/kept/{}", KEYS - 1))["node"]["createdIndex"].as_u64().expect("an index");
     let event = json(&format!("/v2/keys/kept?wait=true&recursive=true&waitIndex={made}"));
     assert_eq!(event["node"]["value"], format!("v{}", KEYS - 1), "{version}");
 }
 
-/// The files below `folder`, relative to it.
-fn files(folder: &Path, below: &Path) -> Vec<PathBuf> {
+/// The files below `directory`, relative to it.
+fn files(directory: &Path, below: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder.join(below)).expect("a folder") {
+    for entry in std::fs::read_dir(directory.join(below)).expect("access the directory") {
         let path = below.join(entry.expect("an entry").file_name());
-        match folder.join(&path).is_dir() {
-            true => found.extend(files(folder, &path)),
+        match directory.join(&path).is_dir() {
+            true => found.extend(files(directory, &path)),
             false => found.push(path),
         }
     }
@@ -91,43 +90,44 @@ fn files(folder: &Path, below: &Path) -> Vec<PathBuf> {
 }
 
 fn unpack(version: &str, to: &Path) {
-    let sizes = std::fs::read_to_string(data(version).join("sizes.txt")).expect("the sizes of the files");
+    let sizes =
+        std::fs::read_to_string(fixture_dir(version).join("sizes.txt")).expect("the sizes of the files");
     for line in sizes.lines() {
         let (size, name) = line.split_once(' ').expect("a size and a name");
         let target = to.join(name);
-        std::fs::create_dir_all(target.parent().expect("it has a folder")).expect("a folder");
-        std::fs::copy(data(version).join("folder").join(name), &target).expect("a recorded file");
+        std::fs::create_dir_all(target.parent().expect("it has a folder")).expect("access the directory");
+        std::fs::copy(fixture_dir(version).join("folder").join(name), &target).expect("a recorded file");
         let file = std::fs::OpenOptions::new().write(true).open(&target).expect("the copy");
         file.set_len(size.parse().expect("a size")).expect("room for it");
     }
 }
 
 #[test]
-fn data_folders_of_all_versions_are_read_and_go_on() {
-    for version in RECORDED {
+fn data_directories_of_all_versions_stay_usable() {
+    for version in RECORDED_VERSIONS {
         let mut cluster = Cluster::start_prepared(1, &["--snapshot-count", SNAPSHOT_COUNT], |arguments| {
             let flag = arguments.iter().position(|word| word == "--data-dir").expect("it has a data folder");
             unpack(version, Path::new(&arguments[flag + 1]));
         });
         let node = &mut cluster.nodes[0];
-        look(node, version);
+        assert_fixture_data(node, version);
         for number in 0..KEYS {
             put(node, &format!("/more/{number}"), "value=x");
         }
         node.terminate();
         node.start();
-        look(node, version);
+        assert_fixture_data(node, version);
         assert_eq!(node.request("GET", "/v2/keys/more/0", None).status, 200, "{version}");
     }
 }
 
-/// A connection to a node's peer port, as a stranger makes it.
-fn call(node: &Node, preface: &[u8]) -> TcpStream {
+/// Connects to a node's peer port as an unknown peer and sends the handshake.
+fn connect_as_peer(node: &Node, preface: &[u8]) -> TcpStream {
     let address = node.peer_url();
     let mut stream = TcpStream::connect(address.trim_start_matches("http://")).expect("the peer port");
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
     stream.write_all(preface).expect("the other end listens");
-    // Of no cluster, from nobody (a card of six numbers) to nobody, in version 0.1.
+    // A version 0.1 handshake in which the cluster ID, the six sender identity fields and the recipient are zero.
     send(&mut stream, 0, &[6, 0, 0, 0, 0, 0, 0, 0, 1, 1, 1]);
     stream
 }
@@ -150,56 +150,56 @@ fn receive(stream: &mut TcpStream) -> (u64, Vec<u8>) {
 }
 
 #[test]
-fn a_request_that_a_node_does_not_know_is_answered_and_the_conversation_goes_on() {
+fn unknown_peer_request_is_answered_and_connection_stays_open() {
     let cluster = Cluster::start(1, &[]);
-    let mut stream = call(&cluster.nodes[0], b"MUSTER-PEER/2\n");
+    let mut stream = connect_as_peer(&cluster.nodes[0], b"MUSTER-PEER/2\n");
     let (number, welcome) = receive(&mut stream);
     assert_eq!((number, &welcome[..2]), (0, &[0, 1][..]), "both speak 0.1");
-    // Kind 200 does not exist; what is in it is not looked at.
+    // Request kind 200 does not exist, so its payload is ignored.
     send(&mut stream, 1, &[200, 1, 9, 9, 9]);
     assert_eq!(receive(&mut stream), (1, vec![14, 200, 1, 1]), "unknown kind 200, and what is known is 0.1");
-    // Introduce, with no URL.
+    // An introduction request without URLs.
     send(&mut stream, 2, &[8, 0]);
     let (number, introduced) = receive(&mut stream);
     assert_eq!((number, introduced[0]), (2, 9));
 }
 
 #[test]
-fn a_member_of_before_is_refused_by_name() {
+fn old_peer_protocol_is_rejected_and_logged() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
-    let mut stream = call(node, b"MUSTER-PEER/1\n");
+    let mut stream = connect_as_peer(node, b"MUSTER-PEER/1\n");
     let mut rest = Vec::new();
-    // The other end closes, with or without taking what was sent.
+    // The node closes the connection, possibly with a reset.
     let _ = stream.read_to_end(&mut rest);
     assert!(rest.is_empty(), "{rest:?}");
-    wait_for("a word about it", Duration::from_secs(10), || {
+    wait_for("the rejection in the log", Duration::from_secs(10), || {
         node.log().contains("peer refused") && node.log().contains("the peer runs an earlier version")
     });
 }
 
 #[test]
-#[ignore = "it writes tests/data anew, which only a version may that is not released"]
+#[ignore = "overwrites tests/data; run it only for an unreleased version"]
 fn record_a_data_folder() {
-    let version = RECORDED.last().expect("there is one");
+    let version = RECORDED_VERSIONS.last().expect("there is one");
     let mut cluster = Cluster::start(1, &["--snapshot-count", SNAPSHOT_COUNT]);
-    fill(&cluster.nodes[0]);
+    write_fixture_data(&cluster.nodes[0]);
     cluster.nodes[0].terminate();
-    let (from, to) = (cluster.folder().join("n0"), data(version).join("folder"));
+    let (from, to) = (cluster.directory().join("n0"), fixture_dir(version).join("folder"));
     if to.exists() {
         std::fs::remove_dir_all(&to).expect("the folder goes");
     }
     let mut sizes = String::new();
-    // What is half made is removed at a start.
+    // Skip partial files, which the node deletes at startup.
     let names =
         files(&from, Path::new("")).into_iter().filter(|name| name.extension() != Some("part".as_ref()));
     for name in names {
-        let bytes = std::fs::read(from.join(&name)).expect("a file");
+        let bytes = std::fs::read(from.join(&name)).expect("access the file");
         sizes += &format!("{} {}\n", bytes.len(), name.display());
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let target = to.join(&name);
-        std::fs::create_dir_all(target.parent().expect("it has a folder")).expect("a folder");
-        std::fs::write(target, &bytes[..used]).expect("a file");
+        std::fs::create_dir_all(target.parent().expect("it has a folder")).expect("access the directory");
+        std::fs::write(target, &bytes[..used]).expect("access the file");
     }
-    std::fs::write(data(version).join("sizes.txt"), sizes).expect("a file");
+    std::fs::write(fixture_dir(version).join("sizes.txt"), sizes).expect("access the file");
 }

@@ -13,9 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[test]
 fn ttls_do_not_run_while_the_leader_has_no_quorum() {
     let cluster = Cluster::start(3, &[]);
-    let place = cluster.leader();
-    let leader = &cluster.nodes[place];
-    let signal_followers = |signal| [1, 2].map(|step| cluster.nodes[(place + step) % 3].signal(signal));
+    let index = cluster.leader();
+    let leader = &cluster.nodes[index];
+    let signal_followers = |signal| [1, 2].map(|step| cluster.nodes[(index + step) % 3].signal(signal));
     assert_eq!(leader.request("PUT", "/v2/keys/lease", Some("value=1&ttl=4")).status, 201);
     signal_followers(Signal::SIGSTOP);
     // The read fails after 7 s, longer than the TTL.
@@ -27,9 +27,9 @@ fn ttls_do_not_run_while_the_leader_has_no_quorum() {
 }
 
 #[test]
-fn a_node_without_a_quorum_tells_systemd_that_it_is_ready_and_what_it_waits_for() {
+fn node_without_quorum_notifies_systemd_of_readiness_and_status() {
     let mut cluster = Cluster::prepare(2, &[]);
-    let path = cluster.folder().join("notify");
+    let path = cluster.directory().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(TIMEOUT)).unwrap();
     let expect = |message: &str| loop {
@@ -58,9 +58,9 @@ fn a_node_without_a_quorum_tells_systemd_that_it_is_ready_and_what_it_waits_for(
 #[test]
 fn reads_do_not_hold_off_the_election_after_a_failed_leadership_transfer() {
     let mut cluster = Cluster::start(3, &[]);
-    let place = cluster.leader();
-    cluster.nodes[(place + 1) % 3].kill();
-    let (leader, dead) = (&cluster.nodes[place], &cluster.nodes[(place + 1) % 3]);
+    let index = cluster.leader();
+    cluster.nodes[(index + 1) % 3].kill();
+    let (leader, dead) = (&cluster.nodes[index], &cluster.nodes[(index + 1) % 3]);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             // The dead member still counts as running for 2 s.
@@ -79,7 +79,7 @@ fn reads_do_not_hold_off_the_election_after_a_failed_leadership_transfer() {
 #[test]
 fn a_new_member_at_a_reused_address_is_not_mistaken_for_its_predecessor() {
     let mut cluster = Cluster::start(1, &[]);
-    cluster.newcomer(&["--join", &cluster.nodes[0].url()]);
+    cluster.add_node(&["--join", &cluster.nodes[0].url()]);
     let [first, second] = &mut cluster.nodes[..] else { unreachable!() };
     second.start();
     // Too many entries for one message, so that the successor sees the old membership for a while.
@@ -87,7 +87,7 @@ fn a_new_member_at_a_reused_address_is_not_mistaken_for_its_predecessor() {
         assert!(first.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
     }
     first.muster(&["member", "remove", second.name()]);
-    second.wait_for_end(TIMEOUT);
+    second.wait_for_exit(TIMEOUT);
     second.wipe();
     second.start();
     assert!(!second.log().contains("a peer expects a different member at this address"), "{}", second.log());
@@ -97,14 +97,14 @@ fn a_new_member_at_a_reused_address_is_not_mistaken_for_its_predecessor() {
 #[test]
 fn a_panic_in_a_task_of_the_store_ends_the_node_and_names_the_task() {
     let mut cluster = Cluster::prepare(1, &[]);
-    let request = cluster.folder().join("panic");
+    let request = cluster.directory().join("panic");
     let node = &mut cluster.nodes[0];
     node.environment.push(("MUSTER_TEST_PANIC_FILE".into(), request.display().to_string()));
     node.environment.push(("RUST_BACKTRACE".into(), "0".into()));
     for task in ["the write batcher", "the read batcher", "key expiry", "the election timer"] {
         node.start();
         std::fs::write(&request, task).unwrap();
-        assert_eq!(node.wait_for_end(TIMEOUT).code(), Some(1));
+        assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(1));
         assert!(node.log().contains(&format!("{task} panicked")), "{}", node.log());
         std::fs::remove_file(&request).unwrap();
     }

@@ -1,4 +1,4 @@
-//! The store as its clients and its members see it: nodes that are processes, with what can go wrong on the way.
+//! Integration tests of the store with real node processes, including failures.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -8,29 +8,29 @@ mod admission;
 mod audit;
 mod authority;
 mod backup;
-mod beats;
 mod cluster;
 mod conformance;
-mod damage;
+mod corruption;
 mod discovery;
 mod disk;
-mod distance;
-mod doors;
 mod durability;
 mod etcdctl;
 mod formats;
+mod hardening;
+mod heartbeats;
 mod idle;
 mod interruption;
+mod latency;
 mod limits;
 mod listings;
-mod lost_folder;
+mod lost_data_directory;
 mod members;
 mod metrics;
-mod rights;
+mod permissions;
 mod scale;
 mod sessions;
 mod tls;
-mod tls_pairs;
+mod tls_conformance;
 mod torture;
 mod upgrade;
 mod v3;

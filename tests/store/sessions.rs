@@ -1,4 +1,4 @@
-//! Locks and elections while tickets and the store come and go.
+//! Lock sessions under store outages, deleted tickets and timeouts.
 
 use crate::common;
 
@@ -14,15 +14,15 @@ use muster::session::queue::LockTicket;
 use muster::session::{LockLoss, LockSession, LockSessionError, read_queue};
 use tokio::time::{sleep, timeout};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn client(cluster: &Cluster) -> Client {
     let fragment =
         ClientFragment { endpoints: Some(vec![cluster.nodes[0].url()]), ..ClientFragment::default() };
-    Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
+    Client::new(&ClientSettings::try_from(fragment).expect("valid settings")).expect("a client")
 }
 
-async fn join(cluster: &Cluster, name: &str, ttl: u64) -> LockSession {
+async fn enqueue(cluster: &Cluster, name: &str, ttl: u64) -> LockSession {
     let ticket = LockTicket {
         machine: None,
         hostname: name.into(),
@@ -35,43 +35,43 @@ async fn join(cluster: &Cluster, name: &str, ttl: u64) -> LockSession {
     LockSession::enqueue(client(cluster), "job", ticket, ttl).await.expect("a place in the queue")
 }
 
-async fn tickets(cluster: &Cluster) -> usize {
+async fn ticket_count(cluster: &Cluster) -> usize {
     read_queue(&client(cluster), &model::lock_dir("job")).await.expect("the queue").0.len()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_goes_on_waiting_while_the_store_is_away_for_longer_than_a_ticket_lives() {
+async fn lock_waiter_survives_outage_longer_than_its_ttl() {
     let mut cluster = Cluster::start(1, &[]);
-    let mut first = join(&cluster, "first", 2).await;
+    let mut first = enqueue(&cluster, "first", 2).await;
     first.acquire(None, |_| {}).await.expect("a free lock");
-    let mut second = join(&cluster, "second", 2).await;
+    let mut second = enqueue(&cluster, "second", 2).await;
     let outage = async {
-        let kept = tokio::spawn(async move { first.keep_alive(|| {}).await });
+        let keep_alive = tokio::spawn(async move { first.keep_alive(|| {}).await });
         sleep(Duration::from_millis(500)).await;
         cluster.nodes[0].kill();
-        let loss = timeout(SOON, kept).await.expect("its end").expect("no panic");
+        let loss = timeout(TIMEOUT, keep_alive).await.expect("keep_alive returns in time").expect("no panic");
         assert_eq!(loss, LockLoss::MayExpire);
         sleep(Duration::from_secs(3)).await;
         cluster.nodes[0].start();
     };
-    let (had, ()) = tokio::join!(timeout(SOON, second.acquire(None, |_| {})), outage);
-    had.expect("its turn").expect("the lock");
-    assert_eq!(tickets(&cluster).await, 1);
-    second.release().await.expect("an answer");
-    assert_eq!(tickets(&cluster).await, 0);
+    let (acquired, ()) = tokio::join!(timeout(TIMEOUT, second.acquire(None, |_| {})), outage);
+    acquired.expect("acquire returns in time").expect("the lock");
+    assert_eq!(ticket_count(&cluster).await, 1);
+    second.release().await.expect("receive a response");
+    assert_eq!(ticket_count(&cluster).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ticket_that_is_taken_away_is_missed_at_once() {
+async fn deleted_ticket_is_detected_immediately() {
     let cluster = Cluster::start(1, &[]);
-    let mut session = join(&cluster, "only", 600).await;
+    let mut session = enqueue(&cluster, "only", 600).await;
     session.acquire(None, |_| {}).await.expect("a free lock");
-    let kept = tokio::spawn(async move { session.keep_alive(|| {}).await });
+    let keep_alive = tokio::spawn(async move { session.keep_alive(|| {}).await });
     sleep(Duration::from_millis(500)).await;
     let began = Instant::now();
     let all = DeleteOptions { recursive: true, ..DeleteOptions::default() };
-    client(&cluster).delete(model::LOCKS, &all).await.expect("it is there");
-    let loss = timeout(SOON, kept).await.expect("its end").expect("no panic");
+    client(&cluster).delete(model::LOCKS_DIR, &all).await.expect("it is there");
+    let loss = timeout(TIMEOUT, keep_alive).await.expect("keep_alive returns in time").expect("no panic");
     assert!(
         loss == LockLoss::Lost && began.elapsed() < Duration::from_secs(5),
         "{loss:?} {:?}",
@@ -80,25 +80,25 @@ async fn a_ticket_that_is_taken_away_is_missed_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_want_to_wait_gets_a_free_lock_and_leaves_nothing_behind() {
+async fn zero_wait_acquires_free_lock_and_leaves_no_ticket() {
     let cluster = Cluster::start(1, &[]);
     let url = cluster.nodes[0].url();
     let run = |wait: &str| {
-        let words = ["--endpoints", &url, "lock", "job", "--unguarded", "--wait", wait, "--", "true"];
-        let output = Command::new(env!("CARGO_BIN_EXE_muster")).args(words).output().expect("it runs");
+        let args = ["--endpoints", &url, "lock", "job", "--unguarded", "--wait", wait, "--", "true"];
+        let output = Command::new(env!("CARGO_BIN_EXE_muster")).args(args).output().expect("it runs");
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     for _ in 0..5 {
         assert_eq!(run("0s"), (Some(0), String::new()));
     }
-    let mut holder = join(&cluster, "holder", 60).await;
+    let mut holder = enqueue(&cluster, "holder", 60).await;
     holder.acquire(Some(Instant::now().into()), |_| {}).await.expect("a free lock");
     for wait in ["0s", "1ms", "300ms"] {
-        let (code, said) = run(wait);
-        assert!(code == Some(75) && said.contains("timed out waiting for the lock"), "{wait}: {said}");
-        assert_eq!(tickets(&cluster).await, 1, "{wait}");
+        let (code, stderr) = run(wait);
+        assert!(code == Some(75) && stderr.contains("timed out waiting for the lock"), "{wait}: {stderr}");
+        assert_eq!(ticket_count(&cluster).await, 1, "{wait}");
     }
-    let mut other = join(&cluster, "other", 60).await;
+    let mut other = enqueue(&cluster, "other", 60).await;
     let late = other.acquire(Some(Instant::now().into()), |_| {}).await;
     assert!(matches!(late, Err(LockSessionError::Timeout)), "{late:?}");
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use common::certs::{Authority, Pair};
+use common::certs::{Authority, CertFiles};
 use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::wait_for;
@@ -15,20 +15,20 @@ use muster::config::ClientTls;
 use muster::trust::TlsClient;
 use tokio_rustls::rustls::ClientConnection;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Nodes whose ports for clients and for members speak TLS, with certificates of one authority.
-struct Secured {
+/// A cluster with TLS on its client and peer listeners, using one CA.
+struct TlsCluster {
     folder: tempfile::TempDir,
     authority: Authority,
     nodes: Vec<Daemon>,
     urls: Vec<String>,
 }
 
-impl Secured {
-    fn start(count: usize, more: &[(&str, &str)]) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let authority = Authority::new(folder.path(), "ca");
+impl TlsCluster {
+    fn start(count: usize, extra_env: &[(&str, &str)]) -> Self {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let authority = Authority::new(directory.path(), "ca");
         let ports = free_ports(2 * count);
         let urls: Vec<String> =
             ports[..count].iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
@@ -39,8 +39,8 @@ impl Secured {
         let path = |path: &Path| path.display().to_string();
         let node = |i: usize| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
-            command.arg("store").current_dir(folder.path()).envs([
-                ("MUSTER_CONFIG", path(folder.path())),
+            command.arg("store").current_dir(directory.path()).envs([
+                ("MUSTER_CONFIG", path(directory.path())),
                 ("MUSTER_STORE_NAME", format!("n{i}")),
                 ("MUSTER_STORE_INITIAL_CLUSTER", all.join(",")),
                 ("MUSTER_STORE_LISTEN_CLIENT_URLS", urls[i].clone()),
@@ -55,35 +55,35 @@ impl Secured {
                 ("MUSTER_STORE_PEER_TLS_KEY_FILE", path(&pair.key)),
                 ("MUSTER_STORE_PEER_TLS_TRUSTED_CA_FILE", path(&authority.file)),
             ]);
-            command.envs(more.iter().copied());
-            Daemon::start(&mut command, &folder.path().join(format!("n{i}.log")))
+            command.envs(extra_env.iter().copied());
+            Daemon::start(&mut command, &directory.path().join(format!("n{i}.log")))
         };
         let nodes = (0..count).map(node).collect();
-        let mut secured = Self { folder, authority, nodes, urls };
-        for node in &mut secured.nodes {
-            node.wait_until_said("ready to serve client requests");
+        let mut cluster = Self { folder: directory, authority, nodes, urls };
+        for node in &mut cluster.nodes {
+            node.wait_for_log("ready to serve client requests");
         }
-        secured
+        cluster
     }
 
-    /// A command against all nodes that trusts their authority.
-    fn muster(&self, arguments: &[&str], shown: Option<&Pair>) -> Output {
+    /// Runs `muster` against all nodes, trusting their CA.
+    fn muster(&self, arguments: &[&str], identity: Option<&CertFiles>) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
         command
             .args(arguments)
             .args(["--endpoints", &self.urls.join(",")])
             .arg("--cacert")
             .arg(&self.authority.file);
-        if let Some(Pair { cert, key }) = shown {
+        if let Some(CertFiles { cert, key }) = identity {
             command.arg("--cert").arg(cert).arg("--key").arg(key);
         }
         command.env("MUSTER_CONFIG", self.folder.path()).output().expect("muster runs")
     }
 
-    /// What a command that succeeds prints.
+    /// Runs a command that must succeed and returns its trimmed standard output.
     #[track_caller]
-    fn says(&self, arguments: &[&str], shown: Option<&Pair>) -> String {
-        let output = self.muster(arguments, shown);
+    fn run_ok(&self, arguments: &[&str], identity: Option<&CertFiles>) -> String {
+        let output = self.muster(arguments, identity);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_string();
         assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
         text(&output.stdout)
@@ -91,9 +91,9 @@ impl Secured {
 }
 
 #[test]
-fn three_nodes_and_their_clients_speak_tls_alone() {
-    let store = Secured::start(3, &[]);
-    assert_eq!(store.says(&["kv", "set", "/a", "b"], None), "b");
+fn tls_cluster_serves_https_and_rejects_plain_http() {
+    let store = TlsCluster::start(3, &[]);
+    assert_eq!(store.run_ok(&["kv", "set", "/a", "b"], None), "b");
     for url in &store.urls {
         let output = Command::new("curl")
             .args(["-sS", &format!("{url}/v2/keys/a"), "--cacert"])
@@ -109,12 +109,12 @@ fn three_nodes_and_their_clients_speak_tls_alone() {
         let answer = String::from_utf8_lossy(&output.stdout);
         assert!(answer.contains("400") && answer.contains("HTTP request to an HTTPS server"), "{answer}");
     }
-    let status = store.says(&["member", "ls"], None);
+    let status = store.run_ok(&["member", "ls"], None);
     assert_eq!(status.matches("https://").count(), 6, "{status}");
     // Large values, and watches, over TLS as well.
     let large = "x".repeat(900_000);
     let file = store.folder.path().join("large");
-    std::fs::write(&file, &large).expect("a file");
+    std::fs::write(&file, &large).expect("access the file");
     let curl = |arguments: &[&str]| {
         let output = Command::new("curl").args(arguments).arg("--cacert").arg(&store.authority.file).output();
         String::from_utf8(output.expect("curl runs").stdout).expect("text")
@@ -134,12 +134,12 @@ fn three_nodes_and_their_clients_speak_tls_alone() {
 }
 
 #[test]
-fn handshakes_are_made_on_threads_that_give_way() {
-    let store = Secured::start(1, &[]);
+fn handshakes_run_on_low_priority_threads() {
+    let store = TlsCluster::start(1, &[]);
     let trusted_ca_file = Some(store.authority.file.clone());
     let tls = TlsClient::new(&ClientTls { trusted_ca_file, ..ClientTls::default() }).expect("an authority");
     let address = store.urls[0].trim_start_matches("https://");
-    // What proc(5) says of each thread with that name: how nice it is, and how much it has worked.
+    // Returns the nice value and user CPU time of each handshake thread; see proc(5).
     let threads = || -> Vec<(i32, u64)> {
         let all = std::fs::read_dir(format!("/proc/{}/task", store.nodes[0].id())).expect("a process");
         let stat = all.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
@@ -149,52 +149,52 @@ fn handshakes_are_made_on_threads_that_give_way() {
         };
         stat.filter_map(read).collect()
     };
-    wait_for("the threads work", LIMIT, || {
-        let mut socket = TcpStream::connect(address).expect("a connection");
+    wait_for("the threads work", TIMEOUT, || {
+        let mut socket = TcpStream::connect(address).expect("set up the connection");
         let name = "127.0.0.1".try_into().expect("an address");
         let mut session = ClientConnection::new(tls.config().into(), name).expect("a client");
         while session.is_handshaking() {
             session.complete_io(&mut socket).expect("a handshake");
         }
-        threads().iter().map(|(_, worked)| worked).sum::<u64>() > 5
+        threads().iter().map(|(_, cpu_ticks)| cpu_ticks).sum::<u64>() > 5
     });
     assert!(threads().iter().all(|(nice, _)| *nice > 0), "{:?}", threads());
 }
 
 #[test]
-fn a_certificate_says_who_asks_where_access_is_controlled() {
-    let store = Secured::start(1, &[]);
+fn client_certificate_authenticates_the_user() {
+    let store = TlsCluster::start(1, &[]);
     let root = store.authority.issue("root", &[]);
     let alice = store.authority.issue("alice", &[]);
     let nobody = store.authority.issue("nobody", &[]);
-    store.says(&["kv", "user", "add", "root:secret"], None);
-    store.says(&["kv", "user", "add", "alice:secret"], None);
-    store.says(&["kv", "role", "add", "reader"], None);
-    store.says(&["kv", "role", "grant", "reader", "--path", "/*", "--read"], None);
-    store.says(&["kv", "user", "grant", "alice", "--roles", "reader"], None);
-    store.says(&["kv", "auth", "enable"], None);
-    store.says(&["kv", "role", "revoke", "guest", "--path", "/*", "--readwrite"], Some(&root));
-    store.says(&["kv", "set", "/a", "1"], Some(&root));
-    assert_eq!(store.says(&["kv", "get", "/a"], Some(&alice)), "1");
-    for (shown, arguments) in [
+    store.run_ok(&["kv", "user", "add", "root:secret"], None);
+    store.run_ok(&["kv", "user", "add", "alice:secret"], None);
+    store.run_ok(&["kv", "role", "add", "reader"], None);
+    store.run_ok(&["kv", "role", "grant", "reader", "--path", "/*", "--read"], None);
+    store.run_ok(&["kv", "user", "grant", "alice", "--roles", "reader"], None);
+    store.run_ok(&["kv", "auth", "enable"], None);
+    store.run_ok(&["kv", "role", "revoke", "guest", "--path", "/*", "--readwrite"], Some(&root));
+    store.run_ok(&["kv", "set", "/a", "1"], Some(&root));
+    assert_eq!(store.run_ok(&["kv", "get", "/a"], Some(&alice)), "1");
+    for (identity, arguments) in [
         (Some(&alice), &["kv", "set", "/a", "2"][..]),
         (Some(&nobody), &["kv", "get", "/a"]),
         (None, &["kv", "get", "/a"]),
         (Some(&alice), &["kv", "user", "ls"]),
     ] {
-        let output = store.muster(arguments, shown);
-        assert!(!output.status.success(), "{arguments:?} by {shown:?}");
+        let output = store.muster(arguments, identity);
+        assert!(!output.status.success(), "{arguments:?} by {identity:?}");
     }
-    // A name and a password count before the certificate.
-    assert_eq!(store.says(&["-u", "root:secret", "kv", "set", "/a", "3"], Some(&alice)), "3");
+    // Basic auth takes precedence over the certificate.
+    assert_eq!(store.run_ok(&["-u", "root:secret", "kv", "set", "/a", "3"], Some(&alice)), "3");
 }
 
 #[test]
-fn a_member_of_another_authority_is_refused_and_both_say_why() {
-    let store = Secured::start(1, &[]);
+fn peer_from_another_ca_is_rejected_and_logged() {
+    let store = TlsCluster::start(1, &[]);
     let others = Authority::new(store.folder.path(), "others");
     let pair = others.issue("intruder", &["127.0.0.1"]);
-    let peer = store.says(&["member", "ls", "-o", "json"], None);
+    let peer = store.run_ok(&["member", "ls", "-o", "json"], None);
     let peer: serde_json::Value = serde_json::from_str(&peer).expect("JSON");
     let url = peer[0]["peerURLs"][0].as_str().expect("a URL").to_string();
     let ports = free_ports(2);
@@ -210,8 +210,8 @@ fn a_member_of_another_authority_is_refused_and_both_say_why() {
         .env("MUSTER_STORE_PEER_TLS_KEY_FILE", &pair.key);
     command.env("MUSTER_STORE_PEER_TLS_TRUSTED_CA_FILE", &store.authority.file);
     let intruder = Daemon::start(&mut command, &log);
-    wait_for("the reason in the log of the member", LIMIT, || {
-        store.nodes[0].said().contains("the peer's certificate is not signed by a trusted CA")
+    wait_for("the reason in the log of the member", TIMEOUT, || {
+        store.nodes[0].log().contains("the peer's certificate is not signed by a trusted CA")
     });
-    assert!(!intruder.said().contains("ready to serve"));
+    assert!(!intruder.log().contains("ready to serve"));
 }

@@ -11,12 +11,12 @@ use crate::common::{skip, wait_for};
 #[test]
 fn v3_clients_get_an_explanation_and_are_logged() {
     let mut cluster = Cluster::prepare(1, &[]);
-    let authority = Authority::new(cluster.folder(), "ca");
+    let authority = Authority::new(cluster.directory(), "ca");
     let pair = authority.issue("store", &["127.0.0.1"]);
     let [cert, key, ca] = [pair.cert, pair.key, authority.file].map(|path| path.display().to_string());
     let node = &mut cluster.nodes[0];
     let (plain, secure) = (node.url(), format!("https://127.0.0.1:{}", free_ports(1)[0]));
-    node.take_arguments(&["--listen-client-urls", "--advertise-client-urls", &plain]);
+    node.remove_arguments(&["--listen-client-urls", "--advertise-client-urls", &plain]);
     node.add_arguments(&["--advertise-client-urls", &plain]);
     node.add_arguments(&[
         "--listen-client-urls",

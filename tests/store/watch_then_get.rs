@@ -1,4 +1,4 @@
-//! After a watch has returned, a read shows the change, on whichever node either was: no sleep, no repetition.
+//! Once a watch on any node has returned an event, a read on any node must show that change immediately.
 
 use crate::common;
 
@@ -18,37 +18,38 @@ fn roles(round: usize) -> [usize; 3] {
     [round % 3, round / 3 % 3, round / 9 % 3]
 }
 
-/// Kept connections to one node.
-struct Talk {
+/// Persistent connections to one node.
+struct NodeConnections {
     write: Connection,
     watch: Connection,
     read: Connection,
 }
 
-impl Talk {
-    fn to(node: &Node) -> Self {
-        let [write, watch, read] = [(); 3].map(|()| Connection::open(&node.url()).expect("a connection"));
+impl NodeConnections {
+    fn open(node: &Node) -> Self {
+        let [write, watch, read] =
+            [(); 3].map(|()| Connection::open(&node.url()).expect("set up the connection"));
         Self { write, watch, read }
     }
 }
 
 /// The index and value of a node in an answer or event.
-fn seen(json: &serde_json::Value) -> (u64, String) {
+fn index_and_value(json: &serde_json::Value) -> (u64, String) {
     let node = &json["node"];
     (node["modifiedIndex"].as_u64().expect("an index"), node["value"].as_str().expect("a value").to_string())
 }
 
-impl Talk {
-    /// Asks for a change; it is accepted when this returns.
+impl NodeConnections {
+    /// Opens a watch and waits until the node has registered it.
     fn begin_watch(&mut self, query: &str) {
         self.watch.send("GET", &format!("/v2/keys/w?wait=true{query}"), None).expect("a request");
         assert_eq!(self.watch.read_head().expect("headers come at once").status, 200);
     }
 
-    /// The change; the end of the answer is left for [`Talk::end_watch`], so that nothing delays what follows.
-    fn hear(&mut self) -> (u64, String) {
+    /// Reads the event. Leaves the end of the response to `end_watch`, so that the next read starts immediately.
+    fn next_event(&mut self) -> (u64, String) {
         let event = self.watch.chunk().expect("an event").expect("an event");
-        seen(&serde_json::from_slice(&event).expect("JSON"))
+        index_and_value(&serde_json::from_slice(&event).expect("JSON"))
     }
 
     fn end_watch(&mut self) {
@@ -56,41 +57,44 @@ impl Talk {
     }
 
     fn get(&mut self, query: &str) -> (u64, String) {
-        let answer = self.read.request("GET", &format!("/v2/keys/w{query}"), None).expect("an answer");
+        let answer =
+            self.read.request("GET", &format!("/v2/keys/w{query}"), None).expect("receive a response");
         assert_eq!(answer.status, 200, "{}", answer.text());
-        seen(&answer.json())
+        index_and_value(&answer.json())
     }
 }
 
 #[test]
-fn a_thousand_times_a_get_on_any_node_shows_what_a_watch_on_any_node_told() {
+fn get_on_any_node_reflects_watch_event_from_any_node() {
     let cluster = Cluster::start(3, &[]);
-    let mut talks: Vec<Talk> = cluster.nodes.iter().map(Talk::to).collect();
+    let mut connections: Vec<NodeConnections> = cluster.nodes.iter().map(NodeConnections::open).collect();
     for round in 0..ROUNDS {
         let [writer, watcher, reader] = roles(round);
-        talks[watcher].begin_watch("");
-        // The answer to the writer is not waited for: the watch alone tells when to read.
-        talks[writer].write.send("PUT", "/v2/keys/w", Some(&format!("value={round}"))).expect("a request");
+        connections[watcher].begin_watch("");
+        // Do not wait for the write's response: only the watch event triggers the read.
+        connections[writer]
+            .write
+            .send("PUT", "/v2/keys/w", Some(&format!("value={round}")))
+            .expect("a request");
         loop {
-            let told = talks[watcher].hear();
-            let got = talks[reader].get("");
-            // The watching node itself needs no quorum for that: it told what it has.
-            let own = talks[watcher].get("?quorum=false");
-            talks[watcher].end_watch();
-            if told.1 == round.to_string() {
-                assert_eq!((&got, &own), (&told, &told), "round {round}");
+            let event = connections[watcher].next_event();
+            let got = connections[reader].get("");
+            // The watching node has applied the event, so even a local read must show it.
+            let local = connections[watcher].get("?quorum=false");
+            connections[watcher].end_watch();
+            if event.1 == round.to_string() {
+                assert_eq!((&got, &local), (&event, &event), "round {round}");
                 break;
             }
-            // A watch of "from now on" begins where the node is, which may be some writes behind; what it told must
-            // be visible all the same.
+            // A watch without `waitIndex` on a lagging node may return an older event. That event must be visible too.
             assert!(
-                got.0 >= told.0 && own.0 >= told.0,
-                "round {round}: told {told:?}, got {got:?}, own {own:?}"
+                got.0 >= event.0 && local.0 >= event.0,
+                "round {round}: told {event:?}, got {got:?}, own {local:?}"
             );
-            talks[watcher].begin_watch(&format!("&waitIndex={}", told.0 + 1));
+            connections[watcher].begin_watch(&format!("&waitIndex={}", event.0 + 1));
         }
-        let head = talks[writer].write.read_head().expect("an answer");
-        assert!(talks[writer].write.read_body("PUT", head).expect("an answer").status < 300);
+        let head = connections[writer].write.read_head().expect("receive a response");
+        assert!(connections[writer].write.read_body("PUT", head).expect("receive a response").status < 300);
     }
 }
 
@@ -101,13 +105,13 @@ fn muster(node: &Node, arguments: &[&str]) -> Command {
     command
 }
 
-fn printed(output: &Output) -> String {
+fn successful_stdout(output: &Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim_end().to_string()
 }
 
 #[test]
-fn muster_kv_get_shows_what_muster_kv_watch_told() {
+fn kv_get_reflects_kv_watch_event() {
     let cluster = Cluster::start(3, &[]);
     for round in 0..PROCESS_ROUNDS {
         let [writer, watcher, reader] = roles(round).map(|node| &cluster.nodes[node]);
@@ -115,9 +119,9 @@ fn muster_kv_get_shows_what_muster_kv_watch_told() {
         let before = writer.request("PUT", "/v2/keys/mark", Some("value=x")).index().to_string();
         let watch =
             muster(watcher, &["kv", "watch", "--after-index", &before, "/w"]).spawn().expect("muster runs");
-        printed(&muster(writer, &["kv", "set", "/w", &value]).output().expect("muster runs"));
-        assert_eq!(printed(&watch.wait_with_output().expect("muster ran")), value);
+        successful_stdout(&muster(writer, &["kv", "set", "/w", &value]).output().expect("muster runs"));
+        assert_eq!(successful_stdout(&watch.wait_with_output().expect("muster ran")), value);
         let get = muster(reader, &["kv", "get", "/w"]).output().expect("muster runs");
-        assert_eq!(printed(&get), value, "round {round}");
+        assert_eq!(successful_stdout(&get), value, "round {round}");
     }
 }

@@ -1,4 +1,5 @@
-//! Many writes in one request: each comes out as if it had come alone, on a node of our own and on etcd, which takes them one by one.
+//! Batched writes have the same results as individual ones, on Muster and on etcd, where the client sends them one by
+//! one.
 
 use crate::common;
 
@@ -15,18 +16,18 @@ fn client(url: String, user: Option<&str>) -> Client {
         password: user.map(|_| "p".into()),
         ..ClientFragment::default()
     };
-    Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
+    Client::new(&ClientSettings::try_from(fragment).expect("valid settings")).expect("a client")
 }
 
-fn put(key: &str, value: &str, more: PutOptions) -> WriteOp {
-    WriteOp::Put(key.into(), PutOptions { value: Some(value.into()), ..more })
+fn put(key: &str, value: &str, options: PutOptions) -> WriteOp {
+    WriteOp::Put(key.into(), PutOptions { value: Some(value.into()), ..options })
 }
 
 fn delete(key: &str, prev_index: Option<u64>) -> WriteOp {
     WriteOp::Delete(key.into(), DeleteOptions { prev_index, ..DeleteOptions::default() })
 }
 
-/// What came of each write, in a word.
+/// Runs a fixed set of batched writes and returns the action or error code of each.
 async fn outcomes(client: &Client) -> Vec<String> {
     let first = client.put("/a/known &=%", &PutOptions::default()).await.expect("a key");
     let index = Some(first.node.modified_index);
@@ -39,9 +40,9 @@ async fn outcomes(client: &Client) -> Vec<String> {
         delete("/a/missing", Some(3)),
         put("/b", "x", PutOptions { prev_exist: Some(false), ..PutOptions::default() }),
     ];
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for (write, outcome) in writes.iter().zip(client.write_all(&writes).await) {
-        told.push(match outcome {
+        results.push(match outcome {
             Ok(answer) => {
                 let WriteOp::Put(key, options) = write else { panic!("{write:?}") };
                 assert_eq!((&answer.node.key, &answer.node.value), (key, &options.value));
@@ -56,12 +57,12 @@ async fn outcomes(client: &Client) -> Vec<String> {
         });
     }
     let removed = client.write_all(&[delete("/a/new", None), delete("/b", None)]).await;
-    told.extend(removed.into_iter().map(|outcome| outcome.expect("they are there").action));
-    told
+    results.extend(removed.into_iter().map(|outcome| outcome.expect("they are there").action));
+    results
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_writes_at_once_come_out_as_each_alone_does() {
+async fn batched_writes_match_individual_writes() {
     let cluster = Cluster::start(1, &[]);
     let ours = outcomes(&client(cluster.nodes[0].url(), None)).await;
     assert_eq!(ours, ["set", "compareAndSwap", "102", "100", "100", "100", "create", "delete", "delete"]);
@@ -71,7 +72,7 @@ async fn many_writes_at_once_come_out_as_each_alone_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_somebody_may_not_write_is_left_alone_among_many() {
+async fn batch_checks_permissions_per_write() {
     let cluster = Cluster::start(1, &[]);
     let root = client(cluster.nodes[0].url(), Some("root"));
     root.put_user("root", "p").await.expect("a user");

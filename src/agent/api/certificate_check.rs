@@ -10,7 +10,7 @@ use super::fleet::AgentApiError;
 use crate::client::{Client, Mirror};
 use crate::clock::wall_time;
 use crate::ids::AdmissionId;
-use crate::model::certificate::{REVOCATIONS, revocation_key};
+use crate::model::certificate::{REVOCATIONS_DIR, revocation_key};
 use crate::trust::Certificate;
 use crate::trust::authority::TrustedAuthorities;
 
@@ -25,18 +25,19 @@ pub(super) struct CertificateChecker {
     /// Mirror of the revocation list. It is opened on first use, because many agents never see a client certificate.
     revocations: OnceLock<Mirror>,
     /// Path of the listener's trusted CA file.
-    authorities: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
 }
 
 impl CertificateChecker {
     pub(super) fn new(client: Client, authorities: Option<PathBuf>) -> Self {
-        Self { client, revocations: OnceLock::new(), authorities }
+        Self { client, revocations: OnceLock::new(), ca_file: authorities }
     }
 
-    /// Checks that a certificate is still valid.
+    /// Checks that a client certificate is still valid.
     ///
     /// # Errors
-    /// 403 if it is expired, revoked or from a replaced CA; 503 if the CA file or the revocation list is unavailable.
+    /// Returns status 403 if the certificate has expired, is revoked or comes from a CA that was replaced. Returns
+    /// status 503 if the CA file or the revocation list is unavailable.
     pub(super) async fn verify(&self, certificate: &Certificate) -> Result<(), AgentApiError> {
         if admission_id(certificate).is_some() {
             let mut revocations = self.revocations().clone();
@@ -66,7 +67,7 @@ impl CertificateChecker {
     }
 
     fn revocations(&self) -> &Mirror {
-        self.revocations.get_or_init(|| Mirror::open(&self.client, REVOCATIONS))
+        self.revocations.get_or_init(|| Mirror::open(&self.client, REVOCATIONS_DIR))
     }
 
     fn check_validity(&self, certificate: &Certificate) -> Result<(), AgentApiError> {
@@ -74,8 +75,9 @@ impl CertificateChecker {
         if certificate.is_expired(wall_time().as_second()) {
             return refuse("the certificate has expired");
         }
-        // A client with a stolen CA key may have connected before that CA was replaced.
-        let authorities = self.authorities.as_ref().map(std::fs::read).transpose().map_err(|error| {
+        // Check the issuer against the current CA file. A client with a stolen CA key may have connected before that CA
+        // was replaced.
+        let authorities = self.ca_file.as_ref().map(std::fs::read).transpose().map_err(|error| {
             AgentApiError::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!("cannot read the trusted CA file: {error}"),

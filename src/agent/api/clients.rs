@@ -30,7 +30,8 @@ enum CallerIdentity {
     Certificate(String),
 }
 
-/// Store clients for each identity that the API acts as.
+/// The store clients that serve API requests. There is one client per identity, so that the store applies each caller's
+/// own permissions.
 pub(super) struct StoreClients {
     pub(super) certificates: Arc<CertificateChecker>,
     /// Store client with this machine's identity. It cannot change units if access control is enabled.
@@ -76,7 +77,8 @@ impl StoreClients {
         let name = client_certificate(request).and_then(|certificate| certificate.common_name.as_ref());
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let Some(name) = name.filter(|_| !is_read) else { return Ok(self.machine.clone()) };
-        // etcd does not support acting on behalf of a user, and would give the caller the agent's credentials.
+        // Only Muster's store can act on behalf of another user. etcd would run the request with the agent's own
+        // permissions.
         if self.machine.member_statuses().await?.is_some() {
             return Ok(self.for_caller(CallerIdentity::Certificate(name.clone()))?);
         }
@@ -151,7 +153,8 @@ impl StoreClients {
             CallerIdentity::Password(credentials) => {
                 ClientSettings { credentials: Some(credentials), ..settings }
             }
-            // Uses the credentials in this machine's configuration, which must be root's.
+            // Authenticate with this machine's configured credentials and impersonate the caller. The store allows that
+            // only for root.
             CallerIdentity::Certificate(name) => ClientSettings { on_behalf_of: Some(name), ..settings },
         })?;
         cache.push_front((caller, client.clone()));
@@ -167,7 +170,8 @@ pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certif
     }
 }
 
-/// Rejects a unit that `client` cannot find or read in the store, such as a host unit.
+/// Fails unless `client` can read the unit's record in the store. A unit that exists only on this host has no such
+/// record.
 async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), AgentApiError> {
     let is_known = match registry::read_raw_record(client, unit).await? {
         Some(_) => true,
@@ -203,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_passwords_are_read_as_browsers_send_them() {
+    fn basic_credentials_are_parsed() {
         let of = |value: &str| {
             let request = Request::builder().header(AUTHORIZATION, value).body(Bytes::new()).unwrap();
             parse_basic_credentials(&request).map(|found| (found.username, found.password))

@@ -24,14 +24,16 @@ use crate::systemd::systemctl;
 /// Limit on concurrent journal streams, each of which needs a journalctl process.
 pub(super) const MAX_JOURNAL_READERS: usize = 64;
 
-/// Chunks queued per response. A chunk may exceed `MAX_CHUNK_BYTES` by one entry.
+/// Maximum number of chunks that are queued for one streamed response. A chunk may exceed `MAX_CHUNK_BYTES` by one
+/// journal entry.
 const CHUNK_QUEUE_LEN: usize = 4;
 const MAX_CHUNK_BYTES: usize = 32 << 10;
 
-/// Limit on entries buffered to reverse their order. Older entries are dropped.
+/// Maximum total size of the journal entries that are buffered so that they can be sent oldest first. Beyond this size,
+/// the oldest entries are dropped.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
 
-/// Journal lines in a status, as in `systemctl status`.
+/// Default number of journal lines in a unit status response, the same as in `systemctl status`.
 const DEFAULT_STATUS_LINES: u32 = 10;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -93,7 +95,7 @@ async fn journal_response(
     let (query, mode) = parse_query(request.uri().query().unwrap_or_default())?;
     api.clients.authorize_logs(request, &query.units).await?;
     let busy = format!("too many clients are reading this machine's journal (limit {MAX_JOURNAL_READERS})");
-    let permit = api.readers.clone().try_acquire_owned();
+    let permit = api.journal_permits.clone().try_acquire_owned();
     let permit = permit.map_err(|_| AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
     let (chunks, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
     let (clients, request, units) = (api.clients.clone(), request.clone(), query.units.clone());
@@ -110,7 +112,8 @@ async fn journal_response(
     Ok(response)
 }
 
-/// Calls `authorize` every `interval`. Returns its first denial, or a 503 once it has not succeeded for `timeout`.
+/// Waits until a client loses its authorization, by calling `authorize` every `interval`. Returns the denial, or a 503
+/// error if no call has succeeded for `timeout`.
 async fn until_unauthorized<F: Future<Output = Result<(), AgentApiError>>>(
     mut authorize: impl FnMut() -> F,
     interval: Duration,
@@ -142,7 +145,7 @@ async fn stream_journal(
     let end = chunks.clone();
     let streaming = async {
         match &mode {
-            JournalReadMode::Formatted(..) => send_all(query.read(&mode)?, &chunks).await.map(drop),
+            JournalReadMode::Formatted(..) => send_all_entries(query.read(&mode)?, &chunks).await.map(drop),
             _ => stream_entries(query, mode == JournalReadMode::Follow, &chunks).await,
         }
     };
@@ -154,7 +157,8 @@ async fn stream_journal(
         () = end.closed() => return,
         api_error = access_lost => {
             if api_error.status.is_server_error() {
-                // Clients give up after an error line, but reconnect if the stream just ends.
+                // Close the stream without an error line, so that the client reconnects. An error line would make the
+                // client give up.
                 tracing::warn!(error = api_error.message, "cannot authorize a log stream; closing it");
                 return;
             }
@@ -169,7 +173,8 @@ fn json_line(value: &serde_json::Value) -> Bytes {
     format!("{value}\n").into()
 }
 
-/// Sends the existing entries, the position line and, if `follows` is set, new entries.
+/// Sends the existing journal entries, followed by a line with the cursor from which the client can resume. If `follows`
+/// is set, then keeps sending new entries.
 async fn stream_entries(
     query: JournalQuery,
     follows: bool,
@@ -184,19 +189,19 @@ async fn stream_entries(
     let last_cursor = if query.is_reversed() {
         send_reversed(entries, chunks).await?
     } else {
-        send_all(entries, chunks).await?
+        send_all_entries(entries, chunks).await?
     };
     let position = last_cursor.or(end);
     let _ = chunks.send(json_line(&json!({ "position": position }))).await;
     if follows {
         let rest = JournalQuery { after: position, lines: None, since: None, ..query };
-        send_all(rest.read(&JournalReadMode::Follow)?, chunks).await?;
+        send_all_entries(rest.read(&JournalReadMode::Follow)?, chunks).await?;
     }
     Ok(())
 }
 
-/// Buffers newest-first entries up to [`MAX_BUFFERED_BYTES`] and sends them oldest first. Returns the newest entry's
-/// cursor.
+/// Sends journal entries oldest first, although `entries` yields them newest first. Buffers at most
+/// [`MAX_BUFFERED_BYTES`]. Returns the cursor of the newest entry.
 async fn send_reversed(
     mut entries: JournalEntries,
     chunks: &mpsc::Sender<Bytes>,
@@ -226,7 +231,7 @@ async fn send_reversed(
 }
 
 /// Forwards all entries and returns the last cursor. A slow client blocks journalctl instead of filling a buffer.
-async fn send_all(
+async fn send_all_entries(
     mut entries: JournalEntries,
     chunks: &mpsc::Sender<Bytes>,
 ) -> Result<Option<String>, JournalError> {
@@ -250,10 +255,10 @@ async fn send_all(
     }
 }
 
-/// `GET /muster/v1/status?unit=web.service`: returns the output and exit status of `systemctl status`.
+/// Handles `GET /muster/v1/status?unit=web.service`, which returns the output and exit status of `systemctl status`.
 ///
-/// Journal lines are read separately. In a container, a service may see a different boot id than systemd, and systemctl
-/// then finds none.
+/// The journal lines are read separately, because systemctl may find none in a container. There, a service can see a
+/// different boot id than systemd does.
 async fn status_response(
     api: &AgentApi,
     request: &Request<Bytes>,
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_understood_as_a_whole_or_refused() {
+    fn query_is_parsed_strictly() {
         let (query, mode) = parse_query("unit=a.service&unit=b%401.service&lines=3&follow=true").unwrap();
         assert_eq!((query.units.len(), query.lines, mode), (2, Some(3), JournalReadMode::Follow));
         let (_, mode) = parse_query("unit=a.service&output=short").unwrap();

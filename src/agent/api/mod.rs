@@ -27,8 +27,7 @@ use fleet::ListCache;
 pub struct AgentApi {
     clients: Arc<StoreClients>,
     pages: ListCache,
-    /// Limits concurrent journal streams.
-    readers: Arc<Semaphore>,
+    journal_permits: Arc<Semaphore>,
     metrics: Option<Arc<AgentMetrics>>,
 }
 
@@ -47,7 +46,7 @@ impl AgentApi {
         Ok(Self {
             clients: Arc::new(StoreClients::new(machine, cli_settings, authorities)?),
             pages: ListCache::default(),
-            readers,
+            journal_permits: readers,
             metrics: None,
         })
     }
@@ -58,7 +57,7 @@ impl AgentApi {
     }
 
     /// Handles one request to fleet's API.
-    pub async fn handle(&self, request: &Request<Bytes>) -> Response<String> {
+    pub async fn handle_fleet_request(&self, request: &Request<Bytes>) -> Response<String> {
         fleet::handle_request(self, request).await
     }
 
@@ -72,7 +71,7 @@ impl AgentApi {
                 }
                 match journal::handle_request(&api, &request).await {
                     Some(response) => response,
-                    None => api.handle(&request).await.map(HttpBody::from),
+                    None => api.handle_fleet_request(&request).await.map(HttpBody::from),
                 }
             }
         });

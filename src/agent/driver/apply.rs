@@ -16,7 +16,7 @@ use crate::systemd::UnitStatus;
 
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
-use super::{RETRY_DELAY, SAME_CAUSE_WINDOW_US, UnitDriver};
+use super::{GUARD_FAILURE_WINDOW_US, RETRY_DELAY, UnitDriver};
 
 /// A unit whose file is written but not yet linked.
 struct WrittenUnit<'a> {
@@ -41,7 +41,7 @@ impl UnitDriver {
         });
         let written = self.install_units(writes.collect()).await;
         self.retry_triggers(&written);
-        self.retry_starts(self.units_with_arrived_dependency());
+        self.retry_starts(self.units_with_resolved_dependency());
         self.remove_units(
             steps
                 .iter()
@@ -53,7 +53,7 @@ impl UnitDriver {
         )
         .await;
         let deferred = self.services_awaiting_sockets(desired);
-        // Retrying a write that keeps failing must not reload systemd each time.
+        // Reload systemd only if a file has changed. Otherwise every retry of a failing write would cause a reload.
         let has_new_files =
             !written.is_empty() || self.needs_reload.iter().any(|unit| !self.deferred.contains_key(unit));
         for step in steps {
@@ -101,17 +101,17 @@ impl UnitDriver {
         }
     }
 
-    /// Makes units start again that were stopped because the lease guard failed. It does so by clearing their records of
-    /// completed requests.
+    /// Restarts the `OnPartition=stop` units that systemd stopped because this machine lost its lease. Deletes the
+    /// record that each unit was already started, so that the next reconciliation starts the unit again.
     pub(super) fn restart_after_guard_failure(&mut self) {
         let Some(guard) = self.statuses.get(&self.guard).filter(|guard| guard.active == "failed") else {
             return;
         };
-        // systemd may have unloaded the unit and lost its timestamp.
+        // A timestamp of 0 also counts, because systemd forgets the stop time when it unloads a unit.
         let stopped_with_guard = |unit: &UnitName| {
             let status = self.statuses.get(unit).filter(|status| !status.is_running());
             status.is_some_and(|status| {
-                status.since_us == 0 || status.since_us + SAME_CAUSE_WINDOW_US >= guard.since_us
+                status.since_us == 0 || status.since_us + GUARD_FAILURE_WINDOW_US >= guard.since_us
             })
         };
         let needs_restart = |(unit, installed): &(&UnitName, &ManagedUnit)| {
@@ -123,7 +123,7 @@ impl UnitDriver {
         let to_restart: Vec<UnitName> =
             self.managed.iter().filter(needs_restart).map(|(unit, _)| unit.clone()).collect();
         for unit in to_restart {
-            if let Err(error) = self.context.files.remove_completed(&unit) {
+            if let Err(error) = self.context.files.remove_completed_request(&unit) {
                 self.defer_unit(unit, format_error_chain(&error));
             } else if let Some(installed) = self.managed.get_mut(&unit) {
                 installed.completed = None;
@@ -131,8 +131,8 @@ impl UnitDriver {
         }
     }
 
-    /// Returns whether the name may belong to a host unit. The agent then neither acts on the unit nor reports its
-    /// systemd state.
+    /// Returns whether a local, non-cluster unit may already have this name. If so, the agent must not act on the unit
+    /// or report its systemd state.
     pub(super) fn is_name_blocked(&self, unit: &UnitName) -> bool {
         !self.managed.contains_key(unit)
             && !self.needs_reload.contains(unit)
@@ -153,7 +153,8 @@ impl UnitDriver {
             UnitStep::Stop { unit, request } => self.spawn_job(unit, request, false),
             UnitStep::RunRecoveryProgram { unit, request } => self.run_recovery_program(unit, request),
             UnitStep::MarkCompleted { unit, request } => {
-                // A unit that is only loaded has no job to trigger a status refresh.
+                // Request a status refresh explicitly. Normally the end of a job does that, but a unit that is only
+                // loaded runs no job.
                 if self.statuses.get(&unit).is_none_or(|status| status.load == "not-found") {
                     self.stale_statuses.insert(unit.clone());
                 }
@@ -195,7 +196,7 @@ impl UnitDriver {
                 }
             }
             if self.replaces_enabled_file(unit, text) {
-                // Without its links, the old version is no longer installed completely.
+                // Mark the old version as incompletely installed, because its links are about to be removed.
                 self.managed.entry(unit.clone()).and_modify(|disk| disk.generation = None);
                 if let Err(error) = self.context.systemd.unlink(std::slice::from_ref(unit)).await {
                     let kind = ProblemKind::from_bus_error(&error);
@@ -247,7 +248,7 @@ impl UnitDriver {
         if !self
             .context
             .systemd
-            .needing_reload(sample)
+            .units_needing_reload(sample)
             .await
             .is_ok_and(|needs_reload| needs_reload.is_empty())
         {
@@ -297,9 +298,9 @@ impl UnitDriver {
         }
     }
 
-    /// Returns those of `units` that are still stopped. A timer, path or socket may have started an `OnPartition=stop`
-    /// unit since its status was read, so these units are queried again. A later start cannot succeed, because the
-    /// assignment is already revoked.
+    /// Returns the members of `units` that are still stopped. Queries systemd again for `OnPartition=stop` units,
+    /// because a timer, path or socket may have just started them. They cannot start after this query, because the store
+    /// no longer assigns them to this machine.
     async fn confirm_stopped(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         let is_guarded =
             |unit: &UnitName| self.managed.get(unit).is_some_and(|installed| installed.stop_within.is_some());
@@ -354,7 +355,7 @@ impl UnitDriver {
         }
         // systemd unloads stopped units unless another unit refers to them. Only those still loaded need a slow
         // daemon-reload.
-        let still_loaded = self.context.systemd.needing_reload(&removed).await.unwrap_or_else(|error| {
+        let still_loaded = self.context.systemd.units_needing_reload(&removed).await.unwrap_or_else(|error| {
             tracing::debug!(error = %format_error_chain(&error), "cannot check whether removed units are still loaded; reloading systemd");
             removed.clone()
         });
@@ -392,7 +393,7 @@ impl UnitDriver {
     }
 
     pub(super) fn mark_completed(&mut self, unit: &UnitName, completed: CompletedRequest) {
-        if let Err(error) = self.context.files.write_completed(unit, &completed) {
+        if let Err(error) = self.context.files.write_completed_request(unit, &completed) {
             tracing::error!(error = %format_error_chain(&error), %unit, "cannot record a completed request; a restarted agent may repeat it");
         }
         if let Some(installed) = self.managed.get_mut(unit) {

@@ -6,14 +6,14 @@ use super::UnitDriver;
 use crate::agent::steps::UnitAssignment;
 use crate::ids::UnitName;
 use crate::model::options::UnitOptions;
-use crate::model::specifiers::{HostValues, expand};
+use crate::model::specifiers::{HostSpecifiers, expand};
 use crate::model::unitfile;
 use crate::systemd::UnitStatus;
 
 impl UnitDriver {
     /// Returns the units whose start can be retried: systemd rejected it because a dependency was missing, and the agent
     /// has since installed that dependency.
-    pub(super) fn units_with_arrived_dependency(&self) -> Vec<UnitName> {
+    pub(super) fn units_with_resolved_dependency(&self) -> Vec<UnitName> {
         let units = self.managed.iter().filter_map(|(unit, installed)| {
             let completed = installed.completed.as_ref().filter(|completed| completed.refused)?;
             let missing = parse_missing_unit(&completed.problem).filter(|missing| missing != unit)?;
@@ -23,8 +23,9 @@ impl UnitDriver {
         units.collect()
     }
 
-    /// Returns whether a service must wait for the start of a unit that it names in both `MachineOf=` and `After=`.
-    /// systemd orders only jobs that are already queued.
+    /// Returns whether the start of a service must be delayed until another unit has started. This applies if the
+    /// service names that unit in both `MachineOf=` and `After=`. The agent enforces the order, because systemd applies
+    /// `After=` only to jobs that are already queued.
     pub(super) fn awaits_predecessor(
         &self,
         unit: &UnitName,
@@ -37,7 +38,9 @@ impl UnitDriver {
         let is_listed_in = |keys: &[&str], other: &UnitName| {
             let lists = entries.iter().filter(|it| &*it.section == "Unit" && keys.contains(&it.key.as_str()));
             let mut words = lists.flat_map(|entry| entry.value.split_whitespace());
-            words.any(|word| expand(word, unit, &HostValues::new()).is_ok_and(|name| name == other.as_str()))
+            words.any(|word| {
+                expand(word, unit, &HostSpecifiers::new()).is_ok_and(|name| name == other.as_str())
+            })
         };
         let must_wait = |other: &UnitName| {
             let is_pulled_in =
@@ -61,7 +64,8 @@ impl UnitDriver {
     }
 }
 
-/// Extracts the name from systemd's "Unit NAME not found.", which may be an indirect dependency.
+/// Extracts the unit name from systemd's error message "Unit NAME not found." The missing unit may be an indirect
+/// dependency.
 fn parse_missing_unit(problem: &str) -> Option<UnitName> {
     problem.rsplit_once(" not found")?.0.rsplit(' ').next()?.parse().ok()
 }

@@ -8,7 +8,7 @@ use crate::agent::{facts, host_units};
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::model::reserved_units::reserved_reason;
-use crate::model::specifiers::{HostValues, install_names};
+use crate::model::specifiers::{HostSpecifiers, install_section_units};
 use crate::model::unitfile;
 use crate::systemd::BusError;
 
@@ -26,11 +26,13 @@ impl UnitDriver {
         }
         let refusal = |text: String| (ProblemKind::Refusal, text);
         let bus_fault = |error: BusError| (ProblemKind::MachineFault, format_error_chain(&error));
-        let (files, systemd, values) = (&self.context.files, &self.context.systemd, host_values(text));
+        let (files, systemd, values) =
+            (&self.context.files, &self.context.systemd, read_specifier_values(text));
         let directories = systemd.unit_path().await.map_err(bus_fault)?;
-        // Stopping the unit would stop the units that require it.
+        // A cluster unit must not become a requirement of a local unit. Stopping the cluster unit would then stop the
+        // local unit too.
         for key in ["RequiredBy", "UpheldBy"] {
-            let names = install_names(&entries, key, unit, &values).map_err(refusal)?;
+            let names = install_section_units(&entries, key, unit, &values).map_err(refusal)?;
             for (name, origin) in names.iter().zip(systemd.origins(&names).await.map_err(bus_fault)?) {
                 let is_managed = origin.id.parse::<UnitName>().is_ok_and(|id| self.managed.contains_key(&id));
                 let host_files = files.host_files(name, &directories);
@@ -45,8 +47,8 @@ impl UnitDriver {
             }
         }
         let own_file = canonicalize(files.unit_path(unit)).ok();
-        for alias in install_names(&entries, "Alias", unit, &values).map_err(refusal)? {
-            // The alias from an earlier enable may reach the unit's file through a second link.
+        for alias in install_section_units(&entries, "Alias", unit, &values).map_err(refusal)? {
+            // Resolve symlinks fully, to recognize an alias that was created when this same unit was enabled earlier.
             let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
             let host_file = files.host_files(&alias, &directories).into_iter().find(is_foreign);
             if let Some(reason) = reserved_reason(&alias).or(host_file) {
@@ -56,7 +58,7 @@ impl UnitDriver {
         Ok(true)
     }
 
-    /// Returns whether `text` replaces a different unit file that has an `[Install]` section.
+    /// Returns whether the installed file of `unit` has an `[Install]` section and differs from the new content `text`.
     pub(super) fn replaces_enabled_file(&self, unit: &UnitName, text: &str) -> bool {
         read_to_string(self.context.files.unit_path(unit))
             .is_ok_and(|old| old != text && has_install_section(&unitfile::parse(&old).unwrap_or_default()))
@@ -67,9 +69,10 @@ fn has_install_section(entries: &[unitfile::UnitFileEntry]) -> bool {
     entries.iter().any(|entry| &*entry.section == "Install" && !entry.value.is_empty())
 }
 
-/// Reads this machine's specifier values, if `text` may need them. Values that cannot be read are left out.
-pub(super) fn host_values(text: &str) -> HostValues {
-    let mut values = HostValues::new();
+/// Reads this machine's values for systemd's `%` specifiers, if the unit file `text` may use them. Omits values that
+/// cannot be read.
+pub(super) fn read_specifier_values(text: &str) -> HostSpecifiers {
+    let mut values = HostSpecifiers::new();
     if !text.contains('%') {
         return values;
     }

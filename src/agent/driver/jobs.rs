@@ -15,7 +15,7 @@ use crate::agent::steps::UnitRequest;
 use crate::agent::unit_text;
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
-use crate::model::trigger::missing_target_problem;
+use crate::model::trigger::missing_target_message;
 use crate::model::unit::UnitJobType;
 use crate::systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
 
@@ -59,10 +59,10 @@ pub(super) struct RunningJob {
     /// Sequence number of the job, used to recognize the result of a superseded job.
     number: u64,
     pub is_start: bool,
-    /// For a timer, path or socket: the unit that it activates, if that unit was missing on this machine when the job
+    /// The unit that this timer, path or socket activates. It is set only if that unit was not installed when the job
     /// began.
     pub missing_target: Option<UnitName>,
-    /// Aborts the waiting task, but not systemd's job.
+    /// Handle that aborts the task that waits for the systemd job. The job itself keeps running.
     task: AbortHandle,
 }
 
@@ -70,13 +70,13 @@ pub(super) struct JobReport {
     result: Result<JobResult, BusError>,
     /// The daemon-reload before the job failed, so the job never ran.
     reload_failed: bool,
-    /// systemd accepted the job and completes it even if the result is lost.
+    /// Whether systemd accepted the job. An accepted job runs to its end even if the agent never receives the result.
     queued: bool,
     duration: Duration,
 }
 
 /// Error message reported in the state of a unit whose background task has panicked.
-pub(super) const PANICKED: &str = "an agent task panicked; see muster unit logs muster-agent";
+pub(super) const TASK_PANIC_MESSAGE: &str = "an agent task panicked; see muster unit logs muster-agent";
 
 impl UnitDriver {
     /// Runs `job` in the background. If the job panics, `on_panic` supplies its result, so that the unit does not stay
@@ -98,7 +98,7 @@ impl UnitDriver {
     pub(super) fn spawn_fetch(&mut self, unit: UnitName, hash: String) {
         let (client, name) = (self.context.client.clone(), unit.clone());
         let number = self.next_job_number();
-        let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: PANICKED.into() };
+        let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };
         let task = self.spawn_task(unit.clone(), on_panic, async move {
             let text = unit_text::fetch_unit_file(&client, &unit, &hash).await;
             DriverTaskResult::Fetched { unit, hash, text }
@@ -126,9 +126,9 @@ impl UnitDriver {
         let was_queued = has_queued.clone();
         let on_panic = move |unit| {
             if !was_queued.load(Ordering::Relaxed) {
-                return DriverTaskResult::Deferred { unit, problem: PANICKED.into() };
+                return DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };
             }
-            // systemd completes a queued job; a retry would run it twice.
+            // Do not retry: systemd has already queued the job, so a retry would run it twice.
             let result = Err(BusError::ConnectionLost { what: job_name.into() });
             let ended = JobReport { result, reload_failed: false, queued: true, duration: Duration::ZERO };
             DriverTaskResult::Job { unit, number, request, start, ended }
@@ -157,7 +157,7 @@ impl UnitDriver {
                     failed: false,
                     refused: false,
                 });
-                if let Some(Err(error)) = completed.map(|completed| files.write_completed(&unit, &completed)) {
+                if let Some(Err(error)) = completed.map(|completed| files.write_completed_request(&unit, &completed)) {
                     tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record a queued start; a restarted agent may repeat it");
                 }
             };
@@ -189,7 +189,7 @@ impl UnitDriver {
             new.filter_map(|unit| Some((unit.clone(), has_failed(unit)?))).collect();
         for (unit, since_us) in new {
             self.failure_output.insert(unit.clone(), (since_us, None));
-            let (systemd, readers) = (self.context.systemd.clone(), self.readers.clone());
+            let (systemd, readers) = (self.context.systemd.clone(), self.journal_permits.clone());
             let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, since_us, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
                 let _permit = readers.acquire().await;
@@ -245,7 +245,7 @@ impl UnitDriver {
             }
             Ok(DriverTaskResult::Deferred { unit, problem }) => {
                 self.running_jobs.remove(&unit);
-                self.restore_completed(&unit);
+                self.restore_completion_record(&unit);
                 self.defer_unit(unit, problem);
             }
             // The job was replaced by another one; `spawn_task` catches panics.
@@ -253,13 +253,13 @@ impl UnitDriver {
         }
     }
 
-    /// Reverts the unit's on-disk record of its last completed request. A start is recorded as soon as it is queued, but
-    /// may still be refused afterwards.
-    fn restore_completed(&mut self, unit: &UnitName) {
+    /// Restores the file that records the unit's last completed request, from the copy in memory. The agent writes that
+    /// file as soon as a start is queued, so it must undo the write if the start is then refused.
+    fn restore_completion_record(&mut self, unit: &UnitName) {
         let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
         let result = match completed {
-            Some(completed) => self.context.files.write_completed(unit, completed),
-            None => self.context.files.remove_completed(unit),
+            Some(completed) => self.context.files.write_completed_request(unit, completed),
+            None => self.context.files.remove_completed_request(unit),
         };
         if let Err(error) = result {
             tracing::error!(error = %format_error_chain(&error), %unit, "cannot revert the record of a refused start; a restarted agent may skip the unit");
@@ -287,7 +287,7 @@ impl UnitDriver {
             Ok(JobResult::Failed) if verb == "reload" => "reload failed".into(),
             // The unit's state explains a failure better than the job result does.
             Ok(JobResult::Failed) => {
-                missing_target.map(|target| missing_target_problem(&unit, &target)).unwrap_or_default()
+                missing_target.map(|target| missing_target_message(&unit, &target)).unwrap_or_default()
             }
             Ok(JobResult::Done | JobResult::Skipped) => String::new(),
             Ok(result) => format!("the {verb} job ended with \"{}\"", result.as_str()),
@@ -324,7 +324,7 @@ impl UnitDriver {
     }
 }
 
-/// Returns whether an `ExecCondition=`, such as the start check, prevented the start.
+/// Returns whether an `ExecCondition=` command prevented the unit from starting.
 async fn failed_exec_condition(systemd: &Systemd, unit: &UnitName) -> bool {
     let status = systemd.status(std::slice::from_ref(unit)).await;
     status.is_ok_and(|status| status.iter().any(|status| status.result == "exec-condition"))

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::chain::format_error_chain;
-use crate::claim::IdClaim;
+use crate::claim::MachineIdClaim;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::partition;
@@ -41,23 +41,24 @@ use crate::agent::metrics::AgentMetrics;
 use crate::agent::name_check::UnitNameChecker;
 use crate::agent::presence::UnitStates;
 use crate::agent::saved_units::SavedUnits;
-use crate::agent::start_permission::clean_up_markers;
+use crate::agent::start_permission::clean_up_placeholders;
 use crate::agent::steps::UnitAssignment;
-use lost_heartbeats::losses_changed;
+use lost_heartbeats::lost_heartbeats_changed;
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
 use jobs::{DriverTaskResult, RunningJob};
 use problems::UnitProblems;
 
-/// Minimum time between rounds. Changes that arrive during it are handled together.
+/// Minimum time between two reconciliation rounds. Changes that arrive in this time are handled together.
 const MIN_ROUND_DELAY: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Limit on concurrent journal reads for failed units.
 const MAX_JOURNAL_READERS: usize = 4;
 
-/// A unit that stopped at most this long before the lease guard failed is assumed to have stopped because of it.
-const SAME_CAUSE_WINDOW_US: u64 = 2_000_000;
+/// Tolerance in microseconds for attributing a unit's stop to a failure of the lease guard service. The unit may have
+/// stopped up to this long before the recorded time of that failure.
+const GUARD_FAILURE_WINDOW_US: u64 = 2_000_000;
 
 pub struct DriverContext {
     pub client: Client,
@@ -70,8 +71,9 @@ pub struct DriverContext {
     pub saved_units: watch::Sender<SavedUnits>,
     /// Channel on which the driver sends the unit states to publish.
     pub states: watch::Sender<UnitStates>,
-    /// This machine's claim on its machine id. Assignments are applied only while the claim is valid.
-    pub id_claim: IdClaim,
+    /// Tells whether this machine still owns its machine id in the store. The driver applies assignments only while it
+    /// does.
+    pub id_claim: MachineIdClaim,
     pub lost_heartbeats: watch::Receiver<LostHeartbeats>,
     pub metrics: Arc<AgentMetrics>,
 }
@@ -100,14 +102,14 @@ pub struct UnitDriver {
     handovers: PendingMoves,
     /// Failure time and last journal lines of each failed unit. The lines are `None` while they are being read.
     failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
-    /// Limits concurrent journal reads.
-    readers: Arc<Semaphore>,
+    journal_permits: Arc<Semaphore>,
     jobs: JoinSet<DriverTaskResult>,
     /// Units whose recovery program is running.
     recovering: BTreeSet<UnitName>,
     /// Name of the lease guard service.
     guard: UnitName,
-    /// Whether the driver is starting the units saved before the boot, without confirmation from the store.
+    /// Whether the driver is starting units while the store is unreachable, from the list that was saved before the
+    /// reboot.
     is_offline_start: bool,
 }
 
@@ -135,7 +137,7 @@ impl UnitDriver {
             problems: UnitProblems::default(),
             handovers: PendingMoves::new(context.client.clone()),
             failure_output: BTreeMap::new(),
-            readers: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
+            journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
             guard: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
             is_offline_start: false,
@@ -144,7 +146,7 @@ impl UnitDriver {
         driver.refresh_statuses(None).await;
         // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.managed.keys().cloned().collect();
-        match driver.context.systemd.needing_reload(&units).await {
+        match driver.context.systemd.units_needing_reload(&units).await {
             Ok(changed) => driver.needs_reload.extend(changed),
             Err(error) => {
                 tracing::warn!(error = %format_error_chain(&error), "cannot check which units need a daemon-reload; assuming all");
@@ -159,7 +161,7 @@ impl UnitDriver {
     pub async fn run(mut self, stop: CancellationToken) {
         self.is_offline_start = false;
         let DriverContext { client, me, assignments, files, id_claim, .. } = &self.context;
-        let cleanup = clean_up_markers(
+        let cleanup = clean_up_placeholders(
             client.clone(),
             me.clone(),
             assignments.clone(),
@@ -175,7 +177,7 @@ impl UnitDriver {
                 () = self.context.assignments.changed() => {}
                 () = self.handovers.next_completed() => {}
                 () = self.context.id_claim.changed() => {}
-                () = losses_changed(&mut self.context.lost_heartbeats) => {}
+                () = lost_heartbeats_changed(&mut self.context.lost_heartbeats) => {}
                 change = self.changes.recv() => self.handle_unit_change(change),
                 Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_result(outcome),
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
@@ -213,7 +215,7 @@ impl UnitDriver {
         }
         let mut retry_at = self.refresh_statuses(desired.as_ref()).await;
         let holds_id = self.context.id_claim.is_valid();
-        self.context.metrics.registered(holds_id);
+        self.context.metrics.set_registered(holds_id);
         if !holds_id {
             retry_at = retry_at.or(Some(now + RETRY_DELAY));
         }
@@ -249,7 +251,8 @@ impl UnitDriver {
         self.deferred.values().copied().chain(retry_at).min()
     }
 
-    /// Checks new unit names against the host's units, then applies `desired`.
+    /// Installs, starts, stops and removes units to match `desired`. First checks that no new unit has the same name as
+    /// a local unit.
     async fn apply_assignments(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         let (managed, context) = (|unit: &UnitName| self.managed.contains_key(unit), &self.context);
         let checked = self.name_checker.check_names(desired, managed, &context.systemd, &context.files).await;

@@ -43,7 +43,8 @@ impl UnitDriver {
         self.publish_states();
     }
 
-    /// Updates the list of running units that is saved for the next boot, if their assignments have changed.
+    /// Updates the saved list of running units if their assignments have changed. After a reboot, the agent starts the
+    /// units on this list if the store is unreachable.
     pub(super) fn save_running_units(&self) {
         let Some(assigned) = self.context.assignments.read(|tree| {
             let entry = tree.files.iter().filter_map(|(key, file)| {

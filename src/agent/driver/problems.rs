@@ -9,8 +9,8 @@ use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::ids::UnitName;
 use crate::systemd::BusError;
 
-/// Time for which a [`ProblemKind::MachineFault`] may last before this machine refuses the unit, so that the scheduler
-/// tries another machine.
+/// Time for which the agent retries a unit after a local error, such as a full disk. After this time the machine refuses
+/// the unit, so that the scheduler tries another machine.
 const FAULT_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// Category of a unit error. It determines whether the scheduler should try another machine.
@@ -38,11 +38,10 @@ struct UnitProblem {
     kind: ProblemKind,
     text: String,
     since: Instant,
-    /// The assignment under which the last attempt failed; `None` until [`UnitProblems::update`] has seen it.
+    /// The unit's assignment at the time of the failed attempt. It is `None` until [`UnitProblems::update`] fills it in.
     assignment: Option<UnitAssignment>,
 }
 
-/// The current problem of each unit.
 #[derive(Default)]
 pub(super) struct UnitProblems(BTreeMap<UnitName, UnitProblem>);
 
@@ -85,7 +84,8 @@ impl UnitProblems {
         self.0.iter().map(|(unit, problem)| (unit, problem.text.as_str()))
     }
 
-    /// Returns the unit file's hash and the request if this machine has refused to carry out the unit's assignment.
+    /// Returns the unit file hash and the request that this machine refuses to carry out, if any. A local error counts
+    /// as a refusal once it has lasted for [`FAULT_GRACE_PERIOD`].
     pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, UnitRequest)> {
         let problem = self.0.get(unit)?;
         let Some(UnitAssignment::Assigned { hash, request, .. }) = &problem.assignment else { return None };
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_problem_is_logged_once_and_becomes_a_refusal_by_its_kind() {
+    fn persistent_problem_is_logged_once_and_escalates_by_kind() {
         for (kind, expected) in [
             (ProblemKind::Transient, [false, false]),
             (ProblemKind::MachineFault, [false, true]),

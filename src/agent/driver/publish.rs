@@ -66,7 +66,8 @@ impl UnitDriver {
             let state = if status.is_running() { state } else { self.with_refusal(unit, state) };
             let log = output.and_then(|(_, lines)| lines.clone()).unwrap_or_default();
             let drift = self.drifts.get(unit).cloned().unwrap_or_default();
-            // systemd keeps failed units loaded, so an unloaded oneshot has succeeded.
+            // If a started oneshot service is no longer loaded, it has succeeded, because systemd keeps failed units
+            // loaded.
             let was_done = status.is_unloaded_oneshot
                 && completed.is_some_and(|completed| completed.ticket.launched && !completed.failed);
             let finished = state.finished || was_done && problem.is_empty();
@@ -81,7 +82,8 @@ impl UnitDriver {
         let blocked = blocked.map(|(unit, problem)| (unit.clone(), report::not_installed_state(problem)));
         let mut states: UnitStates =
             known.filter_map(state).chain(blocked).chain(self.name_checker.refused_states()).collect();
-        // The scheduler takes a missing state as proof that the unit does not run here.
+        // Publish an "unknown" state rather than none. The scheduler takes a missing state as proof that the unit does
+        // not run here.
         for (unit, installed) in &self.managed {
             let needs_state = installed.stop_within.is_some() || !self.statuses.contains_key(unit);
             if needs_state && !states.contains_key(unit) {
@@ -99,7 +101,7 @@ impl UnitDriver {
         self.context.states.send_if_modified(|published| {
             let differs = *published != states;
             if differs {
-                self.context.metrics.units(&states);
+                self.context.metrics.update_unit_gauges(&states);
                 *published = states;
             }
             differs

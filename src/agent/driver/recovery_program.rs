@@ -11,7 +11,7 @@ use crate::systemd::Bus;
 use crate::systemd::transient::{self, TransientCommand, TransientOutcome as Ended};
 
 use super::UnitDriver;
-use super::jobs::{DriverTaskResult, PANICKED};
+use super::jobs::{DriverTaskResult, TASK_PANIC_MESSAGE};
 
 const RECOVERY_PROGRAM_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -47,7 +47,7 @@ impl UnitDriver {
         );
         self.recovering.insert(unit.clone());
         let on_panic =
-            move |unit| DriverTaskResult::RecoveryEnded { unit, request, problem: PANICKED.into() };
+            move |unit| DriverTaskResult::RecoveryEnded { unit, request, problem: TASK_PANIC_MESSAGE.into() };
         self.spawn_task(unit.clone(), on_panic, async move {
             let problem = match transient::run(&Bus::system(), &command).await {
                 Ok(Ended::Exited(0)) => String::new(),

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::UnitDriver;
-use super::install::host_values;
+use super::install::read_specifier_values;
 use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
@@ -18,16 +18,16 @@ impl UnitDriver {
         self.managed.get(unit).is_some_and(|installed| installed.generation.is_some())
     }
 
-    fn target_of(&self, unit: &UnitName) -> Option<UnitName> {
+    fn unit_activated_by(&self, unit: &UnitName) -> Option<UnitName> {
         let text = std::fs::read_to_string(self.context.files.unit_path(unit)).ok()?;
-        trigger::triggered_unit(unit, &text, &host_values(&text))
+        trigger::triggered_unit(unit, &text, &read_specifier_values(&text))
     }
 
     /// Starts a timer, path or socket unit. Does nothing while the file of the unit that it activates is still being
     /// fetched.
     pub(super) async fn start_trigger(&mut self, unit: UnitName, request: UnitRequest) {
         let mut missing = None;
-        if let Some(target) = self.target_of(&unit) {
+        if let Some(target) = self.unit_activated_by(&unit) {
             let is_installed = self.is_installed(&target);
             if !is_installed && self.running_jobs.contains_key(&target) {
                 return;
@@ -48,8 +48,8 @@ impl UnitDriver {
         }
     }
 
-    /// Retries failed timers, paths and sockets whose target unit has since been installed or is among the newly
-    /// `written` units.
+    /// Retries the timers, paths and sockets that failed to start, if the unit that they activate is now installed.
+    /// `written` lists the units whose files were just written.
     pub(super) fn retry_triggers(&mut self, written: &BTreeSet<UnitName>) {
         let should_retry = |unit: &&UnitName| {
             let completed = self.managed.get(*unit).and_then(|installed| installed.completed.as_ref());
@@ -57,9 +57,12 @@ impl UnitDriver {
             else {
                 return false;
             };
-            match trigger::missing_target(&completed.problem) {
+            match trigger::parse_missing_target(&completed.problem) {
                 Some(target) => self.is_installed(&target),
-                None => !written.is_empty() && self.target_of(unit).is_some_and(|it| written.contains(&it)),
+                None => {
+                    !written.is_empty()
+                        && self.unit_activated_by(unit).is_some_and(|it| written.contains(&it))
+                }
             }
         };
         let triggers = self.managed.keys().filter(|unit| trigger::is_trigger(unit));
@@ -67,10 +70,11 @@ impl UnitDriver {
         self.retry_starts(triggers);
     }
 
-    /// Clears the completed requests of `units`, so that they start again after a daemon-reload.
+    /// Makes `units` start again after a daemon-reload, by deleting the record that their start request was already
+    /// handled.
     pub(super) fn retry_starts(&mut self, units: Vec<UnitName>) {
         for unit in units {
-            if let Err(error) = self.context.files.remove_completed(&unit) {
+            if let Err(error) = self.context.files.remove_completed_request(&unit) {
                 self.defer_unit(unit, format_error_chain(&error));
             } else if let Some(installed) = self.managed.get_mut(&unit) {
                 installed.completed = None;
@@ -103,7 +107,7 @@ impl UnitDriver {
                 && completed.is_none_or(|completed| completed.ticket != *request)
                 && !self.deferred.contains_key(socket)
                 && !self.statuses.get(socket).is_some_and(UnitStatus::is_running);
-            if is_pending { self.target_of(socket) } else { None }
+            if is_pending { self.unit_activated_by(socket) } else { None }
         });
         services.collect()
     }

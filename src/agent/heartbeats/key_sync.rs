@@ -1,7 +1,8 @@
 //! Computes the writes that bring this machine's heartbeat keys up to date. Does no I/O.
 //!
-//! A heartbeat whose TTL equals the presence TTL lives in the machine's directory and needs no refresh while the service
-//! is healthy. It gets a TTL of its own when the service becomes unhealthy. Times are offsets on a monotonic clock.
+//! Each machine has a store directory with a TTL, which its agent refreshes. A heartbeat with the same TTL is stored in
+//! that directory and needs no refresh of its own. If the service becomes unhealthy, the key gets its own TTL so that it
+//! expires. Times are offsets on a monotonic clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +34,8 @@ struct StoredHeartbeat {
     value: String,
     /// The TTL that was last written, in seconds.
     ttl: Option<u64>,
-    /// Time at which the last write was sent; `None` if it failed or came from an earlier agent.
+    /// Time at which the last write of the key was sent. It is `None` if that write failed, or if an earlier agent
+    /// process wrote the key.
     written_at: Option<Duration>,
 }
 
@@ -105,7 +107,6 @@ impl HeartbeatKeys {
         }
     }
 
-    /// Records a successful write.
     pub fn record_write(&mut self, write: &WriteOp, sent_at: Duration) {
         match write {
             WriteOp::Put(key, options) => match &options.value {
@@ -147,35 +148,29 @@ mod tests {
     /// A time at which keys written at time zero are due.
     const LATER: Duration = Duration::from_secs(4);
 
-    fn entry(verdict: UnitHealth, value: &str, is_mortal: bool) -> DesiredHeartbeat {
-        DesiredHeartbeat {
-            health: verdict,
-            value: value.into(),
-            ttl: 10,
-            unhealthy_seconds: 0,
-            has_own_ttl: is_mortal,
-        }
+    fn entry(health: UnitHealth, value: &str, has_own_ttl: bool) -> DesiredHeartbeat {
+        DesiredHeartbeat { health, value: value.into(), ttl: 10, unhealthy_seconds: 0, has_own_ttl }
     }
 
     /// Applies the planned writes and describes them.
-    fn round(keys: &mut HeartbeatKeys, entry: Option<DesiredHeartbeat>) -> String {
+    fn sync_once(keys: &mut HeartbeatKeys, entry: Option<DesiredHeartbeat>) -> String {
         let wanted: BTreeMap<String, DesiredHeartbeat> =
             entry.into_iter().map(|entry| ("k".into(), entry)).collect();
         let writes = keys.plan_writes(&wanted, LATER);
         writes.iter().for_each(|write| keys.record_write(write, Duration::ZERO));
-        let told = writes.iter().map(|write| match write {
+        let descriptions = writes.iter().map(|write| match write {
             WriteOp::Put(_, options) => {
                 format!("{}{:?}", options.value.as_deref().unwrap_or("refresh "), options.ttl)
             }
             WriteOp::Delete(..) => "delete".into(),
         });
-        told.collect::<Vec<String>>().join(", ")
+        descriptions.collect::<Vec<String>>().join(", ")
     }
 
     #[test]
-    fn a_service_that_is_well_costs_nothing_and_one_that_is_not_is_lost_after_its_time() {
+    fn key_gets_a_ttl_only_while_unhealthy() {
         let mut keys = HeartbeatKeys::default();
-        let mut step = |verdict, value| round(&mut keys, Some(entry(verdict, value, false)));
+        let mut step = |health, value| sync_once(&mut keys, Some(entry(health, value, false)));
         assert_eq!(step(UnitHealth::Unhealthy, "a"), "");
         assert_eq!(
             (step(UnitHealth::Healthy, "a").as_str(), step(UnitHealth::Healthy, "a").as_str()),
@@ -194,26 +189,26 @@ mod tests {
     }
 
     #[test]
-    fn one_with_a_time_of_its_own_is_refreshed_while_it_is_well() {
+    fn key_with_its_own_ttl_is_refreshed_while_healthy() {
         let mut keys = HeartbeatKeys::default();
-        let mut step = |verdict| round(&mut keys, Some(entry(verdict, "a", true)));
+        let mut step = |health| sync_once(&mut keys, Some(entry(health, "a", true)));
         assert_eq!(
             (step(UnitHealth::Healthy).as_str(), step(UnitHealth::Healthy).as_str()),
             ("aSome(10)", "refresh Some(10)")
         );
         assert_eq!(step(UnitHealth::Unhealthy), "");
         let silent = DesiredHeartbeat { unhealthy_seconds: 4, ..entry(UnitHealth::Unhealthy, "a", true) };
-        assert_eq!(round(&mut keys, Some(silent.clone())), "refresh Some(6)");
+        assert_eq!(sync_once(&mut keys, Some(silent.clone())), "refresh Some(6)");
         assert_eq!(
-            round(&mut keys, Some(DesiredHeartbeat { unhealthy_seconds: 8, ..silent })),
+            sync_once(&mut keys, Some(DesiredHeartbeat { unhealthy_seconds: 8, ..silent })),
             "",
-            "it is running out"
+            "the key is left to expire"
         );
-        assert_eq!(round(&mut keys, None), "delete", "nobody wants it any longer");
+        assert_eq!(sync_once(&mut keys, None), "delete", "nobody wants it any longer");
     }
 
     #[test]
-    fn what_has_expired_is_written_anew() {
+    fn expired_key_is_rewritten() {
         let mut keys = HeartbeatKeys::default();
         let wanted = BTreeMap::from([("k".to_string(), entry(UnitHealth::Healthy, "a", true))]);
         keys.plan_writes(&wanted, LATER).iter().for_each(|write| keys.record_write(write, Duration::ZERO));

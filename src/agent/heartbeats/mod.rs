@@ -11,12 +11,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::chain::format_error_chain;
-use crate::claim::IdClaim;
+use crate::claim::MachineIdClaim;
 use crate::client::{Backoff, Client};
 use crate::clock::wall_time;
 use crate::config::AgentSettings;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
-use crate::heartbeat::rounds::{HeartbeatRounds, any_health_changed, run_rounds};
+use crate::heartbeat::rounds::{HeartbeatLoop, any_health_changed, run_heartbeat_loop};
 use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{self, FINAL_REQUEST_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
@@ -47,8 +47,8 @@ pub struct UnitHeartbeatSender {
     systemd: Systemd,
     me: MachineId,
     presence_ttl: Duration,
-    /// This machine's claim on its machine id. Heartbeats are written only while the claim is valid.
-    id_claim: IdClaim,
+    /// Tells whether this machine still owns its machine id in the store. Heartbeats are written only while it does.
+    id_claim: MachineIdClaim,
     /// The states of the units that the agent runs.
     states: watch::Receiver<UnitStates>,
     files: AgentFiles,
@@ -64,7 +64,7 @@ pub struct UnitHeartbeatSender {
 struct UnitHeartbeat {
     options: HeartbeatOptions,
     on_lost: OnHeartbeatLost,
-    /// The unit's failure policy is to give up, so the engine does not retry it.
+    /// Whether the unit has `OnFailure=give-up`, which means that the scheduler does not restart it after a failure.
     gives_up_on_failure: bool,
     history: RunHistory,
     statistics: HeartbeatStatistics,
@@ -83,7 +83,8 @@ impl UnitHeartbeat {
     fn loss_timeout(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
         let ttl = self.options.ttl.map_or(presence_ttl, Duration::from_secs);
         match state.active.as_str() {
-            // Other failure policies already handle a failed unit.
+            // A failed unit counts as a lost heartbeat only if its `OnFailure=` policy does not already restart or move
+            // it.
             "failed" => self.gives_up_on_failure.then_some(ttl),
             "active" | "reloading" if !self.is_healthy() => {
                 self.history.loss_timeout(current_run(state), ttl)
@@ -131,10 +132,10 @@ impl UnitHeartbeatSender {
         let (heartbeats, host_states, keys) = Default::default();
         let backoff = Backoff::for_ttl(self.presence_ttl);
         let mut rounds =
-            AgentRounds { sender: self, heartbeats, host_states, keys, keys_loaded: false, backoff };
+            AgentHeartbeatLoop { sender: self, heartbeats, host_states, keys, keys_loaded: false, backoff };
         let ended = tokio::select! {
             ended = other => ended,
-            never = run_rounds(&mut rounds, &systemd, &host_units) => match never {},
+            never = run_heartbeat_loop(&mut rounds, &systemd, &host_units) => match never {},
         };
         let cleanup = async {
             if rounds.sender.id_claim.is_valid() && systemd.is_shutting_down().await {
@@ -146,8 +147,9 @@ impl UnitHeartbeatSender {
         ended
     }
 
-    /// Publishes the units that have been unhealthy past their timeout. Returns the time until the next check.
-    fn detect_losses(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
+    /// Reports the units that have been unhealthy for so long that their heartbeat counts as lost. Returns the time
+    /// until the next check.
+    fn detect_lost_heartbeats(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
         let timeout = |(unit, state): (&UnitName, &UnitState)| {
             let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
             let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
@@ -253,7 +255,8 @@ impl UnitHeartbeatSender {
         }
     }
 
-    /// Returns the states of the host units. Falls back on `before` if systemd does not answer.
+    /// Returns the states of the local, non-cluster units that have heartbeats. If systemd does not answer, returns the
+    /// previous states `before` with an unknown active state.
     async fn host_unit_states(&self, before: UnitStates) -> UnitStates {
         if self.host_units.is_empty() {
             return UnitStates::new();
@@ -310,7 +313,7 @@ impl UnitHeartbeatSender {
             place: ServiceInfo { status, ..heartbeat.options.service_info.clone() },
             counts,
         };
-        // In the machine's directory, a key with a longer TTL would expire too early.
+        // Keys in the machine's directory expire with that directory, so store a heartbeat with a longer TTL outside it.
         let key = if ttl > presence_ttl {
             heartbeat_key(&name, &self.me)
         } else {
@@ -395,17 +398,18 @@ impl UnitHeartbeatSender {
 }
 
 /// The sender and the state that it carries from one round to the next.
-struct AgentRounds {
+struct AgentHeartbeatLoop {
     sender: UnitHeartbeatSender,
     heartbeats: UnitHeartbeats,
     host_states: UnitStates,
     keys: HeartbeatKeys,
-    /// The existing keys are loaded before the first write: a previous agent may have left some without a TTL.
+    /// Whether the existing heartbeat keys have been read from the store. They must be read before the first write,
+    /// because a previous agent may have left keys that have no TTL.
     keys_loaded: bool,
     backoff: Backoff,
 }
 
-impl HeartbeatRounds for AgentRounds {
+impl HeartbeatLoop for AgentHeartbeatLoop {
     async fn run_round(&mut self) -> Instant {
         let Self { sender, heartbeats, host_states, keys, keys_loaded, backoff } = self;
         let states = sender.states.borrow_and_update().clone();
@@ -427,15 +431,17 @@ impl HeartbeatRounds for AgentRounds {
             }
             wanted.insert(key, entry);
         }
-        let next = Instant::now() + interval.min(sender.detect_losses(&states, heartbeats));
-        // While the claim is invalid, a retry sends nothing and only notices when the claim is valid again.
+        let next = Instant::now() + interval.min(sender.detect_lost_heartbeats(&states, heartbeats));
+        // Send no requests while this machine does not own its machine id. Each retry then only checks the ownership
+        // again.
         let is_valid = sender.id_claim.is_valid();
         *keys_loaded = *keys_loaded || is_valid && sender.load_keys(keys).await;
         if is_valid && *keys_loaded && sender.write_keys(keys, &wanted).await {
             backoff.reset();
             return keys.next_refresh(&wanted).map_or(next, |due| next.min(sender.epoch + due));
         }
-        // A heartbeat's TTL may be shorter than the presence TTL, on which the backoff is based.
+        // Cap the retry delay. The backoff is derived from the TTL of the machine's registration, and a heartbeat's TTL
+        // may be shorter.
         next.min(Instant::now() + backoff.next_delay().min(interval / 3))
     }
 

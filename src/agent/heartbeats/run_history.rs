@@ -39,8 +39,8 @@ impl RunHistory {
         true
     }
 
-    /// Returns how long `run` may be unhealthy before its heartbeat is lost. Returns `None` during a normal warm-up,
-    /// which may take any time.
+    /// Returns how long the unit may be unhealthy in `run` before its heartbeat counts as lost. Returns `None`, meaning
+    /// no limit, while a normally started unit has not yet become healthy.
     pub fn loss_timeout(&self, run: UnitRun, ttl: Duration) -> Option<Duration> {
         if self.began == Some(run) {
             return Some(ttl);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_begun_can_be_lost() {
+    fn loss_timeout_starts_after_the_first_healthy_check() {
         let (mut history, run) = (RunHistory::default(), (Some(7), 0));
         assert!(!history.observe(run, false, seconds(100)));
         assert_eq!(history.loss_timeout(run, TTL), None);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_helped_in_vain_is_helped_again_after_the_time_that_it_takes() {
+    fn loss_timeout_after_recovery_allows_for_startup_time() {
         let mut history = RunHistory::default();
         history.observe((Some(7), 0), false, seconds(100));
         history.observe((Some(7), 0), true, seconds(130));
@@ -89,10 +89,6 @@ mod tests {
         history.observe((Some(8), 0), false, seconds(200));
         assert_eq!(history.loss_timeout((Some(8), 0), TTL), Some(seconds(70)));
         history.observe((Some(8), 0), true, seconds(230));
-        assert_eq!(
-            history.loss_timeout((Some(9), 0), TTL),
-            None,
-            "it was well, and somebody has started it anew"
-        );
+        assert_eq!(history.loss_timeout((Some(9), 0), TTL), None, "restart after a healthy run");
     }
 }

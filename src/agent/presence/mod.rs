@@ -1,8 +1,9 @@
-//! This machine's presence in the store: a directory with a TTL that holds the machine info and unit states.
+//! Registers this machine in the store. The registration, or *presence*, is a directory with a TTL that holds the
+//! machine info and the unit states.
 //!
-//! The directory is refreshed every third of its TTL. If it disappears, the machine registers again. A conditional write
-//! of the machine info claims the id, so only one of two duplicates succeeds. The info is written again after the unit
-//! states; until then no new unit is placed here.
+//! The agent refreshes the directory every third of its TTL, and registers again if the directory disappears. The first
+//! write of the machine info is conditional, so only one of two machines with the same id succeeds. The agent then
+//! writes the unit states and updates the info. Only after that does the scheduler place new units here.
 
 mod publish;
 mod refresh;
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::claim::{self, DuplicateMachineId, FoundPresence};
+use crate::claim::{self, DuplicateMachineId, StoredRegistration};
 use crate::client::{Backoff, Client, ClientError, KeyNode, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
@@ -31,17 +32,16 @@ use crate::schedule::StoreReachability;
 use super::facts;
 use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
-use tracked_client::TrackedClient;
+use tracked_client::ReachabilityClient;
 
 /// Timeout for recording in the store that the agent has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The states to publish, by unit.
 pub type UnitStates = BTreeMap<UnitName, UnitState>;
 
 /// Keeps this machine registered and publishes its unit states.
 pub struct MachinePresence {
-    link: TrackedClient,
+    link: ReachabilityClient,
     info: MachineInfo,
     ttl: Duration,
     states: watch::Receiver<UnitStates>,
@@ -70,7 +70,7 @@ impl MachinePresence {
         states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        Self { link: TrackedClient { client, reachability, epoch }, info, ttl, states, registered }
+        Self { link: ReachabilityClient { client, reachability, epoch }, info, ttl, states, registered }
     }
 
     /// Keeps the machine registered until `stop`. Then marks the agent as stopped and leaves the registration to expire.
@@ -89,7 +89,7 @@ impl MachinePresence {
                     let (hostname, addresses) = (self.info.hostname.clone(), self.info.addresses.clone());
                     let (boot_id, since) = (self.info.boot_id.clone(), RecordTime::new(wall_time()));
                     let record = RefusedMachineRecord { hostname, addresses, boot_id, since };
-                    claim::record_refusal(&self.link.client, &self.info.id, &record).await;
+                    claim::record_duplicate_id(&self.link.client, &self.info.id, &record).await;
                     return Err(duplicate);
                 }
             };
@@ -191,7 +191,7 @@ impl MachinePresence {
                 Ok(registration) => return Ok(registration),
                 Err(error) => {
                     tracing::debug!(%error, "cannot register this machine; retrying");
-                    if error.etcd_error().is_none() && outage_log.allows() {
+                    if error.etcd_error().is_none() && outage_log.should_log_now() {
                         tracing::warn!(
                             "store unreachable during registration; the agent leaves units running"
                         );
@@ -233,8 +233,9 @@ impl MachinePresence {
         Ok(MachineRegistration { created, info_index, states: BTreeMap::new(), valid_until: until })
     }
 
-    /// Takes over a directory left by an earlier process on this machine.
-    async fn take_over(&self, found: FoundPresence) -> Result<MachineRegistration, ClientError> {
+    /// Takes over the machine's registration directory in the store, which an earlier agent process on this machine
+    /// created.
+    async fn take_over(&self, found: StoredRegistration) -> Result<MachineRegistration, ClientError> {
         let info_index = match (&found.owner, found.info_index) {
             (PresenceOwner::ThisBoot, Some(index)) => index,
             (_, index) => self.claim_id(index).await?,

@@ -15,7 +15,7 @@ use super::UnitStates;
 pub(super) enum PublishError {
     /// A write failed, or the registration may have expired.
     Retry,
-    /// The machine info was deleted or has another boot id.
+    /// This machine no longer owns its id: its info key was deleted or now holds another boot id.
     IdTaken,
 }
 
@@ -143,7 +143,8 @@ impl StatePublisher {
     }
 }
 
-/// Returns whether the registration is certain not to have expired. After it expires, another machine may take the id.
+/// Returns whether this machine's registration is certainly still valid. Once it expires, another machine may take the
+/// machine id.
 fn is_registration_valid(until: &watch::Receiver<Instant>) -> bool {
     *until.borrow() > Instant::now()
 }

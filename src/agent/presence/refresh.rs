@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::client::{Backoff, PutOptions};
 use crate::repeats::LogThrottle;
 
-use super::tracked_client::TrackedClient;
+use super::tracked_client::ReachabilityClient;
 
 /// Returns the options that refresh an existing machine directory.
 pub(super) fn refresh_options(ttl: Duration) -> PutOptions {
@@ -22,12 +22,12 @@ pub(super) fn refresh_options(ttl: Duration) -> PutOptions {
 }
 
 pub(super) struct PresenceRefresher {
-    pub link: TrackedClient,
+    pub link: ReachabilityClient,
     /// The machine's directory.
     pub dir: String,
-    /// The presence TTL.
     pub ttl: Duration,
-    /// Creation index of the directory. A different index means a different registration.
+    /// Store index at which the machine's directory was created. If the index changes, the directory was recreated and
+    /// this registration is lost.
     pub created: u64,
     /// Earliest time at which the registration can expire; updated after each refresh.
     pub valid_until: watch::Sender<Instant>,
@@ -59,7 +59,7 @@ impl PresenceRefresher {
                 Err(error) if error.is_not_found() => return "expired",
                 Err(error) => {
                     tracing::debug!(%error, "cannot refresh this machine's presence; retrying");
-                    if error.etcd_error().is_none() && outage_log.allows() {
+                    if error.etcd_error().is_none() && outage_log.should_log_now() {
                         tracing::warn!("store unreachable; the agent leaves this machine's units running");
                     }
                     refresh_at = Instant::now() + backoff.next_delay();

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_its_name_only_when_it_is_whole() {
+    fn backup_file_appears_only_when_complete() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("b");
         let mut target = BackupTarget::open(&path, false).unwrap();

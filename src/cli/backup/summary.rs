@@ -71,7 +71,7 @@ mod tests {
     use crate::store::BackupInfo;
 
     #[test]
-    fn programs_get_every_field_and_people_what_matters() {
+    fn summary_renders_as_json_and_text() {
         let info = BackupInfo { cluster: 10, member: 11, wall: 0, version: "1.2".into() };
         let counts = KeyCounts { keys: 1, directories: 2, expiring: 3 };
         let (sha256, chain) = ([7; 32], [0; 32]);

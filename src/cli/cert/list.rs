@@ -14,13 +14,14 @@ use crate::enrollment::{RotationProgress, RotationStatus};
 use crate::ids::{AdmissionId, MachineId};
 use crate::model::RecordTime;
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, ADMISSIONS, AdmissionRecord, REASON_REMOVED, REVOCATIONS, RevocationRecord,
+    self, ADMISSION_TTL_SECONDS, ADMISSIONS_DIR, AdmissionRecord, REASON_REMOVED, REVOCATIONS_DIR,
+    RevocationRecord,
 };
 
 pub(super) async fn list_certificates(client: &Client, format: Format) -> Result<(), Failure> {
     let read = |text: &str| serde_json::from_str::<AdmissionRecord>(text).ok();
-    let issued = read_tree(client, ADMISSIONS).await?.files;
-    let revoked = read_tree(client, REVOCATIONS).await?.files;
+    let issued = read_tree(client, ADMISSIONS_DIR).await?.files;
+    let revoked = read_tree(client, REVOCATIONS_DIR).await?.files;
     let is_revoked = |key: &str| {
         certificate::revocation_key_for(key)
             .is_some_and(|revocation_key| revoked.contains_key(&revocation_key))
@@ -95,8 +96,8 @@ pub(in crate::cli) async fn revoke_user(client: &Client, name: &str) -> Result<u
     revoke_matching(client, "they were revoked", is_theirs).await
 }
 
-/// Runs `muster cert revoke` for a user name or for an ID from the ADMISSION column of `muster cert ls`. Refuses to
-/// revoke a machine's certificates.
+/// Runs `muster cert revoke`. `user_or_id` is a user name, or an ID from the ADMISSION column of `muster cert ls`. Only
+/// the certificates of users can be revoked this way, not those of machines.
 pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Result<(), Failure> {
     let mut machines = BTreeSet::new();
     let admission = user_or_id.parse::<AdmissionId>().ok();
@@ -131,16 +132,16 @@ pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Re
     }
 }
 
-/// Revokes the issued certificates whose [`AdmissionRecord`] satisfies `is_selected`. Returns the number of newly revoked
-/// records.
+/// Revokes the certificates of each machine or user whose [`AdmissionRecord`] satisfies `is_selected`. Returns the
+/// number of records that were newly revoked.
 async fn revoke_matching(
     client: &Client,
     reason: &str,
     mut is_selected: impl FnMut(&AdmissionId, &AdmissionRecord) -> bool,
 ) -> Result<usize, Failure> {
-    let revocations = read_tree(client, REVOCATIONS).await?.files;
+    let revocations = read_tree(client, REVOCATIONS_DIR).await?.files;
     let mut count = 0;
-    for (key, file) in read_tree(client, ADMISSIONS).await?.files {
+    for (key, file) in read_tree(client, ADMISSIONS_DIR).await?.files {
         let Some(admission) = certificate::parse_admission_key(&key) else { continue };
         let revocation_key = certificate::revocation_key(&admission);
         let record = serde_json::from_str::<AdmissionRecord>(&file.value).ok();

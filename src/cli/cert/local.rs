@@ -9,7 +9,7 @@ use crate::clock::wall_time;
 use crate::enrollment::{
     EnrollmentDir, EnrollmentFile, LocalCertificate, fetch_ca_keys, fingerprint_strings, renew, sign_locally,
 };
-use crate::model::certificate::HeldAuthorities;
+use crate::model::certificate::HolderCaState;
 
 fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
     let installed = LocalCertificate::load_all(directory)?;
@@ -60,11 +60,11 @@ pub(super) fn sign_all_locally() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes the CA key available to the store node before the node starts. Without the key, the node serves but cannot sign
-/// certificates.
+/// Decrypts the CA key for the store node before the node starts. Without the key, the node serves requests but cannot
+/// sign certificates.
 ///
-/// Also signs new certificates locally if the node's certificate expired while the machine was off. The agent cannot
-/// renew them, because it waits for the node, and the other members reject the node's expired certificate.
+/// If the node's certificate expired while the machine was off, also signs new certificates locally. Normal renewal
+/// would deadlock: the agent waits for the node, and the other members reject the node's expired certificate.
 pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     let directory = EnrollmentDir::system()?;
     directory.unseal_keys_for_store().map_err(|error| {
@@ -88,9 +88,8 @@ pub(super) async fn sync_ca_keys(client: &Client) -> Result<(), Failure> {
     let trusted = client.trusted_certificates().await?;
     let members = client.members().await?;
     let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await?;
-    let report =
-        HeldAuthorities { keys: Some(fingerprint_strings(&local_keys)), ..HeldAuthorities::default() };
+    let report = HolderCaState { keys: Some(fingerprint_strings(&local_keys)), ..HolderCaState::default() };
     let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))?;
-    node.report_authorities(&report).await?;
+    node.report_ca_status(&report).await?;
     missing.map_or(Ok(()), |error| Err(Failure::new(error)))
 }

@@ -19,11 +19,11 @@ use crate::client::Client;
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
     #[command(subcommand)]
-    command: Command,
+    command: CertSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum CertSubcommand {
     /// List issued certificates with their holders and remaining validity
     Ls,
     /// Renew this machine's certificates now
@@ -40,7 +40,7 @@ enum Command {
     ///
     /// Every listener rejects them within a second. The user remains, and `muster user cert` can issue new certificates.
     Revoke {
-        /// User name, or an ADMISSION from `muster cert ls`
+        /// User name, or an ID from the ADMISSION column of `muster cert ls`
         whose: String,
     },
     RotateCa(rotate::RotateCa),
@@ -58,23 +58,23 @@ enum Command {
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match args.command {
-        Command::Ls => {
+        CertSubcommand::Ls => {
             let client = Client::new(&context.client_settings()?)?;
             block_on(list::list_certificates(&client, context.output))
         }
-        Command::Revoke { whose } => {
+        CertSubcommand::Revoke { whose } => {
             let client = Client::new(&context.client_settings()?)?;
             block_on(list::revoke_certificates(&client, &whose))
         }
-        Command::Renew => local::renew_all(&context.client_settings()?.endpoints),
-        Command::Recover => {
+        CertSubcommand::Renew => local::renew_all(&context.client_settings()?.endpoints),
+        CertSubcommand::Recover => {
             local::sign_all_locally()?;
             progress!("run this command on the other store members too; no restart is needed");
             Ok(())
         }
-        Command::RotateCa(args) => args.run(context),
-        Command::Key { unseal: true } => local::unseal_ca_key(),
-        Command::Key { unseal: false } => {
+        CertSubcommand::RotateCa(args) => args.run(context),
+        CertSubcommand::Key { unseal: true } => local::unseal_ca_key(),
+        CertSubcommand::Key { unseal: false } => {
             let client = Client::new(&context.client_settings()?)?;
             block_on(local::sync_ca_keys(&client))
         }

@@ -37,11 +37,11 @@ impl LocalMachine {
         })
     }
 
-    /// Returns the host to advertise in URLs: `explicit_host`, or else the source address of the default route, or else the only
-    /// address.
+    /// Returns the host to advertise in URLs. Uses `explicit_host` if it is given. Otherwise uses the source address of
+    /// the default route, or the machine's only address.
     ///
     /// # Errors
-    /// Fails if `explicit_host` is invalid, or if the machine has no address or an ambiguous choice of them.
+    /// Fails if `explicit_host` is invalid, or if no single address can be chosen.
     pub fn advertised_host(&self, explicit_host: Option<&str>) -> Result<String, Failure> {
         let host = match explicit_host {
             Some(explicit_host) => explicit_host.to_string(),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_written_as_in_urls_and_the_only_one_need_not_be_named() {
+    fn advertised_host_is_explicit_or_the_only_address() {
         assert_eq!(host(&["203.0.113.7"]).advertised_host(None).unwrap(), "203.0.113.7");
         assert_eq!(host(&[]).advertised_host(Some("fd00::1")).unwrap(), "[fd00::1]");
         assert_eq!(host(&[]).advertised_host(Some("m1.example")).unwrap(), "m1.example");
@@ -144,11 +144,8 @@ mod tests {
             assert!(require_local_address(&address).is_ok(), "{address}");
         }
         for own in ["127.0.0.1", "[::1]", "localhost"] {
-            let lonely = require_local_address(own).unwrap_err();
-            assert!(
-                lonely.code == 64 && lonely.message.contains("other machines cannot reach"),
-                "{lonely:?}"
-            );
+            let error = require_local_address(own).unwrap_err();
+            assert!(error.code == 64 && error.message.contains("other machines cannot reach"), "{error:?}");
         }
         // 192.0.2.7 is reserved for documentation (RFC 5737), so it is not a local address.
         let other = require_local_address("192.0.2.7").unwrap_err();

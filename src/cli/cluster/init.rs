@@ -16,8 +16,8 @@ use crate::enrollment::{
     MachineRole, is_store_local_only, require_generated,
 };
 use crate::ids::AdmissionId;
-use crate::model::certificate::{self, AUTHORITY, AdmissionRecord, AuthorityRecord, HeldAuthorities};
-use crate::model::store_nodes::{STORE_NODES, StoreNodeEntry, StoreNodes};
+use crate::model::certificate::{self, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState};
+use crate::model::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
 use crate::model::token::JoinRole;
 use crate::model::{RecordTime, builtin_roles};
 use crate::trust::authority::{
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of machines that may join with the token that `muster init` prints. The resulting cluster of three tolerates
 /// one failure.
-const FIRST_TOKEN_MACHINES: u32 = 2;
+const FIRST_TOKEN_MAX_USES: u32 = 2;
 
 const FIRST_TOKEN_TTL: Duration = Duration::from_secs(60 * 60);
 
@@ -57,7 +57,7 @@ impl Init {
         let host = LocalMachine::detect()?;
         let advertised_host = host.advertised_host(self.listen.as_deref())?;
         require_local_address(&advertised_host)?;
-        install::offer_if_missing()?;
+        install::offer_install_if_missing()?;
         machine_id::require_unchanged()?;
         let directory = EnrollmentDir::system()?;
         if self.listen.is_some() {
@@ -86,7 +86,7 @@ impl Init {
             services.start_daemons(changed).await?;
             let spec = TokenSpec {
                 role: JoinRole::Auto,
-                machines: Some(FIRST_TOKEN_MACHINES),
+                machines: Some(FIRST_TOKEN_MAX_USES),
                 lifetime: Some(FIRST_TOKEN_TTL),
             };
             let new_token = token::create_token(&client, &directory, &spec).await?;
@@ -277,15 +277,15 @@ async fn record_first_certificates(
         hostname: host.name.clone(),
         since: RecordTime::new(now),
         until: RecordTime::new(now + CERTIFICATE_LIFETIME),
-        holds: HeldAuthorities::default(),
+        holds: HolderCaState::default(),
     };
     cert::put_certificate_record(client, &certificate::admission_record_key(&admission), &record).await?;
     let node_entry = StoreNodeEntry { admission, peer_url: GeneratedConfig::peer_url(advertised_host) };
-    put_if_absent(client, STORE_NODES, &StoreNodes([(host.id.clone(), node_entry)].into())).await?;
+    put_if_absent(client, STORE_NODES_KEY, &StoreNodes([(host.id.clone(), node_entry)].into())).await?;
     let certificates = directory.read(EnrollmentFile::Authority)?.unwrap_or_default();
     let trusted = AuthorityRecord { certificates, since: RecordTime::new(now), change: None };
     // Keep an existing record: it may describe a CA rotation in progress.
-    put_if_absent(client, AUTHORITY, &trusted).await
+    put_if_absent(client, CA_RECORD_KEY, &trusted).await
 }
 
 /// Updates the peer URL if the store has a single member with a different URL. A store that was started before `muster
@@ -320,9 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_there_is_kept_when_it_is_run_again() {
-        let place = tempfile::tempdir().unwrap();
-        let (directory, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
+    fn init_is_idempotent() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (directory, now) = (EnrollmentDir::at(temp_dir.path()), "2026-12-17T12:00:00Z".parse().unwrap());
         assert!(create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap());
         let all = || EnrollmentFile::ALL.map(|file| directory.read(file).unwrap());
         let before = all();
@@ -343,9 +343,9 @@ mod tests {
     }
 
     #[test]
-    fn what_an_attempt_to_join_has_left_is_in_nobodys_way_and_what_a_cluster_has_left_is_named() {
-        let place = tempfile::tempdir().unwrap();
-        let (directory, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
+    fn init_tolerates_a_failed_join_but_rejects_old_cluster_files() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (directory, now) = (EnrollmentDir::at(temp_dir.path()), "2026-12-17T12:00:00Z".parse().unwrap());
         directory.write(EnrollmentFile::Authority, CertificateAuthority::create(now).unwrap().pem()).unwrap();
         directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap();
         assert!(create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap());
@@ -359,9 +359,9 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_has_joined_a_cluster_founds_none() {
-        let place = tempfile::tempdir().unwrap();
-        let (directory, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
+    fn init_is_rejected_on_a_configured_machine() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (directory, now) = (EnrollmentDir::at(temp_dir.path()), "2026-12-17T12:00:00Z".parse().unwrap());
         create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap();
         directory.remove(EnrollmentFile::AuthorityKey).unwrap();
         let failure = create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap_err();

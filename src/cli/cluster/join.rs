@@ -26,8 +26,8 @@ use crate::trust::token::{ParsedJoinToken, TokenError};
 /// Argument that makes the command read the token from standard input.
 const STDIN_TOKEN: &str = "-";
 
-/// Time for which joining is retried. The cluster may be unavailable, or the presence key from this machine's previous
-/// boot may need up to 10 seconds to expire.
+/// Time for which joining is retried. Retries cover a brief cluster outage, and the up to 10 seconds until this
+/// machine's registration from its previous boot expires.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ impl Join {
         let host = LocalMachine::detect()?;
         let advertised_host = host.advertised_host(self.listen.as_deref())?;
         require_local_address(&advertised_host)?;
-        install::offer_if_missing()?;
+        install::offer_install_if_missing()?;
         machine_id::require_unchanged()?;
         let directory = EnrollmentDir::system()?;
         let configured = require_generated(&directory)?;
@@ -305,7 +305,7 @@ mod tests {
     use crate::trust::token::{JoinSecret, TokenAddress};
 
     #[test]
-    fn a_whole_line_may_be_copied_instead_of_the_token() {
+    fn token_is_extracted_from_a_pasted_command() {
         let addresses = vec![TokenAddress::new("10.0.0.1", 2379).unwrap()];
         let token =
             ParsedJoinToken::new(addresses, Fingerprint([1; 32]), JoinSecret::generate().unwrap()).unwrap();
@@ -314,7 +314,11 @@ mod tests {
             assert_eq!(read_token(&text).unwrap(), token, "{text}");
         }
         let (first, second) = word.split_at(50);
-        assert_eq!(read_token(&format!("{first}\n{second}")).unwrap(), token, "a mail has broken it");
+        assert_eq!(
+            read_token(&format!("{first}\n{second}")).unwrap(),
+            token,
+            "a line break inside the token"
+        );
         assert_eq!(read_token("muster1_abc").unwrap_err().code, 64);
     }
 }

@@ -22,9 +22,10 @@ use crate::model;
 use crate::reboot::cleanup;
 use crate::schedule::budget;
 
-const NOT_IN_CLUSTER: &str = "this machine was not added to a cluster with `muster init` or `muster join`";
+const NOT_IN_CLUSTER_MESSAGE: &str =
+    "this machine was not added to a cluster with `muster init` or `muster join`";
 
-const NO_CREDENTIALS: &str = "cannot authenticate to the cluster because some of this machine's files are missing: run `muster leave --force` to \
+const NO_CREDENTIALS_MESSAGE: &str = "cannot authenticate to the cluster because some of this machine's files are missing: run `muster leave --force` to \
  clean up here, then `muster machine remove` on another machine";
 
 /// Maximum number of attempts to list the store's members.
@@ -63,8 +64,8 @@ impl Leave {
             return remove_partial_join(&directory);
         }
         let has_key = has(EnrollmentFile::AuthorityKey)? || has(EnrollmentFile::SealedKey)?;
-        if !is_configured && !has_key && !directory.is_admitted()? {
-            return Err(Failure::new(NOT_IN_CLUSTER));
+        if !is_configured && !has_key && !directory.has_certificates()? {
+            return Err(Failure::new(NOT_IN_CLUSTER_MESSAGE));
         }
         let host = LocalMachine::detect()?;
         let fragment = context.section::<StoreFragment>()?;
@@ -76,7 +77,7 @@ impl Leave {
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
         let can_contact = !self.skips_cluster() && is_configured && has_credentials(&directory, has_store)?;
         if !can_contact && !self.force {
-            return Err(Failure::new(NO_CREDENTIALS));
+            return Err(Failure::new(NO_CREDENTIALS_MESSAGE));
         }
         block_on(async {
             let services = LocalServices::connect().await?;
@@ -125,9 +126,9 @@ impl Leave {
         })
     }
 
-    /// Returns whether to leave without contacting the cluster, which is the case with `--force` after the machine ID
-    /// has changed. The machine may be a clone with the original's certificates, so its requests would remove the
-    /// original machine.
+    /// Returns whether to leave without contacting the cluster. This is the case if `--force` is set and the machine ID
+    /// has changed. Such a machine may be a clone that holds the original machine's certificates, and its requests would
+    /// remove the original.
     fn skips_cluster(&self) -> bool {
         let may_be_clone = self.force && MachineIdChange::detect().is_some();
         if may_be_clone {
@@ -145,7 +146,7 @@ impl Leave {
             services.stop(unit).await?;
         }
         if agent.machine_watchdog {
-            services.stop(cluster_watchdog::SERVICE).await?;
+            services.stop(cluster_watchdog::WATCHDOG_SERVICE).await?;
         }
         stop_cluster_units(services, agent, self.keep_units).await
     }
@@ -217,7 +218,7 @@ fn remove_partial_join(directory: &EnrollmentDir) -> Result<(), Failure> {
         directory.remove(file)?;
     }
     if !found_any {
-        return Err(Failure::new(NOT_IN_CLUSTER));
+        return Err(Failure::new(NOT_IN_CLUSTER_MESSAGE));
     }
     outln!(
         "this machine had not joined a cluster; removed the files of an unfinished `muster join` or `muster init`"
@@ -234,7 +235,7 @@ async fn remove_local_state(
 ) -> Result<(), Failure> {
     if has_store {
         services.stop(STORE_UNIT).await?;
-        discard_data()?;
+        delete_data_dir()?;
     }
     for file in EnrollmentFile::ALL {
         directory.remove(file)?;
@@ -254,8 +255,8 @@ async fn cancel_leaving(store: &Client, id: &MachineId) {
     }
 }
 
-/// Lists the members with retries, because a revoked client may see the connection close before it receives the
-/// rejection.
+/// Lists the store's members, retrying after errors. If this machine's certificate is revoked, the server may close the
+/// connection before the client has read the rejection.
 async fn list_members_with_retry(store: &Client) -> Result<Vec<MemberInfo>, ClientError> {
     let mut listed = store.members().await;
     for _ in 1..MAX_ATTEMPTS {
@@ -306,7 +307,8 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
         Failure::new("cannot revoke this machine's certificates: no other store endpoint is known")
     })?;
     for directory in [model::machine_dir(id), model::assignments_dir(id)] {
-        // A machine may only delete these keys one by one. Keys that remain either expire or are harmless.
+        // Delete the keys one by one, because a machine has no permission to delete them recursively. Keys that remain
+        // either expire or are harmless.
         let files = store.read_tree(&directory).await.unwrap_or_default().files;
         let files: Vec<String> = files.into_keys().collect();
         let options = DeleteOptions::default();
@@ -320,7 +322,7 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
     if let Err(error) = budget::remove_machine(store, id).await {
         progress!("cannot remove this machine from budgets, which still count it: {error}");
     }
-    revocation_result(store.leave().await)
+    revocation_result(store.revoke_own_certificates().await)
 }
 
 /// Reports the result of revoking this machine's certificates. Status 403 counts as success, because it means that they
@@ -336,10 +338,10 @@ fn revocation_result(outcome: Result<(), ClientError>) -> Result<(), Failure> {
 }
 
 /// Deletes the data directory, which cannot be reused after its member is removed.
-fn discard_data() -> Result<(), Failure> {
+fn delete_data_dir() -> Result<(), Failure> {
     match std::fs::remove_dir_all(STORE_DATA_DIR) {
         // A mount point cannot be removed; emptying it is enough.
-        Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty(STORE_DATA_DIR) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty_dir(STORE_DATA_DIR) => Ok(()),
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Failure::new(format!("cannot remove {STORE_DATA_DIR}: {error}")))
         }
@@ -347,6 +349,6 @@ fn discard_data() -> Result<(), Failure> {
     }
 }
 
-fn is_empty(directory: &str) -> bool {
+fn is_empty_dir(directory: &str) -> bool {
     std::fs::read_dir(directory).is_ok_and(|mut all| all.next().is_none())
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::progress;
 use crate::cli::Failure;
 use crate::client::{Client, ClientError, MemberStatus, ReportedMemberRole};
-use crate::model::token::AUTO_STORE_MEMBERS;
+use crate::model::token::DEFAULT_STORE_MEMBER_COUNT;
 
 /// Time allowed for new members to catch up with the leader's log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -77,7 +77,7 @@ fn next_step(members: &[MemberStatus], own_name: &str) -> PromotionStep {
     // one.
     let is_candidate = |member: &&MemberStatus| {
         member.role == ReportedMemberRole::Replica
-            && (voters < AUTO_STORE_MEMBERS || member.member.name == own_name)
+            && (voters < DEFAULT_STORE_MEMBER_COUNT || member.member.name == own_name)
     };
     let candidates: Vec<&MemberStatus> = members.iter().filter(is_candidate).collect();
     let has_caught_up =
@@ -85,7 +85,7 @@ fn next_step(members: &[MemberStatus], own_name: &str) -> PromotionStep {
     match candidates.as_slice() {
         _ if members.is_empty() => PromotionStep::Wait,
         [] => PromotionStep::Done,
-        _ if members.len() < AUTO_STORE_MEMBERS => PromotionStep::TooFewMembers,
+        _ if members.len() < DEFAULT_STORE_MEMBER_COUNT => PromotionStep::TooFewMembers,
         candidates if candidates.iter().all(has_caught_up) => {
             PromotionStep::Promote(candidates.iter().map(|member| member.member.id.clone()).collect())
         }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_member_votes_together_with_the_third() {
+    fn second_and_third_member_are_promoted_together() {
         let one = member("1", ReportedMemberRole::Voter, 0);
         let (two, three) =
             (member("2", ReportedMemberRole::Replica, 5), member("3", ReportedMemberRole::Replica, 5));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fourth_member_leaves_others_that_only_follow_alone() {
+    fn fourth_voter_does_not_promote_other_replicas() {
         let voters = ["1", "2", "3"].map(|id| member(id, ReportedMemberRole::Voter, 0));
         let is_candidate = |id| member(id, ReportedMemberRole::Replica, 0);
         let members = [&voters[..], &[is_candidate("4"), is_candidate("5")]].concat();

@@ -11,10 +11,10 @@ use clap_complete::env::EnvCompleter;
 /// Bash adapter for clap's completion. Its script splits the command line only at white space. It then trims each
 /// candidate to the part after the last typed `@`, `:` or `=`, because bash replaces only that part.
 #[derive(Debug)]
-pub(super) struct Bash;
+pub(super) struct BashCompleter;
 
 // Key names are untrusted, so the script quotes shell metacharacters in candidates.
-const SCRIPT: &str = r#"_muster() {
+const COMPLETION_SCRIPT: &str = r#"_muster() {
     local line=${COMP_LINE:0:COMP_POINT} word begin= found
     local -a words all
     read -ra words <<<"$line"
@@ -37,7 +37,7 @@ const SCRIPT: &str = r#"_muster() {
 complete -o nosort -o bashdefault -F _muster BINARY
 "#;
 
-impl EnvCompleter for Bash {
+impl EnvCompleter for BashCompleter {
     fn name(&self) -> &'static str {
         "bash"
     }
@@ -54,8 +54,10 @@ impl EnvCompleter for Bash {
         completer: &str,
         writer: &mut dyn Write,
     ) -> Result<()> {
-        let script =
-            SCRIPT.replace("VARIABLE", variable).replace("BINARY", binary).replace("COMPLETER", completer);
+        let script = COMPLETION_SCRIPT
+            .replace("VARIABLE", variable)
+            .replace("BINARY", binary)
+            .replace("COMPLETER", completer);
         writer.write_all(script.as_bytes())
     }
 

@@ -12,8 +12,8 @@ use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
 use crate::ids::UnitName;
-use crate::model::budget::BUDGETS;
-use crate::model::{self, UNITS};
+use crate::model::budget::BUDGETS_DIR;
+use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
 
 /// Timeout for fetching completion candidates from the store. It keeps the shell responsive, but allows the 2 s that a
@@ -73,7 +73,7 @@ fn complete_machine_or_unit(word: &OsStr) -> Vec<CompletionCandidate> {
 }
 
 async fn fetch_unit_names(client: &Client) -> Result<Vec<String>, Failure> {
-    let stored = read_tree(client, UNITS).await?;
+    let stored = read_tree(client, UNITS_DIR).await?;
     Ok(stored
         .files
         .keys()
@@ -106,7 +106,7 @@ async fn fetch_role_names(client: &Client) -> Result<Vec<String>, Failure> {
 }
 
 async fn fetch_budget_names(client: &Client) -> Result<Vec<String>, Failure> {
-    Ok(budget::budget_names(&read_tree(client, BUDGETS).await?))
+    Ok(budget::budget_names(&read_tree(client, BUDGETS_DIR).await?))
 }
 
 /// Completes the last component of a key path.

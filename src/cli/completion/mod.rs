@@ -14,7 +14,7 @@ use crate::cli::terminal::say;
 /// Environment variable that marks a completion request. The script sets it to the shell's name.
 const COMPLETE_VARIABLE: &str = "_MUSTER_COMPLETE";
 
-const SHELLS: Shells<'static> = Shells(&[&bash::Bash, &Elvish, &Fish, &Powershell, &Zsh]);
+const SHELLS: Shells<'static> = Shells(&[&bash::BashCompleter, &Elvish, &Fish, &Powershell, &Zsh]);
 
 /// Print a completion script for a shell.
 ///

@@ -28,7 +28,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const SIGTERM_STATUS: u8 = 143;
 
 /// Names and contents of the demo's units: a replicated template and a single service.
-const UNITS: [(&str, &str); 2] = [
+const DEMO_UNITS: [(&str, &str); 2] = [
     ("web@.service", "[Service]\nExecStart=/usr/bin/web\n\n[X-Muster]\nReplicas=4\nHeartbeat=yes\nPort=80\n"),
     ("database.service", "[Service]\nExecStart=/usr/bin/database\n\n[X-Muster]\nHeartbeat=yes\nPort=5432\n"),
 ];
@@ -113,7 +113,7 @@ fn write_units(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
         let path = directory.join(name);
         std::fs::write(&path, text).map(|()| path).map_err(Failure::new)
     };
-    UNITS.into_iter().map(write).collect()
+    DEMO_UNITS.into_iter().map(write).collect()
 }
 
 async fn wait_for_leader(client: &Client, nodes: &DemoNodes, started_at: Instant) -> Result<(), Failure> {

@@ -14,7 +14,7 @@ use tokio::process::{Child, Command};
 
 use crate::cli::Failure;
 
-const NAMES: [&str; 3] = ["a", "b", "c"];
+const NODE_NAMES: [&str; 3] = ["a", "b", "c"];
 const EMPTY_CONFIG_DIR: &str = "configuration";
 
 /// Store node processes, killed on drop.
@@ -28,11 +28,14 @@ impl DemoNodes {
     /// Spawns the nodes with their data and logs in `directory`. Does not wait until they are ready.
     pub fn start(directory: &Path) -> Result<Self, Failure> {
         std::fs::create_dir(directory.join(EMPTY_CONFIG_DIR))?;
-        let ports =
-            free_ports(2 * NAMES.len()).map_err(|error| Failure::new(format!("no free port: {error}")))?;
-        let (clients, peers) = ports.split_at(NAMES.len());
-        let cluster: Vec<String> =
-            NAMES.iter().zip(peers).map(|(name, port)| format!("{name}={}", loopback_url(*port))).collect();
+        let ports = free_ports(2 * NODE_NAMES.len())
+            .map_err(|error| Failure::new(format!("no free port: {error}")))?;
+        let (clients, peers) = ports.split_at(NODE_NAMES.len());
+        let cluster: Vec<String> = NODE_NAMES
+            .iter()
+            .zip(peers)
+            .map(|(name, port)| format!("{name}={}", loopback_url(*port)))
+            .collect();
         let start = |(name, (client, peer)): (&&str, (&u16, &u16))| {
             let log = File::create(directory.join(format!("{name}.log")))?;
             let (client, peer) = (loopback_url(*client), loopback_url(*peer));
@@ -57,15 +60,18 @@ impl DemoNodes {
                 .kill_on_drop(true)
                 .spawn()
         };
-        let running =
-            NAMES.iter().zip(clients.iter().zip(peers)).map(start).collect::<Result<_, std::io::Error>>();
+        let running = NODE_NAMES
+            .iter()
+            .zip(clients.iter().zip(peers))
+            .map(start)
+            .collect::<Result<_, std::io::Error>>();
         let running = running.map_err(|error| Failure::new(format!("cannot start a node: {error}")))?;
         Ok(Self { ports: clients.to_vec(), running: RefCell::new(running), folder: directory.into() })
     }
 
     /// Fails if a node has exited, with the last error from its log if there is one.
     pub fn require_running(&self) -> Result<(), Failure> {
-        for (name, node) in NAMES.iter().zip(self.running.borrow_mut().iter_mut()) {
+        for (name, node) in NODE_NAMES.iter().zip(self.running.borrow_mut().iter_mut()) {
             if let Ok(Some(status)) = node.try_wait() {
                 let error_text =
                     std::fs::read_to_string(self.folder.join(format!("{name}.log"))).unwrap_or_default();

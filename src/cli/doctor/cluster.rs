@@ -16,7 +16,7 @@ use crate::cli::{Context, status};
 use crate::client::{Client, MemberInfo};
 use crate::clock::wall_time;
 
-const NETWORK: &str = "network";
+const NETWORK_CHECK_NAME: &str = "network";
 /// Time after which a probed host counts as off or firewalled.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PROBED_AGENTS: usize = 64;
@@ -104,7 +104,9 @@ async fn probe_ports(targets: Vec<(String, Url)>, fix: &str) -> Vec<Finding> {
     let results = join_all(targets.iter().map(async |(name, url)| (name, url, probe_port(url).await))).await;
     let failed = results.into_iter().filter_map(|(name, url, outcome)| Some((name, url, outcome.err()?)));
     failed
-        .map(|(name, url, reason)| Finding::failed(NETWORK, format!("{name} at {url} {reason}"), fix))
+        .map(|(name, url, reason)| {
+            Finding::failed(NETWORK_CHECK_NAME, format!("{name} at {url} {reason}"), fix)
+        })
         .collect()
 }
 
@@ -123,7 +125,9 @@ async fn check_member_ports(members: &[MemberInfo]) -> Vec<Finding> {
     )
     .await;
     match unreachable.is_empty() {
-        true => vec![Finding::ok(NETWORK, format!("all {count} store member addresses are reachable"))],
+        true => {
+            vec![Finding::ok(NETWORK_CHECK_NAME, format!("all {count} store member addresses are reachable"))]
+        }
         false => unreachable,
     }
 }
@@ -138,8 +142,8 @@ async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
      read locally").await
 }
 
-/// Reports a machine whose agent is marked as stopped. The suggested fix is `restart`, not `start`, because the service
-/// may still be running: in version 0.1, a second agent process on the machine leaves the mark set.
+/// Reports a machine whose agent is marked as stopped in the store. The report suggests `systemctl restart`, because the
+/// agent may in fact be running. In version 0.1, a second agent process on the same machine could leave the mark set.
 fn check_agent_stopped(info: &crate::model::machine::MachineInfo) -> Option<Finding> {
     let name = &info.hostname;
     info.agent_stopped.then(|| {

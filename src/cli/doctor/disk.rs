@@ -10,10 +10,10 @@ use super::Finding;
 use crate::cli::Context;
 use crate::config::{StoreFragment, StoreSettings};
 
-const DISK: &str = "disk";
+const DISK_CHECK_NAME: &str = "disk";
 const FLUSH_SAMPLES: usize = 15;
 /// Size of each test write, comparable to a small write to the Raft log.
-const FLUSH_BYTES: usize = 4096;
+const TEST_WRITE_BYTES: usize = 4096;
 /// Longest median flush time that passes the check. With slower flushes, a busy follower may miss Raft heartbeats.
 const MAX_FLUSH_TIME: Duration = Duration::from_millis(25);
 /// Space needed for the Raft log and snapshots.
@@ -34,25 +34,30 @@ pub(super) fn check_data_disk(context: &Context) -> Vec<Finding> {
         // This machine has no store node.
         Err(nix::Error::ENOENT) => return Vec::new(),
         Err(error) => {
-            return vec![Finding::unknown(DISK, format!("cannot check {path}: {error} (run as root)"))];
+            return vec![Finding::unknown(
+                DISK_CHECK_NAME,
+                format!("cannot check {path}: {error} (run as root)"),
+            )];
         }
         Ok(free_bytes) => free_bytes.blocks_available() * free_bytes.fragment_size(),
     };
     let free = match free_bytes {
         ..MIN_FREE_BYTES => Finding::failed(
-            DISK,
+            DISK_CHECK_NAME,
             format!(
                 "{path} has {} MiB free, but the store's log and snapshots need 1024 MiB",
                 free_bytes >> 20
             ),
             "free disk space, or enlarge the file system",
         ),
-        _ => Finding::ok(DISK, format!("{path} has {} GiB free", free_bytes >> 30)),
+        _ => Finding::ok(DISK_CHECK_NAME, format!("{path} has {} GiB free", free_bytes >> 30)),
     };
     let flush = match measure_flush(&directory) {
-        Err(error) => Finding::unknown(DISK, format!("cannot measure the flush latency in {path}: {error}")),
+        Err(error) => {
+            Finding::unknown(DISK_CHECK_NAME, format!("cannot measure the flush latency in {path}: {error}"))
+        }
         Ok(latency) if latency > MAX_FLUSH_TIME => Finding::failed(
-            DISK,
+            DISK_CHECK_NAME,
             format!(
                 "a flush in {path} takes {} ms (expected at most {} ms), which delays every write",
                 latency.as_millis(),
@@ -60,7 +65,9 @@ pub(super) fn check_data_disk(context: &Context) -> Vec<Finding> {
             ),
             "move data_dir to a faster disk, or move other workloads off this disk",
         ),
-        Ok(latency) => Finding::ok(DISK, format!("a flush takes {:.1} ms", latency.as_secs_f64() * 1000.0)),
+        Ok(latency) => {
+            Finding::ok(DISK_CHECK_NAME, format!("a flush takes {:.1} ms", latency.as_secs_f64() * 1000.0))
+        }
     };
     vec![free, flush]
 }
@@ -73,7 +80,7 @@ fn measure_flush(directory: &Path) -> std::io::Result<Duration> {
         let mut times = (0..FLUSH_SAMPLES)
             .map(|_| {
                 let started_at = Instant::now();
-                file.write_all(&[0; FLUSH_BYTES])?;
+                file.write_all(&[0; TEST_WRITE_BYTES])?;
                 file.sync_data()?;
                 Ok(started_at.elapsed())
             })

@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use super::Finding;
 use crate::enrollment::{EnrollmentDir, EnrollmentFile, LocalCertificate};
 
-const CERTIFICATES: &str = "certificates";
-const KEYS: &str = "keys";
+const CERTIFICATE_CHECK_NAME: &str = "certificates";
+const KEY_CHECK_NAME: &str = "keys";
 const SECONDS_PER_DAY: i64 = 86_400;
 
 /// Checks the files written by `muster init` or `muster join`, if there are any.
@@ -16,7 +16,9 @@ pub(super) fn check_certificates_and_keys(now: Timestamp) -> Vec<Finding> {
     let Ok(directory) = EnrollmentDir::system() else { return Vec::new() };
     let installed = match LocalCertificate::load_all(&directory) {
         Ok(installed) => installed,
-        Err(error) => return vec![Finding::failed(CERTIFICATES, error.to_string(), "muster cert renew")],
+        Err(error) => {
+            return vec![Finding::failed(CERTIFICATE_CHECK_NAME, error.to_string(), "muster cert renew")];
+        }
     };
     let mut findings: Vec<Finding> = installed
         .iter()
@@ -26,7 +28,7 @@ pub(super) fn check_certificates_and_keys(now: Timestamp) -> Vec<Finding> {
         (findings.is_empty(), installed.iter().map(|installed| installed.certificate.not_after).min())
     {
         findings.push(Finding::ok(
-            CERTIFICATES,
+            CERTIFICATE_CHECK_NAME,
             format!("valid for {} days", (first - now.as_second()) / SECONDS_PER_DAY),
         ));
     }
@@ -45,14 +47,14 @@ fn check_expiry(directory: &EnrollmentDir, installed: &LocalCertificate, now: i6
             "{path} is not valid yet because the clock of this machine or of the issuing machine is wrong"
         );
         return Some(Finding::failed(
-            CERTIFICATES,
+            CERTIFICATE_CHECK_NAME,
             message,
             "set the clock (timedatectl), then muster cert renew",
         ));
     }
     match remaining {
         ..=0 => Some(Finding::failed(
-            CERTIFICATES,
+            CERTIFICATE_CHECK_NAME,
             format!("{path} has expired"),
             "run `muster cert recover` on a store member, or `muster cert renew` on other machines",
         )),
@@ -60,7 +62,7 @@ fn check_expiry(directory: &EnrollmentDir, installed: &LocalCertificate, now: i6
             let message =
                 format!("{path} expires in {} days and was not renewed", remaining / SECONDS_PER_DAY);
             Some(Finding::failed(
-                CERTIFICATES,
+                CERTIFICATE_CHECK_NAME,
                 message,
                 "muster cert renew (run `journalctl -u muster-agent` to see why automatic renewal failed)",
             ))
@@ -84,10 +86,14 @@ fn check_key_permissions(directory: &EnrollmentDir) -> Vec<Finding> {
         .collect();
     match (existing.is_empty(), exposed.is_empty()) {
         (true, _) => Vec::new(),
-        (false, true) => vec![Finding::ok(KEYS, "not world-readable")],
+        (false, true) => vec![Finding::ok(KEY_CHECK_NAME, "not world-readable")],
         (false, false) => {
             let files = exposed.join(" ");
-            vec![Finding::failed(KEYS, format!("all users can access {files}"), format!("chmod o= {files}"))]
+            vec![Finding::failed(
+                KEY_CHECK_NAME,
+                format!("all users can access {files}"),
+                format!("chmod o= {files}"),
+            )]
         }
     }
 }

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_finding_is_a_line_and_what_is_wrong_says_what_mends_it() {
+    fn findings_render_one_per_line_with_their_fix() {
         let findings = [
             Finding::ok("systemd", "version 252"),
             Finding::failed("muster-agent", "has failed", "systemctl restart muster-agent"),

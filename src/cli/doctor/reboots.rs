@@ -4,11 +4,11 @@
 use super::Finding;
 use crate::cli::reboot::request_command;
 use crate::client::Client;
-use crate::model::REBOOT;
+use crate::model::REBOOT_DIR;
 use crate::model::reboot::{RebootdInfo, group_of, parse_rebootd_info_key};
 
 pub(super) async fn check_required_reboots(client: &Client) -> Vec<Finding> {
-    let records = match client.read_tree(REBOOT).await {
+    let records = match client.read_tree(REBOOT_DIR).await {
         Ok(tree) => tree.files,
         Err(error) => return vec![Finding::unknown("reboot", format!("not checked: {error}"))],
     };

@@ -9,24 +9,26 @@ use super::Finding;
 use crate::cli::journal::strip_controls;
 use crate::cli::terminal::tree::read_tree;
 use crate::client::Client;
-use crate::model::budget::{BUDGETS, Budget, parse_budget_key};
+use crate::model::budget::{BUDGETS_DIR, Budget, parse_budget_key};
 use crate::model::machine::MachineSettings;
-use crate::model::unit::{ScheduleRecord, UnitRecord};
+use crate::model::unit::{PlacementRecord, UnitRecord};
 use crate::model::{
-    BALANCE, BALANCE_REQUEST, LEASE_GUARDS, MACHINE_SETTINGS, SCHEDULE, UNITS, parse_lease_guard_key,
-    parse_machine_settings_key, parse_unit_key,
+    LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, UNITS_DIR,
+    parse_lease_guard_key, parse_machine_settings_key, parse_unit_key,
 };
 
-const CHECK: &str = "records";
+const RECORD_CHECK_NAME: &str = "records";
 
 const MAX_REPORTED_KEYS: usize = 8;
 
 pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
     let mut invalid = BTreeMap::new();
-    for directory in [UNITS, SCHEDULE, MACHINE_SETTINGS, BUDGETS, BALANCE, LEASE_GUARDS] {
+    for directory in
+        [UNITS_DIR, PLACEMENTS_DIR, MACHINE_SETTINGS_DIR, BUDGETS_DIR, REBALANCE_DIR, LEASE_GUARDS_DIR]
+    {
         let files = match read_tree(client, directory).await {
             Ok(tree) => tree.files,
-            Err(failure) => return vec![Finding::unknown(CHECK, failure.message)],
+            Err(failure) => return vec![Finding::unknown(RECORD_CHECK_NAME, failure.message)],
         };
         for (key, file) in &files {
             if let Err(reason) = validate_record(key, &file.value) {
@@ -35,16 +37,20 @@ pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
         }
     }
     if invalid.is_empty() {
-        return vec![Finding::ok(CHECK, "all records are valid")];
+        return vec![Finding::ok(RECORD_CHECK_NAME, "all records are valid")];
     }
     let omitted = invalid.len().saturating_sub(MAX_REPORTED_KEYS);
     let findings = invalid.into_iter().take(MAX_REPORTED_KEYS).map(|(key, reason)| {
         // Removal is safe: a record that is needed gets written again.
-        Finding::failed(CHECK, format!("{key} {reason}"), format!("as root: {}", removal_command(&key)))
+        Finding::failed(
+            RECORD_CHECK_NAME,
+            format!("{key} {reason}"),
+            format!("as root: {}", removal_command(&key)),
+        )
     });
     let rest = (omitted > 0).then(|| {
         Finding::failed(
-            CHECK,
+            RECORD_CHECK_NAME,
             format!("{omitted} more invalid keys"),
             "remove the keys above, then run `muster doctor` again",
         )
@@ -72,15 +78,15 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
         serde_json::from_str::<T>(value).map(drop).map_err(|error| format!("cannot be parsed: {error}"))
     }
     let is_under = |directory: &str| key.starts_with(directory);
-    if is_under(UNITS) && parse_unit_key(key).is_some() {
+    if is_under(UNITS_DIR) && parse_unit_key(key).is_some() {
         read::<UnitRecord>(value)
-    } else if is_under(SCHEDULE) && parse_unit_key(key).is_some() {
-        read::<ScheduleRecord>(value)
+    } else if is_under(PLACEMENTS_DIR) && parse_unit_key(key).is_some() {
+        read::<PlacementRecord>(value)
     } else if parse_machine_settings_key(key).is_some() {
         read::<MachineSettings>(value)
     } else if parse_budget_key(key).is_some() {
         read::<Budget>(value)
-    } else if key == BALANCE_REQUEST || parse_lease_guard_key(key).is_some() {
+    } else if key == REBALANCE_REQUEST_KEY || parse_lease_guard_key(key).is_some() {
         Ok(())
     } else {
         Err("is not a Muster record".into())
@@ -98,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_have_chosen_is_one_word_to_a_shell() {
+    fn removal_command_quotes_the_key() {
         assert_eq!(removal_command("/muster/budgets/b"), "muster kv rm --recursive /muster/budgets/b");
         assert_eq!(
             removal_command("/muster/budgets/x;$(y)'z"),
@@ -111,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_there_and_is_no_record_is_named_with_all_that_is_in_it() {
+    fn invalid_record_is_reported_by_top_level_key() {
         assert_eq!(validate_record("/muster/balance/request", "{}"), Ok(()));
         assert_eq!(validate_record("/muster/guards/m1", ""), Ok(()));
         for key in
@@ -123,7 +129,10 @@ mod tests {
             validate_record("/muster/schedule/web@2.service", "{\"x")
                 .is_err_and(|reason| reason.contains("cannot be parsed"))
         );
-        assert_eq!(top_level_key(BUDGETS, "/muster/budgets/nm/00000000000000000253"), "/muster/budgets/nm");
-        assert_eq!(top_level_key(SCHEDULE, "/muster/schedule/a.service"), "/muster/schedule/a.service");
+        assert_eq!(
+            top_level_key(BUDGETS_DIR, "/muster/budgets/nm/00000000000000000253"),
+            "/muster/budgets/nm"
+        );
+        assert_eq!(top_level_key(PLACEMENTS_DIR, "/muster/schedule/a.service"), "/muster/schedule/a.service");
     }
 }

@@ -12,17 +12,16 @@ const MIN_SYSTEMD_VERSION: u32 = 252;
 
 /// Services to check. Each entry holds the name shown in the report, the unit name and the expected text of the unit
 /// file.
-const UNITS: [(&str, &str, &str); 3] = [
+const CHECKED_SERVICES: [(&str, &str, &str); 3] = [
     ("muster-store", "muster-store.service", include_str!("../../../units/muster-store.service")),
     ("muster-agent", "muster-agent.service", include_str!("../../../units/muster-agent.service")),
     ("muster-rebootd", "muster-rebootd.service", include_str!("../../../units/muster-rebootd.service")),
 ];
 
-/// Name of an extra entry in a service's map of systemd properties. It holds the service's last error message from the
-/// journal.
+/// Key under which a service's last error message from the journal is added to the map of its systemd properties.
 const REASON_PROPERTY: &str = "reason";
 
-const PROPERTIES: [&str; 10] = [
+const QUERIED_PROPERTIES: [&str; 10] = [
     "LoadState",
     "ActiveState",
     "Result",
@@ -60,8 +59,8 @@ pub(super) async fn check_services() -> Vec<Finding> {
         )),
         Some(number) => findings.push(Finding::ok("systemd", format!("version {number}"))),
     }
-    for (check, unit, text) in UNITS {
-        findings.extend(match read_properties(unit, &PROPERTIES).await {
+    for (check, unit, text) in CHECKED_SERVICES {
+        findings.extend(match read_properties(unit, &QUERIED_PROPERTIES).await {
             Some(mut unit_properties) => {
                 if (is_starting(&unit_properties)
                     || unit_properties.get("ActiveState").is_some_and(|state| state == "failed"))
@@ -187,7 +186,7 @@ fn runs_replaced_binary(pid: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn found(changes: &[(&str, &str)]) -> Vec<String> {
+    fn findings_with(changes: &[(&str, &str)]) -> Vec<String> {
         let usual = [
             ("LoadState", "loaded"),
             ("ActiveState", "active"),
@@ -200,18 +199,21 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_of_a_unit_is_named() {
-        assert_eq!(found(&[]), ["active"]);
-        assert_eq!(found(&[("LoadState", "bad-setting")]), ["cannot be loaded"]);
-        assert_eq!(found(&[("LoadState", "not-found")]), ["is not installed"]);
-        assert_eq!(found(&[("ActiveState", "failed"), ("Result", "exit-code")]), ["has failed (exit-code)"]);
-        assert_eq!(found(&[("ActiveState", "inactive")]), ["is not running"]);
+    fn each_service_fault_is_reported() {
+        assert_eq!(findings_with(&[]), ["active"]);
+        assert_eq!(findings_with(&[("LoadState", "bad-setting")]), ["cannot be loaded"]);
+        assert_eq!(findings_with(&[("LoadState", "not-found")]), ["is not installed"]);
         assert_eq!(
-            found(&[("ActiveState", "inactive"), ("UnitFileState", "disabled")]),
+            findings_with(&[("ActiveState", "failed"), ("Result", "exit-code")]),
+            ["has failed (exit-code)"]
+        );
+        assert_eq!(findings_with(&[("ActiveState", "inactive")]), ["is not running"]);
+        assert_eq!(
+            findings_with(&[("ActiveState", "inactive"), ("UnitFileState", "disabled")]),
             ["not enabled on this machine"]
         );
         assert_eq!(
-            found(&[("UnitFileState", "disabled")]),
+            findings_with(&[("UnitFileState", "disabled")]),
             ["is running but not enabled, so it will not start at boot"]
         );
         let joining = [
@@ -219,8 +221,8 @@ mod tests {
             ("NRestarts", "2"),
             (REASON_PROPERTY, "unknown member"),
         ];
-        assert_eq!(found(&joining), ["fails to start: unknown member"]);
-        let both = found(&[
+        assert_eq!(findings_with(&joining), ["fails to start: unknown member"]);
+        let both = findings_with(&[
             ("NeedDaemonReload", "yes"),
             ("FragmentPath", "/etc/systemd/system/muster-agent.service"),
         ]);

@@ -11,7 +11,7 @@ use crate::systemd::systemctl::read_properties;
 pub(super) async fn check_setup(context: &Context) -> Option<Finding> {
     let overrides_id = context.section::<AgentFragment>().is_ok_and(|agent| agent.machine_id.is_some());
     if let Some(change) = MachineIdChange::detect().filter(|_| !overrides_id) {
-        return Some(Finding::failed("machine-id", change.description(), MachineIdChange::RECOVERY));
+        return Some(Finding::failed("machine-id", change.description(), MachineIdChange::RECOVERY_HINT));
     }
     if !EnrollmentDir::system().ok()?.has_file(EnrollmentFile::Machine).ok()? {
         return None;

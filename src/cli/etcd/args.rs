@@ -54,7 +54,7 @@ pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartErr
     let mut rest = arguments;
     loop {
         let GoFlag { definition: flag, name, value: text } =
-            match take_flag(&mut rest, flags::find, |flag| flag.is_switch()) {
+            match take_flag(&mut rest, flags::find_etcd_flag, |flag| flag.is_switch()) {
                 Ok(Some(flag)) => flag,
                 Ok(None) => break,
                 Err(error) if error.is_help_request() => return Ok(EtcdInvocation::Help),
@@ -96,7 +96,7 @@ pub(super) fn from_environment(
         if text.is_empty() || name == "ETCD_UNSUPPORTED_ARCH" {
             continue;
         }
-        let Some(flag) = flags::find(&flag_name.to_lowercase().replace('_', "-")) else {
+        let Some(flag) = flags::find_etcd_flag(&flag_name.to_lowercase().replace('_', "-")) else {
             warnings.push(format!("unrecognized environment variable {name}={text}"));
             continue;
         };
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn one_dash_or_two_with_a_space_or_an_equals_sign() {
+    fn all_go_flag_syntaxes_are_accepted() {
         for command_line in ["--name a", "-name a", "--name=a", "-name=a", "--name x --name a"] {
             assert_eq!(read(command_line).unwrap(), [pair("name", "a")], "{command_line}");
         }
@@ -165,8 +165,10 @@ mod tests {
     }
 
     #[test]
-    fn of_a_flag_that_is_given_twice_the_last_counts() {
-        for flag in flags::groups().flat_map(|(_, flags)| flags).filter(|flag| flag.name != "version") {
+    fn last_value_of_a_repeated_flag_wins() {
+        for flag in
+            flags::flags_by_heading().flat_map(|(_, flags)| flags).filter(|flag| flag.name != "version")
+        {
             let (first, last) = match flag.kind {
                 EtcdFlagType::Switch(_) => ("true", "false"),
                 EtcdFlagType::Number(_) => ("1", "2"),
@@ -185,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_cannot_be_read_end_with_gos_words_and_status() {
+    fn invalid_arguments_give_go_errors_and_exit_status() {
         for (command_line, code, arguments) in [
             ("--nosuch", 2, "flag provided but not defined: -nosuch"),
             ("--name", 2, "flag needs an argument: -name"),
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn help_and_version_are_answered() {
+    fn help_and_version_flags_are_recognized() {
         let arguments = |argument: &str| [argument.to_string()];
         for argument in ["-h", "--help", "-help"] {
             assert!(matches!(parse(&arguments(argument)), Ok(EtcdInvocation::Help)), "{argument}");

@@ -36,9 +36,8 @@ pub(super) enum FlagHandling {
     Sets(&'static [&'static str]),
     /// The flag is ignored because it makes no difference to a v2 client. The string is the explanation that is logged.
     Ignored(&'static str),
-    /// Accepts only the listed values or an empty one. Any other value fails with the given reason.
+    /// The flag accepts only the listed values or an empty value. The string is the error message for any other value.
     Restricted(&'static [&'static str], &'static str),
-    /// Configures logging.
     Logging,
     /// Prints a text instead of starting the store.
     PrintsText,
@@ -51,8 +50,8 @@ impl EtcdFlag {
     }
 }
 
-pub(super) fn find(name: &str) -> Option<&'static EtcdFlag> {
-    groups().flat_map(|(_, flags)| flags).find(|flag| flag.name == name)
+pub(super) fn find_etcd_flag(name: &str) -> Option<&'static EtcdFlag> {
+    flags_by_heading().flat_map(|(_, flags)| flags).find(|flag| flag.name == name)
 }
 
 const fn flag(
@@ -64,20 +63,22 @@ const fn flag(
     EtcdFlag { name, kind, handling, help }
 }
 
-const V3_ONLY: &str = "it applies to the v3 API, and Muster serves only v2";
-const NO_PROXY_MODE: &str = "there is no proxy mode; use a read replica instead (see `muster store --join`)";
-const REMOVED_IN_2_0: &str = "etcd removed it in 2.0";
-const AUTOMATIC_RETENTION: &str =
+const V3_ONLY_REASON: &str = "it applies to the v3 API, and Muster serves only v2";
+const NO_PROXY_REASON: &str =
+    "there is no proxy mode; use a read replica instead (see `muster store --join`)";
+const REMOVED_FLAG_REASON: &str = "etcd removed it in 2.0";
+const AUTO_RETENTION_REASON: &str =
     "the store keeps one log and one snapshot, and removes old data automatically";
 
 /// Returns all flags, grouped under the headings of the help.
-pub(super) fn groups() -> impl Iterator<Item = (&'static str, &'static [EtcdFlag])> {
+pub(super) fn flags_by_heading() -> impl Iterator<Item = (&'static str, &'static [EtcdFlag])> {
     static SETTINGS: LazyLock<Vec<EtcdFlag>> =
         LazyLock::new(|| STORE_SETTINGS.iter().filter_map(flag_for_setting).collect());
-    [("Store settings", SETTINGS.as_slice())].into_iter().chain(GROUPS.iter().copied())
+    [("Store settings", SETTINGS.as_slice())].into_iter().chain(FLAG_GROUPS.iter().copied())
 }
 
-/// Derives etcd's flag from a store setting. Returns `None` if etcd has no such flag, or if [`GROUPS`] defines it.
+/// Builds the etcd flag that corresponds to a store setting. Returns `None` if etcd has no such flag, or if [`FLAG_GROUPS`]
+/// already defines the flag.
 fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
     let kind = match setting.etcd_syntax? {
         EtcdSyntax::Switch => Switch("false"),
@@ -87,25 +88,25 @@ fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
         EtcdSyntax::Choice(values) => Choice(values, setting.default),
     };
     let name = setting.name.replace('_', "-");
-    let is_defined = GROUPS.iter().flat_map(|(_, flags)| *flags).any(|flag| flag.name == name);
+    let is_defined = FLAG_GROUPS.iter().flat_map(|(_, flags)| *flags).any(|flag| flag.name == name);
     (!is_defined).then(|| flag(name.leak(), kind, Sets(setting.keys), setting.help))
 }
 
-/// Flags that `muster store` lacks or defines differently, in the groups of etcd's help.
-const GROUPS: &[(&str, &[EtcdFlag])] = &[
-    ("Member", MEMBER),
-    ("Clustering", CLUSTERING),
-    ("Security", SECURITY),
-    ("Auth", AUTH),
-    ("Profiling and monitoring", MONITORING),
-    ("Logging", LOGGING),
-    ("Proxy", PROXIES),
-    ("Experimental", EXPERIMENTAL),
-    ("Unsafe", UNSAFE),
-    ("etcd 0.4 and earlier", ETCD_0_4),
+/// The etcd flags that `muster store` lacks or defines differently, grouped under the headings of `etcd --help`.
+const FLAG_GROUPS: &[(&str, &[EtcdFlag])] = &[
+    ("Member", MEMBER_FLAGS),
+    ("Clustering", CLUSTERING_FLAGS),
+    ("Security", SECURITY_FLAGS),
+    ("Auth", AUTH_FLAGS),
+    ("Profiling and monitoring", MONITORING_FLAGS),
+    ("Logging", LOGGING_FLAGS),
+    ("Proxy", PROXY_FLAGS),
+    ("Experimental", EXPERIMENTAL_FLAGS),
+    ("Unsafe", UNSAFE_FLAGS),
+    ("etcd 0.4 and earlier", ETCD_0_4_FLAGS),
 ];
 
-const MEMBER: &[EtcdFlag] = &[
+const MEMBER_FLAGS: &[EtcdFlag] = &[
     flag("data-dir", Text("${name}.etcd"), Sets(&["data_dir"]), "Data directory"),
     flag(
         "wal-dir",
@@ -119,23 +120,33 @@ const MEMBER: &[EtcdFlag] = &[
         Ignored("a starting node waits at most one election timeout"),
         "Whether a starting node calls an election sooner",
     ),
-    flag("max-snapshots", Number("5"), Ignored(AUTOMATIC_RETENTION), "Snapshots to keep"),
-    flag("max-wals", Number("5"), Ignored(AUTOMATIC_RETENTION), "Log files to keep"),
-    flag("quota-backend-bytes", Number("0"), Ignored(V3_ONLY), "Size of the v3 database"),
-    flag("backend-batch-interval", Text(""), Ignored(V3_ONLY), "Time between commits of the v3 database"),
+    flag("max-snapshots", Number("5"), Ignored(AUTO_RETENTION_REASON), "Snapshots to keep"),
+    flag("max-wals", Number("5"), Ignored(AUTO_RETENTION_REASON), "Log files to keep"),
+    flag("quota-backend-bytes", Number("0"), Ignored(V3_ONLY_REASON), "Size of the v3 database"),
+    flag(
+        "backend-batch-interval",
+        Text(""),
+        Ignored(V3_ONLY_REASON),
+        "Time between commits of the v3 database",
+    ),
     flag(
         "backend-batch-limit",
         Number("0"),
-        Ignored(V3_ONLY),
+        Ignored(V3_ONLY_REASON),
         "Operations between commits of the v3 database",
     ),
-    flag("backend-bbolt-freelist-type", Text(""), Ignored(V3_ONLY), "Kind of free list in the v3 database"),
-    flag("max-txn-ops", Number("128"), Ignored(V3_ONLY), "Operations in one v3 transaction"),
-    flag("max-request-bytes", Number("1572864"), Ignored(V3_ONLY), "Largest v3 request"),
-    flag("max-concurrent-streams", Number("4294967295"), Ignored(V3_ONLY), "v3 streams of one client"),
-    flag("grpc-keepalive-min-time", Text("5s"), Ignored(V3_ONLY), "Shortest time between v3 pings"),
-    flag("grpc-keepalive-interval", Text("2h"), Ignored(V3_ONLY), "Time between v3 pings"),
-    flag("grpc-keepalive-timeout", Text("20s"), Ignored(V3_ONLY), "Timeout of v3 pings"),
+    flag(
+        "backend-bbolt-freelist-type",
+        Text(""),
+        Ignored(V3_ONLY_REASON),
+        "Kind of free list in the v3 database",
+    ),
+    flag("max-txn-ops", Number("128"), Ignored(V3_ONLY_REASON), "Operations in one v3 transaction"),
+    flag("max-request-bytes", Number("1572864"), Ignored(V3_ONLY_REASON), "Largest v3 request"),
+    flag("max-concurrent-streams", Number("4294967295"), Ignored(V3_ONLY_REASON), "v3 streams of one client"),
+    flag("grpc-keepalive-min-time", Text("5s"), Ignored(V3_ONLY_REASON), "Shortest time between v3 pings"),
+    flag("grpc-keepalive-interval", Text("2h"), Ignored(V3_ONLY_REASON), "Time between v3 pings"),
+    flag("grpc-keepalive-timeout", Text("20s"), Ignored(V3_ONLY_REASON), "Timeout of v3 pings"),
     flag(
         "socket-reuse-port",
         Switch("false"),
@@ -160,7 +171,7 @@ const MEMBER: &[EtcdFlag] = &[
     ),
 ];
 
-const CLUSTERING: &[EtcdFlag] = &[
+const CLUSTERING_FLAGS: &[EtcdFlag] = &[
     flag(
         "strict-reconfig-check",
         Switch("true"),
@@ -173,11 +184,11 @@ const CLUSTERING: &[EtcdFlag] = &[
         Ignored("pre-vote is always enabled"),
         "Run Raft's pre-vote phase before an election",
     ),
-    flag("auto-compaction-retention", Text("0"), Ignored(V3_ONLY), "How much v3 history to keep"),
+    flag("auto-compaction-retention", Text("0"), Ignored(V3_ONLY_REASON), "How much v3 history to keep"),
     flag(
         "auto-compaction-mode",
         Choice(&["periodic", "revision"], "periodic"),
-        Ignored(V3_ONLY),
+        Ignored(V3_ONLY_REASON),
         "Interpretation of --auto-compaction-retention",
     ),
     flag(
@@ -194,7 +205,7 @@ const CLUSTERING: &[EtcdFlag] = &[
     ),
 ];
 
-const SECURITY: &[EtcdFlag] = &[
+const SECURITY_FLAGS: &[EtcdFlag] = &[
     flag("ca-file", Text(""), Sets(&["tls.trusted_ca_file"]), "CA for verifying client certificates"),
     flag("peer-ca-file", Text(""), Sets(&["peer_tls.trusted_ca_file"]), "CA for verifying peer certificates"),
     flag(
@@ -211,18 +222,18 @@ const SECURITY: &[EtcdFlag] = &[
     ),
 ];
 
-const AUTH: &[EtcdFlag] = &[
+const AUTH_FLAGS: &[EtcdFlag] = &[
     flag(
         "auth-token",
         Text("simple"),
         Restricted(&["simple"], "jwt and its options belong to the v3 API"),
         "Kind of v3 token",
     ),
-    flag("bcrypt-cost", Number("10"), Ignored(V3_ONLY), "Cost of hashing v3 passwords"),
-    flag("auth-token-ttl", Number("300"), Ignored(V3_ONLY), "Lifetime of a v3 token, in seconds"),
+    flag("bcrypt-cost", Number("10"), Ignored(V3_ONLY_REASON), "Cost of hashing v3 passwords"),
+    flag("auth-token-ttl", Number("300"), Ignored(V3_ONLY_REASON), "Lifetime of a v3 token, in seconds"),
 ];
 
-const MONITORING: &[EtcdFlag] = &[
+const MONITORING_FLAGS: &[EtcdFlag] = &[
     flag(
         "enable-pprof",
         Switch("false"),
@@ -238,7 +249,7 @@ const MONITORING: &[EtcdFlag] = &[
     ),
 ];
 
-const LOGGING: &[EtcdFlag] = &[
+const LOGGING_FLAGS: &[EtcdFlag] = &[
     flag("logger", Text("capnslog"), Ignored("there is only one log format"), "Log format"),
     flag(
         "log-outputs",
@@ -257,11 +268,11 @@ const LOGGING: &[EtcdFlag] = &[
     flag("debug", Switch("false"), Logging, "Log at level debug"),
 ];
 
-const PROXIES: &[EtcdFlag] = &[
+const PROXY_FLAGS: &[EtcdFlag] = &[
     flag(
         "proxy",
         Choice(&["off", "readonly", "on"], "off"),
-        Restricted(&["off"], NO_PROXY_MODE),
+        Restricted(&["off"], NO_PROXY_REASON),
         "Proxy mode",
     ),
     flag(
@@ -281,7 +292,7 @@ const PROXIES: &[EtcdFlag] = &[
     flag("proxy-read-timeout", Number("0"), Ignored("there is no proxy mode"), "Read timeout"),
 ];
 
-const EXPERIMENTAL: &[EtcdFlag] = &[
+const EXPERIMENTAL_FLAGS: &[EtcdFlag] = &[
     flag(
         "experimental-initial-corrupt-check",
         Switch("false"),
@@ -303,19 +314,19 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
     flag(
         "experimental-backend-bbolt-freelist-type",
         Text("array"),
-        Ignored(V3_ONLY),
+        Ignored(V3_ONLY_REASON),
         "Kind of free list in the v3 database",
     ),
     flag(
         "experimental-enable-lease-checkpoint",
         Switch("false"),
-        Ignored(V3_ONLY),
+        Ignored(V3_ONLY_REASON),
         "Persist the remaining TTL of v3 leases",
     ),
     flag(
         "experimental-compaction-batch-limit",
         Number("1000"),
-        Ignored(V3_ONLY),
+        Ignored(V3_ONLY_REASON),
         "v3 revisions to remove at once",
     ),
     flag(
@@ -327,7 +338,7 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
     flag(
         "experimental-watch-progress-notify-interval",
         Text("10m"),
-        Ignored(V3_ONLY),
+        Ignored(V3_ONLY_REASON),
         "Time between v3 progress messages",
     ),
     flag(
@@ -338,7 +349,7 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
     ),
 ];
 
-const UNSAFE: &[EtcdFlag] = &[
+const UNSAFE_FLAGS: &[EtcdFlag] = &[
     flag(
         "unsafe-no-fsync",
         Switch("false"),
@@ -348,7 +359,7 @@ const UNSAFE: &[EtcdFlag] = &[
     flag("version", Switch("false"), PrintsText, "Print the version"),
 ];
 
-const ETCD_0_4: &[EtcdFlag] = &[
+const ETCD_0_4_FLAGS: &[EtcdFlag] = &[
     flag(
         "peers",
         Text(""),
@@ -367,21 +378,26 @@ const ETCD_0_4: &[EtcdFlag] = &[
         Restricted(&[], "Muster does not read etcd 0.4's configuration file; use flags or ETCD_* variables"),
         "Configuration file",
     ),
-    flag("cluster-active-size", Number("9"), Ignored(REMOVED_IN_2_0), "Number of voting members"),
+    flag("cluster-active-size", Number("9"), Ignored(REMOVED_FLAG_REASON), "Number of voting members"),
     flag(
         "cluster-remove-delay",
         Text("1800"),
-        Ignored(REMOVED_IN_2_0),
+        Ignored(REMOVED_FLAG_REASON),
         "Delay before removing an unreachable member",
     ),
-    flag("cluster-sync-interval", Text("5"), Ignored(REMOVED_IN_2_0), "Interval between membership syncs"),
+    flag(
+        "cluster-sync-interval",
+        Text("5"),
+        Ignored(REMOVED_FLAG_REASON),
+        "Interval between membership syncs",
+    ),
     flag("cpuprofile", Text(""), Ignored("profiles are not written"), "Output file for a CPU profile"),
     flag("f", Switch("false"), Ignored("data is never removed by a flag"), "Discard existing data"),
     flag("force", Switch("false"), Ignored("data is never removed by a flag"), "Discard existing data"),
     flag("graphite-host", Text(""), Ignored("see /metrics"), "Graphite host to send metrics to"),
-    flag("http-read-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "HTTP read timeout"),
-    flag("http-write-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "HTTP write timeout"),
-    flag("max-result-buffer", Number("1024"), Ignored(REMOVED_IN_2_0), "Results to keep"),
+    flag("http-read-timeout", Text("10"), Ignored(REMOVED_FLAG_REASON), "HTTP read timeout"),
+    flag("http-write-timeout", Text("10"), Ignored(REMOVED_FLAG_REASON), "HTTP write timeout"),
+    flag("max-result-buffer", Number("1024"), Ignored(REMOVED_FLAG_REASON), "Results to keep"),
     flag(
         "max-retry-attempts",
         Number("3"),
@@ -417,8 +433,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_comes_once() {
-        let mut names: Vec<&str> = groups().flat_map(|(_, flags)| flags).map(|f| f.name).collect();
+    fn flag_names_are_unique() {
+        let mut names: Vec<&str> = flags_by_heading().flat_map(|(_, flags)| flags).map(|f| f.name).collect();
         let count = names.len();
         names.sort_unstable();
         names.dedup();
@@ -426,8 +442,8 @@ mod tests {
     }
 
     #[test]
-    fn switches_that_can_be_had_one_way_only_allow_that_way() {
-        for flag in groups().flat_map(|(_, flags)| flags).filter(|flag| flag.is_switch()) {
+    fn restricted_switches_allow_exactly_one_value() {
+        for flag in flags_by_heading().flat_map(|(_, flags)| flags).filter(|flag| flag.is_switch()) {
             if let Restricted(values, _) = flag.handling {
                 assert!(values.len() == 1, "{}: {values:?}", flag.name);
             }

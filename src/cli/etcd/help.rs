@@ -1,6 +1,6 @@
 //! Output of `etcd --help` and `etcd --version`.
 
-use super::flags::{EtcdFlagType, FlagHandling, groups};
+use super::flags::{EtcdFlagType, FlagHandling, flags_by_heading};
 
 /// Usage summary printed after a syntax error.
 pub(super) const USAGE: &str = "\
@@ -22,7 +22,7 @@ pub(super) fn help_text() -> String {
          This command runs Muster's store (`muster store`), which serves etcd's v2 API. Each flag can also be\n\
          set by an environment variable, such as ETCD_DATA_DIR for --data-dir.\n"
     );
-    for (title, flags) in groups() {
+    for (title, flags) in flags_by_heading() {
         out += &format!("\n{title}:\n");
         for flag in flags {
             let default = match flag.kind {
@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn every_flag_is_in_the_help() {
         let text = help_text();
-        for flag in groups().flat_map(|(_, flags)| flags) {
+        for flag in flags_by_heading().flat_map(|(_, flags)| flags) {
             assert!(text.contains(&format!("--{} ", flag.name)), "{} is missing", flag.name);
         }
         assert!(version_text("3.4.23").starts_with("etcd Version: 3.4.23\nMuster Version: "));

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_etcd_becomes_settings() {
+    fn etcd_flags_map_to_settings() {
         let plan = plan(
             "--name m1 -data-dir=/tmp/m1 --listen-client-urls http://127.0.0.1:1,http://127.0.0.2:1 \
              --advertise-client-urls http://127.0.0.1:1 --listen-peer-urls http://127.0.0.1:2 \
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_etcds() {
+    fn defaults_match_etcd() {
         let plan = plan("", &[]).unwrap();
         assert_eq!(plan.settings.data_dir, PathBuf::from("default.etcd"));
         assert_eq!(plan.settings.name, "default");
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_variables_and_unknown_variables_are_told() {
+    fn flags_override_variables_and_unknown_variables_warn() {
         let environment =
             [("ETCD_NAME", "e"), ("ETCD_SNAPSHOT_COUNT", "9"), ("ETCD_NAEM", "x"), ("ETCD_CERT_FILE", "")];
         let plan = plan("--name f", &environment).unwrap();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_had_is_an_error_that_names_it() {
+    fn unsupported_or_inconsistent_flags_are_rejected() {
         for (line, words) in [
             ("--cert-file x", "key_file"),
             ("--cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA --auto-tls --tls-min-version 1.1", "min_version"),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_of_0_4_work() {
+    fn etcd_0_4_flags_are_accepted() {
         let plan =
             plan("-addr 10.0.0.1:4001 -bind-addr 0.0.0.0 -peer-addr 10.0.0.1:7001 -v -name a", &[]).unwrap();
         assert_eq!(plan.settings.advertise_client, ["http://10.0.0.1:4001"]);

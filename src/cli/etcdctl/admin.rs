@@ -35,22 +35,22 @@ async fn run_member_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs
     match (verb, &args.words[..]) {
         ("list", _) => {
             require_no_arguments(args)?;
-            let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-            member::list(&client, &output).await
+            let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
+            member::list_members(&client, &output).await
         }
         ("add", [name, url]) => {
-            let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-            member::add(name, url, &client, &output).await
+            let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
+            member::add_member(name, url, &client, &output).await
         }
         ("add", _) => Err(usage_error("Provide a name and a single member peerURL")),
         ("remove", [id]) => {
-            let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-            member::remove(id, &client, &output).await
+            let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
+            member::remove_member(id, &client, &output).await
         }
         ("remove", _) => Err(usage_error("Provide a single member ID")),
         (_, [id, urls]) => {
-            let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-            member::update(id, urls, &client, &output).await
+            let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
+            member::update_member(id, urls, &client, &output).await
         }
         _ => Err(usage_error(
             "Provide an ID and a list of comma separated peerURL (0xabcd http://example.com,http://example1.com)",
@@ -61,49 +61,49 @@ async fn run_member_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs
 async fn run_user_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
     if verb == "list" {
         require_no_arguments(args)?;
-        let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-        return user::list(&client, &output).await;
+        let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
+        return user::list_users(&client, &output).await;
     }
-    let roles = args.list("roles");
+    let roles = args.list_flag("roles");
     if matches!(verb, "grant" | "revoke") && roles.is_empty() {
         return Err(usage_error("No roles specified; please use `--roles`"));
     }
     let [name] = &args.words[..] else { return Err(usage_error("Please provide a username")) };
-    let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
+    let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
     match verb {
-        "add" => user::add(name, &client, &output).await,
-        "remove" => user::remove(name, &client, &output).await,
-        "get" => user::get(name, &client, &output).await,
-        "grant" => user::grant(name, roles, &client, &output).await,
-        "revoke" => user::revoke(name, roles, &client, &output).await,
-        _ => user::passwd(name, &client, &output).await,
+        "add" => user::add_user(name, &client, &output).await,
+        "remove" => user::remove_user(name, &client, &output).await,
+        "get" => user::print_user(name, &client, &output).await,
+        "grant" => user::grant_roles(name, roles, &client, &output).await,
+        "revoke" => user::revoke_roles(name, roles, &client, &output).await,
+        _ => user::change_password(name, &client, &output).await,
     }
 }
 
 async fn run_role_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
     if verb == "list" {
         require_no_arguments(args)?;
-        let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-        return role::list(&client, &output).await;
+        let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
+        return role::list_roles(&client, &output).await;
     }
     let permission = if matches!(verb, "grant" | "revoke") { Some(parse_permission(args)?) } else { None };
     let [name] = &args.words[..] else { return Err(usage_error("Please provide a role name")) };
-    let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
+    let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
     match (verb, permission) {
         ("grant", Some(permission)) => {
-            role::grant(name, args.text("path"), permission, &client, &output).await
+            role::grant_permission(name, args.string_flag("path"), permission, &client, &output).await
         }
         ("revoke", Some(permission)) => {
-            role::revoke(name, args.text("path"), permission, &client, &output).await
+            role::revoke_permission(name, args.string_flag("path"), permission, &client, &output).await
         }
-        ("add", _) => role::add(name, &client, &output).await,
-        ("get", _) => role::get(name, &client, &output).await,
-        _ => role::remove(name, &client, &output).await,
+        ("add", _) => role::add_role(name, &client, &output).await,
+        ("get", _) => role::print_role(name, &client, &output).await,
+        _ => role::remove_role(name, &client, &output).await,
     }
 }
 
 fn parse_permission(args: &EtcdctlArgs) -> Result<PermissionKind, Failure> {
-    let path = args.text("path");
+    let path = args.string_flag("path");
     if path.is_empty() {
         return Err(usage_error("No path specified; please use `--path`"));
     }
@@ -121,6 +121,6 @@ fn parse_permission(args: &EtcdctlArgs) -> Result<PermissionKind, Failure> {
 
 async fn run_auth_command(enable: bool, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
     require_no_arguments(args)?;
-    let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
+    let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
     role::set_auth_enabled(enable, &client, &output).await
 }

@@ -30,7 +30,7 @@ const fn command(
     EtcdctlCommand { name, help, arguments, description: "", flags, commands: &[] }
 }
 
-const fn group(
+const fn command_group(
     name: &'static str,
     help: &'static str,
     commands: &'static [EtcdctlCommand],
@@ -39,7 +39,7 @@ const fn group(
 }
 
 /// Flags accepted before the command name.
-pub(super) const GLOBAL: &[EtcdctlFlag] = &[
+pub(super) const GLOBAL_FLAGS: &[EtcdctlFlag] = &[
     flag(&["debug"], EtcdctlFlagType::Bool, "show each request as a curl command on standard error"),
     flag(
         &["no-sync"],
@@ -81,22 +81,23 @@ pub(super) const GLOBAL: &[EtcdctlFlag] = &[
 ];
 
 /// The help flag, accepted by every command.
-pub(super) const HELP: &[EtcdctlFlag] = &[flag(&["help", "h"], EtcdctlFlagType::Bool, "show this help")];
+pub(super) const HELP_FLAGS: &[EtcdctlFlag] =
+    &[flag(&["help", "h"], EtcdctlFlagType::Bool, "show this help")];
 
 /// The version flag, accepted only before the command name.
-pub(super) const VERSION: &[EtcdctlFlag] =
+pub(super) const VERSION_FLAGS: &[EtcdctlFlag] =
     &[flag(&["version", "v"], EtcdctlFlagType::Bool, "show the version")];
 
-const TTL: EtcdctlFlag =
+const TTL_FLAG: EtcdctlFlag =
     flag(&["ttl"], EtcdctlFlagType::Int, "time to live in seconds; 0 never expires (default: 0)");
-const SORT: EtcdctlFlag = flag(&["sort"], EtcdctlFlagType::Bool, "sort by key");
-const QUORUM: EtcdctlFlag = flag(&["quorum", "q"], EtcdctlFlagType::Bool, "require a quorum read");
-const AFTER_INDEX: EtcdctlFlag = flag(
+const SORT_FLAG: EtcdctlFlag = flag(&["sort"], EtcdctlFlagType::Bool, "sort by key");
+const QUORUM_FLAG: EtcdctlFlag = flag(&["quorum", "q"], EtcdctlFlagType::Bool, "require a quorum read");
+const AFTER_INDEX_FLAG: EtcdctlFlag = flag(
     &["after-index"],
     EtcdctlFlagType::Int,
     "start after this index; 0 for the current index (default: 0)",
 );
-const ROLES: EtcdctlFlag = flag(&["roles"], EtcdctlFlagType::List, "role name; may be repeated");
+const ROLES_FLAG: EtcdctlFlag = flag(&["roles"], EtcdctlFlagType::List, "role name; may be repeated");
 
 const PERMISSION_FLAGS: &[EtcdctlFlag] = &[
     flag(
@@ -133,9 +134,9 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         "mk",
         "create a key; fail if it exists",
         "<key> <value>",
-        &[flag(&["in-order"], EtcdctlFlagType::Bool, "create a numbered key below <key>"), TTL],
+        &[flag(&["in-order"], EtcdctlFlagType::Bool, "create a numbered key below <key>"), TTL_FLAG],
     ),
-    command("mkdir", "create a directory; fail if it exists", "<key>", &[TTL]),
+    command("mkdir", "create a directory; fail if it exists", "<key>", &[TTL_FLAG]),
     command(
         "rm",
         "remove a key or a directory",
@@ -152,16 +153,16 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         ],
     ),
     command("rmdir", "remove an empty directory or a key", "<key>", &[]),
-    command("get", "print a key's value", "<key>", &[SORT, QUORUM]),
+    command("get", "print a key's value", "<key>", &[SORT_FLAG, QUORUM_FLAG]),
     command(
         "ls",
         "list a directory",
         "[key]",
         &[
-            SORT,
+            SORT_FLAG,
             flag(&["recursive", "r"], EtcdctlFlagType::Bool, "list subdirectories recursively"),
             flag(&["p"], EtcdctlFlagType::Bool, "append a slash to directories"),
-            QUORUM,
+            QUORUM_FLAG,
         ],
     ),
     EtcdctlCommand {
@@ -171,7 +172,7 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         description: "If <value> is omitted, it is read from standard input. If it starts with -, use --:\n\n   set -- <key> \
          <value>",
         flags: &[
-            TTL,
+            TTL_FLAG,
             flag(&["swap-with-value"], EtcdctlFlagType::Text, "only if the key has this value"),
             flag(
                 &["swap-with-index"],
@@ -181,16 +182,16 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         ],
         commands: &[],
     },
-    command("setdir", "create a directory or turn a key into one", "<key>", &[TTL]),
-    command("update", "update an existing key", "<key> <value>", &[TTL]),
-    command("updatedir", "update a directory's TTL", "<key>", &[TTL]),
+    command("setdir", "create a directory or turn a key into one", "<key>", &[TTL_FLAG]),
+    command("update", "update an existing key", "<key> <value>", &[TTL_FLAG]),
+    command("updatedir", "update a directory's TTL", "<key>", &[TTL_FLAG]),
     command(
         "watch",
         "wait for a change of a key and print it",
         "<key>",
         &[
             flag(&["forever", "f"], EtcdctlFlagType::Bool, "keep watching until interrupted"),
-            AFTER_INDEX,
+            AFTER_INDEX_FLAG,
             flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also watch everything below the key"),
         ],
     ),
@@ -199,11 +200,11 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
         "run a program on every change of a key",
         "<key> -- <program> [args...]",
         &[
-            AFTER_INDEX,
+            AFTER_INDEX_FLAG,
             flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also watch everything below the key"),
         ],
     ),
-    group(
+    command_group(
         "member",
         "list, add, remove and update members",
         &[
@@ -213,7 +214,7 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
             command("update", "change a member's peer URLs", "<memberID> <peerURLs>", &[]),
         ],
     ),
-    group(
+    command_group(
         "user",
         "manage users and their roles",
         &[
@@ -221,12 +222,12 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
             command("get", "show a user's roles", "<user>", &[]),
             command("list", "list the users", "<user>", &[]),
             command("remove", "remove a user", "<user>", &[]),
-            command("grant", "grant roles to a user", "<user>", &[ROLES]),
-            command("revoke", "revoke roles from a user", "<user>", &[ROLES]),
+            command("grant", "grant roles to a user", "<user>", &[ROLES_FLAG]),
+            command("revoke", "revoke roles from a user", "<user>", &[ROLES_FLAG]),
             command("passwd", "change a user's password", "<user>", &[]),
         ],
     ),
-    group(
+    command_group(
         "role",
         "manage roles and their permissions",
         &[
@@ -238,7 +239,7 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
             command("revoke", "revoke a permission from a role", "<role>", PERMISSION_FLAGS),
         ],
     ),
-    group(
+    command_group(
         "auth",
         "enable or disable access control",
         &[

@@ -37,7 +37,7 @@ pub(super) struct EtcdctlContext {
 
 impl EtcdctlContext {
     /// Creates a context that uses the endpoints as given. Fails with status 1 on an invalid flag or variable.
-    pub async fn unsynced(global: &EtcdctlArgs) -> Result<Self, Failure> {
+    pub async fn with_given_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
         let settings = build_client_settings(global).await?;
         if global.is_true("debug") {
             log_requests();
@@ -51,7 +51,7 @@ impl EtcdctlContext {
     /// # Errors
     /// Fails with status 1 on an invalid flag or variable, 2 if no endpoint is reachable, and 4 if no member has a
     /// client URL.
-    pub async fn synced(global: &EtcdctlArgs) -> Result<Self, Failure> {
+    pub async fn with_member_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
         let mut settings = build_client_settings(global).await?;
         if global.is_true("debug") {
             log_requests();
@@ -189,9 +189,10 @@ fn build_tls_settings(global: &EtcdctlArgs) -> Result<ClientTls, String> {
 /// negative, which counts as already expired.
 fn timeouts_from_flags(global: &EtcdctlArgs) -> (Duration, Option<Duration>) {
     let (per_endpoint, total) = DEFAULT_TIMEOUTS;
-    let per_endpoint =
-        global.time("timeout").map_or(per_endpoint, |time| time.to_positive_duration().unwrap_or(NO_TIMEOUT));
-    let total = global.time("total-timeout").map_or(Some(total), GoDuration::to_positive_duration);
+    let per_endpoint = global
+        .duration_flag("timeout")
+        .map_or(per_endpoint, |time| time.to_positive_duration().unwrap_or(NO_TIMEOUT));
+    let total = global.duration_flag("total-timeout").map_or(Some(total), GoDuration::to_positive_duration);
     (per_endpoint, total)
 }
 
@@ -201,8 +202,8 @@ fn create_client(settings: ClientSettings, global: &EtcdctlArgs) -> Result<Clien
 }
 
 fn output_from_flags(global: &EtcdctlArgs) -> KvOutput {
-    let form = match global.text("output") {
-        "" if global.has("output") => KvOutputFormat::Unknown(String::new()),
+    let form = match global.string_flag("output") {
+        "" if global.has_flag("output") => KvOutputFormat::Unknown(String::new()),
         "" | "simple" => KvOutputFormat::Known(Format::Simple),
         "extended" => KvOutputFormat::Known(Format::Extended),
         "json" => KvOutputFormat::Known(Format::Json),
@@ -213,7 +214,7 @@ fn output_from_flags(global: &EtcdctlArgs) -> KvOutput {
 
 /// Returns the flag's value, or the environment variable's if the flag is empty.
 fn flag_or_variable(global: &EtcdctlArgs, flag: &str, variable: &str) -> String {
-    match global.text(flag) {
+    match global.string_flag(flag) {
         "" => std::env::var(variable).unwrap_or_default(),
         value => value.into(),
     }

@@ -6,7 +6,7 @@ use url::Url;
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 
 /// Flags and variables that set the endpoints. The first non-empty one wins.
-const SOURCES: [(&str, &str); 3] =
+const ENDPOINT_SOURCES: [(&str, &str); 3] =
     [("endpoints", "ETCDCTL_ENDPOINTS"), ("endpoint", "ETCDCTL_ENDPOINT"), ("peers", "ETCDCTL_PEERS")];
 
 /// Returns the unparsed endpoint list from flags, variables or the default.
@@ -14,9 +14,9 @@ pub(super) fn configured_endpoints(
     global: &EtcdctlArgs,
     variable: impl Fn(&str) -> Option<String>,
 ) -> String {
-    SOURCES
+    ENDPOINT_SOURCES
         .iter()
-        .flat_map(|(flag, name)| [Some(global.text(flag).to_string()), variable(name)])
+        .flat_map(|(flag, name)| [Some(global.string_flag(flag).to_string()), variable(name)])
         .flatten()
         .find(|text| !text.is_empty())
         .unwrap_or_else(|| DEFAULT_ENDPOINTS.into())
@@ -66,13 +66,13 @@ fn has_scheme(text: &str) -> Result<bool, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::commands::GLOBAL;
+    use super::super::commands::GLOBAL_FLAGS;
     use super::super::flags;
     use super::*;
 
-    fn from(line: &str, variables: &[(&str, &str)]) -> String {
+    fn endpoints_for(line: &str, variables: &[(&str, &str)]) -> String {
         let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
-        let global = flags::parse_flags(&[GLOBAL], &words).expect("flags");
+        let global = flags::parse_flags(&[GLOBAL_FLAGS], &words).expect("flags");
         configured_endpoints(&global, |name| {
             variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_string())
         })
@@ -80,11 +80,11 @@ mod tests {
 
     #[test]
     fn a_flag_wins_over_its_variable_and_the_newest_name_over_older_ones() {
-        assert_eq!(from("", &[]), DEFAULT_ENDPOINTS);
-        assert_eq!(from("--endpoints a -C b", &[("ETCDCTL_ENDPOINTS", "c")]), "a");
-        assert_eq!(from("-C b", &[("ETCDCTL_ENDPOINT", "c"), ("ETCDCTL_PEERS", "d")]), "c");
-        assert_eq!(from("-C b", &[("ETCDCTL_PEERS", "d")]), "b");
-        assert_eq!(from("--endpoints=", &[("ETCDCTL_PEERS", "d")]), "d");
+        assert_eq!(endpoints_for("", &[]), DEFAULT_ENDPOINTS);
+        assert_eq!(endpoints_for("--endpoints a -C b", &[("ETCDCTL_ENDPOINTS", "c")]), "a");
+        assert_eq!(endpoints_for("-C b", &[("ETCDCTL_ENDPOINT", "c"), ("ETCDCTL_PEERS", "d")]), "c");
+        assert_eq!(endpoints_for("-C b", &[("ETCDCTL_PEERS", "d")]), "b");
+        assert_eq!(endpoints_for("--endpoints=", &[("ETCDCTL_PEERS", "d")]), "d");
     }
 
     #[test]

@@ -22,7 +22,6 @@ pub(super) enum EtcdctlFlagType {
     List,
 }
 
-/// Definition of a flag.
 #[derive(Debug)]
 pub(super) struct EtcdctlFlag {
     /// Primary name, followed by an optional alias.
@@ -78,27 +77,26 @@ impl EtcdctlArgs {
         self.values.get(name) == Some(&FlagValue::Bool(true))
     }
 
-    /// Returns whether the flag was given.
-    pub fn has(&self, name: &str) -> bool {
+    pub fn has_flag(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
     /// Returns a string flag's value, or an empty string if the flag is absent.
-    pub fn text(&self, name: &str) -> &str {
+    pub fn string_flag(&self, name: &str) -> &str {
         if let Some(FlagValue::Text(text)) = self.values.get(name) { text } else { "" }
     }
 
     /// Returns an integer flag's value, or 0 if the flag is absent.
-    pub fn int(&self, name: &str) -> i64 {
+    pub fn int_flag(&self, name: &str) -> i64 {
         if let Some(FlagValue::Int(number)) = self.values.get(name) { *number } else { 0 }
     }
 
-    pub fn time(&self, name: &str) -> Option<GoDuration> {
+    pub fn duration_flag(&self, name: &str) -> Option<GoDuration> {
         if let Some(FlagValue::Time(time)) = self.values.get(name) { Some(*time) } else { None }
     }
 
     /// Returns all values of a repeated flag.
-    pub fn list(&self, name: &str) -> &[String] {
+    pub fn list_flag(&self, name: &str) -> &[String] {
         if let Some(FlagValue::List(list)) = self.values.get(name) { list } else { &[] }
     }
 }
@@ -195,7 +193,7 @@ impl EtcdctlArgs {
             }
             EtcdctlFlagType::Text => FlagValue::Text(text),
             EtcdctlFlagType::List => {
-                let mut list = self.list(primary).to_vec();
+                let mut list = self.list_flag(primary).to_vec();
                 list.push(text);
                 FlagValue::List(list)
             }
@@ -311,18 +309,18 @@ mod tests {
     fn flags_may_follow_the_arguments_with_one_dash_or_two() {
         for line in ["--ttl 5 /k v", "/k --ttl 5 v", "/k v -ttl=5", "/k v --ttl 0x5"] {
             let parsed = command(line).expect(line);
-            assert_eq!((parsed.int("ttl"), parsed.words), (5, words("/k v")), "{line}");
+            assert_eq!((parsed.int_flag("ttl"), parsed.words), (5, words("/k v")), "{line}");
         }
     }
 
     #[test]
-    fn a_boolean_flag_pulls_the_word_behind_it_forward() {
+    fn boolean_flag_moves_the_next_argument_to_the_front() {
         assert_eq!(command("/k -r v").expect("read").words, words("v /k"));
         assert_eq!(command("/k -r=true v").expect("read").words, words("/k v"));
     }
 
     #[test]
-    fn unknown_flags_are_words_when_they_follow_one_and_wrong_when_they_come_first() {
+    fn unknown_flag_is_positional_only_after_an_argument() {
         assert_eq!(command("/k -x").expect("read").words, words("/k -x"));
         assert_eq!(refusal("--nope /k"), "flag provided but not defined: -nope");
         assert_eq!(refusal("-rf /k"), "flag provided but not defined: -rf");
@@ -331,17 +329,20 @@ mod tests {
     #[test]
     fn two_dashes_end_the_flags_and_are_dropped() {
         let parsed = command("/k --ttl 5 -- -1").expect("read");
-        assert_eq!((parsed.int("ttl"), parsed.words, parsed.before_dashes), (5, words("/k -1"), Some(1)));
+        assert_eq!(
+            (parsed.int_flag("ttl"), parsed.words, parsed.before_dashes),
+            (5, words("/k -1"), Some(1))
+        );
         assert_eq!(command("-- /k -1").expect("read").words, words("/k -1"));
         // Reordering moves the key to the front together with the boolean flag. Flag parsing then stops at the key, so
         // `--` remains a positional argument.
         let parsed = command("-r /k -- echo").expect("read");
         assert_eq!((parsed.words, parsed.before_dashes), (words("/k -- echo"), Some(0)));
-        assert_eq!(command("/k --with-value -- x").expect("read").text("with-value"), "--");
+        assert_eq!(command("/k --with-value -- x").expect("read").string_flag("with-value"), "--");
     }
 
     #[test]
-    fn wrong_values_are_refused_in_the_words_of_go() {
+    fn invalid_values_give_go_errors() {
         assert_eq!(refusal("/k --ttl x"), "invalid value \"x\" for flag -ttl: parse error");
         assert_eq!(
             refusal("--ttl 9223372036854775808"),
@@ -358,12 +359,12 @@ mod tests {
     #[test]
     fn lists_keep_every_value_and_other_flags_the_last() {
         let parsed = command("u --roles a,b --roles c --ttl 1 --ttl 2").expect("read");
-        assert_eq!(parsed.list("roles"), ["a,b", "c"]);
-        assert_eq!(parsed.int("ttl"), 2);
+        assert_eq!(parsed.list_flag("roles"), ["a,b", "c"]);
+        assert_eq!(parsed.int_flag("ttl"), 2);
     }
 
     #[test]
-    fn times_and_numbers_have_the_notation_of_go() {
+    fn durations_and_integers_use_go_syntax() {
         for (text, nanoseconds) in [
             ("0", 0),
             ("5s", 5_000_000_000),

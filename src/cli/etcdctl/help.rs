@@ -1,6 +1,6 @@
 //! Renders help pages with etcdctl's layout and Muster's wording.
 
-use super::commands::{COMMANDS, EtcdctlCommand, GLOBAL, HELP, VERSION};
+use super::commands::{COMMANDS, EtcdctlCommand, GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS};
 use super::flags::{EtcdctlFlag, EtcdctlFlagType};
 
 /// Output of `--version`, with the version of the emulated etcdctl.
@@ -17,7 +17,7 @@ pub(super) fn render_main_page() -> String {
     rows.push(("help, h".into(), "list the commands or show help for one command".into()));
     text.push_str(&align_columns(&rows));
     text.push_str("\nGLOBAL OPTIONS:\n");
-    text.push_str(&render_options(&[GLOBAL, HELP, VERSION]));
+    text.push_str(&render_options(&[GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS]));
     text
 }
 
@@ -28,7 +28,7 @@ pub(super) fn render_command_page(path: &str, command: &EtcdctlCommand) -> Strin
         text.push_str(" command [command options] [arguments...]\n\nCOMMANDS:\n");
         text.push_str(&align_columns(&command_rows(command.commands)));
         text.push_str("\nOPTIONS:\n");
-        text.push_str(&render_options(&[HELP]));
+        text.push_str(&render_options(&[HELP_FLAGS]));
         text.push_str("   \n");
         return text;
     }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_of_all_commands_names_each_with_its_flags() {
+    fn main_help_lists_commands_and_flags() {
         let text = render_main_page();
         for part in
             ["COMMANDS:\n   backup  ", "\n   help, h  ", "--output value, -o value  ", "--version, -v  "]
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commands_page_has_its_usage_and_options() {
+    fn command_help_has_usage_and_options() {
         let ls = COMMANDS.iter().find(|command| command.name == "ls").expect("ls");
         let text = render_command_page("etcdctl ls", ls);
         assert!(text.contains("USAGE:\n   etcdctl ls [command options] [key]\n"), "{text}");

@@ -36,10 +36,10 @@ pub(super) async fn run_key_command(
         None => return Err(bad_argument("key required")),
     };
     let read_value = || value_or_stdin(args.words.get(1).cloned());
-    let text = |flag| Some(args.text(flag).to_string()).filter(|text| !text.is_empty());
+    let text = |flag| Some(args.string_flag(flag).to_string()).filter(|text| !text.is_empty());
     match command {
-        "get" => read::get(key, &get_options(args), client, output).await,
-        "ls" => read::ls(key, &get_options(args), args.is_true("p"), client, output).await,
+        "get" => read::print_key_value(key, &get_options(args), client, output).await,
+        "ls" => read::list_keys(key, &get_options(args), args.is_true("p"), client, output).await,
         "set" => {
             let options = PutOptions {
                 value: Some(read_value()?),
@@ -48,10 +48,10 @@ pub(super) async fn run_key_command(
                 prev_index: index_flag(args, "swap-with-index"),
                 ..PutOptions::default()
             };
-            write::put(key, &options, client, output).await
+            write::put_key(key, &options, client, output).await
         }
         "mk" if args.is_true("in-order") => {
-            write::post(key, &read_value()?, ttl_flag(args), client, output).await
+            write::create_in_order_key(key, &read_value()?, ttl_flag(args), client, output).await
         }
         "mk" | "update" => {
             let options = PutOptions {
@@ -60,7 +60,7 @@ pub(super) async fn run_key_command(
                 prev_exist: Some(command == "update"),
                 ..PutOptions::default()
             };
-            write::put(key, &options, client, output).await
+            write::put_key(key, &options, client, output).await
         }
         "mkdir" => put_directory(key, ttl_flag(args), Some(false), client, output).await,
         "setdir" => put_directory(key, ttl_flag(args), None, client, output).await,
@@ -72,11 +72,11 @@ pub(super) async fn run_key_command(
                 prev_value: text("with-value"),
                 prev_index: index_flag(args, "with-index"),
             };
-            remove::remove(key, &options, client, output).await
+            remove::remove_key(key, &options, client, output).await
         }
         "rmdir" => {
             let options = DeleteOptions { dir: true, ..DeleteOptions::default() };
-            remove::remove(key, &options, client, output).await
+            remove::remove_key(key, &options, client, output).await
         }
         "watch" => run_watch(key, args, context).await,
         other => Err(Failure::new(format!("command {other} is not implemented"))),
@@ -95,12 +95,12 @@ fn get_options(args: &EtcdctlArgs) -> GetOptions {
 /// Returns `--ttl` in seconds if it is positive. Reproduces the overflow of etcdctl's conversion to 64-bit nanoseconds.
 fn ttl_flag(args: &EtcdctlArgs) -> Option<u64> {
     const SECOND: i64 = 1_000_000_000;
-    u64::try_from(args.int("ttl").wrapping_mul(SECOND) / SECOND).ok().filter(|ttl| *ttl > 0)
+    u64::try_from(args.int_flag("ttl").wrapping_mul(SECOND) / SECOND).ok().filter(|ttl| *ttl > 0)
 }
 
 /// Returns an index flag's value, or `None` for 0. Negative values wrap around, as in etcdctl.
 fn index_flag(args: &EtcdctlArgs, flag: &str) -> Option<u64> {
-    Some(args.int(flag).cast_unsigned()).filter(|index| *index != 0)
+    Some(args.int_flag(flag).cast_unsigned()).filter(|index| *index != 0)
 }
 
 /// Starts a watch for changes after `--after-index`. As in etcdctl, the values 0 and -1 start at the current index.
@@ -156,8 +156,8 @@ async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), 
     Ok(())
 }
 
-/// Kills this process with SIGTERM, so that the parent sees the same status as with etcdctl. Executes a shell to do so,
-/// because only `exec` removes the installed signal handler.
+/// Kills this process with SIGTERM, so that the parent sees the same exit status as with etcdctl. The process has a
+/// SIGTERM handler that only `exec` removes, so it replaces itself with a shell that kills itself.
 fn raise_sigterm() -> Failure {
     // `exec` returns only on failure.
     let error = std::process::Command::new("/bin/sh").args(["-c", "kill -TERM $$"]).exec();
@@ -167,14 +167,14 @@ fn raise_sigterm() -> Failure {
 
 /// Imports the keys of an etcd 0.4 snapshot.
 pub(super) async fn run_import(args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
-    let path = args.text("snap");
+    let path = args.string_flag("snap");
     if path.is_empty() {
         outln!("no snapshot file provided (use --snap)");
         return Err(Failure::with_code(1, ""));
     }
-    let clients = if args.has("c") { args.int("c") } else { DEFAULT_IMPORT_CLIENTS };
+    let clients = if args.has_flag("c") { args.int_flag("c") } else { DEFAULT_IMPORT_CLIENTS };
     let clients = usize::try_from(clients).ok().and_then(NonZeroUsize::new);
     let clients = clients.ok_or_else(|| bad_argument("-c must be at least 1"))?;
-    let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-    import::import(Path::new(path), args.list("hidden"), clients, &client, &output).await
+    let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
+    import::import_snapshot(Path::new(path), args.list_flag("hidden"), clients, &client, &output).await
 }

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 
 use super::kv::{backup as copy, health};
 use super::{Failure, block_on, exit_code};
-use commands::{COMMANDS, EtcdctlCommand, GLOBAL, HELP, VERSION};
+use commands::{COMMANDS, EtcdctlCommand, GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS};
 use context::EtcdctlContext;
 use flags::{EtcdctlArgs, EtcdctlFlag, ParseFlagsError};
 
@@ -36,7 +36,7 @@ fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
             word.into_string().map_err(|_| Failure::with_code(USAGE_STATUS, "an argument is not UTF-8"))
         })
         .collect::<Result<Vec<_>, _>>()?;
-    let global = match flags::parse_flags(&[GLOBAL, HELP, VERSION], &words) {
+    let global = match flags::parse_flags(&[GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS], &words) {
         Ok(global) => global,
         Err(error) => return Err(report_usage_error(error, ".", &help::render_main_page())),
     };
@@ -66,7 +66,7 @@ fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
 fn run_group(group: &'static EtcdctlCommand, words: &[String], global: &EtcdctlArgs) -> Result<(), Failure> {
     let path = format!("etcdctl {}", group.name);
     let page = help::render_command_page(&path, group);
-    let parsed = match flags::parse_flags(&[HELP], words) {
+    let parsed = match flags::parse_flags(&[HELP_FLAGS], words) {
         Ok(parsed) => parsed,
         Err(error) => return Err(report_usage_error(error, ".", &page)),
     };
@@ -111,7 +111,7 @@ fn run_command(
     words: &[String],
     global: &EtcdctlArgs,
 ) -> Result<(), Failure> {
-    let known: [&[EtcdctlFlag]; 2] = [command.flags, HELP];
+    let known: [&[EtcdctlFlag]; 2] = [command.flags, HELP_FLAGS];
     let page = help::render_command_page(path, command);
     let parsed = match flags::parse_reordered(&known, words) {
         Ok(parsed) => parsed,
@@ -149,12 +149,14 @@ async fn dispatch_command(command: &str, args: &EtcdctlArgs, global: &EtcdctlArg
     }
     match command {
         "cluster-health" => {
-            let session = EtcdctlContext::unsynced(global).await?;
+            let session = EtcdctlContext::with_given_endpoints(global).await?;
             health::print_cluster_health(args.is_true("forever"), &session.client, &session.output).await
         }
         "backup" => run_backup(args).await,
         "import" => keys::run_import(args, global).await,
-        _ => keys::run_key_command(command, args, &EtcdctlContext::synced(global).await?).await,
+        _ => {
+            keys::run_key_command(command, args, &EtcdctlContext::with_member_endpoints(global).await?).await
+        }
     }
 }
 
@@ -165,14 +167,14 @@ async fn run_backup(args: &EtcdctlArgs) -> Result<(), Failure> {
         errln!("{message}");
         Failure::with_code(USAGE_STATUS, "")
     };
-    let (from, to) = (args.text("data-dir"), args.text("backup-dir"));
+    let (from, to) = (args.string_flag("data-dir"), args.string_flag("backup-dir"));
     if from.is_empty() || to.is_empty() {
         return Err(usage_failure("--data-dir and --backup-dir are required"));
     }
-    if !args.text("wal-dir").is_empty() || !args.text("backup-wal-dir").is_empty() {
+    if !args.string_flag("wal-dir").is_empty() || !args.string_flag("backup-wal-dir").is_empty() {
         return Err(usage_failure(
             "Muster has no separate WAL directory: omit --wal-dir and --backup-wal-dir",
         ));
     }
-    copy::copy(Path::new(from), Path::new(to)).await
+    copy::back_up_data_dir(Path::new(from), Path::new(to)).await
 }

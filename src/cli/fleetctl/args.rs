@@ -111,7 +111,7 @@ impl FleetctlArgs {
         given.filter(|value| !value.is_empty())
     }
 
-    pub(super) fn is_on(&self, name: &str) -> bool {
+    pub(super) fn is_flag_set(&self, name: &str) -> bool {
         self.flag(name).is_some_and(|value| crate::config::parse_bool(&value) != Ok(false))
     }
 
@@ -135,13 +135,13 @@ mod tests {
     }
 
     #[test]
-    fn flags_stand_anywhere_with_one_dash_or_two() {
+    fn flags_are_accepted_in_any_position() {
         let args = parsed("--endpoint http://h list-units -fields=unit,hash --no-legend -l").unwrap();
         assert_eq!(args.positional, ["list-units"]);
         assert_eq!(args.flag("endpoint").as_deref(), Some("http://h"));
         assert_eq!(args.flag("fields").as_deref(), Some("unit,hash"));
-        assert!(args.is_on("no-legend") && args.is_on("full") && !args.is_on("debug"));
-        assert!(!parsed("x --full=false").unwrap().is_on("full"));
+        assert!(args.is_flag_set("no-legend") && args.is_flag_set("full") && !args.is_flag_set("debug"));
+        assert!(!parsed("x --full=false").unwrap().is_flag_set("full"));
         assert_eq!(
             parsed("start --block-attempts 3 a b").unwrap().number_flag("block-attempts", 0).unwrap(),
             3
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_or_lacks_its_value_is_refused() {
+    fn unknown_flag_or_missing_value_is_rejected() {
         for bad in ["--nope", "start --fields", "start -x=1"] {
             assert!(parsed(bad).is_err(), "{bad}");
         }

@@ -19,8 +19,8 @@ use crate::client::{AgentClient, Client, GetOptions, send_json_request};
 use crate::config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
 use crate::ids::{MachineId, UnitName};
 use crate::model::machine::MachineInfo;
-use crate::model::unit::ScheduleRecord;
-use crate::model::{self, MACHINES, MachineKey};
+use crate::model::unit::PlacementRecord;
+use crate::model::{self, MACHINES_DIR, MachineKey};
 use crate::serve::HttpPeer;
 
 /// Paths of the API sockets of fleetd and Muster's agent. If `--endpoint` names one of them, requests are handled in
@@ -120,7 +120,7 @@ impl FleetClient {
                     Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
                 let mut request = request.body(Bytes::from(text))?;
                 request.extensions_mut().insert(HttpPeer::Socket);
-                let response = local.api.handle(&request).await;
+                let response = local.api.handle_fleet_request(&request).await;
                 (response.status().as_u16(), response.into_body())
             }
             Self::Remote(server) => {
@@ -159,23 +159,23 @@ impl FleetClient {
         }
     }
 
-    pub(super) async fn units(&self) -> Result<Vec<FleetApiUnit>, Failure> {
+    pub(super) async fn fetch_units(&self) -> Result<Vec<FleetApiUnit>, Failure> {
         self.get_all("units").await
     }
 
-    pub(super) async fn states(&self) -> Result<Vec<ListedUnitState>, Failure> {
+    pub(super) async fn fetch_states(&self) -> Result<Vec<ListedUnitState>, Failure> {
         self.get_all("state").await
     }
 
-    pub(super) async fn machines(&self) -> Result<Vec<ListedMachine>, Failure> {
+    pub(super) async fn fetch_machines(&self) -> Result<Vec<ListedMachine>, Failure> {
         self.get_all("machines").await
     }
 
-    pub(super) async fn unit(&self, name: &UnitName) -> Result<Option<FleetApiUnit>, Failure> {
+    pub(super) async fn fetch_unit(&self, name: &UnitName) -> Result<Option<FleetApiUnit>, Failure> {
         self.get_one(&format!("units/{name}")).await
     }
 
-    pub(super) async fn state(&self, name: &UnitName) -> Result<Option<ListedUnitState>, Failure> {
+    pub(super) async fn fetch_state(&self, name: &UnitName) -> Result<Option<ListedUnitState>, Failure> {
         self.get_one(&format!("state/{name}")).await
     }
 
@@ -196,16 +196,17 @@ impl FleetClient {
         let Self::Local(local) = self else { return None };
         let response =
             local.client.get(&model::placement_key(name), &GetOptions::linearizable()).await.ok()?;
-        let record: ScheduleRecord = serde_json::from_str(&response.node.value?).ok()?;
+        let record: PlacementRecord = serde_json::from_str(&response.node.value?).ok()?;
         record.machine.is_none().then_some(record.reason)
     }
 }
 
 impl FleetClient {
-    /// Returns a client for the agents; `None` without direct access to the store.
+    /// Returns a client for the HTTP APIs of the machines' agents. Returns `None` if this command talks to a remote
+    /// fleet server instead of the store.
     pub(super) async fn agent_client(&self) -> Option<AgentClient> {
         let Self::Local(local) = self else { return None };
-        let machines = local.client.read_tree(MACHINES).await.ok()?;
+        let machines = local.client.read_tree(MACHINES_DIR).await.ok()?;
         let infos = machines.files.iter().filter_map(|(key, file)| match model::parse_machine_key(key) {
             Some((id, MachineKey::Info)) => {
                 Some((id, serde_json::from_str::<MachineInfo>(&file.value).ok()?))
@@ -213,7 +214,7 @@ impl FleetClient {
             _ => None,
         });
         let infos: BTreeMap<MachineId, MachineInfo> = infos.collect();
-        AgentClient::new(&local.settings, &infos, this_machine::or_local_id(None).ok()).ok()
+        AgentClient::new(&local.settings, &infos, this_machine::machine_id_or_local(None).ok()).ok()
     }
 }
 

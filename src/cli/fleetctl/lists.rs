@@ -10,7 +10,6 @@ use crate::cli::terminal::say;
 use crate::cli::unit::unit_name;
 use crate::model::unitfile;
 
-/// Length of an abbreviated machine ID.
 const SHORT_ID_LEN: usize = 8;
 const SHORT_HASH_LEN: usize = 7;
 
@@ -51,7 +50,7 @@ fn print_table(
         return Err(Failure::new(format!("Invalid key in output format: {unknown}")));
     }
     let mut lines = Vec::new();
-    if !args.is_on("no-legend") {
+    if !args.is_flag_set("no-legend") {
         lines.push(fields.iter().map(|field| field.to_uppercase()).collect::<Vec<_>>());
     }
     let cell = |row: &BTreeMap<&str, String>, field: &&str| {
@@ -84,13 +83,15 @@ fn align_with_tabs(lines: &[Vec<String>]) -> String {
     text
 }
 
-/// `list-units`: the unit states that machines report.
+/// Runs `fleetctl list-units`, which prints the unit states that machines report.
 pub(super) async fn list_units(fleet: &FleetClient, args: &FleetctlArgs) -> Result<(), Failure> {
     let add_context =
         |error: Failure| Failure::new(format!("Error retrieving list of units: {}", error.message));
-    let full = args.is_on("full");
-    let (states, machines) =
-        (fleet.states().await.map_err(add_context)?, fleet.machines().await.map_err(add_context)?);
+    let full = args.is_flag_set("full");
+    let (states, machines) = (
+        fleet.fetch_states().await.map_err(add_context)?,
+        fleet.fetch_machines().await.map_err(add_context)?,
+    );
     let row = |state: &super::fleet::ListedUnitState| {
         BTreeMap::from([
             ("unit", state.name.clone()),
@@ -105,14 +106,14 @@ pub(super) async fn list_units(fleet: &FleetClient, args: &FleetctlArgs) -> Resu
     print_table(args, "unit,machine,active,sub", &valid_fields, &states.iter().map(row).collect::<Vec<_>>())
 }
 
-/// `list-unit-files`: desired states and placements.
+/// Runs `fleetctl list-unit-files`, which prints each unit's desired state and machine.
 pub(super) async fn list_unit_files(fleet: &FleetClient, args: &FleetctlArgs) -> Result<(), Failure> {
     let add_context = |error: Failure| {
         Failure::new(format!("Error retrieving list of repository units: {}", error.message))
     };
-    let full = args.is_on("full");
+    let full = args.is_flag_set("full");
     let (units, machines) =
-        (fleet.units().await.map_err(add_context)?, fleet.machines().await.map_err(add_context)?);
+        (fleet.fetch_units().await.map_err(add_context)?, fleet.fetch_machines().await.map_err(add_context)?);
     let row = |unit: &FleetApiUnit| {
         let options = unit.options.clone().unwrap_or_default();
         let global = is_global(unit);
@@ -152,11 +153,11 @@ pub(super) fn is_global(unit: &FleetApiUnit) -> bool {
 pub(super) async fn list_machines(fleet: &FleetClient, args: &FleetctlArgs) -> Result<(), Failure> {
     let add_context =
         |error: Failure| Failure::new(format!("Error retrieving list of active machines: {}", error.message));
-    let machines = fleet.machines().await.map_err(add_context)?;
+    let machines = fleet.fetch_machines().await.map_err(add_context)?;
     let row = |machine: &ListedMachine| {
         let metadata = machine.metadata.iter().map(|(key, value)| format!("{key}={value}"));
         BTreeMap::from([
-            ("machine", format_id(&machine.id, args.is_on("full"))),
+            ("machine", format_id(&machine.id, args.is_flag_set("full"))),
             ("ip", machine.address.clone()),
             ("metadata", metadata.collect::<Vec<_>>().join(",")),
         ])
@@ -169,10 +170,11 @@ pub(super) async fn list_machines(fleet: &FleetClient, args: &FleetctlArgs) -> R
     )
 }
 
-pub(super) async fn cat(fleet: &FleetClient, names: &[String]) -> Result<(), Failure> {
+pub(super) async fn print_unit_file(fleet: &FleetClient, names: &[String]) -> Result<(), Failure> {
     let [name] = names else { return Err(Failure::new("One unit file must be provided")) };
     let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
-    let unit = fleet.unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
+    let unit =
+        fleet.fetch_unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
     let text = entity::format_options(&unit.options.unwrap_or_default())?;
     say::data(&text)?;
     Ok(())
@@ -183,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_end_at_the_stops_of_a_tabulator() {
+    fn columns_align_to_tab_stops() {
         let lines = [["UNIT", "MACHINE", "SUB"], ["hello.service", "11111111.../10.9.9.1", "running"]];
         let lines = lines.map(|args| args.map(str::to_string).to_vec());
         assert_eq!(
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_are_shown_by_the_beginning_of_their_id() {
+    fn machine_label_uses_the_short_id() {
         let machines =
             [ListedMachine { id: "1".repeat(32), address: "10.9.9.1".into(), metadata: BTreeMap::new() }];
         assert_eq!(machine_label(&"1".repeat(32), &machines, false), "11111111.../10.9.9.1");

@@ -40,7 +40,7 @@ const HELP: &str = "fleetctl is a command-line interface to fleet, the cluster-w
  --ssh-port=22 --machine= --unit= --forward-agent -A   options for ssh\n\n\
  Each flag can also be set in the environment: FLEETCTL_SOME_FLAG sets --some-flag.\n";
 
-/// Runs this process's command line; the exit status is fleetctl's.
+/// Entry point of the `fleetctl` emulation. Returns the same exit statuses as fleetctl.
 pub(super) fn main() -> ExitCode {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
@@ -57,8 +57,8 @@ pub(super) fn main() -> ExitCode {
 fn run(words: &[String]) -> Result<(), Failure> {
     let args = FleetctlArgs::parse(words)?;
     let (command, names) = match args.positional.split_first() {
-        _ if args.is_on("version") => ("version", &[][..]),
-        Some((command, names)) if !args.is_on("help") => (command.as_str(), names),
+        _ if args.is_flag_set("version") => ("version", &[][..]),
+        Some((command, names)) if !args.is_flag_set("help") => (command.as_str(), names),
         _ => ("help", &[][..]),
     };
     match command {
@@ -68,7 +68,7 @@ fn run(words: &[String]) -> Result<(), Failure> {
             return Err(Failure::with_code(2, "DEPRECATED - No longer functional: units are not signed."));
         }
         _ => {
-            if args.is_on("sign") {
+            if args.is_flag_set("sign") {
                 let reason = "WARNING: The signed/verified units feature is DEPRECATED and cannot be used.";
                 return Err(Failure::with_code(2, reason));
             }
@@ -88,14 +88,14 @@ async fn dispatch(command: &str, names: &[String], args: &FleetctlArgs) -> Resul
         return Ok(());
     }
     match command {
-        "submit" => units::submit(&open()?, names, args).await,
-        "load" => units::load(&open()?, names, args).await,
-        "start" => units::start(&open()?, names, args).await,
-        "stop" => units::stop(&open()?, names, args).await,
-        "unload" => units::unload(&open()?, names, args).await,
-        "restart" => units::restart(&open()?, names, args).await,
-        "destroy" => units::destroy(&open()?, names).await,
-        "cat" => lists::cat(&open()?, names).await,
+        "submit" => units::submit_units(&open()?, names, args).await,
+        "load" => units::load_units(&open()?, names, args).await,
+        "start" => units::start_units(&open()?, names, args).await,
+        "stop" => units::stop_units(&open()?, names, args).await,
+        "unload" => units::unload_units(&open()?, names, args).await,
+        "restart" => units::restart_units(&open()?, names, args).await,
+        "destroy" => units::destroy_units(&open()?, names).await,
+        "cat" => lists::print_unit_file(&open()?, names).await,
         "list-units" => lists::list_units(&open()?, args).await,
         "list-unit-files" => lists::list_unit_files(&open()?, args).await,
         "list-machines" => lists::list_machines(&open()?, args).await,

@@ -18,11 +18,12 @@ use crate::client::ResponseLines;
 use crate::ids::UnitName;
 
 async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedMachine, Failure> {
-    let unit = fleet.unit(name).await?.ok_or_else(|| Failure::new(format!("Unit {name} does not exist.")))?;
-    let state = fleet.state(name).await?;
+    let unit =
+        fleet.fetch_unit(name).await?.ok_or_else(|| Failure::new(format!("Unit {name} does not exist.")))?;
+    let state = fleet.fetch_state(name).await?;
     let id = state.map(|state| state.machine).or(unit.machine_id.map(|id| id.to_string()));
     let id = id.ok_or_else(|| Failure::new(format!("Unit {name} does not appear to be loaded.")))?;
-    let machines = fleet.machines().await?;
+    let machines = fleet.fetch_machines().await?;
     machines
         .into_iter()
         .find(|machine| machine.id == id)
@@ -79,7 +80,7 @@ async fn run_on_machine(
 }
 
 fn is_local(machine: &ListedMachine) -> bool {
-    this_machine::or_local_id(None).is_ok_and(|id| id.as_str() == machine.id)
+    this_machine::machine_id_or_local(None).is_ok_and(|id| id.as_str() == machine.id)
 }
 
 fn ssh_command(machine: &ListedMachine, words: &[String], args: &FleetctlArgs) -> Result<Command, Failure> {
@@ -90,7 +91,7 @@ fn ssh_command(machine: &ListedMachine, words: &[String], args: &FleetctlArgs) -
     let mut command = Command::new("ssh");
     command.arg("-p").arg(args.number_flag("ssh-port", 22)?.to_string());
     command.arg("-o").arg(format!("ConnectTimeout={}", args.number_flag("ssh-timeout", 10)?));
-    if args.is_on("forward-agent") {
+    if args.is_flag_set("forward-agent") {
         command.arg("-A");
     }
     if args.flag("strict-host-key-checking").is_some_and(|value| value == "false") {
@@ -142,7 +143,7 @@ pub(super) async fn print_journal(
         ("unit", name.to_string()),
         ("lines", lines.to_string()),
         ("output", output_format.clone()),
-        ("follow", args.is_on("follow").to_string()),
+        ("follow", args.is_flag_set("follow").to_string()),
     ];
     if let Some(mut response) = query_agent(fleet, &machine, "journal", &parameters).await {
         while let Some(text) = response.next().await? {
@@ -154,12 +155,12 @@ pub(super) async fn print_journal(
         return Ok(());
     }
     let mut words = Vec::new();
-    if args.is_on("sudo") {
+    if args.is_flag_set("sudo") {
         words.push("sudo".to_string());
     }
     words.extend(["journalctl", "--no-pager", "--unit", name.as_str()].map(str::to_string));
     words.extend([format!("--lines={lines}"), format!("--output={output_format}")]);
-    if args.is_on("follow") {
+    if args.is_flag_set("follow") {
         words.push("--follow".into());
     }
     run_on_machine(&machine, &words, args).await
@@ -183,7 +184,7 @@ pub(super) async fn run_ssh(
         },
     };
     let command = command.strip_prefix(&["--".to_string()][..]).unwrap_or(command);
-    let machines = fleet.machines().await?;
+    let machines = fleet.fetch_machines().await?;
     let found: Vec<&ListedMachine> =
         machines.iter().filter(|machine| machine.id.starts_with(&target)).collect();
     let by_unit = args.flag("unit").is_some();

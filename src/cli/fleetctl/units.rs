@@ -46,7 +46,7 @@ async fn create_missing_units(
     let (arguments, units): (Vec<String>, Vec<UnitName>) =
         parse_names(arguments).map_err(add_context)?.into_iter().unzip();
     for (index, (argument, name)) in arguments.iter().zip(&units).enumerate() {
-        create_or_replace_unit(fleet, argument, name, args.is_on("replace"))
+        create_or_replace_unit(fleet, argument, name, args.is_flag_set("replace"))
             .await
             .map_err(with_unprocessed_units(&units, index))
             .map_err(add_context)?;
@@ -73,7 +73,7 @@ async fn create_or_replace_unit(
     replace: bool,
 ) -> Result<(), Failure> {
     let on_disk = read_options(Path::new(argument))?;
-    if let Some(existing) = fleet.unit(name).await? {
+    if let Some(existing) = fleet.fetch_unit(name).await? {
         match on_disk.filter(|options| existing.options.as_ref() != Some(options)) {
             Some(options) if replace => {
                 verify_unit_texts(&[(name.clone(), entity::format_options(&options)?)]).await?;
@@ -89,7 +89,7 @@ async fn create_or_replace_unit(
     let mut is_stored = false;
     let options = match (on_disk, name.template()) {
         (Some(options), _) => Some(options),
-        (None, Some(template)) => match fleet.unit(&template).await? {
+        (None, Some(template)) => match fleet.fetch_unit(&template).await? {
             Some(existing) => {
                 is_stored = true;
                 existing.options
@@ -107,7 +107,7 @@ async fn create_or_replace_unit(
     let body = json!({ "name": name, "desiredState": "inactive", "options": options });
     fleet.put_unit(name, &body).await?;
     // A global unit has no state, and fleetctl prints none.
-    let state = fleet.unit(name).await?.and_then(|unit| unit.current_state).unwrap_or_default();
+    let state = fleet.fetch_unit(name).await?.and_then(|unit| unit.current_state).unwrap_or_default();
     outln!("Unit {name} {state}");
     Ok(())
 }
@@ -119,7 +119,7 @@ async fn existing_units(
 ) -> Result<Vec<(UnitName, FleetApiUnit)>, Failure> {
     let mut existing = Vec::new();
     for (_, name) in parse_names(arguments)? {
-        if let Some(unit) = fleet.unit(&name).await? {
+        if let Some(unit) = fleet.fetch_unit(&name).await? {
             existing.push((name, unit));
         }
     }
@@ -139,7 +139,7 @@ async fn set_desired_state(
 ) -> Result<Vec<UnitName>, Failure> {
     let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
-        let Some(unit) = fleet.unit(name).await.map_err(with_unprocessed_units(units, index))? else {
+        let Some(unit) = fleet.fetch_unit(name).await.map_err(with_unprocessed_units(units, index))? else {
             return Err(Failure::new(format!("unit {name} no longer exists")));
         };
         // `load` must not stop a launched unit.
@@ -163,7 +163,7 @@ async fn set_desired_state(
     Ok(pending)
 }
 
-pub(super) async fn submit(
+pub(super) async fn submit_units(
     fleet: &FleetClient,
     arguments: &[String],
     args: &FleetctlArgs,
@@ -171,7 +171,7 @@ pub(super) async fn submit(
     create_missing_units(fleet, arguments, args).await.map(drop)
 }
 
-pub(super) async fn load(
+pub(super) async fn load_units(
     fleet: &FleetClient,
     arguments: &[String],
     args: &FleetctlArgs,
@@ -182,7 +182,7 @@ pub(super) async fn load(
     StateWaiter::new(fleet, args, "load").await?.wait(&pending, "loaded").await
 }
 
-pub(super) async fn start(
+pub(super) async fn start_units(
     fleet: &FleetClient,
     arguments: &[String],
     args: &FleetctlArgs,
@@ -191,10 +191,10 @@ pub(super) async fn start(
     let units = create_missing_units(fleet, arguments, args).await?;
     let pending = set_desired_state(fleet, &units, "launched", "start").await.map_err(add_context)?;
     StateWaiter::new(fleet, args, "start").await?.wait(&pending, "launched").await?;
-    if args.is_on("no-block") { Ok(()) } else { wait_active(fleet, &pending).await }
+    if args.is_flag_set("no-block") { Ok(()) } else { wait_active(fleet, &pending).await }
 }
 
-pub(super) async fn stop(
+pub(super) async fn stop_units(
     fleet: &FleetClient,
     arguments: &[String],
     args: &FleetctlArgs,
@@ -205,20 +205,20 @@ pub(super) async fn stop(
             return Err(Failure::new(format!("Unable to stop unit {name} in state inactive")));
         }
     }
-    lower_desired_state(fleet, &existing, "loaded", ("stop", "stopped"), args).await
+    stop_or_unload(fleet, &existing, "loaded", ("stop", "stopped"), args).await
 }
 
-pub(super) async fn unload(
+pub(super) async fn unload_units(
     fleet: &FleetClient,
     arguments: &[String],
     args: &FleetctlArgs,
 ) -> Result<(), Failure> {
     let existing = existing_units(fleet, arguments).await?;
-    lower_desired_state(fleet, &existing, "inactive", ("unload", "unloaded"), args).await
+    stop_or_unload(fleet, &existing, "inactive", ("unload", "unloaded"), args).await
 }
 
 /// Implements `stop` and `unload`: sets the units' desired state to `desired` and waits until they reach it.
-async fn lower_desired_state(
+async fn stop_or_unload(
     fleet: &FleetClient,
     existing: &[(UnitName, FleetApiUnit)],
     desired: &str,
@@ -231,14 +231,14 @@ async fn lower_desired_state(
     let units: Vec<UnitName> = existing.iter().map(|(name, _)| name.clone()).collect();
     let pending = set_desired_state(fleet, &units, desired, verb).await?;
     StateWaiter::new(fleet, args, verb).await?.wait(&pending, desired).await?;
-    if !args.is_on("no-block") {
+    if !args.is_flag_set("no-block") {
         let names: Vec<&str> = pending.iter().map(UnitName::as_str).collect();
         errln!("Successfully {past_tense} units [{}].", names.join(" "));
     }
     Ok(())
 }
 
-pub(super) async fn restart(
+pub(super) async fn restart_units(
     fleet: &FleetClient,
     arguments: &[String],
     args: &FleetctlArgs,
@@ -255,7 +255,7 @@ pub(super) async fn restart(
     Ok(())
 }
 
-pub(super) async fn destroy(fleet: &FleetClient, arguments: &[String]) -> Result<(), Failure> {
+pub(super) async fn destroy_units(fleet: &FleetClient, arguments: &[String]) -> Result<(), Failure> {
     let units: Vec<UnitName> =
         existing_units(fleet, arguments).await?.into_iter().map(|(name, _)| name).collect();
     for (index, name) in units.iter().enumerate() {

@@ -10,8 +10,8 @@ use super::lists::machine_label;
 use crate::cli::Failure;
 use crate::ids::UnitName;
 
-/// Interval between checks of a unit's state. It does not affect `--block-attempts`, for which one attempt lasts
-/// `ATTEMPT_DURATION`.
+/// Interval between checks of a unit's state. `--block-attempts` counts in units of `ATTEMPT_DURATION`, not of this
+/// interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ATTEMPT_DURATION: Duration = Duration::from_secs(2);
 
@@ -35,8 +35,8 @@ impl<'a> StateWaiter<'a> {
     ) -> Result<Self, Failure> {
         let attempts = args.number_flag("block-attempts", 0)?;
         let timeout = (attempts > 0).then(|| ATTEMPT_DURATION * attempts);
-        let machines = fleet.machines().await?;
-        Ok(Self { fleet, machines, verb, timeout, no_block: args.is_on("no-block") })
+        let machines = fleet.fetch_machines().await?;
+        Ok(Self { fleet, machines, verb, timeout, no_block: args.is_flag_set("no-block") })
     }
 
     /// Waits until `units` report the state `desired`, and prints a line for each.
@@ -54,7 +54,7 @@ impl<'a> StateWaiter<'a> {
     async fn wait_for_unit(&self, name: &UnitName, desired: &str) -> Result<(), Failure> {
         let (started_at, mut last_reason) = (Instant::now(), None);
         loop {
-            let unit = self.fleet.unit(name).await?;
+            let unit = self.fleet.fetch_unit(name).await?;
             let unit = unit.ok_or_else(|| Failure::new(format!("Unit {name} has been destroyed")))?;
             if unit.current_state.as_deref() == Some(desired) {
                 match unit.machine_id.filter(|_| desired != "inactive") {
@@ -88,12 +88,12 @@ impl<'a> StateWaiter<'a> {
 /// Returns the state of a unit, or of all instances of a template.
 async fn fetch_unit_states(fleet: &FleetClient, name: &UnitName) -> Result<Vec<ListedUnitState>, Failure> {
     if !name.is_template() {
-        return Ok(fleet.state(name).await?.into_iter().collect());
+        return Ok(fleet.fetch_state(name).await?.into_iter().collect());
     }
     let is_instance = |state: &ListedUnitState| {
         state.name.parse::<UnitName>().ok().and_then(|unit| unit.template()).as_ref() == Some(name)
     };
-    Ok(fleet.states().await?.into_iter().filter(is_instance).collect())
+    Ok(fleet.fetch_states().await?.into_iter().filter(is_instance).collect())
 }
 
 /// Waits until systemd reports the units as active.

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_beats_under_its_programs_name() {
+    fn default_name_is_the_program_name() {
         assert_eq!(default_name(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
         assert!(default_name(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
     }

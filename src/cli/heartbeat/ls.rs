@@ -81,7 +81,7 @@ mod tests {
     use crate::model::heartbeat_record::{HeartbeatCounters, HeartbeatRecord, HeartbeatSource, ServiceInfo};
 
     #[test]
-    fn a_line_says_who_beats_where_and_how_long_it_may_be_silent() {
+    fn table_shows_location_state_and_remaining_ttl() {
         let beat = HeartbeatRecord {
             since: RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap()),
             ttl: 5,

@@ -55,11 +55,11 @@ pub struct Args {
     command: Vec<OsString>,
 
     #[command(subcommand)]
-    action: Option<Command>,
+    action: Option<HeartbeatSubcommand>,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum HeartbeatSubcommand {
     /// Send one heartbeat and exit; for use in a service's own loop
     Beat {
         /// Name of the heartbeat, usually the unit's
@@ -137,7 +137,7 @@ impl HeartbeatArgs {
         let mut fragment: HeartbeatFragment = context.section()?;
         fragment.ttl = self.ttl.map(HumanDuration).or(fragment.ttl);
         let ttl = HeartbeatSettings::try_from(fragment)?.ttl;
-        let machine = this_machine::or_local_id(self.machine)?;
+        let machine = this_machine::machine_id_or_local(self.machine)?;
         let store = context.machine_settings()?;
         // A wrapped command must run even if its heartbeat is denied.
         if !matches!(source, HeartbeatSource::Command) {
@@ -153,13 +153,13 @@ impl HeartbeatArgs {
 
 impl Args {
     pub(super) fn is_ls(&self) -> bool {
-        matches!(self.action, Some(Command::Ls(_)))
+        matches!(self.action, Some(HeartbeatSubcommand::Ls(_)))
     }
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match (args.action, args.unit) {
-        (Some(Command::Beat { name, beat }), _) => {
+        (Some(HeartbeatSubcommand::Beat { name, beat }), _) => {
             // The parent process is the service or its loop.
             let caller = std::os::unix::process::parent_id();
             let sender = beat.into_sender(&name, HeartbeatSource::Beat, context)?.with_pid(Some(caller));
@@ -173,17 +173,17 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 Ok(())
             })
         }
-        (Some(Command::Ls(args)), _) => ls::run(args, context),
-        (Some(Command::Render(args)), _) => render::run(args, context),
-        (Some(Command::Watch(args)), _) => watch::run(args, context),
+        (Some(HeartbeatSubcommand::Ls(args)), _) => ls::run(args, context),
+        (Some(HeartbeatSubcommand::Render(args)), _) => render::run(args, context),
+        (Some(HeartbeatSubcommand::Watch(args)), _) => watch::run(args, context),
         (None, Some(unit)) => {
             let unit = unit_name(&unit)?;
             let name: HeartbeatName = unit.as_str().parse().map_err(Failure::usage)?;
-            let machine = this_machine::or_local_id(args.beat.machine.clone())?;
+            let machine = this_machine::machine_id_or_local(args.beat.machine.clone())?;
             let sender = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
             logging::init()?;
             let service = format!("muster-heartbeat@{unit}");
-            instance::lock_identity(&service, &machine, &context.machine_settings()?)?;
+            instance::ensure_single_instance(&service, &machine, &context.machine_settings()?)?;
             block_on(supervise_unit(unit, sender, args.checking))
         }
         (None, None) => {

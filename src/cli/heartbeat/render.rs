@@ -18,7 +18,7 @@ use crate::heartbeat::render::{check_template, render_template};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest delay of an update under continuous changes, in multiples of `--quiet`.
+/// Maximum number of `--quiet` periods by which continuous changes can postpone an update of the output file.
 const MAX_QUIET_PERIODS: u32 = 10;
 /// Delay before a failed update is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_is_named_after_its_file() {
+    fn default_output_path_drops_the_template_extension() {
         assert_eq!(
             default_output_path(Path::new("/etc/haproxy.cfg.j2")).unwrap(),
             Path::new("/etc/haproxy.cfg")
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_as_a_whole_and_keeps_who_may_read_it() {
+    fn replacing_a_file_keeps_its_mode_and_symlink() {
         use std::os::unix::fs::PermissionsExt;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.cfg");

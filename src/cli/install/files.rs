@@ -10,8 +10,8 @@ use crate::cli::Failure;
 
 /// Path of the installed binary, relative to the root directory. It is not configurable, because unit files and drop-ins
 /// refer to it, and the services' sandboxes hide home directories.
-pub(super) const BINARY: &str = "usr/bin/muster";
-const MANIFEST: &str = "usr/lib/muster/installed-files";
+pub(super) const BINARY_PATH: &str = "usr/bin/muster";
+const MANIFEST_PATH: &str = "usr/lib/muster/installed-files";
 
 macro_rules! embed {
     ($directory:literal, $name:literal) => {
@@ -20,7 +20,7 @@ macro_rules! embed {
 }
 
 /// Relative path and content of each installed file except the binary.
-const EMBEDDED: [(&str, &str); 13] = [
+const EMBEDDED_FILES: [(&str, &str); 13] = [
     embed!("usr/lib/systemd/system/", "muster-agent.service"),
     embed!("usr/lib/systemd/system/", "muster-dns.service"),
     embed!("usr/lib/systemd/system/", "muster-fleet.socket"),
@@ -38,7 +38,7 @@ const EMBEDDED: [(&str, &str); 13] = [
 
 /// Returns the paths that earlier runs have installed below `root`.
 pub(super) fn read_manifest(root: &Path) -> Result<BTreeSet<String>, Failure> {
-    let path = root.join(MANIFEST);
+    let path = root.join(MANIFEST_PATH);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(text.lines().map(Into::into).collect()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
@@ -49,9 +49,9 @@ pub(super) fn read_manifest(root: &Path) -> Result<BTreeSet<String>, Failure> {
 /// Installs `binary` and the embedded files below `root`. Returns whether any of them changed.
 pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
     let mut manifest = read_manifest(root)?;
-    let embedded = EMBEDDED.map(|(name, text)| (name, text.as_bytes(), 0o644));
+    let embedded = EMBEDDED_FILES.map(|(name, text)| (name, text.as_bytes(), 0o644));
     let mut outdated = Vec::new();
-    for (name, content, mode) in [(BINARY, binary, 0o755)].into_iter().chain(embedded) {
+    for (name, content, mode) in [(BINARY_PATH, binary, 0o755)].into_iter().chain(embedded) {
         let path = root.join(name);
         let existing = path.symlink_metadata().ok();
         let is_identical = fs::read(&path).is_ok_and(|found| found == content);
@@ -72,7 +72,7 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
     }
     // The manifest goes first, so that an interrupted installation can be repeated or removed.
     let manifest: String = manifest.iter().map(|name| format!("{name}\n")).collect();
-    replace_file(&root.join(MANIFEST), manifest.as_bytes(), 0o644)?;
+    replace_file(&root.join(MANIFEST_PATH), manifest.as_bytes(), 0o644)?;
     for (path, content, mode) in &outdated {
         replace_file(path, content, *mode)?;
     }
@@ -98,7 +98,7 @@ fn enablement_links(root: &Path, installed: &BTreeSet<String>) -> Vec<PathBuf> {
 
 /// Removes the files that the manifest lists and the links that enable them, then the manifest.
 pub(super) fn remove(root: &Path) -> Result<(), Failure> {
-    let manifest = root.join(MANIFEST);
+    let manifest = root.join(MANIFEST_PATH);
     let names = read_manifest(root)?;
     let files = names.iter().map(|name| root.join(name));
     for path in enablement_links(root, &names).into_iter().chain(files).chain([manifest.clone()]) {
@@ -155,7 +155,7 @@ mod tests {
             format!("{}{}", columns[1], columns[0].rsplit('/').next().unwrap())
         };
         let packaged: BTreeSet<String> = lines.map(destination).collect();
-        assert_eq!(packaged, BTreeSet::from(EMBEDDED.map(|(name, _)| name.to_string())));
+        assert_eq!(packaged, BTreeSet::from(EMBEDDED_FILES.map(|(name, _)| name.to_string())));
     }
 
     #[test]
@@ -165,9 +165,9 @@ mod tests {
         assert!(install(root, b"old").unwrap());
         assert!(!install(root, b"old").unwrap());
         assert!(install(root, b"new").unwrap());
-        assert_eq!(fs::read(root.join(BINARY)).unwrap(), b"new");
+        assert_eq!(fs::read(root.join(BINARY_PATH)).unwrap(), b"new");
         remove(root).unwrap();
-        for name in EMBEDDED.map(|(name, _)| name).into_iter().chain([BINARY, MANIFEST]) {
+        for name in EMBEDDED_FILES.map(|(name, _)| name).into_iter().chain([BINARY_PATH, MANIFEST_PATH]) {
             assert!(!root.join(name).exists(), "{name}");
         }
     }
@@ -176,10 +176,10 @@ mod tests {
     fn a_foreign_file_stops_the_installation_before_any_write() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        let foreign = root.join(EMBEDDED[5].0);
+        let foreign = root.join(EMBEDDED_FILES[5].0);
         replace_file(&foreign, b"foreign", 0o644).unwrap();
-        assert!(install(root, b"binary").unwrap_err().message.contains(EMBEDDED[5].0));
-        assert!(!root.join(BINARY).exists());
+        assert!(install(root, b"binary").unwrap_err().message.contains(EMBEDDED_FILES[5].0));
+        assert!(!root.join(BINARY_PATH).exists());
         remove(root).unwrap();
         assert_eq!(fs::read(foreign).unwrap(), b"foreign");
     }

@@ -15,7 +15,7 @@ const PRERM: &str = include_str!("../../../packaging/control/prerm");
 const POSTRM: &str = include_str!("../../../packaging/control/postrm");
 
 /// Package managers, each with the flag that queries the owner of a path. The query succeeds if a package owns the path.
-const OWNER_QUERIES: [(&str, &str); 3] = [("dpkg", "-S"), ("rpm", "-qf"), ("pacman", "-Qo")];
+const PACKAGE_OWNER_QUERIES: [(&str, &str); 3] = [("dpkg", "-S"), ("rpm", "-qf"), ("pacman", "-Qo")];
 
 /// Install this binary and its systemd units without a package
 ///
@@ -45,7 +45,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
 
 /// Checks that Muster's units are installed. If they are missing, offers to install them when on a terminal, and
 /// otherwise fails with the command to run.
-pub(super) fn offer_if_missing() -> Result<(), Failure> {
+pub(super) fn offer_install_if_missing() -> Result<(), Failure> {
     let has_units = |prefix| Path::new(prefix).join("systemd/system/muster-agent.service").exists();
     if ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"].into_iter().any(has_units) {
         return Ok(());
@@ -85,11 +85,12 @@ fn install() -> Result<(), Failure> {
     let previous = umask(Mode::from_bits_truncate(0o022));
     let changed = files::install(Path::new("/"), &binary);
     umask(previous);
-    // A second argument makes the script restart running services.
+    // If files have changed, pass a second argument. The script then treats the call as an upgrade and restarts running
+    // services.
     run_script(POSTINST, &["configure", if changed? { "earlier" } else { "" }])?;
     errln!(
         "installed /{} {}, its units and the user muster (undo: muster install --remove)",
-        files::BINARY,
+        files::BINARY_PATH,
         env!("CARGO_PKG_VERSION")
     );
     Ok(())
@@ -106,15 +107,18 @@ fn uninstall() -> Result<(), Failure> {
     run_script(PRERM, &["remove"])?;
     files::remove(root)?;
     run_script(POSTRM, &["remove"])?;
-    errln!("removed /{} and its units; kept /etc/muster, /var/lib/muster and the user muster", files::BINARY);
+    errln!(
+        "removed /{} and its units; kept /etc/muster, /var/lib/muster and the user muster",
+        files::BINARY_PATH
+    );
     Ok(())
 }
 
 /// Fails if a distribution package owns the installed binary. Asks the package managers, because a package may have
 /// overwritten the files that `muster install` recorded as its own.
 fn require_no_package() -> Result<(), Failure> {
-    let binary = format!("/{}", files::BINARY);
-    for (manager, flag) in OWNER_QUERIES {
+    let binary = format!("/{}", files::BINARY_PATH);
+    for (manager, flag) in PACKAGE_OWNER_QUERIES {
         match Command::new(manager).args([flag, &binary]).output() {
             Ok(output) if output.status.success() => {
                 return Err(Failure::new(format!(

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_read_whatever_their_fields_hold() {
+    fn binary_null_and_repeated_fields_are_parsed() {
         let written = entry(
             r#"{"__CURSOR":"s=1;i=2","__REALTIME_TIMESTAMP":"1700000000000001","MESSAGE":[104,105,255],"_PID":"7","_SYSTEMD_UNIT":"web.service","SYSLOG_IDENTIFIER":"sh","PRIORITY":"6"}"#,
         );
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_has_its_machine_in_front_and_steers_no_terminal() {
+    fn lines_have_a_machine_prefix_and_no_control_characters() {
         let entry = JournalEntry {
             time: 0,
             machine: "m1".parse().unwrap(),

@@ -50,13 +50,14 @@ struct FollowState {
     agents: Mutex<AgentClient>,
     /// Last cursor received from each machine.
     positions: Mutex<BTreeMap<MachineId, Option<String>>>,
-    /// Whether machines without a cursor in `positions` are read only from the start of their current boot.
+    /// Whether to read only the current boot's journal from machines that have no cursor in `positions`.
     this_boot: bool,
 }
 
 impl JournalFollowers {
-    /// Creates an empty set. Machines in `positions` resume from their cursor. Others start at the beginning of their
-    /// journal, or of their current boot if `this_boot` is set.
+    /// Creates the journal follower, initially without machines. A machine that is added later resumes from its cursor
+    /// in `positions`. Without a cursor, it starts at the beginning of its journal, or of its current boot if
+    /// `this_boot` is set.
     pub fn new(
         agents: AgentClient,
         query: LogQuery,

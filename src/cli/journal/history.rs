@@ -14,7 +14,7 @@ use crate::ids::MachineId;
 
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 
-/// Entries buffered per machine for the merge.
+/// Number of journal entries that are buffered per machine while the journals are merged by time.
 const CHANNEL_CAPACITY: usize = 64;
 
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ pub(in crate::cli) async fn read_history(
         let (agents, machine, question, calls) =
             (agents.clone(), machine.clone(), question.clone(), calls.clone());
         asking.spawn(async move {
-            let told = read_machine(&agents, machine.clone(), &question, &calls, &sender).await;
+            let told = read_machine_journal(&agents, machine.clone(), &question, &calls, &sender).await;
             (machine, told)
         });
     }
@@ -61,7 +61,7 @@ pub(in crate::cli) async fn read_history(
 }
 
 /// Sends one machine's entries to `entries`. Returns the cursor to resume from.
-async fn read_machine(
+async fn read_machine_journal(
     agents: &AgentClient,
     machine: MachineId,
     query: &LogQuery,
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_in_order_by_itself_is_in_order_together() {
+    async fn sorted_sources_merge_in_order() {
         let sources = [vec![1, 4, 9], vec![], vec![2, 3, 10, 11]].map(|all| {
             let (sender, receiver) = mpsc::channel(1);
             tokio::spawn(async move {

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_named_in_many_ways() {
+    fn absolute_and_relative_times_are_parsed() {
         let now: Timestamp = "2026-12-24T18:30:00Z".parse().unwrap();
         let zone = TimeZone::fixed(jiff::tz::offset(1));
         for (text, moment) in [

@@ -25,11 +25,11 @@ pub(super) struct Backup {
 
 impl Backup {
     pub async fn run(self) -> Result<(), Failure> {
-        copy(&self.data_dir, &self.backup_dir).await
+        back_up_data_dir(&self.data_dir, &self.backup_dir).await
     }
 }
 
 /// Copies a data directory. Prints nothing on success.
-pub(in crate::cli) async fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
+pub(in crate::cli) async fn back_up_data_dir(from: &Path, to: &Path) -> Result<(), Failure> {
     store::copy_data_dir(from, to).await.map_err(bad_argument)
 }

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_come_before_what_lies_in_them() {
+    fn directories_precede_their_children() {
         let node = |key: &str, nodes| KeyNode { key: key.into(), dir: true, nodes, ..KeyNode::default() };
         let tree = node("/", vec![node("/a", vec![node("/a/b", vec![])]), node("/c", vec![])]);
         let mut steps = Vec::new();

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_in_order_without_hidden_ones_and_with_the_seconds_they_have_left() {
+    fn import_lists_visible_keys_in_order_with_remaining_ttl() {
         let snapshot = Etcd04Snapshot::parse(STORE.as_bytes()).expect("a snapshot");
         assert_eq!(
             snapshot.import_steps("/", now()).expect("the root"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_data_folder_is_unwrapped_and_damage_is_noticed() {
+    fn snapshot_file_is_unwrapped_and_its_checksum_verified() {
         let inner =
             format!(r#"{{"state":"{}","lastIndex":7,"lastTerm":1,"peers":[]}}"#, STANDARD.encode(STORE));
         let mut file = format!("{:08x}\n{inner}", crc32fast::hash(inner.as_bytes())).into_bytes();

@@ -9,7 +9,6 @@ use super::output::{KvOutput, STORE_ERROR_STATUS};
 use crate::cli::Failure;
 use crate::client::{Client, ClientError, FailedAttempt, MemberInfo};
 
-/// Exit status when a member is not healthy.
 const UNHEALTHY_STATUS: u8 = 5;
 /// Interval between checks with `--forever`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -204,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_told_of_as_etcdctl_does() {
+    fn member_health_text_matches_etcdctl() {
         let report = |state, url, problems| MemberHealthReport { id: "8e", state, url, problems };
         assert_eq!(
             report(MemberHealthState::Healthy, Some("http://a:1"), vec![]).to_text(),
@@ -228,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn health_is_a_text_or_a_truth_value() {
+    fn health_parses_from_string_or_bool() {
         let health = |text| serde_json::from_str::<EtcdHealthResponse>(text).expect("health").health;
         assert!(matches!(health(r#"{"health": "true"}"#), Some(BoolOrText::Text(text)) if text == "true"));
         assert!(matches!(health(r#"{"health":true}"#), Some(BoolOrText::Bool(true))));

@@ -37,12 +37,12 @@ pub(super) struct Import {
 
 impl Import {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
-        import(&self.snap, &self.hidden, self.clients, client, output).await
+        import_snapshot(&self.snap, &self.hidden, self.clients, client, output).await
     }
 }
 
 /// Imports the snapshot's visible keys and the trees listed in `hidden`.
-pub(in crate::cli) async fn import(
+pub(in crate::cli) async fn import_snapshot(
     path: &Path,
     hidden: &[String],
     clients: NonZeroUsize,

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ttl_is_a_number_of_seconds_or_a_length_of_time() {
+    fn ttl_parses_from_seconds_or_a_duration() {
         assert_eq!(parse_ttl("90"), Ok(90));
         assert_eq!(parse_ttl("5s"), Ok(5));
         assert_eq!(parse_ttl("1m30s"), Ok(90));
@@ -52,9 +52,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ttl_is_refused_with_a_reason() {
+    fn invalid_ttl_is_rejected() {
         for text in ["", "-1", "soon", "1.5", "500ms", "99999999999999999999"] {
-            assert!(parse_ttl(text).is_err(), "{text:?} was taken");
+            assert!(parse_ttl(text).is_err(), "{text:?} was accepted");
         }
     }
 }

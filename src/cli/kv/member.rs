@@ -17,11 +17,11 @@ use crate::client::{Client, MemberInfo};
 )]
 pub(super) struct MemberCommand {
     #[command(subcommand)]
-    verb: Command,
+    verb: KvMemberSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum KvMemberSubcommand {
     /// List the members
     List,
     /// Add a member, to be started afterwards
@@ -48,15 +48,17 @@ enum Command {
 impl MemberCommand {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
-            Command::List => list(client, output).await,
-            Command::Add { name, peer_url } => add(&name, &peer_url, client, output).await,
-            Command::Remove { id } => remove(&id, client, output).await,
-            Command::Update { id, peer_urls } => update(&id, &peer_urls, client, output).await,
+            KvMemberSubcommand::List => list_members(client, output).await,
+            KvMemberSubcommand::Add { name, peer_url } => add_member(&name, &peer_url, client, output).await,
+            KvMemberSubcommand::Remove { id } => remove_member(&id, client, output).await,
+            KvMemberSubcommand::Update { id, peer_urls } => {
+                update_member(&id, &peer_urls, client, output).await
+            }
         }
     }
 }
 
-pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn list_members(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| output.admin_failure(error))?;
     let leader = client.leader().await.map_err(|error| {
         errln!("Failed to get leader:  {}", output.error_text(&error));
@@ -85,7 +87,7 @@ fn format_member_line(member: &MemberInfo, is_leader: bool) -> String {
 }
 
 /// Adds a member and prints the variables to start it with.
-pub(in crate::cli) async fn add(
+pub(in crate::cli) async fn add_member(
     name: &str,
     peer_url: &str,
     client: &Client,
@@ -121,7 +123,11 @@ pub(in crate::cli) async fn add(
 }
 
 /// Removes a member after checking that its ID is in the member list.
-pub(in crate::cli) async fn remove(id: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn remove_member(
+    id: &str,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| {
         errln!("Error while verifying ID against known members: {}", output.error_text(&error));
         Failure::with_code(1, "")
@@ -146,8 +152,7 @@ pub(in crate::cli) async fn remove(id: &str, client: &Client, output: &KvOutput)
     output.print_text_or_json(&format!("Removed member {id} from cluster\n"), &json!({"id": id}))
 }
 
-/// Changes a member's peer URLs.
-pub(in crate::cli) async fn update(
+pub(in crate::cli) async fn update_member(
     id: &str,
     peer_urls: &str,
     client: &Client,

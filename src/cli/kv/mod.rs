@@ -40,21 +40,21 @@ use output::{KvOutput, KvOutputFormat};
 )]
 pub struct Args {
     #[command(subcommand)]
-    verb: Command,
+    verb: KvSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum KvSubcommand {
     /// List a directory's keys, one per line
-    Ls(read::Ls),
+    Ls(read::ListKeysArgs),
     /// Print a key's value
-    Get(read::Get),
+    Get(read::GetKeyArgs),
     /// Write a key, whether it exists or not
-    Set(write::Set),
+    Set(write::SetKeyArgs),
     /// Create a key; fail if it exists
-    Mk(write::Mk),
+    Mk(write::CreateKeyArgs),
     /// Change an existing key
-    Update(write::Update),
+    Update(write::UpdateKeyArgs),
     /// Create a directory; fail if it exists
     Mkdir(directory::Mkdir),
     /// Create a directory, or turn a key into one
@@ -62,7 +62,7 @@ enum Command {
     /// Change the TTL of an existing directory
     Updatedir(directory::Updatedir),
     /// Remove a key, or a whole directory with --recursive
-    Rm(remove::Rm),
+    Rm(remove::RemoveKeyArgs),
     /// Remove an empty directory or a key
     Rmdir(remove::Rmdir),
     /// Wait for a change and print it
@@ -78,7 +78,7 @@ enum Command {
     /// Manage roles and their permissions
     Role(role::RoleCommand),
     /// Enable or disable access control
-    Auth(role::AuthCommand),
+    Auth(role::AuthArgs),
     /// Copy a stopped node's data directory for a new cluster
     Backup(backup::Backup),
     /// Copy keys from another store, such as etcd 2
@@ -90,14 +90,14 @@ enum Command {
 /// `muster user` is short for `muster kv user`.
 impl From<user::UserCommand> for Args {
     fn from(command: user::UserCommand) -> Self {
-        Self { verb: Command::User(command) }
+        Self { verb: KvSubcommand::User(command) }
     }
 }
 
 /// `muster role` is short for `muster kv role`.
 impl From<role::RoleCommand> for Args {
     fn from(command: role::RoleCommand) -> Self {
-        Self { verb: Command::Role(command) }
+        Self { verb: KvSubcommand::Role(command) }
     }
 }
 
@@ -111,26 +111,26 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(|error| output.store_failure(error))?;
     block_on(async {
         match args.verb {
-            Command::Ls(command) => command.run(&client, &output).await,
-            Command::Get(command) => command.run(&client, &output).await,
-            Command::Set(command) => command.run(&client, &output).await,
-            Command::Mk(command) => command.run(&client, &output).await,
-            Command::Update(command) => command.run(&client, &output).await,
-            Command::Mkdir(command) => command.run(&client, &output).await,
-            Command::Setdir(command) => command.run(&client, &output).await,
-            Command::Updatedir(command) => command.run(&client, &output).await,
-            Command::Rm(command) => command.run(&client, &output).await,
-            Command::Rmdir(command) => command.run(&client, &output).await,
-            Command::Watch(command) => command.run(&client, &output).await,
-            Command::ExecWatch(command) => command.run(&client, &output).await,
-            Command::ClusterHealth(command) => command.run(&client, &output).await,
-            Command::Member(command) => command.run(&client, &output).await,
-            Command::User(command) => command.run(&client, &output).await,
-            Command::Role(command) => command.run(&client, &output).await,
-            Command::Auth(command) => command.run(&client, &output).await,
-            Command::Backup(command) => command.run().await,
-            Command::Copy(command) => command.run(&client, &output).await,
-            Command::Import(command) => command.run(&client, &output).await,
+            KvSubcommand::Ls(command) => command.run(&client, &output).await,
+            KvSubcommand::Get(command) => command.run(&client, &output).await,
+            KvSubcommand::Set(command) => command.run(&client, &output).await,
+            KvSubcommand::Mk(command) => command.run(&client, &output).await,
+            KvSubcommand::Update(command) => command.run(&client, &output).await,
+            KvSubcommand::Mkdir(command) => command.run(&client, &output).await,
+            KvSubcommand::Setdir(command) => command.run(&client, &output).await,
+            KvSubcommand::Updatedir(command) => command.run(&client, &output).await,
+            KvSubcommand::Rm(command) => command.run(&client, &output).await,
+            KvSubcommand::Rmdir(command) => command.run(&client, &output).await,
+            KvSubcommand::Watch(command) => command.run(&client, &output).await,
+            KvSubcommand::ExecWatch(command) => command.run(&client, &output).await,
+            KvSubcommand::ClusterHealth(command) => command.run(&client, &output).await,
+            KvSubcommand::Member(command) => command.run(&client, &output).await,
+            KvSubcommand::User(command) => command.run(&client, &output).await,
+            KvSubcommand::Role(command) => command.run(&client, &output).await,
+            KvSubcommand::Auth(command) => command.run(&client, &output).await,
+            KvSubcommand::Backup(command) => command.run().await,
+            KvSubcommand::Copy(command) => command.run(&client, &output).await,
+            KvSubcommand::Import(command) => command.run(&client, &output).await,
         }
     })
 }

@@ -22,7 +22,7 @@ pub(in crate::cli) enum KvOutputFormat {
 pub(in crate::cli) struct KvOutput {
     pub format: KvOutputFormat,
     pub style: MessageStyle,
-    /// Line to add when no endpoint answers.
+    /// Hint that is printed after the error message if no store endpoint answers.
     pub unreachable_hint: Option<&'static str>,
 }
 
@@ -32,7 +32,7 @@ impl KvOutput {
         self.print(|format| render::format_response(&KeyResponseView::from(response), format))
     }
 
-    /// Prints the response of a command that is silent in the `simple` format.
+    /// Prints the response, unless the output format is `simple`.
     pub fn print_unless_simple(&self, response: &KeyResponse) -> Result<(), Failure> {
         if self.format == KvOutputFormat::Known(Format::Simple) {
             Ok(())

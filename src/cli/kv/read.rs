@@ -15,7 +15,7 @@ struct QuorumArgs {
 
 /// Print a key's value
 #[derive(clap::Args, Debug)]
-pub(super) struct Get {
+pub(super) struct GetKeyArgs {
     /// The key to read
     key: String,
 
@@ -23,15 +23,15 @@ pub(super) struct Get {
     freshness: QuorumArgs,
 }
 
-impl Get {
+impl GetKeyArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = GetOptions { quorum: self.freshness.quorum, ..GetOptions::default() };
-        get(&self.key, &options, client, output).await
+        print_key_value(&self.key, &options, client, output).await
     }
 }
 
 /// Prints a key's value. Fails with status 1 for a directory.
-pub(in crate::cli) async fn get(
+pub(in crate::cli) async fn print_key_value(
     key: &str,
     options: &GetOptions,
     client: &Client,
@@ -47,7 +47,7 @@ pub(in crate::cli) async fn get(
 
 /// List a directory's keys, one per line
 #[derive(clap::Args, Debug)]
-pub(super) struct Ls {
+pub(super) struct ListKeysArgs {
     /// The directory to list
     #[arg(default_value = "/")]
     key: String,
@@ -68,16 +68,16 @@ pub(super) struct Ls {
     freshness: QuorumArgs,
 }
 
-impl Ls {
+impl ListKeysArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options =
             GetOptions { recursive: self.recursive, sorted: self.sort, quorum: self.freshness.quorum };
-        ls(&self.key, &options, self.mark_directories, client, output).await
+        list_keys(&self.key, &options, self.mark_directories, client, output).await
     }
 }
 
 /// Prints the keys in a directory, or `key` itself if it is not a directory.
-pub(in crate::cli) async fn ls(
+pub(in crate::cli) async fn list_keys(
     key: &str,
     options: &GetOptions,
     mark_directories: bool,

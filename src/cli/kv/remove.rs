@@ -10,7 +10,7 @@ use crate::client::{Client, DeleteOptions};
                         muster kv rm /app/greeting\n  \
                         muster kv rm --recursive /app\n  \
                         muster kv rm --with-value node-1 /app/leader")]
-pub(super) struct Rm {
+pub(super) struct RemoveKeyArgs {
     /// The key to remove
     key: String,
 
@@ -31,7 +31,7 @@ pub(super) struct Rm {
     with_index: Option<u64>,
 }
 
-impl Rm {
+impl RemoveKeyArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = DeleteOptions {
             recursive: self.recursive,
@@ -39,7 +39,7 @@ impl Rm {
             prev_value: self.with_value,
             prev_index: self.with_index,
         };
-        remove(&self.key, &options, client, output).await
+        remove_key(&self.key, &options, client, output).await
     }
 }
 
@@ -52,12 +52,12 @@ pub(super) struct Rmdir {
 
 impl Rmdir {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
-        remove(&self.key, &DeleteOptions { dir: true, ..DeleteOptions::default() }, client, output).await
+        remove_key(&self.key, &DeleteOptions { dir: true, ..DeleteOptions::default() }, client, output).await
     }
 }
 
 /// Removes a key and prints its value, or nothing for a directory.
-pub(in crate::cli) async fn remove(
+pub(in crate::cli) async fn remove_key(
     key: &str,
     options: &DeleteOptions,
     client: &Client,

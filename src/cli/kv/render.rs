@@ -13,7 +13,7 @@ use crate::cli::Format;
 use crate::client::{KeyNode, KeyResponse, WatchEvent};
 
 /// Action for which the previous value is printed.
-const DELETE: &str = "delete";
+const DELETE_ACTION: &str = "delete";
 
 /// Fields common to a response and a watch event.
 pub(in crate::cli) struct KeyResponseView<'a> {
@@ -30,7 +30,7 @@ impl<'a> From<&'a KeyResponse> for KeyResponseView<'a> {
     }
 }
 
-/// For an event, `index` is the store index at which the watch was accepted.
+/// Converts a watch event for printing. `index` is set to the store index at which the watch started.
 impl<'a> From<&'a WatchEvent> for KeyResponseView<'a> {
     fn from(event: &'a WatchEvent) -> Self {
         let WatchEvent { action, node, prev_node, index } = event;
@@ -42,7 +42,7 @@ impl<'a> From<&'a WatchEvent> for KeyResponseView<'a> {
 pub(in crate::cli) fn format_response(shown: &KeyResponseView<'_>, format: Format) -> String {
     let value_before = shown.prev_node.map(value_or_empty);
     match format {
-        Format::Simple if shown.action == DELETE => {
+        Format::Simple if shown.action == DELETE_ACTION => {
             format!("PrevNode.Value: {}\n", value_before.unwrap_or_default())
         }
         Format::Simple => format!("{}\n", value_or_empty(shown.node)),
@@ -56,7 +56,7 @@ pub(in crate::cli) fn format_response(shown: &KeyResponseView<'_>, format: Forma
                 text.push_str(&format!("PrevNode.Value: {before}\n"));
             }
             text.push_str(&format!("TTL: {}\nIndex: {}\n", node.ttl.unwrap_or(0), shown.index));
-            if shown.action != DELETE {
+            if shown.action != DELETE_ACTION {
                 text.push_str(&format!("\n{}\n", value_or_empty(node)));
             }
             text
@@ -136,16 +136,16 @@ fn format_json(view: &KeyResponseView<'_>) -> String {
         prev_node: view.prev_node.map(NodeDocument::from),
     };
     let mut text = Vec::new();
-    let written = document.serialize(&mut Serializer::with_formatter(&mut text, GoEscapes));
+    let written = document.serialize(&mut Serializer::with_formatter(&mut text, GoJsonFormatter));
     assert!(written.is_ok(), "serializing strings and numbers cannot fail: {written:?}");
     text.push(b'\n');
     String::from_utf8_lossy(&text).into_owned()
 }
 
 /// JSON formatter that, like Go, writes `<`, `>`, `&`, U+2028, U+2029, backspace and form feed as Unicode escapes.
-struct GoEscapes;
+struct GoJsonFormatter;
 
-impl Formatter for GoEscapes {
+impl Formatter for GoJsonFormatter {
     fn write_string_fragment<W: ?Sized + io::Write>(
         &mut self,
         output: &mut W,
@@ -183,7 +183,7 @@ mod tests {
         serde_json::from_str(json).expect("a node")
     }
 
-    fn answer(action: &str, index: u64, now: &str, before: Option<&str>) -> KeyResponse {
+    fn key_response(action: &str, index: u64, now: &str, before: Option<&str>) -> KeyResponse {
         KeyResponse {
             action: action.into(),
             node: node(now),
@@ -194,25 +194,25 @@ mod tests {
         }
     }
 
-    fn shown(response: &KeyResponse, format: Format) -> String {
+    fn rendered(response: &KeyResponse, format: Format) -> String {
         format_response(&KeyResponseView::from(response), format)
     }
 
     #[test]
-    fn a_set_shows_its_value_and_the_numbers_of_its_key() {
-        let set = answer(
+    fn set_shows_value_and_indexes() {
+        let set = key_response(
             "set",
             5,
             r#"{"key":"/a","value":"2","modifiedIndex":5,"createdIndex":5}"#,
             Some(r#"{"key":"/a","value":"1","modifiedIndex":4,"createdIndex":4}"#),
         );
-        assert_eq!(shown(&set, Format::Simple), "2\n");
+        assert_eq!(rendered(&set, Format::Simple), "2\n");
         assert_eq!(
-            shown(&set, Format::Extended),
+            rendered(&set, Format::Extended),
             "Key: /a\nCreated-Index: 5\nModified-Index: 5\nPrevNode.Value: 1\nTTL: 0\nIndex: 5\n\n2\n"
         );
         assert_eq!(
-            shown(&set, Format::Json),
+            rendered(&set, Format::Json),
             concat!(
                 r#"{"action":"set","node":{"key":"/a","value":"2","nodes":null,"createdIndex":5,"modifiedIndex":5},"#,
                 r#""prevNode":{"key":"/a","value":"1","nodes":null,"createdIndex":4,"modifiedIndex":4}}"#,
@@ -223,34 +223,34 @@ mod tests {
 
     #[test]
     fn a_delete_shows_the_value_before_and_no_blank_line() {
-        let delete = answer(
+        let delete = key_response(
             "delete",
             14,
             r#"{"key":"/a","modifiedIndex":14,"createdIndex":6}"#,
             Some(r#"{"key":"/a","value":"3","modifiedIndex":6,"createdIndex":6}"#),
         );
-        assert_eq!(shown(&delete, Format::Simple), "PrevNode.Value: 3\n");
+        assert_eq!(rendered(&delete, Format::Simple), "PrevNode.Value: 3\n");
         assert_eq!(
-            shown(&delete, Format::Extended),
+            rendered(&delete, Format::Extended),
             "Key: /a\nCreated-Index: 6\nModified-Index: 14\nPrevNode.Value: 3\nTTL: 0\nIndex: 14\n"
         );
     }
 
     #[test]
     fn a_conditional_delete_shows_an_empty_line() {
-        let delete = answer(
+        let delete = key_response(
             "compareAndDelete",
             27,
             r#"{"key":"/m","modifiedIndex":27,"createdIndex":26}"#,
             Some(r#"{"key":"/m","value":"5","modifiedIndex":26,"createdIndex":26}"#),
         );
-        assert_eq!(shown(&delete, Format::Simple), "\n");
-        assert!(shown(&delete, Format::Extended).ends_with("PrevNode.Value: 5\nTTL: 0\nIndex: 27\n\n\n"));
+        assert_eq!(rendered(&delete, Format::Simple), "\n");
+        assert!(rendered(&delete, Format::Extended).ends_with("PrevNode.Value: 5\nTTL: 0\nIndex: 27\n\n\n"));
     }
 
     #[test]
-    fn json_has_etcdctls_members_and_order_for_directories_and_ttls() {
-        let list = answer(
+    fn json_fields_and_order_match_etcdctl() {
+        let list = key_response(
             "get",
             13,
             r#"{"key":"/d","dir":true,"modifiedIndex":7,"createdIndex":7,"nodes":[
@@ -258,7 +258,7 @@ mod tests {
             None,
         );
         assert_eq!(
-            shown(&list, Format::Json),
+            rendered(&list, Format::Json),
             concat!(
                 r#"{"action":"get","node":{"key":"/d","dir":true,"value":"","nodes":["#,
                 r#"{"key":"/d/x","value":"v","nodes":null,"createdIndex":11,"modifiedIndex":11,"expiration":"2030-01-01T00:00:00Z","ttl":100}],"#,
@@ -270,9 +270,9 @@ mod tests {
 
     #[test]
     fn json_escapes_what_go_escapes() {
-        let mut get = answer("get", 1, "{}", None);
+        let mut get = key_response("get", 1, "{}", None);
         get.node.value = Some("<a>&&\u{2028}\u{2029}\u{8}\u{c}\n\t\r\u{1}\u{7f}\"\\\u{e4}\u{fffd}".into());
-        let json = shown(&get, Format::Json);
+        let json = rendered(&get, Format::Json);
         assert!(
             json.contains(concat!(
                 r#""value":"\u003ca\u003e\u0026\u0026\u2028\u2029\u0008\u000c\n\t\r\u0001"#,

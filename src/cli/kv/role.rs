@@ -15,7 +15,7 @@ use crate::model::builtin_roles;
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub(in crate::cli) struct RoleCommand {
     #[command(subcommand)]
-    verb: Command,
+    verb: RoleSubcommand,
 }
 
 /// A role and a permission to grant or revoke.
@@ -56,7 +56,7 @@ impl PermissionArgs {
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum RoleSubcommand {
     /// Create a role
     Add {
         /// Role name
@@ -95,17 +95,17 @@ enum Command {
 impl RoleCommand {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
-            Command::Add { name } => add(&name, client, output).await,
-            Command::Remove { name } => remove(&name, client, output).await,
-            Command::Get { name } => get(&name, client, output).await,
-            Command::List => list_with_purpose(client, output).await,
-            Command::Grant(PermissionChange { name, path, kind }) => {
-                grant(&name, &path, kind.permission_kind(), client, output).await
+            RoleSubcommand::Add { name } => add_role(&name, client, output).await,
+            RoleSubcommand::Remove { name } => remove_role(&name, client, output).await,
+            RoleSubcommand::Get { name } => print_role(&name, client, output).await,
+            RoleSubcommand::List => list_with_purpose(client, output).await,
+            RoleSubcommand::Grant(PermissionChange { name, path, kind }) => {
+                grant_permission(&name, &path, kind.permission_kind(), client, output).await
             }
-            Command::Revoke(PermissionChange { name, path, kind }) => {
-                revoke(&name, &path, kind.permission_kind(), client, output).await
+            RoleSubcommand::Revoke(PermissionChange { name, path, kind }) => {
+                revoke_permission(&name, &path, kind.permission_kind(), client, output).await
             }
-            Command::Setup { machines } => set_up_builtin_roles(&machines, client, output).await,
+            RoleSubcommand::Setup { machines } => set_up_builtin_roles(&machines, client, output).await,
         }
     }
 }
@@ -132,7 +132,7 @@ fn parse_canonical_path(path: &str) -> Result<String, String> {
 }
 
 /// Creates a role. Fails if it exists.
-pub(in crate::cli) async fn add(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn add_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     if client.role(name).await.is_ok() {
         errln!("Role {name} already exists");
         return Err(Failure::with_code(1, ""));
@@ -141,13 +141,21 @@ pub(in crate::cli) async fn add(name: &str, client: &Client, output: &KvOutput) 
     output.print_change("Role", name, "created")
 }
 
-pub(in crate::cli) async fn remove(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn remove_role(
+    name: &str,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     client.remove_role(name).await.map_err(|error| output.admin_failure(error))?;
     output.print_change("Role", name, "removed")
 }
 
 /// Prints a role's permissions.
-pub(in crate::cli) async fn get(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn print_role(
+    name: &str,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     let role = client.role(name).await.map_err(|error| output.admin_failure(error))?;
     output.print_text_or_json(&format_role(&role), &role_to_json(&role))
 }
@@ -162,8 +170,7 @@ fn role_to_json(role: &AuthRole) -> serde_json::Value {
     json!({"role": role.name, "read": role.permissions.read, "write": role.permissions.write})
 }
 
-/// Prints the names of all roles.
-pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn list_roles(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     output.print_names(&client.roles().await.map_err(|error| output.admin_failure(error))?)
 }
 
@@ -203,7 +210,7 @@ async fn set_up_builtin_roles(
     output.print_text_or_json(&text, &changed)
 }
 
-pub(in crate::cli) async fn grant(
+pub(in crate::cli) async fn grant_permission(
     name: &str,
     path: &str,
     right: PermissionKind,
@@ -214,7 +221,7 @@ pub(in crate::cli) async fn grant(
     apply_role_change(before, client.grant_permission(name, path, right), "granted", output).await
 }
 
-pub(in crate::cli) async fn revoke(
+pub(in crate::cli) async fn revoke_permission(
     name: &str,
     path: &str,
     right: PermissionKind,
@@ -225,7 +232,8 @@ pub(in crate::cli) async fn revoke(
     apply_role_change(before, client.revoke_permission(name, path, right), "revoked", output).await
 }
 
-/// Runs `change` unless reading the role failed, and prints whether the permissions changed.
+/// Applies `change` to a role and prints whether its permissions changed. `before` is the result of reading the role; if
+/// it is an error, the change is not applied.
 async fn apply_role_change(
     before: Result<AuthRole, ClientError>,
     change: impl Future<Output = Result<AuthRole, ClientError>>,
@@ -242,7 +250,7 @@ async fn apply_role_change(
 /// Enable or disable access control
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub(super) struct AuthCommand {
+pub(super) struct AuthArgs {
     #[command(subcommand)]
     verb: AuthSubcommand,
 }
@@ -255,7 +263,7 @@ enum AuthSubcommand {
     Disable,
 }
 
-impl AuthCommand {
+impl AuthArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         set_auth_enabled(matches!(self.verb, AuthSubcommand::Enable), client, output).await
     }
@@ -286,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_is_shown_with_a_line_for_each_right() {
+    fn role_shows_one_line_per_permission() {
         let rights = RolePermissions { read: vec!["/a".into(), "/b*".into()], write: vec![] };
         let role = AuthRole { name: "r".into(), permissions: rights };
         assert_eq!(format_role(&role), "Role: r\nKV Read:\n\t/a\n\t/b*\nKV Write:\n");

@@ -17,7 +17,7 @@ use crate::model::builtin_roles;
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub(in crate::cli) struct UserCommand {
     #[command(subcommand)]
-    verb: Command,
+    verb: UserSubcommand,
 }
 
 /// A user and the roles to grant or revoke.
@@ -32,7 +32,7 @@ struct UserRolesArgs {
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum UserSubcommand {
     /// Create a user, or change an existing user's password
     Add {
         /// User name, optionally with :PASSWORD (visible in the process list); otherwise prompts for the password
@@ -114,32 +114,34 @@ fn parse_name_without_colon(name: &str) -> Result<String, String> {
 impl UserCommand {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
-            Command::Add { name } => add(&name, client, output).await,
-            Command::Cert { name, out } => cert::issue_user_certificate(client, &name, &out).await,
-            Command::Remove { name } => {
+            UserSubcommand::Add { name } => add_user(&name, client, output).await,
+            UserSubcommand::Cert { name, out } => cert::issue_user_certificate(client, &name, &out).await,
+            UserSubcommand::Remove { name } => {
                 client.user(&name).await.map_err(|error| output.admin_failure(error))?;
                 // Revoke the certificates before removing the user, because an interrupted command can be repeated only
                 // while the user exists.
                 cert::revoke_user(client, &name).await?;
-                remove(&name, client, output).await
+                remove_user(&name, client, output).await
             }
-            Command::Get { name } => get(&name, client, output).await,
-            Command::List => list(client, output).await,
-            Command::Grant(UserRolesArgs { name, roles }) => {
+            UserSubcommand::Get { name } => print_user(&name, client, output).await,
+            UserSubcommand::List => list_users(client, output).await,
+            UserSubcommand::Grant(UserRolesArgs { name, roles }) => {
                 // The store does not check that the roles exist.
                 for role in &roles {
                     client.role(role).await.map_err(|error| output.admin_failure(error))?;
                 }
-                grant(&name, &roles, client, output).await
+                grant_roles(&name, &roles, client, output).await
             }
-            Command::Revoke(UserRolesArgs { name, roles }) => revoke(&name, &roles, client, output).await,
-            Command::Passwd { name } => passwd(&name, client, output).await,
+            UserSubcommand::Revoke(UserRolesArgs { name, roles }) => {
+                revoke_roles(&name, &roles, client, output).await
+            }
+            UserSubcommand::Passwd { name } => change_password(&name, client, output).await,
         }
     }
 }
 
 /// Creates a user from `NAME[:PASSWORD]`, and prompts for the password if it is omitted.
-pub(in crate::cli) async fn add(given: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn add_user(given: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let (name, password) = match given.split_once(':') {
         Some((name, password)) => (name, password.to_string()),
         None => (given, password::prompt("New password: ", output.style)?),
@@ -148,13 +150,21 @@ pub(in crate::cli) async fn add(given: &str, client: &Client, output: &KvOutput)
     output.print_change("User", name, "created")
 }
 
-pub(in crate::cli) async fn remove(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn remove_user(
+    name: &str,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     client.remove_user(name).await.map_err(|error| output.admin_failure(error))?;
     output.print_change("User", name, "removed")
 }
 
 /// Prints a user's roles.
-pub(in crate::cli) async fn get(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn print_user(
+    name: &str,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     let user = client.user(name).await.map_err(|error| output.admin_failure(error))?;
     // etcdctl prints one extra leading space per role.
     let blanks =
@@ -165,12 +175,11 @@ pub(in crate::cli) async fn get(name: &str, client: &Client, output: &KvOutput) 
     )
 }
 
-/// Prints the names of all users.
-pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn list_users(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     output.print_names(&client.users().await.map_err(|error| output.admin_failure(error))?)
 }
 
-pub(in crate::cli) async fn grant(
+pub(in crate::cli) async fn grant_roles(
     name: &str,
     roles: &[String],
     client: &Client,
@@ -180,7 +189,7 @@ pub(in crate::cli) async fn grant(
     output.print_change("User", name, "updated")
 }
 
-pub(in crate::cli) async fn revoke(
+pub(in crate::cli) async fn revoke_roles(
     name: &str,
     roles: &[String],
     client: &Client,
@@ -192,7 +201,11 @@ pub(in crate::cli) async fn revoke(
 
 /// Prompts for a new password and sets it. Fails for an unknown user, whereas etcdctl creates the user and then reports
 /// an error.
-pub(in crate::cli) async fn passwd(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn change_password(
+    name: &str,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     let password = password::prompt("New password: ", output.style)?;
     client.user(name).await.map_err(|error| output.admin_failure(error))?;
     client.put_user(name, &password).await.map_err(|error| output.admin_failure(error))?;

@@ -12,7 +12,7 @@ use crate::client::{Client, PutOptions};
                         muster kv set /app/config < config.json\n  \
                         muster kv set --ttl 30s /app/alive yes\n  \
                         muster kv set --swap-with-value blue /app/colour green")]
-pub(super) struct Set {
+pub(super) struct SetKeyArgs {
     /// The key to write
     key: String,
 
@@ -33,7 +33,7 @@ pub(super) struct Set {
     swap_with_index: Option<u64>,
 }
 
-impl Set {
+impl SetKeyArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = PutOptions {
             value: Some(value_or_stdin(self.value)?),
@@ -42,12 +42,12 @@ impl Set {
             prev_index: self.swap_with_index,
             ..PutOptions::default()
         };
-        put(&self.key, &options, client, output).await
+        put_key(&self.key, &options, client, output).await
     }
 }
 
 /// Writes a key and prints the result.
-pub(in crate::cli) async fn put(
+pub(in crate::cli) async fn put_key(
     key: &str,
     options: &PutOptions,
     client: &Client,
@@ -57,7 +57,7 @@ pub(in crate::cli) async fn put(
 }
 
 /// Creates an in-order key below `dir` and prints the result.
-pub(in crate::cli) async fn post(
+pub(in crate::cli) async fn create_in_order_key(
     dir: &str,
     value: &str,
     ttl: Option<u64>,
@@ -72,7 +72,7 @@ pub(in crate::cli) async fn post(
 #[command(after_help = "Examples:\n  \
                         muster kv mk --ttl 10s /app/leader node-1\n  \
                         muster kv mk --in-order /app/jobs 'send the letters'")]
-pub(super) struct Mk {
+pub(super) struct CreateKeyArgs {
     /// The key to create
     key: String,
 
@@ -89,21 +89,21 @@ pub(super) struct Mk {
     ttl: Option<u64>,
 }
 
-impl Mk {
+impl CreateKeyArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let (value, ttl) = (value_or_stdin(self.value)?, nonzero_ttl(self.ttl));
         if self.in_order {
-            return post(&self.key, &value, ttl, client, output).await;
+            return create_in_order_key(&self.key, &value, ttl, client, output).await;
         }
         let options =
             PutOptions { value: Some(value), ttl, prev_exist: Some(false), ..PutOptions::default() };
-        put(&self.key, &options, client, output).await
+        put_key(&self.key, &options, client, output).await
     }
 }
 
 /// Change an existing key; without --ttl it no longer expires
 #[derive(clap::Args, Debug)]
-pub(super) struct Update {
+pub(super) struct UpdateKeyArgs {
     /// The key to change
     key: String,
 
@@ -116,7 +116,7 @@ pub(super) struct Update {
     ttl: Option<u64>,
 }
 
-impl Update {
+impl UpdateKeyArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = PutOptions {
             value: Some(value_or_stdin(self.value)?),
@@ -124,6 +124,6 @@ impl Update {
             prev_exist: Some(true),
             ..PutOptions::default()
         };
-        put(&self.key, &options, client, output).await
+        put_key(&self.key, &options, client, output).await
     }
 }

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::{LockRequest, NOT_HELD_STATUS};
+use super::{LOCK_NOT_HELD_STATUS, LockRequest};
 use crate::cli::failure::propagate_status;
 use crate::cli::terminal::foreground::ForegroundGroup;
 use crate::cli::terminal::signals::ShutdownSignals;
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time to wait for killed processes to disappear.
 const REAP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time the store gets to respond even if `--wait` is shorter.
+/// Minimum time to wait for a response from the store, even if `--wait` is shorter.
 const MIN_STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for releasing the lock. An unreleased lock expires with its TTL.
@@ -91,7 +91,10 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
     notify::ready();
     let outcome = match run_while_held(request, token, &mut session, &mut signals).await {
         Ok(None) => {
-            return Err(Failure::with_code(NOT_HELD_STATUS, "the lock was lost; the command was terminated"));
+            return Err(Failure::with_code(
+                LOCK_NOT_HELD_STATUS,
+                "the lock was lost; the command was terminated",
+            ));
         }
         Ok(Some(status)) => propagate_status(status),
         Err(failure) => Err(failure),
@@ -106,7 +109,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
 
 pub(in crate::cli) fn new_ticket(slots: u32, value: Option<String>) -> Result<LockTicket, Failure> {
     Ok(LockTicket {
-        machine: this_machine::or_local_id(None).ok(),
+        machine: this_machine::machine_id_or_local(None).ok(),
         hostname: nix::unistd::gethostname()
             .ok()
             .and_then(|name| name.into_string().ok())
@@ -121,7 +124,7 @@ pub(in crate::cli) fn new_ticket(slots: u32, value: Option<String>) -> Result<Lo
 
 fn to_failure(error: LockSessionError) -> Failure {
     Failure::with_code(
-        if matches!(error, LockSessionError::Timeout) { NOT_HELD_STATUS } else { 1 },
+        if matches!(error, LockSessionError::Timeout) { LOCK_NOT_HELD_STATUS } else { 1 },
         error.to_string(),
     )
 }
@@ -174,7 +177,7 @@ async fn run_while_held(
             done?;
             return Ok(status);
         }
-        loss = session.keep_alive(notify::watchdog) => loss,
+        loss = session.keep_alive(notify::ping_watchdog) => loss,
         never = resume_loop => match never {},
     };
     // From here on, systemd's stop timeout applies.

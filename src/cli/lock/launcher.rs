@@ -33,7 +33,8 @@ pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
     command.arg(format!("--unit={unit}")).arg(format!("--description=muster lock {}", request.name));
     for property in [
         "NotifyAccess=main".to_string(),
-        // The watchdog is notified only when the lock is refreshed.
+        // The lock holder pings the watchdog only after refreshing the lock, so systemd ends the unit if the refreshes
+        // stop.
         format!("WatchdogSec={timeout_seconds}"),
         "WatchdogSignal=SIGTERM".into(),
         format!("TimeoutAbortSec={timeout_seconds}"),
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_gets_its_words_as_they_are() {
+    fn dollar_signs_are_escaped_and_variable_names_checked() {
         assert_eq!(escape_dollar(&"rm ${d}/* $$".into()), "rm $${d}/* $$$$");
         assert!(
             is_variable_name("PATH_2") && !is_variable_name("BASH_FUNC_module%%") && !is_variable_name("2X")

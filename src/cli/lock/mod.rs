@@ -14,9 +14,9 @@ use clap::Subcommand;
 use super::{Context, Failure};
 
 /// Exit status if the lock was not acquired in time or was lost (sysexits.h: `EX_TEMPFAIL`).
-const NOT_HELD_STATUS: u8 = 75;
-/// Smallest allowed `--ttl`. The timeouts derived from the TTL must be long enough for a leader election and for
-/// systemd.
+const LOCK_NOT_HELD_STATUS: u8 = 75;
+/// Smallest allowed `--ttl`. Several timeouts are fractions of the TTL, and each must leave enough time for a Raft
+/// election or for systemd to act.
 const MIN_TTL: Duration = Duration::from_secs(15);
 
 /// Run a command while holding a lock in the store.
@@ -40,14 +40,14 @@ pub struct Args {
     slots: u32,
 
     #[command(flatten)]
-    holding: HoldArgs,
+    holding: CommonLockArgs,
 
     #[command(subcommand)]
-    action: Option<Command>,
+    action: Option<LockSubcommand>,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum LockSubcommand {
     /// List lock holders and waiters
     Ls {
         /// Only this lock
@@ -69,7 +69,7 @@ pub struct ElectArgs {
     value: Option<String>,
 
     #[command(flatten)]
-    holding: HoldArgs,
+    holding: CommonLockArgs,
 
     #[command(subcommand)]
     action: Option<ElectCommand>,
@@ -89,7 +89,7 @@ enum ElectCommand {
 
 /// Options shared by `muster lock` and `muster elect`.
 #[derive(clap::Args, Debug)]
-struct HoldArgs {
+struct CommonLockArgs {
     /// Time after the last refresh at which the lock expires; the command is terminated within two thirds of it
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", default_value = "30s")]
     ttl: Duration,
@@ -116,19 +116,19 @@ struct LockRequest {
     name: String,
     slots: u32,
     value: Option<String>,
-    options: HoldArgs,
+    options: CommonLockArgs,
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    if let Some(Command::Ls { name }) = args.action {
+    if let Some(LockSubcommand::Ls { name }) = args.action {
         return observe::list_locks(name, context);
     }
     let name =
         require_name_and_command(args.name, &args.holding, "muster lock NAME -- COMMAND, or muster lock ls")?;
-    run_holder(LockRequest { name, slots: args.slots, value: None, options: args.holding }, context)
+    run_with_lock(LockRequest { name, slots: args.slots, value: None, options: args.holding }, context)
 }
 
-pub(super) fn elect(args: ElectArgs, context: &Context) -> Result<(), Failure> {
+pub(super) fn run_election(args: ElectArgs, context: &Context) -> Result<(), Failure> {
     if let Some(ElectCommand::Observe { name, once }) = args.action {
         return observe::observe_leader(&name, once, context);
     }
@@ -139,12 +139,12 @@ pub(super) fn elect(args: ElectArgs, context: &Context) -> Result<(), Failure> {
         &args.holding,
         "muster elect NAME -- COMMAND, or muster elect observe NAME",
     )?;
-    run_holder(LockRequest { name, slots: 1, value, options: args.holding }, context)
+    run_with_lock(LockRequest { name, slots: 1, value, options: args.holding }, context)
 }
 
 fn require_name_and_command(
     name: Option<String>,
-    options: &HoldArgs,
+    options: &CommonLockArgs,
     usage: &str,
 ) -> Result<String, Failure> {
     match name {
@@ -154,9 +154,9 @@ fn require_name_and_command(
     }
 }
 
-fn run_holder(request: LockRequest, context: &Context) -> Result<(), Failure> {
+fn run_with_lock(request: LockRequest, context: &Context) -> Result<(), Failure> {
     validate_name(&request.name)?;
-    let HoldArgs { ttl, unguarded, inside, .. } = &request.options;
+    let CommonLockArgs { ttl, unguarded, inside, .. } = &request.options;
     if *ttl < MIN_TTL || ttl.subsec_nanos() > 0 {
         return Err(Failure::usage(format!("--ttl: expected whole seconds, at least {}", MIN_TTL.as_secs())));
     }
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_one_part_of_a_key() {
+    fn lock_name_must_be_one_key_component() {
         assert!(validate_name("db-backup").is_ok());
         for bad in ["", "a/b", "..", "_x", "a b"] {
             assert_eq!(validate_name(bad).unwrap_err().code, super::super::failure::EX_USAGE, "{bad}");

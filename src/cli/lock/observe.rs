@@ -6,7 +6,7 @@ use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError};
 use crate::clock::wall_time;
 use crate::model;
-use crate::session::queue::{LockQueueEntry, QueuePosition, queue_position};
+use crate::session::queue::{LockQueueEntry, LockQueuePosition, queue_position};
 use crate::session::{lock_names, read_queue};
 
 /// Runs `muster lock ls`: prints the holders and waiters of one lock or of all locks.
@@ -30,7 +30,7 @@ pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), 
     }
     let now = wall_time();
     let row = |name: &str, queue: &[LockQueueEntry], entry: &LockQueueEntry| {
-        let is_holder = matches!(queue_position(queue, &entry.key), QueuePosition::Holding(_));
+        let is_holder = matches!(queue_position(queue, &entry.key), LockQueuePosition::Holding(_));
         let ticket = &entry.ticket;
         vec![
             name.to_string(),

@@ -17,7 +17,8 @@ use crate::client::Client;
 use crate::ids::MachineId;
 use crate::model::machine::{self, MachineInfo, MachineSettings, RefusedMachineRecord};
 
-/// Text in the NOTE column for an absent machine. [`needs_attention`] searches for this text and the next two.
+/// Text in the NOTE column for a machine that is offline. [`needs_attention`] recognizes problem rows by this text,
+/// `AGENT_STOPPED_NOTE` and `DUPLICATE_NOTE`.
 const ABSENT_NOTE: &str = "absent";
 const AGENT_STOPPED_NOTE: &str = "agent stopped";
 const DUPLICATE_NOTE: &str = "has the same machine-id and was refused";
@@ -27,11 +28,11 @@ const DUPLICATE_NOTE: &str = "has the same machine-id and was refused";
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
     #[command(subcommand)]
-    command: Command,
+    command: MachineSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum MachineSubcommand {
     /// List the cluster's machines, including absent ones
     #[command(visible_alias = "list")]
     Ls,
@@ -101,18 +102,22 @@ async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(Mach
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     match args.command {
-        Command::Ls => block_on(list_machines(&client, context.output)),
-        Command::Status(names) => {
+        MachineSubcommand::Ls => block_on(list_machines(&client, context.output)),
+        MachineSubcommand::Status(names) => {
             block_on(show::print_machine_status(&client, &names.machines, context.output))
         }
-        Command::Cordon(names) => block_on(set::set_cordon(&client, &names.machines, true)),
-        Command::Uncordon(names) => block_on(set::set_cordon(&client, &names.machines, false)),
-        Command::Drain { machine, wait, no_block, caution: dry_run } => {
+        MachineSubcommand::Cordon(names) => block_on(set::set_cordon(&client, &names.machines, true)),
+        MachineSubcommand::Uncordon(names) => block_on(set::set_cordon(&client, &names.machines, false)),
+        MachineSubcommand::Drain { machine, wait, no_block, caution: dry_run } => {
             block_on(set::drain_machine(&client, &machine, (!no_block).then_some(wait), &dry_run))
         }
-        Command::Undrain(names) => block_on(set::undrain(&client, &names.machines)),
-        Command::Label { machine, changes } => block_on(set::update_labels(&client, &machine, &changes)),
-        Command::Remove { machine, force } => block_on(remove::remove_machine(&client, &machine, force)),
+        MachineSubcommand::Undrain(names) => block_on(set::undrain(&client, &names.machines)),
+        MachineSubcommand::Label { machine, changes } => {
+            block_on(set::update_labels(&client, &machine, &changes))
+        }
+        MachineSubcommand::Remove { machine, force } => {
+            block_on(remove::remove_machine(&client, &machine, force))
+        }
     }
 }
 
@@ -120,7 +125,7 @@ async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
     match format {
         Format::Json => {
-            jsonln!(serde_json::to_string_pretty(&json_documents(&view))?);
+            jsonln!(serde_json::to_string_pretty(&machines_to_json(&view))?);
         }
         Format::Simple => out!("{}", simple_table(&view)),
         Format::Extended => {
@@ -157,13 +162,13 @@ pub(super) fn needs_attention(row: &[String]) -> bool {
     })
 }
 
-pub(super) fn json_documents(view: &ClusterView) -> Vec<serde_json::Value> {
-    let present = view.machines.iter().map(|(id, info)| present_document(view, id, info));
-    present.chain(view.absent.keys().map(|id| absent_document(view, id))).collect()
+pub(super) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
+    let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info));
+    present.chain(view.absent.keys().map(|id| absent_machine_json(view, id))).collect()
 }
 
 /// Returns the JSON for an absent machine, which has only a host name and settings.
-fn absent_document(view: &ClusterView, id: &MachineId) -> serde_json::Value {
+fn absent_machine_json(view: &ClusterView, id: &MachineId) -> serde_json::Value {
     let hostname = view.absent.get(id).cloned().flatten();
     json!({ "id": id, "hostname": hostname, "present": false, "settings": view.settings.get(id) })
 }
@@ -171,13 +176,20 @@ fn absent_document(view: &ClusterView, id: &MachineId) -> serde_json::Value {
 /// Returns one row of [`COLUMNS`] per machine. `extended` adds columns.
 pub(super) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<Vec<String>> {
     let mut rows: Vec<_> =
-        view.machines.iter().map(|(id, info)| present_row(view, id, info, extended)).collect();
-    rows.extend(view.absent.iter().map(|(id, hostname)| absent_row(view, id, hostname.as_deref(), extended)));
+        view.machines.iter().map(|(id, info)| present_machine_row(view, id, info, extended)).collect();
+    rows.extend(
+        view.absent.iter().map(|(id, hostname)| absent_machine_row(view, id, hostname.as_deref(), extended)),
+    );
     rows.sort_by(|a, b| (&a[1], &a[0]).cmp(&(&b[1], &b[0])));
     rows
 }
 
-fn absent_row(view: &ClusterView, id: &MachineId, hostname: Option<&str>, extended: bool) -> Vec<String> {
+fn absent_machine_row(
+    view: &ClusterView,
+    id: &MachineId,
+    hostname: Option<&str>,
+    extended: bool,
+) -> Vec<String> {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let note = [ABSENT_NOTE].into_iter().chain(settings_notes(&settings)).collect::<Vec<_>>().join(", ");
     let [addresses, metadata, units, since] = Default::default();
@@ -194,7 +206,12 @@ fn settings_notes(settings: &MachineSettings) -> impl Iterator<Item = &'static s
         .filter_map(|(is_set, word)| is_set.then_some(word))
 }
 
-fn present_row(view: &ClusterView, id: &MachineId, info: &MachineInfo, extended: bool) -> Vec<String> {
+fn present_machine_row(
+    view: &ClusterView,
+    id: &MachineId,
+    info: &MachineInfo,
+    extended: bool,
+) -> Vec<String> {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let metadata = machine::effective_metadata(info, &settings);
     let metadata: Vec<String> = metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -242,7 +259,7 @@ fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
     view.active_units.get(id).copied().unwrap_or(0)
 }
 
-fn present_document(view: &ClusterView, id: &MachineId, info: &MachineInfo) -> serde_json::Value {
+fn present_machine_json(view: &ClusterView, id: &MachineId, info: &MachineInfo) -> serde_json::Value {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let mut document = json!(info);
     document["present"] = json!(true);
@@ -258,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_was_refused_is_named_beside_the_one_that_has_its_id() {
+    fn machine_with_a_duplicate_id_is_listed() {
         let info = r#"{"id":"abcd","hostname":"m1","boot_id":"one"}"#;
         let note =
             r#"{"hostname":"m2","addresses":["10.0.0.2"],"boot_id":"two","since":"2026-01-31T12:00:00Z"}"#;
@@ -270,11 +287,11 @@ mod tests {
         assert!(simple_table(&view).ends_with(
             "m2 at 10.0.0.2 (boot two) has the same machine-id and was refused at 2026-01-31T12:00:00Z\n"
         ));
-        assert_eq!(json_documents(&view)[0]["refused"][0]["boot_id"], "two");
+        assert_eq!(machines_to_json(&view)[0]["refused"][0]["boot_id"], "two");
     }
 
     #[test]
-    fn a_machine_that_is_away_stays_in_the_list() {
+    fn absent_machine_is_listed() {
         let absent = [("abcd".parse().unwrap(), Some("m3".into()))].into();
         let view = ClusterView { absent, ..ClusterView::default() };
         for extended in [false, true] {
@@ -284,7 +301,7 @@ mod tests {
             );
         }
         assert_eq!(
-            (&json_documents(&view)[0]["hostname"], &json_documents(&view)[0]["present"]),
+            (&machines_to_json(&view)[0]["hostname"], &machines_to_json(&view)[0]["present"]),
             (&json!("m3"), &json!(false))
         );
     }

@@ -9,10 +9,11 @@ use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Failure, cert};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, MemberInfo};
 use crate::ids::{MachineId, UnitName};
-use crate::model::store_nodes::{STORE_NODES, StoreNodeEntry, StoreNodes};
+use crate::model::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
 use crate::model::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::{
-    self, ASSIGNMENTS, HEARTBEATS, MACHINES, REBOOT, REFUSED_MACHINES, builtin_roles, partition,
+    self, ASSIGNMENTS_DIR, HEARTBEATS_DIR, MACHINES_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR, builtin_roles,
+    partition,
 };
 use crate::reboot::cleanup;
 use crate::schedule::budget;
@@ -79,8 +80,8 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     Ok(())
 }
 
-/// Returns the machines whose certificates are already revoked, so that an interrupted removal can find its machine
-/// again. Omits a machine if a current machine has the same host name.
+/// Returns the machines whose certificates are already revoked, so that an interrupted `muster machine remove` can be
+/// repeated. Omits a machine if its host name now belongs to another machine.
 async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, Failure> {
     let EnrolledMachines { admitted: members, revoked } = EnrolledMachines::load(client).await?;
     let is_free = |name: &String| !members.values().any(|other| other == name);
@@ -100,7 +101,7 @@ async fn delete_recursive(client: &Client, directory: &str) -> Result<(), Failur
 async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), Failure> {
     delete_recursive(client, &model::lease_guard_key(id)).await?;
     let write_patterns = builtin_roles::machine_role(id).permissions.write;
-    for directory in [MACHINES, REFUSED_MACHINES, HEARTBEATS, REBOOT] {
+    for directory in [MACHINES_DIR, REFUSED_MACHINES_DIR, HEARTBEATS_DIR, REBOOT_DIR] {
         let files = read_tree(client, directory).await?.files;
         let writable_prefix = |key: &String| {
             write_patterns.iter().find_map(|pattern| matching_prefix(pattern, key)).map(str::to_string)
@@ -127,14 +128,14 @@ fn matching_prefix<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
 async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> Result<(), Failure> {
     let mut guarded = BTreeMap::new();
     let mut elsewhere = BTreeSet::new();
-    for (key, file) in read_tree(client, ASSIGNMENTS).await?.files {
+    for (key, file) in read_tree(client, ASSIGNMENTS_DIR).await?.files {
         let (Some((machine, unit)), Ok(assignment)) =
             (model::parse_assignment_key(&key), serde_json::from_str::<AssignmentRecord>(&file.value))
         else {
             continue;
         };
         if machine == *id && assignment.stop_within.is_some() {
-            guarded.insert(unit, assignment.stop_bound_seconds());
+            guarded.insert(unit, assignment.max_stop_seconds());
         } else if machine != *id && assignment.desired > DesiredUnitState::Inactive {
             elsewhere.insert(unit);
         }
@@ -170,13 +171,14 @@ async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> 
 
 /// Returns the record of the machine's store member, if any.
 async fn store_member_record(client: &Client, id: &MachineId) -> Result<Option<StoreNodeEntry>, Failure> {
-    let nodes = match client.get(STORE_NODES, &GetOptions::linearizable()).await {
+    let nodes = match client.get(STORE_NODES_KEY, &GetOptions::linearizable()).await {
         Ok(response) => response.node.value.unwrap_or_default(),
         Err(error) if error.is_not_found() => return Ok(None),
         Err(error) => return Err(Failure::new(error)),
     };
-    let mut nodes: StoreNodes = serde_json::from_str(&nodes)
-        .map_err(|error| Failure::new(format!("nothing was changed: cannot parse {STORE_NODES}: {error}")))?;
+    let mut nodes: StoreNodes = serde_json::from_str(&nodes).map_err(|error| {
+        Failure::new(format!("nothing was changed: cannot parse {STORE_NODES_KEY}: {error}"))
+    })?;
     Ok(nodes.0.remove(id))
 }
 
@@ -192,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_a_machines_own_is_found_however_deep_it_lies() {
+    fn machine_owned_keys_match_at_any_depth() {
         let own = builtin_roles::machine_role(&"m4".parse().unwrap()).permissions.write;
         let of = |key| own.iter().find_map(|pattern| matching_prefix(pattern, key));
         assert_eq!(of("/muster/heartbeats/db/m4"), Some("/muster/heartbeats/db/m4"));

@@ -1,6 +1,6 @@
 //! `muster machine status`.
 
-use super::{absent_document, duplicate_note, duplicates_of, present_document, resolve_machines};
+use super::{absent_machine_json, duplicate_note, duplicates_of, present_machine_json, resolve_machines};
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::unit::{ClusterView, table, unit_rows};
 use crate::cli::{Failure, Format};
@@ -19,8 +19,8 @@ pub(super) async fn print_machine_status(
         let all: Vec<_> = machines
             .iter()
             .map(|(id, _)| match view.machines.get(id) {
-                Some(info) => present_document(&view, id, info),
-                None => absent_document(&view, id),
+                Some(info) => present_machine_json(&view, id, info),
+                None => absent_machine_json(&view, id),
             })
             .collect();
         jsonln!(serde_json::to_string_pretty(&all)?);

@@ -133,7 +133,7 @@ mod tests {
         ## Two\n\n- item\n\n```toml\nx = 1\n```\n";
 
     #[test]
-    fn tables_lists_and_code_have_their_forms() {
+    fn tables_lists_and_code_render_as_roff() {
         let mut roff = Roff::new();
         render_roff(DOCUMENT, &mut roff);
         let text = roff.to_roff();

@@ -17,31 +17,32 @@ use clap_mangen::roff::{Roff, roman};
 use super::{Cli, Failure};
 
 /// Commands that are services: their pages are in section 8.
-const SERVICES: [&str; 6] = ["agent", "dns", "guard", "rebootd", "store", "watchdog"];
+const DAEMON_COMMANDS: [&str; 6] = ["agent", "dns", "guard", "rebootd", "store", "watchdog"];
 
-const REBOOTS: &str = include_str!("../../../contrib/doc/reboots.md");
-const HEARTBEATS: &str = include_str!("../../../contrib/doc/heartbeats.md");
-const UNITS: &str = include_str!("../../../contrib/doc/units.md");
-const ETCDCTL: &str = include_str!("../../../contrib/doc/etcdctl.md");
-const FLEET: &str = include_str!("../../../contrib/doc/fleet.md");
-const SETTINGS: &str = include_str!("../../../contrib/doc/settings.md");
-const STORE: &str = include_str!("../../../contrib/doc/store.md");
-const RUN: &str = include_str!("../../../contrib/doc/run.md");
+const REBOOTS_DOC: &str = include_str!("../../../contrib/doc/reboots.md");
+const HEARTBEATS_DOC: &str = include_str!("../../../contrib/doc/heartbeats.md");
+const UNITS_DOC: &str = include_str!("../../../contrib/doc/units.md");
+const ETCDCTL_DOC: &str = include_str!("../../../contrib/doc/etcdctl.md");
+const FLEET_DOC: &str = include_str!("../../../contrib/doc/fleet.md");
+const SETTINGS_DOC: &str = include_str!("../../../contrib/doc/settings.md");
+const STORE_DOC: &str = include_str!("../../../contrib/doc/store.md");
+const RUN_DOC: &str = include_str!("../../../contrib/doc/run.md");
 
-/// Documentation appended to a command's page: command, document and section headings (empty for the whole document).
+/// Documentation to append to the manual pages of commands. Each entry has a command name, a Markdown document and the
+/// headings of the sections to include. An empty list includes the whole document.
 const EXTRA_SECTIONS: [(&str, &str, &[&str]); 8] = [
     (
         "agent",
-        UNITS,
+        UNITS_DOC,
         &["How the agent runs units", "Placement", "Local and reserved unit names", "Logs", "Machines"],
     ),
-    ("agent", SETTINGS, &["[agent]"]),
-    ("budget", REBOOTS, &["Budgets"]),
-    ("dns", SETTINGS, &["[dns]"]),
-    ("rebootd", REBOOTS, &[]),
-    ("rebootd", SETTINGS, &["[rebootd]", "[[rebootd.windows]]"]),
-    ("run", RUN, &[]),
-    ("store", STORE, &[]),
+    ("agent", SETTINGS_DOC, &["[agent]"]),
+    ("budget", REBOOTS_DOC, &["Budgets"]),
+    ("dns", SETTINGS_DOC, &["[dns]"]),
+    ("rebootd", REBOOTS_DOC, &[]),
+    ("rebootd", SETTINGS_DOC, &["[rebootd]", "[[rebootd.windows]]"]),
+    ("run", RUN_DOC, &[]),
+    ("store", STORE_DOC, &[]),
 ];
 
 /// Documents, each with the headings of the sections to include (empty for all).
@@ -49,13 +50,13 @@ type DocSections = &'static [(&'static str, &'static [&'static str])];
 
 /// Pages in section 5: name, summary and content.
 const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
-    ("muster.toml", "Muster configuration file", &[(SETTINGS, &[])]),
+    ("muster.toml", "Muster configuration file", &[(SETTINGS_DOC, &[])]),
     (
         "muster.unit",
         "cluster options in unit files",
         &[
-            (UNITS, &["Unit files", "Replicas", "Units that fail", "Units that must not run twice"]),
-            (HEARTBEATS, &["Sending heartbeats", "Recovery actions"]),
+            (UNITS_DOC, &["Unit files", "Replicas", "Units that fail", "Units that must not run twice"]),
+            (HEARTBEATS_DOC, &["Sending heartbeats", "Recovery actions"]),
         ],
     ),
 ];
@@ -65,14 +66,14 @@ const MULTICALL_PAGES: [(&str, &str, DocSections); 4] = [
     (
         "etcd",
         "etcd-compatible command for running Muster's store",
-        &[(STORE, &["Settings", "Differences from etcd"])],
+        &[(STORE_DOC, &["Settings", "Differences from etcd"])],
     ),
-    ("etcdctl", "etcdctl-compatible client for Muster's store", &[(ETCDCTL, &[])]),
-    ("fleetctl", "fleetctl-compatible client for Muster's units", &[(FLEET, &[])]),
+    ("etcdctl", "etcdctl-compatible client for Muster's store", &[(ETCDCTL_DOC, &[])]),
+    ("fleetctl", "fleetctl-compatible client for Muster's units", &[(FLEET_DOC, &[])]),
     (
         "locksmithctl",
         "locksmithctl-compatible client for Muster's reboot lock",
-        &[(REBOOTS, &["locksmithctl"])],
+        &[(REBOOTS_DOC, &["locksmithctl"])],
     ),
 ];
 
@@ -102,7 +103,7 @@ fn render_all_pages() -> Vec<(String, Vec<u8>)> {
     let mut pages: Vec<_> = commands.map(command_page).collect();
     let mut index =
         String::from_utf8_lossy(&render_to_bytes(|text| new_man_page(&root, "1").render(text))).into_owned();
-    for service in SERVICES {
+    for service in DAEMON_COMMANDS {
         index = index.replace(&format!("muster\\-{service}(1)"), &format!("muster\\-{service}(8)"));
     }
     pages.push(("muster.1".into(), index.into_bytes()));
@@ -130,7 +131,7 @@ fn document_page(name: &str, section: &str, summary: &str, parts: DocSections) -
 
 fn command_page(command: &Command) -> (String, Vec<u8>) {
     let name = command.get_name();
-    let section = if SERVICES.contains(&name) { "8" } else { "1" };
+    let section = if DAEMON_COMMANDS.contains(&name) { "8" } else { "1" };
     let text = render_to_bytes(|text| {
         let page = new_man_page(command, section);
         page.render_title(text)?;
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_its_settings_and_a_group_all_its_commands() {
+    fn man_pages_include_settings_and_subcommands() {
         let rebootd = page_of("muster-rebootd.8");
         for part in [".TH MUSTER-REBOOTD 8", "prometheus_query", ".SH WINDOWS"] {
             assert!(rebootd.contains(part), "{part}: {rebootd}");

@@ -7,8 +7,8 @@ use crate::cli::terminal::table::wrap_text;
 /// Indentation of code blocks and of table cells after the first.
 const INDENTATION: &str = "    ";
 
-/// Renders a Markdown document as plain text, wrapping everything but code blocks to `width` characters. `topic` returns
-/// the help topic for a linked file; its name is printed after the link text.
+/// Renders a Markdown document as plain text. Wraps all text except code blocks at `width` characters. `topic` maps a
+/// linked file to the name of its help topic, which is printed after the link text.
 pub(super) fn render_plain_text(
     document: &str,
     width: usize,
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_read_without_its_marks() {
+    fn markdown_renders_as_plain_text() {
         let page = "# Title\n\nSome *words* that are `long` [enough](a.md#b) to be broken.\n\n## Part\n\n| key | default | meaning |\n|---|---|---|\n\
             | `a` | `1` | what it does |\n\n- one\n- two\n\n1. first\n2. second\n\n```sh\nmuster status\n```\n";
         assert_eq!(

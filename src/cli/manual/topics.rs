@@ -8,10 +8,10 @@ use clap::{Command, CommandFactory};
 use super::plain;
 use crate::cli::terminal::screen;
 use crate::cli::{Cli, Failure, exit_code};
-use crate::model::nearest::nearest;
+use crate::model::nearest::most_similar_word;
 
 /// Maximum line length in characters; longer lines are hard to read.
-const MAX_WIDTH: usize = 100;
+const MAX_LINE_CHARS: usize = 100;
 
 macro_rules! topics {
     ($($name:literal, $file:literal;)*) => {
@@ -98,14 +98,15 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
             .iter()
             .map(|(name, _)| *name)
             .chain(commands.get_subcommands().map(|command| command.get_name()));
-        let hint = nearest(topic, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+        let hint =
+            most_similar_word(topic, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
         return Err(Failure::usage(format!(
             "unknown command or topic \"{topic}\"{hint} (run `muster help topics` to list the topics)"
         )));
     };
     let text = plain::render_plain_text(
         page,
-        screen::width().map_or(MAX_WIDTH, |width| width.min(MAX_WIDTH)),
+        screen::usable_width().map_or(MAX_LINE_CHARS, |width| width.min(MAX_LINE_CHARS)),
         topic_of,
     );
     show_in_pager(&format!(

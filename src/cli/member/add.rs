@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The new node starts as a learner and becomes a voter once it has caught up. Until then it does not count toward the
 /// quorum.
 #[derive(clap::Args, Debug)]
-pub struct Add {
+pub struct AddMemberArgs {
     /// Name of the new member
     name: String,
 
@@ -35,7 +35,6 @@ pub struct Add {
     read_replica: bool,
 }
 
-/// JSON output of `muster member add`.
 #[derive(Serialize)]
 struct AddedMemberDocument<'a> {
     #[serde(flatten)]
@@ -53,7 +52,7 @@ struct EtcdEnvironment {
     etcd_initial_cluster_state: &'static str,
 }
 
-impl Add {
+impl AddMemberArgs {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         if self.name.is_empty() || self.name.contains(['=', ',']) {
             return Err(Failure::usage("the name must not be empty or contain '=' or ','"));
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_initial_cluster_has_everybody_with_a_name_and_the_new_one() {
+    fn initial_cluster_lists_named_members_and_the_new_one() {
         let members = [member("a1", "one"), member("b2", ""), member("c3", "")];
         assert_eq!(initial_cluster(&members, &member("c3", "new")), "one=http://a1:2380,new=http://c3:2380");
     }

@@ -9,7 +9,7 @@ use crate::client::{Client, ClientError};
 /// A leader transfers leadership first. The removal is refused if the running members would lose the quorum. In that
 /// case, first start or remove the stopped members.
 #[derive(clap::Args, Debug)]
-pub struct Remove {
+pub struct RemoveMemberArgs {
     /// Member ID or name
     member: String,
 
@@ -22,7 +22,7 @@ pub struct Remove {
 ///
 /// The other members use the new URLs from then on. Update the member's listen URLs and restart it.
 #[derive(clap::Args, Debug)]
-pub struct Update {
+pub struct UpdateMemberArgs {
     /// Member ID or name
     member: String,
 
@@ -33,7 +33,7 @@ pub struct Update {
 
 /// Promote a read replica to a voter
 #[derive(clap::Args, Debug)]
-pub struct Promote {
+pub struct PromoteMemberArgs {
     /// Member ID or name
     member: String,
 }
@@ -45,7 +45,7 @@ pub struct MoveLeader {
     member: Option<String>,
 }
 
-impl Remove {
+impl RemoveMemberArgs {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = match find_member(client, &self.member).await {
             Ok(member) => member,
@@ -64,7 +64,7 @@ impl Remove {
     }
 }
 
-impl Update {
+impl UpdateMemberArgs {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         if let Some(advice) = self.urls.iter().find_map(|url| crate::config::ipv6_syntax_hint(url)) {
             return Err(Failure::new(advice));
@@ -76,7 +76,7 @@ impl Update {
     }
 }
 
-impl Promote {
+impl PromoteMemberArgs {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = find_member(client, &self.member).await?;
         client.promote_member(&member.id).await?;

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_say_who_leads_and_who_is_behind_and_an_unstarted_member_has_dashes() {
+    fn member_table_shows_role_lag_and_version() {
         let to_status = |id: &str, name: &str, leader, role, running, lag| MemberStatus {
             member: MemberInfo {
                 id: id.into(),
@@ -196,7 +196,7 @@ mod tests {
              g7  seven  http://g7:2380  -            voter, no leader              0.1\n\
              Cluster version: 0.1\n"
         );
-        let said = |versions: [Option<&'static str>; 3]| {
+        let version_line = |versions: [Option<&'static str>; 3]| {
             let names = ["one", "two", ""];
             let row = |(version, name)| {
                 let first = MemberListRow::new(&member_statuses[0], Some("0.1"));
@@ -205,7 +205,10 @@ mod tests {
             cluster_version_line(&versions.into_iter().zip(names).map(row).collect::<Vec<_>>())
         };
         let next = Some("0.2");
-        assert_eq!(said([next, Some("0.1"), None]), "Cluster version: 0.1, upgrade blocked by two, a1\n");
-        assert_eq!(said([next, next, next]), "Cluster version: 0.1, upgrade pending\n");
+        assert_eq!(
+            version_line([next, Some("0.1"), None]),
+            "Cluster version: 0.1, upgrade blocked by two, a1\n"
+        );
+        assert_eq!(version_line([next, next, next]), "Cluster version: 0.1, upgrade pending\n");
     }
 }

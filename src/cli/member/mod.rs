@@ -22,24 +22,24 @@ use crate::client::{Client, MemberInfo};
 )]
 pub struct Args {
     #[command(subcommand)]
-    verb: Command,
+    verb: MemberSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum MemberSubcommand {
     /// List the members with their IDs, names, URLs and roles
     Ls,
     /// Add a member, and print how to start it
-    Add(add::Add),
+    Add(add::AddMemberArgs),
     /// Remove a member permanently; its node stops
-    Remove(change::Remove),
+    Remove(change::RemoveMemberArgs),
     /// Change a member's peer URLs
-    Update(change::Update),
+    Update(change::UpdateMemberArgs),
     /// Promote a read replica to a voter
-    Promote(change::Promote),
+    Promote(change::PromoteMemberArgs),
     /// Transfer leadership to another member
     MoveLeader(change::MoveLeader),
-    Restart(restart::Restart),
+    Restart(restart::RestartMemberArgs),
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -47,13 +47,13 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let format = context.output;
     let text = block_on(async {
         match args.verb {
-            Command::Ls => ls::list_members(&client, format).await,
-            Command::Add(verb) => verb.run(&client, format).await,
-            Command::Remove(verb) => verb.run(&client, format).await,
-            Command::Update(verb) => verb.run(&client, format).await,
-            Command::Promote(verb) => verb.run(&client, format).await,
-            Command::MoveLeader(verb) => verb.run(&client, format).await,
-            Command::Restart(verb) => verb.run(client).await,
+            MemberSubcommand::Ls => ls::list_members(&client, format).await,
+            MemberSubcommand::Add(verb) => verb.run(&client, format).await,
+            MemberSubcommand::Remove(verb) => verb.run(&client, format).await,
+            MemberSubcommand::Update(verb) => verb.run(&client, format).await,
+            MemberSubcommand::Promote(verb) => verb.run(&client, format).await,
+            MemberSubcommand::MoveLeader(verb) => verb.run(&client, format).await,
+            MemberSubcommand::Restart(verb) => verb.run(client).await,
         }
     })?;
     say::print_formatted(format, &text)
@@ -86,7 +86,6 @@ fn find_by_id_or_name(members: Vec<MemberInfo>, id_or_name: &str) -> Result<Memb
     }
 }
 
-/// A member in JSON output.
 #[derive(Clone, Copy, serde::Serialize)]
 struct MemberDocument<'a> {
     id: &'a str,
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_named_by_id_first_and_then_by_name() {
+    fn lookup_prefers_id_over_name() {
         let members = || vec![member("a1", "one"), member("b2", "a1"), member("c3", ""), member("d4", "one")];
         assert_eq!(find_by_id_or_name(members(), "a1").map(|m| m.id), Ok("a1".into()));
         assert_eq!(find_by_id_or_name(members(), "00A1").map(|m| m.id), Ok("a1".into()));

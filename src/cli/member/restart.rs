@@ -19,9 +19,9 @@ use crate::session::LockSession;
 use crate::session::queue::LockQueueEntry;
 use crate::systemd::{Bus, JobResult, systemctl, systemd1};
 
-const UNIT: &str = "muster-store.service";
+const STORE_UNIT: &str = "muster-store.service";
 /// Name of the cluster lock that serializes node restarts.
-const LOCK: &str = "muster-store-restart";
+const RESTART_LOCK_NAME: &str = "muster-store-restart";
 /// TTL of the restart lock. It must exceed the time a node takes to start.
 const LOCK_TTL_SECONDS: u64 = 60;
 /// Time without a response from the store after which a hint is printed.
@@ -37,7 +37,7 @@ const EX_TEMPFAIL: u8 = 75;
 /// A cluster lock ensures that members restart one at a time. A leader transfers leadership first. The lock is released
 /// when the node serves again. Package upgrades run this command through muster-store-restart.service.
 #[derive(clap::Args, Debug)]
-pub struct Restart {
+pub struct RestartMemberArgs {
     /// Time to wait for the other members [default: no limit]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
     wait: Option<Duration>,
@@ -47,10 +47,10 @@ pub struct Restart {
     force: bool,
 }
 
-impl Restart {
+impl RestartMemberArgs {
     pub async fn run(self, client: Client) -> Result<String, Failure> {
         let done = Ok("The node was restarted and is serving requests\n".to_string());
-        require_node().await?;
+        require_local_store_node().await?;
         if self.force {
             restart_node().await?;
             return done;
@@ -76,13 +76,13 @@ fn temporary_failure(reason: impl std::fmt::Display) -> Failure {
 }
 
 /// Fails unless a store node runs here. Starting an unconfigured node would bootstrap a separate cluster.
-async fn require_node() -> Result<(), Failure> {
-    let properties = systemctl::read_properties(UNIT, &["ActiveState"]).await;
+async fn require_local_store_node() -> Result<(), Failure> {
+    let properties = systemctl::read_properties(STORE_UNIT, &["ActiveState"]).await;
     match properties.as_ref().and_then(|properties| properties.get("ActiveState")).map(String::as_str) {
         Some("active" | "activating" | "reloading") => Ok(()),
-        Some(state) => {
-            Err(Failure::new(format!("{UNIT} is {state}: this machine has no running store node to restart")))
-        }
+        Some(state) => Err(Failure::new(format!(
+            "{STORE_UNIT} is {state}: this machine has no running store node to restart"
+        ))),
         None => Err(Failure::new("cannot restart the node: systemd is not responding")),
     }
 }
@@ -98,7 +98,7 @@ impl RestartWaiter {
     async fn join_lock_queue(&self) -> Result<LockSession, Failure> {
         let mut joining = std::pin::pin!(LockSession::enqueue(
             self.client.clone(),
-            LOCK,
+            RESTART_LOCK_NAME,
             lock::new_ticket(1, None)?,
             LOCK_TTL_SECONDS
         ));
@@ -197,17 +197,18 @@ fn require_healthy<'a>(members: impl Iterator<Item = &'a StoreMemberHealth>) -> 
 
 /// Restarts the node through systemd and waits until it serves. A leader transfers leadership as it stops.
 async fn restart_node() -> Result<(), Failure> {
-    let to_failure =
-        |error: crate::systemd::BusError| Failure::new(format!("{UNIT}: {}", format_error_chain(&error)));
-    let unit: UnitName = UNIT.parse()?;
+    let to_failure = |error: crate::systemd::BusError| {
+        Failure::new(format!("{STORE_UNIT}: {}", format_error_chain(&error)))
+    };
+    let unit: UnitName = STORE_UNIT.parse()?;
     let systemd = systemd1::connect(Bus::system()).await.map_err(to_failure)?;
     match systemd.restart(&unit, &|| {}).await.map_err(to_failure)? {
         JobResult::Done if crate::cli::cluster::wait_until_store_serves().await => Ok(()),
         JobResult::Done => Err(Failure::new(format!(
-            "{UNIT} exited after its restart (run `journalctl -u muster-store` for details)"
+            "{STORE_UNIT} exited after its restart (run `journalctl -u muster-store` for details)"
         ))),
         other => Err(Failure::new(format!(
-            "cannot restart {UNIT}: {} (run `journalctl -u muster-store` for details)",
+            "cannot restart {STORE_UNIT}: {} (run `journalctl -u muster-store` for details)",
             other.as_str()
         ))),
     }

@@ -1,4 +1,4 @@
-//! Determines which reboots are blocked, so that their time cannot be forecast, and why. Performs no I/O.
+//! Determines which reboots are blocked and why. The time of a blocked reboot cannot be forecast. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,34 +8,37 @@ use jiff::Timestamp;
 use crate::ids::MachineId;
 use crate::model::reboot::{RebootMethod, RebootPhase, RebootRecord};
 use crate::reboot::forecast::RebootCandidate;
-use crate::reboot::health::QUORUM_AT_RISK;
+use crate::reboot::health::QUORUM_ERROR_PREFIX;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use crate::reboot::records::Indexed;
 
 /// Extra time that a rebooting machine gets, on top of its usual reboot duration, before it counts as overdue.
-const RETURN_GRACE_PERIOD: Duration = Duration::from_secs(30);
+const REBOOT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Blocked machines, each with the reason.
 pub(super) type RebootBlockers = BTreeMap<MachineId, String>;
 
-/// A group's state at one time.
-pub(super) struct GroupSnapshot<'a> {
+/// The state of a group of machines that share a reboot lock, at one point in time.
+pub(super) struct RebootGroupSnapshot<'a> {
     pub overview: &'a RebootGroupStatus,
     pub records: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
-    /// Candidates that are known to be down.
+    /// Machines in the reboot forecast that are known to be down.
     pub absent: &'a BTreeSet<MachineId>,
     pub now: Timestamp,
 }
 
-impl GroupSnapshot<'_> {
+impl RebootGroupSnapshot<'_> {
     /// Returns the machines whose reboots are blocked, and the number of lock slots left for the remaining machines.
     pub(super) fn blockers(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
         let machine_blockers =
             candidates.iter().filter_map(|it| Some((it.id.clone(), self.machine_blocker(it)?)));
         let mut blocked: RebootBlockers = machine_blockers.collect();
         if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
-            // Quorum and budgets recover when the running reboot ends.
-            blocked.retain(|_, reason| !reason.starts_with(QUORUM_AT_RISK) && !reason.starts_with("budget "));
+            // Another machine is rebooting. Waits for the quorum or a budget end with that reboot, so they do not count
+            // as blocked.
+            blocked.retain(|_, reason| {
+                !reason.starts_with(QUORUM_ERROR_PREFIX) && !reason.starts_with("budget ")
+            });
         }
         let statuses = &self.overview.machines;
         let occupied: Vec<String> =
@@ -55,7 +58,8 @@ impl GroupSnapshot<'_> {
         (blocked, slots)
     }
 
-    /// Returns the machine's id and a reason if it holds a lock slot whose release time cannot be predicted.
+    /// Describes a machine that holds a slot of the reboot lock for an unpredictable time. The text has the machine's id
+    /// and the reason. Returns `None` for other machines.
     fn describe_indefinite_holder(
         &self,
         status: &MachineRebootStatus,
@@ -95,7 +99,7 @@ impl GroupSnapshot<'_> {
     }
 
     fn is_expected_back(&self, record: &RebootRecord, usual_duration: Duration) -> bool {
-        let limit = usual_duration.saturating_add(RETURN_GRACE_PERIOD).as_secs();
+        let limit = usual_duration.saturating_add(REBOOT_GRACE_PERIOD).as_secs();
         record.method != Some(RebootMethod::PowerOff)
             && record.left.is_some_and(|left| left.seconds_until(self.now) <= limit)
     }
@@ -155,8 +159,9 @@ mod tests {
         );
         let absent = is_a_absent.then(|| ids[0].clone()).into_iter().collect();
         let now = Timestamp::from_second(seconds).unwrap();
-        let (mut blocked, _) = GroupSnapshot { overview: &overview, records: &holders, absent: &absent, now }
-            .blockers(&candidates);
+        let (mut blocked, _) =
+            RebootGroupSnapshot { overview: &overview, records: &holders, absent: &absent, now }
+                .blockers(&candidates);
         ids.map(|id| blocked.remove(&id).unwrap_or_default())
     }
 
@@ -185,8 +190,8 @@ mod tests {
 
     #[test]
     fn the_quorum_blocks_only_if_no_running_reboot_will_restore_it() {
-        let waiting = || record(RebootPhase::WaitingForLock, Some(QUORUM_AT_RISK));
+        let waiting = || record(RebootPhase::WaitingForLock, Some(QUORUM_ERROR_PREFIX));
         assert_eq!(blockers([record(RebootPhase::Leaving, None), waiting()], true, 1), ["", ""]);
-        assert_eq!(blockers([queued(), waiting()], false, 1), ["", QUORUM_AT_RISK]);
+        assert_eq!(blockers([queued(), waiting()], false, 1), ["", QUORUM_ERROR_PREFIX]);
     }
 }

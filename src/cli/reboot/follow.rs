@@ -14,7 +14,7 @@ use crate::cli::{Failure, Format};
 use crate::client::{Client, ClientError, KeyWatch, WatchEvent};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
-use crate::model::REBOOT;
+use crate::model::REBOOT_DIR;
 use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus, is_queued};
@@ -38,7 +38,8 @@ enum RebootOutcome {
 /// Tracks one machine's reboot from changes to its request and its reboot record.
 #[derive(Clone, Debug, Default)]
 struct RebootTracker {
-    /// Store index of the followed request; 0 if a local trigger started the reboot.
+    /// Store index of the reboot request that is being tracked. It is 0 if the machine started the reboot itself, for
+    /// example because of `/run/reboot-required`.
     request_index: u64,
     requested: bool,
     /// The machine has a reboot record.
@@ -132,7 +133,7 @@ impl RebootWatch {
             group: group.clone(),
             records,
             trackers: reboots.into_keys().map(tracker).collect(),
-            watch: client.watch(REBOOT, true, Some(index)),
+            watch: client.watch(REBOOT_DIR, true, Some(index)),
             live: LiveRecords::load(client).await?,
             queue_filter: QueueFilter::default(),
             output,
@@ -316,7 +317,7 @@ impl RebootWatch {
             tracker.apply_record(reboots.get(id).map(|(record, _)| record));
         }
         self.live = with_retries(async || LiveRecords::load(&self.client).await).await?;
-        self.watch = self.client.watch(REBOOT, true, Some(index));
+        self.watch = self.client.watch(REBOOT_DIR, true, Some(index));
         Ok(())
     }
 }
@@ -350,7 +351,7 @@ mod tests {
     use super::*;
     use crate::model::RecordTime;
 
-    fn line(phase: &str, waits_for: Option<&str>) -> MachineRebootStatus {
+    fn machine_status(phase: &str, waits_for: Option<&str>) -> MachineRebootStatus {
         MachineRebootStatus {
             machine: "m1".parse().unwrap(),
             hostname: None,
@@ -364,7 +365,7 @@ mod tests {
         }
     }
 
-    fn holder(phase: &str, request_index: u64) -> RebootRecord {
+    fn reboot_record(phase: &str, request_index: u64) -> RebootRecord {
         let text = format!(
             r#"{{"since":"2026-01-31T12:00:00Z","boot_id":"b","reason":"r","phase":"{phase}","request_index":{request_index}}}"#
         );
@@ -372,37 +373,37 @@ mod tests {
     }
 
     /// Returns a tracker for a request at index 7.
-    fn trail() -> RebootTracker {
+    fn new_tracker() -> RebootTracker {
         RebootTracker { request_index: 7, requested: true, ..RebootTracker::default() }
     }
 
     #[test]
     fn a_reboot_is_done_when_the_machine_was_back_for_this_request() {
-        let mut trail = trail();
+        let mut tracker = new_tracker();
         for phase in ["waiting-for-lock", "draining", "leaving", "back", "checking", "releasing"] {
-            trail.apply_record(Some(&holder(phase, 7)));
-            assert_eq!(trail.outcome, None, "{phase}");
+            tracker.apply_record(Some(&reboot_record(phase, 7)));
+            assert_eq!(tracker.outcome, None, "{phase}");
         }
-        trail.apply_request(20, false);
-        assert_eq!(trail.outcome, None, "the lock goes back first");
-        trail.apply_record(None);
-        assert_eq!(trail.outcome, Some(RebootOutcome::Done));
+        tracker.apply_request(20, false);
+        assert_eq!(tracker.outcome, None, "the lock is not released yet");
+        tracker.apply_record(None);
+        assert_eq!(tracker.outcome, Some(RebootOutcome::Done));
     }
 
     #[test]
-    fn a_request_that_is_taken_back_is_cancelled_unless_the_machine_was_on_its_way_down() {
-        let mut waits = trail();
-        waits.apply_record(Some(&holder("waiting-for-lock", 7)));
+    fn withdrawn_request_is_cancelled_unless_shutdown_has_begun() {
+        let mut waits = new_tracker();
+        waits.apply_record(Some(&reboot_record("waiting-for-lock", 7)));
         let mut leaves = waits.clone();
         waits.apply_request(8, false);
-        waits.apply_record(Some(&holder("releasing", 7)));
+        waits.apply_record(Some(&reboot_record("releasing", 7)));
         waits.apply_record(None);
         assert_eq!(waits.outcome, Some(RebootOutcome::Cancelled));
 
-        leaves.apply_record(Some(&holder("leaving", 7)));
+        leaves.apply_record(Some(&reboot_record("leaving", 7)));
         leaves.apply_request(8, false);
         assert_eq!(leaves.outcome, None);
-        leaves.apply_record(Some(&holder("back", 7)));
+        leaves.apply_record(Some(&reboot_record("back", 7)));
         leaves.apply_record(None);
         assert_eq!(leaves.outcome, Some(RebootOutcome::Done));
 
@@ -410,12 +411,12 @@ mod tests {
         let mut late = RebootTracker { request_index: 7, ..RebootTracker::default() };
         late.apply_record(Some(&RebootRecord {
             left: Some(RecordTime::new(wall_time())),
-            ..holder("releasing", 7)
+            ..reboot_record("releasing", 7)
         }));
         late.apply_record(None);
         assert_eq!(late.outcome, Some(RebootOutcome::Done));
 
-        let mut untouched = trail();
+        let mut untouched = new_tracker();
         untouched.apply_request(6, false);
         assert_eq!(untouched.outcome, None, "that was an earlier request");
         untouched.apply_request(8, false);
@@ -423,28 +424,28 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_earlier_reboot_is_not_the_end_of_this_one() {
-        let mut trail = RebootTracker { in_progress: true, ..trail() };
-        trail.apply_record(Some(&holder("checking", 3)));
-        trail.apply_record(None);
-        assert_eq!(trail.outcome, None);
+    fn earlier_reboot_does_not_complete_this_request() {
+        let mut tracker = RebootTracker { in_progress: true, ..new_tracker() };
+        tracker.apply_record(Some(&reboot_record("checking", 3)));
+        tracker.apply_record(None);
+        assert_eq!(tracker.outcome, None);
     }
 
     #[test]
-    fn what_was_missed_is_not_guessed() {
-        let mut trail = RebootTracker { missed_events: true, ..trail() };
-        trail.apply_request(9, false);
-        assert_eq!(trail.outcome, Some(RebootOutcome::Unknown));
-        let trackers = BTreeMap::from([("m1".parse().unwrap(), trail)]);
+    fn missed_events_give_an_unknown_outcome() {
+        let mut tracker = RebootTracker { missed_events: true, ..new_tracker() };
+        tracker.apply_request(9, false);
+        assert_eq!(tracker.outcome, Some(RebootOutcome::Unknown));
+        let trackers = BTreeMap::from([("m1".parse().unwrap(), tracker)]);
         let failure = final_result(&trackers, &MachineLookup::default()).unwrap_err();
         assert!(failure.message.contains("no longer has the events"), "{}", failure.message);
     }
 
     #[test]
-    fn people_are_told_how_it_ended() {
-        let ended = |end| RebootTracker { outcome: end, ..trail() };
+    fn status_text_shows_the_outcome() {
+        let ended = |end| RebootTracker { outcome: end, ..new_tracker() };
         let reason = "/run/reboot-required is still there after the reboot for it";
-        let answered = line("answered", Some(reason));
+        let answered = machine_status("answered", Some(reason));
         assert_eq!(ended(Some(RebootOutcome::Done)).status_text(None).as_deref(), Some("done"));
         assert_eq!(
             ended(Some(RebootOutcome::Done)).status_text(Some(&answered)),
@@ -454,8 +455,8 @@ mod tests {
             ended(Some(RebootOutcome::Cancelled)).status_text(Some(&answered)).as_deref(),
             Some("cancelled")
         );
-        assert_eq!(ended(None).status_text(Some(&line("locked", None))), None);
-        let checking = line("checking", Some("the system state is degraded"));
+        assert_eq!(ended(None).status_text(Some(&machine_status("locked", None))), None);
+        let checking = machine_status("checking", Some("the system state is degraded"));
         assert_eq!(
             ended(None).status_text(Some(&checking)).as_deref(),
             Some("checking: the system state is degraded")
@@ -463,11 +464,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_request_raises_no_alarm() {
+    fn only_an_old_request_shows_the_missing_rebootd_hint() {
         let state = |since| {
-            trail().status_text(Some(&MachineRebootStatus {
+            new_tracker().status_text(Some(&MachineRebootStatus {
                 since: Some(RecordTime::new(since)),
-                ..line("requested", Some("no rebootd"))
+                ..machine_status("requested", Some("no rebootd"))
             }))
         };
         assert_eq!(state(wall_time()).as_deref(), Some("requested"));

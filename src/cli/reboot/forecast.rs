@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::blockers::{GroupSnapshot, RebootBlockers};
+use super::blockers::{RebootBlockers, RebootGroupSnapshot};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::machine::MachineInfo;
 use crate::model::reboot::{RebootPhase, RebootdInfo};
-use crate::model::{MACHINES, RecordTime};
+use crate::model::{MACHINES_DIR, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
 use crate::reboot::health;
@@ -61,14 +61,15 @@ impl RebootForecast {
             read_topology(client, records, &mut candidates).await?;
         let holders = records.list_reboots().await?;
         let mut down = absent.clone();
-        // Without an agent, the only evidence that a machine is down is its own record of the shutdown.
+        // A machine that runs no agent is never registered. Count it as down only if its reboot record shows that it has
+        // begun to shut down.
         down.retain(|id| {
             rebootd_infos.get(id).is_none_or(|(info, _)| info.has_agent)
                 || holders.get(id).is_some_and(|(record, _)| {
                     record.phase == RebootPhase::Leaving && record.userspace.is_some()
                 })
         });
-        let snapshot = GroupSnapshot { overview: &overview, records: &holders, absent: &down, now };
+        let snapshot = RebootGroupSnapshot { overview: &overview, records: &holders, absent: &down, now };
         let (mut blocked, slots) = snapshot.blockers(&candidates);
         // rebootd checks the quorum only for requested reboots, so check it here for `--all`. Skip the check during a
         // reboot, when a member is expected to be down.
@@ -124,16 +125,17 @@ fn reboot_candidates(
     pending.into_iter().map(candidate).collect()
 }
 
-/// Where the store runs and which candidates are down.
+/// The facts that the reboot forecast needs about the cluster: which machines run store members, and which machines are
+/// down.
 struct StoreTopology {
     /// Number of store members that may reboot at once.
     max_members_down: usize,
-    /// Ids of the store members on each candidate.
+    /// Ids of the store members on each machine that is due to reboot.
     store_members: BTreeMap<MachineId, BTreeSet<String>>,
     absent: BTreeSet<MachineId>,
 }
 
-/// Returns the machines whose reboot would cost the store its quorum, given the current health of its members.
+/// Returns the machines that cannot reboot now, because the store would lose its quorum.
 async fn quorum_blockers(
     client: &Client,
     store_members: &BTreeMap<MachineId, BTreeSet<String>>,
@@ -153,7 +155,8 @@ async fn quorum_blockers(
     Ok(blocked.collect())
 }
 
-/// Finds out which candidates run a store member and which are absent. Also sets `runs_store_member` on each candidate.
+/// Determines which of the machines in `candidates` run a store member and which are offline. Also sets
+/// `runs_store_member` on each candidate.
 async fn read_topology(
     client: &Client,
     records: &RebootRecords,
@@ -164,12 +167,16 @@ async fn read_topology(
     let machines = match records.snapshot() {
         Some(snapshot) => snapshot.machines.clone(),
         None => raw_machine_infos(
-            &client.read_tree(MACHINES).await.map_err(RebootError::store("read the machine addresses"))?,
+            &client
+                .read_tree(MACHINES_DIR)
+                .await
+                .map_err(RebootError::store("read the machine addresses"))?,
         ),
     };
     for candidate in candidates {
         let info = machines.get(&candidate.id);
-        // In a cluster without agents no machine is ever present.
+        // If no machine is registered at all, the cluster runs no agents, so a missing registration does not mean that a
+        // machine is down.
         if info.is_none() && !machines.is_empty() {
             absent.insert(candidate.id.clone());
         }

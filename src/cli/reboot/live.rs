@@ -7,7 +7,7 @@ use crate::client::{Client, GetOptions, Mirror, WatchEvent};
 use crate::ids::MachineId;
 use crate::model::reboot::RebootGroup;
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState};
-use crate::model::{MACHINES, REBOOT};
+use crate::model::{MACHINES_DIR, REBOOT_DIR};
 use crate::reboot::RebootError;
 use crate::reboot::records::{RebootRecords, RecordSnapshot};
 
@@ -24,8 +24,8 @@ pub(super) struct LiveRecords {
 impl LiveRecords {
     pub(super) async fn load(client: &Client) -> Result<Self, RebootError> {
         let reboots =
-            client.read_tree(REBOOT).await.map_err(RebootError::store("list the reboot records"))?;
-        Ok(Self { reboots: Arc::new(reboots), machines: Mirror::open(client, MACHINES) })
+            client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("list the reboot records"))?;
+        Ok(Self { reboots: Arc::new(reboots), machines: Mirror::open(client, MACHINES_DIR) })
     }
 
     /// Applies an event of a file. `exists` is false for a deletion.
@@ -36,7 +36,7 @@ impl LiveRecords {
             let value = node.value.as_deref().unwrap_or_default();
             let state = if exists { KeyState::File(value) } else { KeyState::Deleted };
             let change = KeyChange { key: &node.key, index: node.modified_index, state };
-            Arc::make_mut(&mut self.reboots).apply(REBOOT, &change);
+            Arc::make_mut(&mut self.reboots).apply(REBOOT_DIR, &change);
         }
     }
 
@@ -65,7 +65,7 @@ impl QueueFilter {
 }
 
 pub(super) async fn store_index(client: &Client) -> Result<u64, RebootError> {
-    match client.get(REBOOT, &GetOptions::linearizable()).await {
+    match client.get(REBOOT_DIR, &GetOptions::linearizable()).await {
         Ok(response) => Ok(response.index),
         Err(error) if error.is_not_found() => Ok(error.etcd_error().map_or(0, |api| api.index)),
         Err(cause) => Err(RebootError::store("read the reboot records")(cause)),

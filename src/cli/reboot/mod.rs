@@ -27,7 +27,7 @@ use crate::claim;
 use crate::client::Client;
 use crate::config::{RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
-use crate::model::REBOOT;
+use crate::model::REBOOT_DIR;
 use crate::model::budget::MaxUnavailable;
 use crate::model::duplicate_id::PresenceOwner;
 use crate::model::reboot::{RebootGroup, RebootPhase, group_of, parse_rebootd_info_key};
@@ -50,11 +50,11 @@ pub struct Args {
     group: Option<String>,
 
     #[command(subcommand)]
-    command: Command,
+    command: RebootSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum RebootSubcommand {
     /// Request reboots; each machine reboots once it holds the lock
     Request(request::Args),
     /// Cancel requests; works until logind is asked to reboot the machine
@@ -106,30 +106,32 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let lock = RebootLock::new(client.clone(), &group);
     block_on(async {
         match args.command {
-            Command::Request(args) => request::request(args, client, group, context.output).await,
-            Command::Cancel(args) => request::cancel(args, client, group).await,
-            Command::Status => print_status(&client, &group, context.output).await,
-            Command::Outdated => outdated::run(context.output),
-            Command::Watch => request::watch(client, group, context.output).await,
-            Command::Plan(args) => plan::print_plan(args, client, group, context.output).await,
-            Command::Pause(args) => pause::pause(args, client, group).await,
-            Command::Resume(targets) => pause::resume(targets, client, group).await,
-            Command::Lock { machine } => {
+            RebootSubcommand::Request(args) => {
+                request::request_reboots(args, client, group, context.output).await
+            }
+            RebootSubcommand::Cancel(args) => request::cancel_reboots(args, client, group).await,
+            RebootSubcommand::Status => print_status(&client, &group, context.output).await,
+            RebootSubcommand::Outdated => outdated::run(context.output),
+            RebootSubcommand::Watch => request::watch_reboots(client, group, context.output).await,
+            RebootSubcommand::Plan(args) => plan::print_plan(args, client, group, context.output).await,
+            RebootSubcommand::Pause(args) => pause::pause_reboots(args, client, group).await,
+            RebootSubcommand::Resume(targets) => pause::resume_reboots(targets, client, group).await,
+            RebootSubcommand::Lock { machine } => {
                 let selected = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
                 acquire_slot(&lock, &RebootRecords::new(client, group), &selected, context.output).await
             }
-            Command::Unlock { machine } => {
+            RebootSubcommand::Unlock { machine } => {
                 let selected = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
                 release_slot(&lock, &RebootRecords::new(client, group), &selected, context.output).await
             }
-            Command::SetMax { max } => {
+            RebootSubcommand::SetMax { max } => {
                 set_max(&lock, &RebootRecords::new(client, group), max, context.output).await
             }
         }
     })
 }
 
-/// The machines that a command acts on, and the lookup for their names.
+/// The machines that a command acts on, together with the table that maps their ids to host names.
 struct SelectedMachines {
     lookup: MachineLookup,
     machines: BTreeSet<MachineId>,
@@ -139,10 +141,10 @@ impl SelectedMachines {
     /// Resolves `names`, or selects this machine if there are none. Fails if the group does not exist or a machine
     /// belongs to another group.
     async fn read(client: &Client, group: &RebootGroup, names: &[String]) -> Result<Self, Failure> {
-        let lookup = load_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
+        let lookup = load_machine_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;
         let machines: BTreeSet<MachineId> = if names.is_empty() {
-            let id = this_machine::or_local_id(None)?;
+            let id = this_machine::machine_id_or_local(None)?;
             let boot_id = facts::boot_id()?;
             let found = claim::find_presence(client, &id, &boot_id, false).await?;
             BTreeSet::from([check_local_machine(&lookup, id, found.map(|found| found.owner))?])
@@ -160,7 +162,7 @@ impl SelectedMachines {
 
     /// Selects all present machines that do not belong to another group. The group must exist.
     async fn all_present(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
-        let lookup = load_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
+        let lookup = load_machine_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;
         let in_group = lookup.present_ids().filter(|id| !elsewhere.contains_key(*id));
         let machines: BTreeSet<MachineId> = in_group.cloned().collect();
@@ -177,12 +179,13 @@ impl SelectedMachines {
     }
 }
 
-/// Returns the machines that are registered only in another group and hold no slot in `group`.
+/// Returns the machines that belong to a different reboot group. Omits machines that are also registered in `group` or
+/// hold its lock.
 async fn machines_in_other_groups(
     client: &Client,
     group: &RebootGroup,
 ) -> Result<BTreeMap<MachineId, RebootGroup>, Failure> {
-    let all = client.read_tree(REBOOT).await?;
+    let all = client.read_tree(REBOOT_DIR).await?;
     let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, group_of(key)?));
     let (in_group, elsewhere): (Vec<_>, Vec<_>) =
         all.files.keys().filter_map(parse_key).partition(|(_, machine_group)| machine_group == group);
@@ -193,8 +196,8 @@ async fn machines_in_other_groups(
     Ok(elsewhere)
 }
 
-/// Checks that the cluster knows this machine's id: a slot taken under an unknown id would never be released. Fails if
-/// `owner` shows that another machine, such as a clone, uses the id.
+/// Checks that the local machine may take the reboot lock under `id`. Fails if the cluster does not know the id, because
+/// the lock would never be released. Also fails if `owner` shows that another machine, such as a clone, uses the id.
 fn check_local_machine(
     lookup: &MachineLookup,
     id: MachineId,
@@ -216,8 +219,11 @@ fn check_local_machine(
     }
 }
 
-/// Loads the name lookup, including machines that appear only in the group's status.
-async fn load_lookup(client: &Client, overview: &RebootGroupStatus) -> Result<MachineLookup, Failure> {
+/// Loads the table of machine ids and host names. Adds the machines that appear in the reboot status `overview`.
+async fn load_machine_lookup(
+    client: &Client,
+    overview: &RebootGroupStatus,
+) -> Result<MachineLookup, Failure> {
     let statuses = overview.machines.iter();
     MachineLookup::load(
         client,
@@ -231,7 +237,7 @@ async fn print_status(client: &Client, group: &RebootGroup, output: Format) -> R
     match output {
         Format::Json => jsonln!(serde_json::to_string(&overview)?),
         Format::Simple | Format::Extended => {
-            let lookup = load_lookup(client, &overview).await?;
+            let lookup = load_machine_lookup(client, &overview).await?;
             out!("{}", render::format_group_status(&overview, &lookup));
         }
     }
@@ -272,7 +278,8 @@ async fn release_slot(
     let failed =
         |reason: &dyn Display| Failure::new(format!("cannot release the reboot lock of {name}: {reason}"));
     let changed = lock.release(id).await.map_err(|error| failed(&error))?;
-    // Read after the release: a machine that enters `Leaving` later will notice that it lost the lock.
+    // Read the record after releasing the lock. A machine that begins its shutdown phase after this read will notice
+    // that it has lost the lock.
     let record = records.read_reboot(id).await?;
     // An absent machine cannot clean up its own reboot record.
     let is_absent = !selected.lookup.present_ids().any(|present| present == id);
@@ -353,7 +360,7 @@ mod tests {
     use crate::model::machine::MachineInfo;
 
     #[test]
-    fn this_machine_has_to_be_known_as_any_other_has() {
+    fn local_machine_must_be_registered() {
         let (lookup, id): (_, MachineId) =
             (MachineLookup::default(), "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap());
         let error = check_local_machine(&lookup, id.clone(), None).unwrap_err();
@@ -370,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_is_not_the_one_whose_id_it_has() {
+    fn local_machine_with_a_duplicate_id_is_rejected() {
         let id: MachineId = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
         let info: MachineInfo =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"another"}}"#)).unwrap();

@@ -6,7 +6,7 @@ use crate::reboot::outdated;
 
 /// Lists processes that use replaced files. Exits with status 1, without an error message, if there are any.
 pub(super) fn run(output: Format) -> Result<(), Failure> {
-    let processes = outdated::find()
+    let processes = outdated::find_outdated_processes()
         .map_err(|error| Failure::with_code(2, format!("cannot inspect the running processes: {error}")))?;
     if output == Format::Json {
         jsonln!(serde_json::to_string(&processes)?);

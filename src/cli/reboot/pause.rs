@@ -17,7 +17,7 @@ use crate::reboot::lock::RebootLock;
 use crate::reboot::records::RebootRecords;
 
 /// Longest timed pause; etcd overflows on very long TTLs.
-const MAX_PAUSE: Duration = Duration::from_secs(3653 * 86_400);
+const MAX_PAUSE_DURATION: Duration = Duration::from_secs(3653 * 86_400);
 
 /// Pause reboots of the group or of individual machines.
 #[derive(clap::Args, Debug)]
@@ -42,7 +42,7 @@ pub(super) struct PauseTargetArgs {
     machines: Vec<String>,
 }
 
-pub(super) async fn pause(args: Args, client: Client, group: RebootGroup) -> Result<(), Failure> {
+pub(super) async fn pause_reboots(args: Args, client: Client, group: RebootGroup) -> Result<(), Failure> {
     let records = RebootRecords::new(client.clone(), group.clone());
     let now = wall_time();
     let until = args
@@ -73,7 +73,7 @@ pub(super) async fn pause(args: Args, client: Client, group: RebootGroup) -> Res
     Ok(())
 }
 
-pub(super) async fn resume(
+pub(super) async fn resume_reboots(
     targets: PauseTargetArgs,
     client: Client,
     group: RebootGroup,
@@ -113,7 +113,9 @@ fn parse_pause_end(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timest
     match end {
         Err(_) => Err("expected a time such as \"2027-01-04 08:00\" or a duration such as 3days"),
         Ok(end) if end <= now => Err("that time has passed"),
-        Ok(end) if end.duration_since(now).unsigned_abs() > MAX_PAUSE => Err("more than 10 years ahead"),
+        Ok(end) if end.duration_since(now).unsigned_abs() > MAX_PAUSE_DURATION => {
+            Err("more than 10 years ahead")
+        }
         Ok(end) => Ok(end),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::forecast::RebootForecast;
-use super::load_lookup;
+use super::load_machine_lookup;
 use super::render::{self, format_local_time};
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
@@ -45,7 +45,7 @@ pub(super) async fn print_plan(
     let mut cluster = budget::read_cluster(&client).await?;
     cluster.may_declare_dead = true;
     let moves: Vec<_> = reboots.iter().map(|reboot| simulate_drain(&mut cluster, reboot)).collect();
-    let lookup = load_lookup(&client, &overview).await?;
+    let lookup = load_machine_lookup(&client, &overview).await?;
     let name = |id: &MachineId| {
         let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
         hostname.unwrap_or_else(|| lookup.display_name(id))

@@ -35,14 +35,16 @@ pub(super) struct ProgressReporter {
 }
 
 impl ProgressReporter {
-    /// Whether to make a new forecast, with `remaining` machines remaining.
+    /// Returns whether the reboot forecast should be recomputed. `remaining` is the number of machines that still have
+    /// to reboot.
     pub(super) fn is_due(&self, remaining: usize) -> bool {
         self.latest
             .as_ref()
             .is_none_or(|(at, summary)| summary.remaining != remaining || at.elapsed() >= FORECAST_INTERVAL)
     }
 
-    /// Reports on the `remaining` machines out of `total`.
+    /// Prints the progress summary if it has changed. `remaining` lists the machines that still have to reboot, out of
+    /// `total`.
     pub(super) fn report(
         &mut self,
         forecast: &RebootForecast,

@@ -10,7 +10,6 @@ use crate::model::RecordTime;
 use crate::model::reboot::RebootGroup;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 
-/// Formats the output of `muster reboot status`.
 pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &MachineLookup) -> String {
     let percentage =
         overview.share.as_ref().map(|percentage| format!(" ({percentage} of the group)")).unwrap_or_default();
@@ -30,7 +29,7 @@ pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &Machine
     text
 }
 
-/// Lines for the group's pause and for each machine that needs a manual reboot.
+/// Formats one line if the group's reboots are paused, and one line for each machine that needs a manual reboot.
 pub(in crate::cli) fn format_notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
     let paused = overview
         .paused
@@ -62,7 +61,6 @@ pub(super) fn format_pause_end(until: Option<RecordTime>) -> String {
     until.map(|until| format!(", until {}", format_local_time(until.into()))).unwrap_or_default()
 }
 
-/// Formats a time in this machine's time zone.
 pub(super) fn format_local_time(time: Timestamp) -> String {
     time.to_zoned(jiff::tz::TimeZone::system()).strftime("%a %Y-%m-%d %H:%M %Z").to_string()
 }
@@ -101,7 +99,6 @@ pub(in crate::cli) fn format_machine_table(
     table::render(&["MACHINE", "LOCK", "PHASE", "AGE", "REASON", "BLOCKED BY", "NOTE"], &rows)
 }
 
-/// Returns the text of the NOTE column.
 fn note_cell(status: &MachineRebootStatus, is_external: bool) -> &'static str {
     match (status.stuck, status.holds && !status.present) {
         (true, _) => "blocks the rollout",
@@ -132,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_waits_says_why() {
+    fn waiting_machine_shows_its_reason() {
         let id: MachineId = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
         let line = MachineRebootStatus {
             machine: id.clone(),

@@ -50,7 +50,7 @@ struct RebootTargetArgs {
     machines: Vec<String>,
 }
 
-pub(super) async fn request(
+pub(super) async fn request_reboots(
     args: Args,
     client: Client,
     group: RebootGroup,
@@ -87,7 +87,7 @@ pub(super) async fn request(
 }
 
 /// Follows all pending reboots of a group.
-pub(super) async fn watch(client: Client, group: RebootGroup, output: Format) -> Result<(), Failure> {
+pub(super) async fn watch_reboots(client: Client, group: RebootGroup, output: Format) -> Result<(), Failure> {
     // No retry here: a wrong endpoint must end the command.
     let reboot_watch = RebootWatch::start(&client, &group, output).await?;
     let mut failures = 0;
@@ -97,7 +97,7 @@ pub(super) async fn watch(client: Client, group: RebootGroup, output: Format) ->
             errln!("muster: no reboots are pending in group {group}");
             return Ok(());
         }
-        match super::load_lookup(&client, &overview).await {
+        match super::load_machine_lookup(&client, &overview).await {
             Ok(lookup) => return reboot_watch.wait_for_all(&lookup).await,
             Err(failure) if failures == MAX_REFUSALS => return Err(failure),
             // If the store is unavailable, the status read in the next iteration waits until it is back.
@@ -106,7 +106,11 @@ pub(super) async fn watch(client: Client, group: RebootGroup, output: Format) ->
     }
 }
 
-pub(super) async fn cancel(args: CancelArgs, client: Client, group: RebootGroup) -> Result<(), Failure> {
+pub(super) async fn cancel_reboots(
+    args: CancelArgs,
+    client: Client,
+    group: RebootGroup,
+) -> Result<(), Failure> {
     let selected = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
     let records = RebootRecords::new(client, group);
     let mut not_requested = Vec::new();
@@ -148,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_that_ends_too_late_is_told_so() {
+    fn late_cancellation_gives_a_warning() {
         assert_eq!(cancel_warning(None), "");
         assert_eq!(cancel_warning(Some(RebootPhase::WaitingForLock)), "");
         assert!(cancel_warning(Some(RebootPhase::Leaving)).contains("is in the leaving phase"));

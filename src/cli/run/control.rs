@@ -18,7 +18,7 @@ use crate::model::tree::DirectoryTree;
 use crate::model::{RecordTime, machine_info_key};
 use crate::schedule::budget as books;
 
-/// Time to wait for the result from a machine that was lost during a run and has come back.
+/// Time to wait for a command's result from a machine that went offline while running the command and is online again.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -64,8 +64,8 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     Ok(id)
 }
 
-/// Creates a key that only this process writes. If the response is lost, retries and compares the stored value. Wrongly
-/// reporting a failure would make the user run the command twice.
+/// Creates a key that no other process writes. If the response is lost, retries and compares the stored value to find
+/// out whether the first attempt succeeded. A falsely reported failure would make the user run the command twice.
 async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
     let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
     loop {
@@ -107,7 +107,8 @@ fn select_machines(view: &ClusterView, args: &NewRunArgs) -> Result<BTreeSet<Mac
     Ok(chosen)
 }
 
-/// Fails if the budget does not exist or covers neither the machines nor their units.
+/// Checks that the named disruption budget exists, and that it covers at least one of the selected machines or their
+/// units.
 async fn require_relevant_budget(
     client: &Client,
     name: &str,
@@ -155,13 +156,13 @@ fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failu
         .ok_or_else(|| Failure::new(format!("run {id} not found; list runs with `muster run ls`")))
 }
 
-/// Retries the run on machines where it failed or has an unknown result, and starts it on machines that are no longer
-/// absent.
+/// Runs the command again on the machines where it failed or its result is unknown. Also starts it on machines that were
+/// offline and have returned.
 pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<(), Failure> {
     let (progress, tree) = wait_for_results(client, id).await?;
     let unsuccessful = |outcome: &crate::model::run::ExecutionOutcome| !outcome.is_success();
     let to_retry = progress.executions.iter().filter(|(machine, execution)| {
-        // The command may still be running on a lost machine.
+        // Skip machines that went offline during the run, because the command may still be running there.
         execution.outcome.as_ref().is_some_and(unsuccessful)
             && !progress.abandoned_but_running.contains(*machine)
     });
@@ -190,7 +191,8 @@ pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<()
         .into_iter()
         .flat_map(|machine| [id.execution_key(machine), id.abandoned_execution_key(machine)])
     {
-        // A newer record belongs to a concurrent retry; deleting it would run the command once more.
+        // Delete the record only if it is unchanged. A newer record belongs to a concurrent retry, and deleting it would
+        // run the command once more.
         let Some(file) = tree.files.get(&key) else { continue };
         let unchanged = DeleteOptions { prev_index: Some(file.modified_index), ..Default::default() };
         match client.delete(&key, &unchanged).await {
@@ -212,8 +214,8 @@ async fn is_present(client: &Client, machine: &MachineId) -> Result<bool, Failur
     }
 }
 
-/// Waits for the results of machines that were lost during the run and have come back. Returns the run's progress and
-/// its keys.
+/// Waits for results from machines that went offline while running the command and are online again. Returns the run's
+/// progress and its directory in the store.
 async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
     let deadline = Instant::now() + RESULT_TIMEOUT;
     loop {

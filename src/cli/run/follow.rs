@@ -34,7 +34,7 @@ pub(super) async fn follow_run(
     ))?;
     let first = control::read_progress(client, id).await?;
     let view = ClusterView::load(client).await?;
-    let local_id = this_machine::or_local_id(None).ok();
+    let local_id = this_machine::machine_id_or_local(None).ok();
     let agents = AgentClient::new(settings, &view.machines, local_id)?;
     let query = LogQuery { units: vec![id.unit_name()], ..LogQuery::default() };
     let mut printer = RunPrinter {
@@ -191,7 +191,7 @@ impl RunPrinter {
     /// The command did not succeed on every machine. The error carries the highest exit status.
     fn print_summary(&self, id: &RunId, progress: &RunProgress) -> Result<(), Failure> {
         if self.format == Format::Json {
-            let mut document = list::json_document(id, progress);
+            let mut document = list::run_to_json(id, progress);
             document["output"] = json!(self.output);
             jsonln!(serde_json::to_string_pretty(&document)?);
         } else {

@@ -8,10 +8,10 @@ use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::model::run::{ExecutionRecord, RUNS, RunId, RunProgress};
+use crate::model::run::{ExecutionRecord, RUNS_DIR, RunId, RunProgress};
 
 async fn read_runs(client: &Client) -> Result<BTreeMap<RunId, RunProgress>, Failure> {
-    let tree = client.read_tree(RUNS).await?;
+    let tree = client.read_tree(RUNS_DIR).await?;
     Ok(RunProgress::parse_all(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()))))
 }
 
@@ -37,7 +37,7 @@ pub(super) async fn find_run(client: &Client, prefix: Option<&str>) -> Result<Ru
 pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Failure> {
     let all = read_runs(client).await?;
     if format == Format::Json {
-        let documents: Vec<_> = all.iter().map(|(id, progress)| json_document(id, progress)).collect();
+        let documents: Vec<_> = all.iter().map(|(id, progress)| run_to_json(id, progress)).collect();
         jsonln!(serde_json::to_string_pretty(&documents)?);
         return Ok(());
     }
@@ -71,7 +71,7 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
     Ok(())
 }
 
-pub(super) fn json_document(id: &RunId, progress: &RunProgress) -> serde_json::Value {
+pub(super) fn run_to_json(id: &RunId, progress: &RunProgress) -> serde_json::Value {
     json!({
         "id": id,
         "run": progress.run,

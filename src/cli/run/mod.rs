@@ -38,7 +38,7 @@ pub struct Args {
     new: NewRunArgs,
 
     #[command(subcommand)]
-    action: Option<Command>,
+    action: Option<RunSubcommand>,
 }
 
 /// The command to run and the machines to run it on.
@@ -82,7 +82,7 @@ struct NewRunArgs {
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum RunSubcommand {
     /// Show a run's output and follow its progress
     Attach {
         /// Run id or a prefix of it [default: the latest run]
@@ -120,15 +120,15 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 }
                 follow::follow_run(&client, &settings, &run, context.output).await
             }
-            Some(Command::Attach { run, again }) => {
+            Some(RunSubcommand::Attach { run, again }) => {
                 let run = list::find_run(&client, run.as_deref()).await?;
                 if again {
                     control::retry_unsuccessful(&client, &run).await?;
                 }
                 follow::follow_run(&client, &settings, &run, context.output).await
             }
-            Some(Command::Ls) => list::list_runs(&client, context.output).await,
-            Some(Command::Stop { run }) => {
+            Some(RunSubcommand::Ls) => list::list_runs(&client, context.output).await,
+            Some(RunSubcommand::Stop { run }) => {
                 let run = list::find_run(&client, Some(&run)).await?;
                 control::stop_run(&client, &run).await?;
                 outln!("{run}: stopped");

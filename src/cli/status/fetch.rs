@@ -31,7 +31,7 @@ pub(super) async fn fetch_report(client: &Client, group: &RebootGroup) -> Status
     .await
 }
 
-/// Probes the members while the other parts are read, and combines the results.
+/// Builds the status report. Probes the store's members concurrently with reading the other parts of the report.
 pub(super) async fn build_report(
     client: &Client,
     cluster: impl Future<Output = Result<MachinesAndUnits, Failure>>,

@@ -60,7 +60,7 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
             .iter()
             .filter(|row| machine::needs_attention(row))
             .map(|row| format!("{}/{}", row[1], row[0]));
-        problems.extend(count_sentence(
+        problems.extend(format_affected_count(
             unavailable.collect(),
             rows.len(),
             "machine",
@@ -72,7 +72,7 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
             .iter()
             .filter(|row| row.needs_attention(&cluster.view))
             .map(|row| row.unit.to_string());
-        problems.extend(count_sentence(
+        problems.extend(format_affected_count(
             not_running.collect(),
             cluster.units.len(),
             "unit",
@@ -107,7 +107,7 @@ fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
         name => name.into(),
     };
     let unhealthy = members.iter().filter(|member| !member.healthy).map(name);
-    let mut problems = Vec::from_iter(count_sentence(
+    let mut problems = Vec::from_iter(format_affected_count(
         unhealthy.collect(),
         members.len(),
         "member",
@@ -121,7 +121,7 @@ fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
 }
 
 /// Formats a sentence such as `2 of 300 machines are unavailable: m7, m9`. Returns `None` if `affected` is empty.
-fn count_sentence(
+fn format_affected_count(
     affected: Vec<String>,
     total: usize,
     noun: &str,
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_refused_is_not_told_of_a_quorum() {
+    fn denied_access_is_not_reported_as_lost_quorum() {
         let (health, reason) = assess_health(&report(true), Timestamp::UNIX_EPOCH);
         assert_eq!(health.exit_status(), 3);
         assert!(reason[0].contains("wrong user or password"), "{reason:?}");
@@ -176,9 +176,9 @@ mod tests {
     }
 
     #[test]
-    fn few_are_named_and_many_are_counted() {
+    fn long_name_lists_are_abbreviated() {
         let of = |count: usize, total| {
-            super::count_sentence(
+            super::format_affected_count(
                 (1..=count).map(|number| format!("m{number}")).collect(),
                 total,
                 "machine",

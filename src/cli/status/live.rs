@@ -19,16 +19,17 @@ use crate::model::builtin_roles::STORE_USER_PREFIX;
 use crate::model::certificate::AdmissionRecord;
 use crate::model::reboot::RebootGroup;
 use crate::model::tree::DirectoryTree;
-use crate::model::{CERTIFICATES, MACHINE_SETTINGS, REBOOT, REFUSED_MACHINES};
+use crate::model::{CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
 use crate::reboot::overview::RebootGroupStatus;
 use crate::schedule::UnitMirrors;
 
-/// Longest wait for the mirrors before the first report.
+/// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Age at which a cached part is read again even without a change. The CA warnings also depend on the time.
+/// Age at which a cached part of the status report is read again, even if its keys are unchanged. This is needed because
+/// the CA warnings also depend on the current time.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(300);
-/// Largest number of machine and heartbeat keys that a refresh lists to learn the heartbeats' remaining TTLs. Watches do
-/// not report TTL refreshes.
+/// Maximum number of machine and heartbeat keys that are polled on each screen update. Polling is the only way to learn
+/// the remaining TTLs, because watches do not report TTL refreshes.
 const MAX_POLLED_KEYS: usize = 1000;
 
 pub(super) struct LiveStatus<'a> {
@@ -42,30 +43,31 @@ pub(super) struct LiveStatus<'a> {
     present: BTreeSet<MachineId>,
     /// The machines in `present` whose agents were running.
     online: BTreeSet<MachineId>,
-    /// Modified index of the reboot semaphore in the previous report. Viewers may not watch its directory.
+    /// Modified index of the reboot lock at the previous report. The lock is polled, because read-only users have no
+    /// permission to watch its directory.
     semaphore_index: Option<u64>,
-    enrolled: CachedPart<EnrolledMachines>,
-    authority: CachedPart<Vec<String>>,
-    reboot: CachedPart<RebootGroupStatus>,
+    enrolled: CachedReportPart<EnrolledMachines>,
+    authority: CachedReportPart<Vec<String>>,
+    reboot: CachedReportPart<RebootGroupStatus>,
 }
 
 impl<'a> LiveStatus<'a> {
     pub async fn open(client: &'a Client, group: &'a RebootGroup) -> Self {
         let open = |dir| Mirror::open(client, dir);
-        let certificates = open(CERTIFICATES);
+        let certificates = open(CERTIFICATES_DIR);
         let mut live = Self {
             client,
             group,
             units: UnitMirrors::open(client),
-            settings: open(MACHINE_SETTINGS),
-            refused: open(REFUSED_MACHINES),
+            settings: open(MACHINE_SETTINGS_DIR),
+            refused: open(REFUSED_MACHINES_DIR),
             heartbeats: HeartbeatMirror::open(client),
             present: BTreeSet::new(),
             online: BTreeSet::new(),
             semaphore_index: None,
-            enrolled: CachedPart::new(certificates.clone()),
-            authority: CachedPart::new(certificates),
-            reboot: CachedPart::new(open(REBOOT)),
+            enrolled: CachedReportPart::new(certificates.clone()),
+            authority: CachedReportPart::new(certificates),
+            reboot: CachedReportPart::new(open(REBOOT_DIR)),
         };
         // After a timeout, `report` reads the store directly and shows any error.
         let _ = timeout(LOAD_TIMEOUT, live.wait_until_loaded()).await;
@@ -148,21 +150,21 @@ async fn current_heartbeats(
     }
 }
 
-/// A part of the report that is read again only after a change in the directory that it comes from.
-struct CachedPart<T> {
+/// A cached part of the status report. A change in the store directory `source` invalidates the cached value.
+struct CachedReportPart<T> {
     source: Mirror,
     changes: ChangeFeed,
     value: Option<(T, Instant)>,
 }
 
-impl<T: Clone> CachedPart<T> {
+impl<T: Clone> CachedReportPart<T> {
     fn new(source: Mirror) -> Self {
         Self { changes: source.change_feed(), source, value: None }
     }
 
     /// Returns the cached value if it is current, and otherwise the result of `read`. Errors are not cached.
     async fn get<E>(&mut self, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        // A mirror that cannot load reports no changes.
+        // Also discard the value while the mirror has not loaded, because the mirror cannot report changes then.
         if self.changes.take() != ChangedFiles::Files(BTreeSet::new()) || self.source.read(|_| ()).is_none() {
             self.value = None;
         }
@@ -176,7 +178,7 @@ impl<T: Clone> CachedPart<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::certificate::ADMISSIONS;
+    use crate::model::certificate::ADMISSIONS_DIR;
     use crate::model::tree::VersionedValue;
 
     #[test]
@@ -185,7 +187,7 @@ mod tests {
         for (id, name) in [("m1", "store:m1"), ("m2", "machine:m2")] {
             let record = serde_json::json!({"names": [name], "machine": id, "since": time, "until": time});
             let file = VersionedValue { value: record.to_string(), modified_index: 1 };
-            tree.files.insert(format!("{ADMISSIONS}/{id}"), file);
+            tree.files.insert(format!("{ADMISSIONS_DIR}/{id}"), file);
         }
         let is_member = |id: &str| includes_store_member(&tree, &BTreeSet::from([id.parse().unwrap()]));
         assert_eq!(["m1", "m2", "m3"].map(is_member), [true, false, false]);

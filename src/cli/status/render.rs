@@ -14,8 +14,8 @@ use crate::cli::{heartbeat, machine, reboot, unit};
 use crate::config::is_plaintext_remote;
 use crate::reboot::overview::RebootGroupStatus;
 
-/// Maximum number of rows in a table that is shown in full. A longer table is reduced to counts and the rows with a
-/// problem or note.
+/// Maximum number of rows for which a table is shown in full. For a longer table, only totals and the rows with a
+/// problem or note are shown.
 const MAX_FULL_ROWS: usize = 10;
 /// Maximum rows shown in a summarized table.
 const MAX_PROBLEM_ROWS: usize = 15;
@@ -34,7 +34,8 @@ enum RowSeverity {
     Problem,
 }
 
-/// One table on the screen. Each row has cells, a severity, and a status word that the summary counts.
+/// One table in the output of `muster status`. Each row has its cells, a severity and a status word. A long table is
+/// summarized by counting the rows per status word.
 struct StatusTable<'a> {
     title: &'a str,
     columns: &'a [&'a str],
@@ -173,7 +174,7 @@ impl StatusTable<'_> {
         let cells: Vec<Vec<String>> = rows.iter().map(|(row, ..)| row.clone()).collect();
         let severities =
             std::iter::once(RowSeverity::Normal).chain(rows.iter().map(|(_, severity, _)| *severity));
-        let lines = table::render_lines(self.columns, &cells, screen::width());
+        let lines = table::render_lines(self.columns, &cells, screen::usable_width());
         let line = |(line, severity): (String, RowSeverity)| match severity {
             RowSeverity::Problem => options.colours.paint(&indent_lines(&line), Colour::Red),
             RowSeverity::Notice => options.colours.paint(&indent_lines(&line), Colour::Yellow),
@@ -290,7 +291,7 @@ mod tests {
         }
     }
 
-    fn lock_of_one() -> RebootGroupStatus {
+    fn single_slot_lock() -> RebootGroupStatus {
         RebootGroupStatus {
             group: "default".into(),
             available: 1,
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_and_the_rest_is_shown() {
+    fn partial_report_shows_errors_and_available_sections() {
         let report = StatusReport {
             authority: vec!["It is being changed".into()],
             denied: false,
@@ -313,7 +314,7 @@ mod tests {
             removed: false,
             members: ReportPart::Read(vec![member("m1", "http", None)]),
             cluster: ReportPart::Missing { error: "no endpoint answers".into() },
-            reboot: ReportPart::Read(lock_of_one()),
+            reboot: ReportPart::Read(single_slot_lock()),
             heartbeats: ReportPart::Read(vec![]),
         };
         assert_eq!(
@@ -379,7 +380,7 @@ mod tests {
             removed: false,
             members: ReportPart::Read(vec![member("m1", "https", Some(86_400))]),
             cluster: ReportPart::Read(cluster),
-            reboot: ReportPart::Read(lock_of_one()),
+            reboot: ReportPart::Read(single_slot_lock()),
             heartbeats: ReportPart::Read(vec![]),
         }
     }
@@ -402,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_amiss_is_red() {
+    fn failures_are_red() {
         let options = RenderOptions { colours: ColourMode::fixed(true), show_all: false };
         let text = render_screen(&report(cluster(2, 2)), Timestamp::UNIX_EPOCH, options);
         let red: Vec<&str> = text.lines().filter(|line| line.starts_with("\x1b[31m")).collect();
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn how_long_certificates_are_good_is_told_where_there_are_any() {
+    fn remaining_certificate_validity_is_shown() {
         let lines = [86_400 * 12 + 5, 7300, -1].map(|expiry| member("m", "https", Some(expiry)));
         let text = render_members(&lines, Timestamp::UNIX_EPOCH, PLAIN()).unwrap();
         let last: Vec<&str> = text.lines().skip(1).map(|line| line.rsplit("  ").next().unwrap()).collect();

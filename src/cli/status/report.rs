@@ -65,7 +65,7 @@ pub(super) struct MachinesAndUnits {
 
 impl MachinesAndUnits {
     pub fn new(view: ClusterView) -> Self {
-        Self { machines: machine::json_documents(&view), units: unit::unit_rows(&view, false), view }
+        Self { machines: machine::machines_to_json(&view), units: unit::unit_rows(&view, false), view }
     }
 }
 
@@ -88,7 +88,8 @@ impl<T, E: std::fmt::Display> From<Result<T, E>> for ReportPart<T> {
 }
 
 impl StatusReport {
-    /// Returns an error if neither the members nor any key could be read.
+    /// Returns an error message if the store is completely unreachable, which means that the member list and all key
+    /// reads failed.
     pub fn unreachable_error(&self) -> Option<&str> {
         self.members.error().filter(|_| self.key_read_error().is_some())
     }
@@ -149,10 +150,10 @@ mod tests {
         let health =
             StoreMemberHealth { id, name, is_local: false, unresolved: false, healthy: true, index: Some(7) };
         let reports = member_reports(&[member("1", "b"), member("2", "a")], Some("1"), &[health]);
-        let told: Vec<_> = reports
+        let summary: Vec<_> = reports
             .iter()
             .map(|to_report| (to_report.name.as_str(), to_report.leader, to_report.healthy, to_report.index))
             .collect();
-        assert_eq!(told, [("a", false, false, None), ("b", true, true, Some(7))]);
+        assert_eq!(summary, [("a", false, false, None), ("b", true, true, Some(7))]);
     }
 }

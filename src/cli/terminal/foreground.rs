@@ -27,8 +27,8 @@ impl ForegroundGroup {
 }
 
 impl ForegroundGroup {
-    /// Resumes the process group with SIGCONT whenever Ctrl-Z stops it. Otherwise the terminal would hang: this process
-    /// is not stopped, so the shell keeps waiting for it.
+    /// Resumes the process group with SIGCONT whenever Ctrl-Z stops it. Ctrl-Z does not stop this process, so the shell
+    /// would keep waiting and the terminal would hang.
     pub async fn resume_when_stopped(&self) -> Infallible {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

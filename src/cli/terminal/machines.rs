@@ -6,10 +6,10 @@ use super::tree::read_tree;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::MachineId;
-use crate::model::certificate::{self, ADMISSIONS, AdmissionRecord, REVOCATIONS};
+use crate::model::certificate::{self, ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR};
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::MachineInfo;
-use crate::model::{self, MACHINE_SETTINGS, MACHINES, MachineKey};
+use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey};
 
 /// Number of hexadecimal digits in a standard machine ID. An ID configured by an operator may have another form, such as
 /// an ordinary word.
@@ -32,8 +32,8 @@ impl MachineLookup {
         let mut known: BTreeMap<MachineId, Option<String>> = others.into_iter().collect();
         let mut present = BTreeSet::new();
         let (settings, machines, enrolled) = tokio::try_join!(
-            read_tree(client, MACHINE_SETTINGS),
-            read_tree(client, MACHINES),
+            read_tree(client, MACHINE_SETTINGS_DIR),
+            read_tree(client, MACHINES_DIR),
             EnrolledMachines::load(client)
         )?;
         for key in settings.files.keys() {
@@ -126,7 +126,7 @@ impl EnrolledMachines {
     /// Loads the records of issued and revoked machine certificates. Returns an empty result if the client lacks
     /// permission to read them.
     pub async fn load(client: &Client) -> Result<Self, Failure> {
-        let read = tokio::try_join!(client.read_tree(ADMISSIONS), client.read_tree(REVOCATIONS));
+        let read = tokio::try_join!(client.read_tree(ADMISSIONS_DIR), client.read_tree(REVOCATIONS_DIR));
         let (admissions, revocations) = match read {
             Ok(read) => read,
             Err(error) if error.is_denied() => return Ok(Self::default()),
@@ -149,8 +149,8 @@ impl EnrolledMachines {
         Ok(enrolled)
     }
 
-    /// Returns the machines that have unrevoked certificates but are missing from `present`, with their host names. The
-    /// host name is `None` if a machine in `present` now uses it.
+    /// Returns the machines that belong to the cluster but are offline: they have an unrevoked certificate and are
+    /// missing from `present`. Each comes with its host name, or with `None` if an online machine now uses that name.
     pub fn absent_machines(
         &self,
         present: &BTreeSet<MachineId>,
@@ -172,7 +172,7 @@ mod tests {
     const GONE: &str = "3356019403e64fdb86a46aae9233140f";
 
     #[test]
-    fn a_machine_that_is_away_keeps_its_name_unless_another_has_it() {
+    fn absent_machine_keeps_its_hostname_unless_reused() {
         let id = |text: &str| text.parse::<MachineId>().unwrap();
         let members = [(id("a"), "m1".into()), (id("b"), "m2".into()), (id("c"), "m1".into())].into();
         let enrolled = EnrolledMachines { admitted: members, ..EnrolledMachines::default() };
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_names_where_they_are_known() {
+    fn known_hostnames_are_displayed() {
         let machine = |id: &str, hostname: Option<&str>| KnownMachine {
             id: id.parse().unwrap(),
             hostname: hostname.map(Into::into),

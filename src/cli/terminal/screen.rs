@@ -6,19 +6,19 @@ use super::say::{self, strip_controls_per_line};
 use crate::cli::{Failure, Format};
 
 /// Columns and rows assumed if the terminal reports no size.
-const DEFAULT_SIZE: (usize, usize) = (80, 24);
+const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// Columns reserved for the indentation of lists.
-const INDENTATION: usize = 2;
+const INDENT_COLUMNS: usize = 2;
 
 /// Returns the usable line width in characters, or `None` if standard output is not a terminal.
-pub(in crate::cli) fn width() -> Option<usize> {
-    stdout().is_terminal().then(|| terminal_size().0.saturating_sub(INDENTATION))
+pub(in crate::cli) fn usable_width() -> Option<usize> {
+    stdout().is_terminal().then(|| terminal_size().0.saturating_sub(INDENT_COLUMNS))
 }
 
 /// Returns the columns and rows of the terminal on standard output.
 fn terminal_size() -> (usize, usize) {
     let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
-    size.map_or(DEFAULT_SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
+    size.map_or(DEFAULT_TERMINAL_SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
 }
 
 /// Escape sequences that [`ColourMode::paint`] emits.
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_written_over_the_last_one_and_leaves_no_screen() {
+    fn redraw_overwrites_and_fits_the_screen() {
         assert_eq!(redraw_sequence("a\nb\n", 24), "\x1b[H\x1b[?7la\x1b[K\nb\x1b[K\n\x1b[J\x1b[?7h");
         let long = redraw_sequence("a\nb\nc\nd\n", 4);
         assert!(long.contains("b\x1b[K\n… and 2 more lines") && !long.contains('c'), "{long:?}");

@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use super::say::{self, strip_controls};
 
 /// Columns and rows assumed if the terminal reports no size.
-const DEFAULT_SIZE: (usize, usize) = (80, 24);
+const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 
 /// Redrawable lines on standard error, shown only on a terminal.
 pub(in crate::cli) struct StatusLines {
@@ -28,7 +28,8 @@ impl StatusLines {
         let size = rustix::termios::tcgetwinsize(std::io::stderr())
             .ok()
             .filter(|size| size.ws_col > 0 && size.ws_row > 0);
-        let (width, height) = size.map_or(DEFAULT_SIZE, |size| (size.ws_col.into(), size.ws_row.into()));
+        let (width, height) =
+            size.map_or(DEFAULT_TERMINAL_SIZE, |size| (size.ws_col.into(), size.ws_row.into()));
         let lines = fit_to_terminal(lines.collect(), width, height);
         err!("{}", lines.iter().map(|line| format!("{line}\n")).collect::<String>());
         self.visible_lines = lines.len();
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_line_is_broken_and_none_leaves_the_screen() {
+    fn lines_are_truncated_to_the_terminal_size() {
         let lines =
             |count: usize| (0..count).map(|number| format!("{number}: waiting\nmore")).collect::<Vec<_>>();
         assert_eq!(fit_to_terminal(lines(2), 8, 24), ["0: wait", "1: wait"]);

@@ -10,7 +10,7 @@ const MIN_LAST_COLUMN_WIDTH: usize = 30;
 /// Renders a table with two spaces between columns, `-` for empty cells and no trailing spaces. On a terminal, shrinks
 /// the columns to fit its width.
 pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
-    render_lines(header, rows, screen::width()).concat()
+    render_lines(header, rows, screen::usable_width()).concat()
 }
 
 /// Like [`render`], but ignores the terminal's width.
@@ -18,8 +18,9 @@ pub fn render_full(header: &[&str], rows: &[Vec<String>]) -> String {
     render_lines(header, rows, None).concat()
 }
 
-/// Renders the header and each row as a newline-terminated string. To fit `max_width` characters, wraps the last column and
-/// shortens the widest others. Replaces control characters, because cells hold untrusted names.
+/// Renders the header and each row as a newline-terminated string. If the table is wider than `max_width`, wraps the
+/// last column and shortens the widest of the other columns. Replaces control characters, because cells contain
+/// untrusted text.
 pub fn render_lines(header: &[&str], rows: &[Vec<String>], max_width: Option<usize>) -> Vec<String> {
     let head: Vec<String> = header.iter().map(|cell| cell.to_string()).collect();
     let display_cell = |cell: &String| {
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_breaks_no_line() {
+    fn table_fits_a_narrow_terminal() {
         let name = "a-service-with-a-name-that-is-very-long-indeed@17.service";
         let rows = vec![vec![
             name.into(),
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_largest_units_are_shown() {
+    fn duration_shows_its_two_largest_units() {
         for (seconds, shown) in
             [(0, "0s"), (59, "59s"), (60, "1m"), (61, "1m1s"), (3600, "1h"), (3661, "1h1m"), (90_000, "1d1h")]
         {

@@ -5,7 +5,7 @@ use crate::cli::Failure;
 use crate::ids::MachineId;
 
 /// Returns `given`, or else this machine's ID (machine-id(5)).
-pub(in crate::cli) fn or_local_id(given: Option<MachineId>) -> Result<MachineId, Failure> {
+pub(in crate::cli) fn machine_id_or_local(given: Option<MachineId>) -> Result<MachineId, Failure> {
     match given {
         Some(id) => Ok(id),
         None => facts::machine_id().map_err(|error| {

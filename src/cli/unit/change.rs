@@ -19,13 +19,17 @@ use crate::model::reserved_units::reserved_reason;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::unitfile;
 use crate::registry::{
-    self, ParsedUnit, RegistryError, StoredUnit, change, change_all, change_cached, create_unit, delete_all,
-    delete_unused_texts,
+    self, ParsedUnit, RegistryError, StoredUnit, create_unit, delete_unit_records, delete_unused_unit_files,
+    update_cached_record, update_unit_record, update_unit_records,
 };
 
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool) -> Result<(), Failure> {
+pub(super) async fn submit_units(
+    client: &Client,
+    arguments: &[String],
+    replace: bool,
+) -> Result<(), Failure> {
     let abort = with_aborted_units("submitted", arguments);
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
@@ -37,7 +41,7 @@ pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool)
                 submit_new_unit(client, argument, &unit, text).await?;
                 "submitted"
             }
-            Some(stored) => match changed_text(client, argument, &unit, &stored, replace).await? {
+            Some(stored) => match changed_unit_file(client, argument, &unit, &stored, replace).await? {
                 None => "already submitted",
                 Some(_) if !replace => {
                     return Err(Failure::new(format!(
@@ -45,7 +49,7 @@ pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool)
                     )));
                 }
                 Some(text) => {
-                    replace_text(client, &unit, &text, |_| {}).await?;
+                    replace_unit_file(client, &unit, &text, |_| {}).await?;
                     warn_outdated_instances(&view, &unit, &text);
                     "replaced"
                 }
@@ -57,7 +61,7 @@ pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool)
     try_run_concurrently(arguments, submit_one).await.map(drop)
 }
 
-pub(super) async fn start(
+pub(super) async fn start_units(
     client: &Client,
     arguments: &[String],
     replace: bool,
@@ -67,7 +71,7 @@ pub(super) async fn start(
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     for argument in arguments {
-        source::parse_runnable(argument, &view)?;
+        source::parse_startable_unit(argument, &view)?;
     }
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let launch = |record: &mut UnitRecord| record.desired = DesiredUnitState::Launched;
@@ -85,10 +89,10 @@ pub(super) async fn start(
                     return Ok((unit, UnitGoal::Started(generation)));
                 }
             }
-            Some(stored) => match changed_text(client, argument, &unit, stored, replace).await? {
+            Some(stored) => match changed_unit_file(client, argument, &unit, stored, replace).await? {
                 Some(text) if replace => {
                     // Replace and start in one request, so that the unit starts only once.
-                    let generation = replace_text(client, &unit, &text, launch).await?;
+                    let generation = replace_unit_file(client, &unit, &text, launch).await?;
                     return Ok((unit, UnitGoal::Started(generation)));
                 }
                 Some(_) => {
@@ -100,7 +104,7 @@ pub(super) async fn start(
                 None => {}
             },
         }
-        let generation = change_cached(client, &unit, cached, launch).await?;
+        let generation = update_cached_record(client, &unit, cached, launch).await?;
         Ok((unit, UnitGoal::Started(generation)))
     };
     // Start services last: systemd refuses to start a socket whose service is already running.
@@ -115,7 +119,7 @@ pub(super) async fn start(
     let prepare = async |argument: &String| {
         let unit = create_if_new(client, argument).await?;
         let load = |record: &mut UnitRecord| record.desired = record.desired.max(DesiredUnitState::Loaded);
-        change(client, &unit, load).await.map_err(Failure::from)
+        update_unit_record(client, &unit, load).await.map_err(Failure::from)
     };
     combine_failures(run_concurrently(&needed, prepare).await.1).map_err(abort)?;
     let (mut goals, mut failures) = run_concurrently(&others, &request_start).await;
@@ -180,7 +184,11 @@ fn require_visible_name(unit: &UnitName) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn stop(client: &Client, arguments: &[String], wait_args: WaitArgs) -> Result<(), Failure> {
+pub(super) async fn stop_units(
+    client: &Client,
+    arguments: &[String],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
     let abort = with_aborted_units("stopped", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
@@ -192,12 +200,12 @@ pub(super) async fn stop(client: &Client, arguments: &[String], wait_args: WaitA
     .await
     .map_err(abort)?;
     let halt = |record: &mut UnitRecord| record.desired = record.desired.min(DesiredUnitState::Loaded);
-    let results = change_all(client, &units, &records, halt).await;
+    let results = update_unit_records(client, &units, &records, halt).await;
     let (goals, failures) = split_results(results, UnitGoal::Stopped);
     wait_and_report(client, goals, failures, wait_args).await
 }
 
-pub(super) async fn destroy(
+pub(super) async fn destroy_units(
     client: &Client,
     arguments: &[String],
     wait_args: WaitArgs,
@@ -213,16 +221,16 @@ pub(super) async fn destroy(
     .await
     .map_err(abort)?;
     let mut texts = BTreeSet::new();
-    let deleted = delete_all(client, &units, &records).await;
+    let deleted = delete_unit_records(client, &units, &records).await;
     let (goals, mut failures) = split_results(deleted, |text| {
         texts.extend(text);
         UnitGoal::Removed("destroyed")
     });
-    failures.extend(delete_unused_texts(client, texts).await.err().map(Failure::from));
+    failures.extend(delete_unused_unit_files(client, texts).await.err().map(Failure::from));
     wait_and_report(client, goals, failures, wait_args).await
 }
 
-/// Splits per-unit results into goals to wait for and failures.
+/// Splits the per-unit results of a request into two lists: the states to wait for, and the failures.
 pub(super) fn split_results<T>(
     results: Vec<(UnitName, Result<T, RegistryError>)>,
     mut goal: impl FnMut(T) -> UnitGoal,
@@ -278,9 +286,9 @@ async fn try_run_concurrently<I: ToString, T>(
     combine_failures(failures).map(|()| successes)
 }
 
-/// Returns the local unit file if it differs from the stored unit. If there is no local file and `replace` is set,
-/// compares the unit's template instead.
-pub(super) async fn changed_text(
+/// Returns the new content for a stored unit, or `None` if the content is unchanged. The content comes from the local
+/// unit file. If there is no such file and `replace` is set, it comes from the unit's template.
+pub(super) async fn changed_unit_file(
     client: &Client,
     argument: &str,
     unit: &UnitName,
@@ -289,14 +297,14 @@ pub(super) async fn changed_text(
 ) -> Result<Option<ParsedUnit>, Failure> {
     let mut text = source::read_local_unit(argument, unit)?;
     if text.is_none() && replace {
-        text = source::from_template(client, argument, unit).await?;
+        text = source::unit_file_from_template(client, argument, unit).await?;
     }
     let Some(text) = text.filter(|text| text.record.hash != stored.record.hash) else { return Ok(None) };
     if replace {
         return Ok(Some(text));
     }
     // Ignore whitespace differences: clients such as fleetctl reformat the text.
-    let stored_text = registry::read_text(client, unit, &stored.record.hash).await?;
+    let stored_text = registry::read_stored_unit_file(client, unit, &stored.record.hash).await?;
     Ok((!unitfile::is_equivalent(&text.text, &stored_text)).then_some(text))
 }
 
@@ -335,7 +343,7 @@ pub(super) async fn create_if_new(client: &Client, argument: &str) -> Result<Uni
 }
 
 /// Replaces a unit's text and applies `update_record` to its record in one request. Returns the new generation.
-pub(super) async fn replace_text(
+pub(super) async fn replace_unit_file(
     client: &Client,
     unit: &UnitName,
     text: &ParsedUnit,
@@ -347,7 +355,7 @@ pub(super) async fn replace_text(
         budget::reserve_slots(client, &before, "Replicas= was removed from its template", false).await?;
         errln!("muster: {unit} no longer has Replicas=; removing its {} replica(s)", before.len());
     }
-    Ok(registry::replace_text(client, unit, text, update_record).await?)
+    Ok(registry::replace_unit_file(client, unit, text, update_record).await?)
 }
 
 /// Submits a new unit and returns its generation. Returns `None` and changes nothing if the unit already exists.
@@ -367,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_that_no_list_would_show_is_wrong_use() {
+    fn hidden_unit_name_is_a_usage_error() {
         assert!(require_visible_name(&"a_b.service".parse().unwrap()).is_ok());
         let failure = require_visible_name(&"_a.service".parse().unwrap()).unwrap_err();
         assert_eq!(failure.code, crate::cli::EX_USAGE);

@@ -12,7 +12,7 @@ use crate::client::{Client, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::machine::MachineInfo;
-use crate::model::unit::{DesiredUnitState, ScheduleRecord};
+use crate::model::unit::{DesiredUnitState, PlacementRecord};
 
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,8 +30,8 @@ pub(in crate::cli) struct DrainResult {
     pub remaining: Vec<(UnitName, String)>,
 }
 
-/// Calls `ask` to request the drain, then waits up to `patience` for the units to leave `machine`. Reports each unit on
-/// standard error.
+/// Moves the units off `machine`. Calls `ask` to request the drain, and then waits for the units to move, with
+/// `patience` as the timeout. Reports each unit on standard error.
 ///
 /// # Errors
 /// The store does not respond, or `ask` fails.
@@ -116,7 +116,7 @@ fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName>
             .is_some_and(|record| record.desired == DesiredUnitState::Launched && !record.options.global)
     };
     // Include units that are placed elsewhere but still run here.
-    let is_here = |unit: &UnitName, record: &ScheduleRecord| {
+    let is_here = |unit: &UnitName, record: &PlacementRecord| {
         record.machine.as_ref() == Some(machine) || is_up_on(view, unit, machine)
     };
     let here = view.schedule.iter().filter(|(unit, record)| is_here(unit, record));
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_is_settled_when_it_runs_elsewhere_or_cannot() {
+    fn drain_state_follows_placement_and_unit_state() {
         let unit: UnitName = "a.service".parse().unwrap();
         let (m1, m2) = ("m1".parse().unwrap(), "m2".parse().unwrap());
         let mut view = ClusterView {

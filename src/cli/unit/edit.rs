@@ -3,7 +3,7 @@
 use std::env;
 use std::process::Command;
 
-use super::change::{replace_text, wait_and_report};
+use super::change::{replace_unit_file, wait_and_report};
 use super::progress::UnitGoal;
 use super::temp_dir::PrivateTempDir;
 use super::verify::verify_unit_texts;
@@ -22,7 +22,7 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
     let unit = unit_name(argument)?;
     let stored = registry::read_record(client, &unit).await?;
     let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
-    let before = registry::read_text(client, &unit, &record.hash).await?;
+    let before = registry::read_stored_unit_file(client, &unit, &record.hash).await?;
     let directory = PrivateTempDir::new()?;
     let path = directory.write(&unit, &before)?;
     let text = loop {
@@ -43,7 +43,7 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
             Err(failure) => return Err(failure),
         }
     };
-    let generation = replace_text(client, &unit, &text, |_| {}).await?;
+    let generation = replace_unit_file(client, &unit, &text, |_| {}).await?;
     outln!("{unit}: replaced");
     if record.desired != DesiredUnitState::Launched {
         return Ok(());

@@ -30,8 +30,8 @@ pub(super) fn with_unit_names(failed: Vec<(String, Failure)>) -> Vec<Failure> {
     failures
 }
 
-/// Returns an error mapper for a step that aborts a command on several units. It appends a line such as `not started:
-/// a.service b.service`, where `outcome` is the verb.
+/// Returns a `map_err` closure that appends the names of the unprocessed units to an error. For example, if `outcome` is
+/// `started`, it appends `not started: a.service b.service`.
 pub(super) fn with_aborted_units<T: ToString>(
     outcome: &str,
     arguments: &[T],

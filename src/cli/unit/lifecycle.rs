@@ -10,10 +10,10 @@ use crate::cli::{Failure, budget};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
-use crate::registry::{self, change, change_all};
+use crate::registry::{self, update_unit_record, update_unit_records};
 
 /// Restarts units, or starts them if they do not run.
-pub(super) async fn restart(
+pub(super) async fn restart_units(
     client: &Client,
     arguments: &[String],
     wait_args: WaitArgs,
@@ -22,7 +22,7 @@ pub(super) async fn restart(
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for unit in &units {
-        source::parse_runnable(unit.as_str(), &view)?;
+        source::parse_startable_unit(unit.as_str(), &view)?;
     }
     budget::reserve_slots(
         client,
@@ -35,13 +35,13 @@ pub(super) async fn restart(
     let mark_restart = |record: &mut UnitRecord| {
         (record.desired, record.verb) = (DesiredUnitState::Launched, UnitJobType::Restart)
     };
-    let results = change_all(client, &units, &records, mark_restart).await;
+    let results = update_unit_records(client, &units, &records, mark_restart).await;
     let (goals, failures) = split_results(results, UnitGoal::Started);
     wait_and_report(client, goals, failures, wait_args).await
 }
 
 /// Reloads the configuration of started units.
-pub(super) async fn reload(
+pub(super) async fn reload_units(
     client: &Client,
     arguments: &[String],
     wait_args: WaitArgs,
@@ -54,19 +54,23 @@ pub(super) async fn reload(
             return Err(Failure::new(format!("cannot reload {unit}: it is not started")));
         }
         let reload = |record: &mut UnitRecord| record.verb = UnitJobType::Reload;
-        Ok((unit.clone(), UnitGoal::Started(change(client, unit, reload).await?)))
+        Ok((unit.clone(), UnitGoal::Started(update_unit_record(client, unit, reload).await?)))
     };
     let (goals, failures) = run_concurrently(&units, request).await;
     wait_and_report(client, goals, failures, wait_args).await
 }
 
 /// Places units and loads them into systemd without starting them. Started units keep running.
-pub(super) async fn load(client: &Client, arguments: &[String], wait_args: WaitArgs) -> Result<(), Failure> {
+pub(super) async fn load_units(
+    client: &Client,
+    arguments: &[String],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
     let abort = with_aborted_units("loaded", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for argument in arguments {
-        source::parse_runnable(argument, &view)?;
+        source::parse_startable_unit(argument, &view)?;
     }
     verify_new_files(arguments, &view, false).await.map_err(abort)?;
     let request = async |argument: &String| {
@@ -78,7 +82,7 @@ pub(super) async fn load(client: &Client, arguments: &[String], wait_args: WaitA
             return Ok((unit, UnitGoal::Started(0)));
         }
         let load = |record: &mut UnitRecord| record.desired = record.desired.max(DesiredUnitState::Loaded);
-        let generation = change(client, &unit, load).await?;
+        let generation = update_unit_record(client, &unit, load).await?;
         Ok((unit, UnitGoal::Loaded(generation)))
     };
     let (goals, failures) = run_concurrently(arguments, request).await;
@@ -86,7 +90,7 @@ pub(super) async fn load(client: &Client, arguments: &[String], wait_args: WaitA
 }
 
 /// Stops units and removes them from their machines. Their records stay in the store.
-pub(super) async fn unload(
+pub(super) async fn unload_units(
     client: &Client,
     arguments: &[String],
     wait_args: WaitArgs,
@@ -103,7 +107,7 @@ pub(super) async fn unload(
     .map_err(abort)?;
     let request = async |unit: &UnitName| {
         let unload = |record: &mut UnitRecord| record.desired = DesiredUnitState::Inactive;
-        change(client, unit, unload).await?;
+        update_unit_record(client, unit, unload).await?;
         Ok((unit.clone(), UnitGoal::Removed("unloaded")))
     };
     let (goals, failures) = run_concurrently(&units, request).await;

@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitPatterns;
 use crate::model::replicas;
-use crate::model::unit::{DesiredUnitState, ScheduleRecord, UnitRecord, UnitState};
+use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
 
 /// One row of the list: a unit on one machine, or an unplaced unit.
 #[derive(Debug, Serialize)]
@@ -36,7 +36,7 @@ impl UnitRow {
             && !self.unit.is_template()
             && !view.is_finished(&self.unit);
         let Some(state) = &self.state else {
-            let has_reason = |record: &ScheduleRecord| record.machine.is_none() && !record.reason.is_empty();
+            let has_reason = |record: &PlacementRecord| record.machine.is_none() && !record.reason.is_empty();
             let is_lost = self.machine.as_ref().is_some_and(|id| !view.machines.contains_key(id));
             let is_unplaced = view.schedule.get(&self.unit).is_some_and(has_reason);
             return view.unreadable.contains_key(&self.unit) || should_run && (is_lost || is_unplaced);
@@ -278,7 +278,8 @@ fn state_note(
     }
 }
 
-/// Builds the row for a unit that is unplaced or not reported by its assigned machine.
+/// Builds the table row for a unit without a reported state. Either the unit has no machine, or its machine has not
+/// reported it yet.
 fn unreported_row(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> UnitRow {
     let machine = view.placed_on(unit).cloned();
     let note = match &machine {
@@ -326,7 +327,7 @@ mod tests {
     const LAUNCHED: &str = r#"{"a.service":{"hash":"h","options":{},"desired":"launched","generation":3}}"#;
 
     #[test]
-    fn a_unit_without_a_machine_tells_why() {
+    fn unplaced_unit_shows_its_reason() {
         let is_unplaced =
             r#"{"a.service":{"machine":null,"generation":1,"reason":"one is cordoned","since":""}}"#;
         let view = view(LAUNCHED, is_unplaced, "{}");
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_tell_what_is_not_as_it_should_be() {
+    fn notes_explain_unexpected_states() {
         let placed = |on: &str| {
             format!(r#"{{"a.service":{{"machine":"{on}","generation":1,"reason":"","since":""}}}}"#)
         };
@@ -368,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_has_lost_its_place_and_runs_has_one_line() {
+    fn unplaced_running_unit_has_one_row() {
         let is_unplaced =
             r#"{"a.service":{"machine":null,"generation":1,"reason":"one is drained","since":""}}"#;
         let state = r#"{"a.service":{"m1":{"load":"loaded","active":"active","sub":"running","hash":"h","generation":1,"request":3}}}"#;
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn units_that_nobody_wants_are_listed_on_demand() {
+    fn inactive_units_are_listed_only_on_request() {
         let view = view(&LAUNCHED.replace("launched", "inactive"), "{}", "{}");
         assert!(unit_rows(&view, false).is_empty());
         assert_eq!(unit_rows(&view, true)[0].note, "not started");

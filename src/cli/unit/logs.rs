@@ -80,7 +80,7 @@ pub(super) async fn print_logs(
     let query = build_query(args, with_instances(&view, &named))?;
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;
-    let local_id = this_machine::or_local_id(None).ok();
+    let local_id = this_machine::machine_id_or_local(None).ok();
     let agents = AgentClient::new(settings, &view.machines, local_id)?;
 
     let (queried, without_api): (Vec<MachineId>, Vec<MachineId>) =
@@ -132,8 +132,8 @@ pub(super) async fn print_logs(
     follow_logs(client, settings, view, &query.units, selected, followers, &printer).await
 }
 
-/// Fails with an "unknown unit" error unless some machine has a journal entry for `unit`. Called for units that have no
-/// record in the store.
+/// Checks that some machine has a journal entry for `unit`, and otherwise fails with "unknown unit". This check is used
+/// for units that have no record in the store.
 async fn require_entries(
     agents: &AgentClient,
     machines: &[MachineId],
@@ -159,7 +159,7 @@ async fn follow_logs(
     mut followers: JournalFollowers,
     printer: &EntryPrinter,
 ) -> Result<(), Failure> {
-    let local_id = this_machine::or_local_id(None).ok();
+    let local_id = this_machine::machine_id_or_local(None).ok();
     let mut live = LiveClusterView::open(client);
     loop {
         let mut hosts = machines_hosting(&view, units);

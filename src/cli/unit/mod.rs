@@ -35,7 +35,7 @@ use super::{Context, Failure, block_on};
 use crate::cli::braces::expand_all_braces;
 use crate::client::Client;
 use crate::ids::{UNIT_SUFFIXES, UnitName};
-use crate::model::nearest::nearest;
+use crate::model::nearest::most_similar_word;
 use crate::model::options::MAX_REPLICAS;
 
 /// Submit, start, stop and inspect units.
@@ -46,15 +46,15 @@ use crate::model::options::MAX_REPLICAS;
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
     #[command(subcommand)]
-    command: Command,
+    command: UnitSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum UnitSubcommand {
     /// Store units in the cluster without starting them
-    Submit(Submit),
+    Submit(SubmitUnitsArgs),
     /// Start units on eligible machines and wait until they are active
-    Start(Start),
+    Start(StartUnitsArgs),
     /// Stop units and wait until they are inactive; they keep their placement
     Stop(UnitActionArgs),
     /// Restart units, or start them if they do not run
@@ -66,19 +66,19 @@ enum Command {
     /// Stop units and remove them from their machines; they stay in the store
     Unload(UnitActionArgs),
     /// Edit a unit file; a running unit is restarted
-    Edit(Edit),
+    Edit(EditUnitArgs),
     /// Set a template's number of replicas and wait for them
-    Scale(Scale),
+    Scale(ScaleArgs),
     /// Stop units and delete them from the store
     #[command(visible_alias = "rm")]
     Destroy(UnitActionArgs),
     /// List units with their machine, state and problems
     #[command(visible_alias = "list")]
-    Ls(Ls),
+    Ls(ListUnitsArgs),
     /// List units masked, edited or extended locally on a machine; status 0: none, 2: some
-    Drift(Drift),
+    Drift(DriftArgs),
     /// Spread units evenly across machines, one move at a time
-    Rebalance(Rebalance),
+    Rebalance(RebalanceArgs),
     /// Print stored unit files
     Cat(UnitNamesArgs),
     /// Show the cluster state and systemd status of units
@@ -88,7 +88,7 @@ enum Command {
 }
 
 #[derive(clap::Args, Debug)]
-struct Submit {
+struct SubmitUnitsArgs {
     /// Unit files, or names of instances of a template
     #[arg(required = true, value_name = "UNIT")]
     units: Vec<String>,
@@ -99,7 +99,7 @@ struct Submit {
 }
 
 #[derive(clap::Args, Debug)]
-struct Start {
+struct StartUnitsArgs {
     /// Names or files of units
     #[arg(required = true, value_name = "UNIT")]
     units: Vec<String>,
@@ -121,7 +121,7 @@ struct Start {
 }
 
 #[derive(clap::Args, Debug)]
-struct Scale {
+struct ScaleArgs {
     /// Name of a template with Replicas=, such as web@
     #[arg(value_name = "TEMPLATE")]
     template: String,
@@ -138,7 +138,7 @@ struct Scale {
 }
 
 #[derive(clap::Args, Debug)]
-struct Edit {
+struct EditUnitArgs {
     /// Name of a unit
     #[arg(value_name = "UNIT")]
     unit: String,
@@ -181,7 +181,7 @@ impl UnitActionArgs {
 }
 
 #[derive(clap::Args, Debug)]
-struct Ls {
+struct ListUnitsArgs {
     /// Only these units, or those that match a pattern such as 'web@*'
     #[arg(value_name = "UNIT")]
     units: Vec<String>,
@@ -196,7 +196,7 @@ struct Ls {
 }
 
 #[derive(clap::Args, Debug)]
-struct Rebalance {
+struct RebalanceArgs {
     #[command(flatten)]
     caution: DryRunArgs,
 
@@ -210,7 +210,7 @@ struct Rebalance {
 }
 
 #[derive(clap::Args, Debug)]
-struct Drift {
+struct DriftArgs {
     /// Only these units, or those that match a pattern such as 'web@*'
     #[arg(value_name = "UNIT")]
     units: Vec<String>,
@@ -228,10 +228,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&settings)?;
     block_on(async {
         match args.command {
-            Command::Submit(args) => {
-                change::submit(&client, &expand_all_braces(&args.units)?, args.replace).await
+            UnitSubcommand::Submit(args) => {
+                change::submit_units(&client, &expand_all_braces(&args.units)?, args.replace).await
             }
-            Command::Start(args) => {
+            UnitSubcommand::Start(args) => {
                 let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
                 let units = expand_all_braces(&args.units)?;
                 if args.caution != DryRunArgs::default() {
@@ -240,14 +240,16 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                         return Ok(());
                     }
                 }
-                change::start(&client, &units, args.replace, wait_args).await
+                change::start_units(&client, &units, args.replace, wait_args).await
             }
-            Command::Stop(args) => change::stop(&client, &args.names()?, args.how).await,
-            Command::Restart(args) => lifecycle::restart(&client, &args.names()?, args.how).await,
-            Command::Reload(args) => lifecycle::reload(&client, &args.names()?, args.how).await,
-            Command::Load(args) => lifecycle::load(&client, &args.names()?, args.how).await,
-            Command::Unload(args) => lifecycle::unload(&client, &args.names()?, args.how).await,
-            Command::Edit(args) => {
+            UnitSubcommand::Stop(args) => change::stop_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Restart(args) => {
+                lifecycle::restart_units(&client, &args.names()?, args.how).await
+            }
+            UnitSubcommand::Reload(args) => lifecycle::reload_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Load(args) => lifecycle::load_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Unload(args) => lifecycle::unload_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Edit(args) => {
                 edit::edit(
                     &client,
                     &args.unit,
@@ -255,28 +257,30 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 )
                 .await
             }
-            Command::Scale(args) => {
+            UnitSubcommand::Scale(args) => {
                 scale::scale(&client, &args.template, args.count, &args.caution, args.how).await
             }
-            Command::Destroy(args) => change::destroy(&client, &args.names()?, args.how).await,
-            Command::Ls(args) => {
+            UnitSubcommand::Destroy(args) => change::destroy_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Ls(args) => {
                 let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, args.all)?;
                 list::list_units(&client, &filter, args.watch, context.output).await
             }
-            Command::Drift(args) => {
+            UnitSubcommand::Drift(args) => {
                 let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, true)?;
                 drift::list_drift(&client, &filter, context.output).await
             }
-            Command::Rebalance(args) => {
+            UnitSubcommand::Rebalance(args) => {
                 let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
                 rebalance::rebalance(&client, &args.caution, wait_args).await
             }
-            Command::Cat(args) => show::cat(&client, &expand_all_braces(&args.units)?).await,
-            Command::Status(args) => {
+            UnitSubcommand::Cat(args) => {
+                show::print_unit_files(&client, &expand_all_braces(&args.units)?).await
+            }
+            UnitSubcommand::Status(args) => {
                 show::print_unit_status(&client, &settings, &expand_all_braces(&args.units)?, context.output)
                     .await
             }
-            Command::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
+            UnitSubcommand::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
         }
     })
 }
@@ -287,7 +291,7 @@ pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
     if let Some((stem, suffix)) = name.rsplit_once('.')
         && name.parse::<UnitName>().is_err()
         && format!("{name}.service").parse::<UnitName>().is_ok()
-        && let Some(meant) = nearest(suffix, UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]))
+        && let Some(meant) = most_similar_word(suffix, UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]))
     {
         return Err(Failure::usage(format!(
             "unknown unit type in \"{name}\": did you mean {stem}.{meant} or {name}.service?"
@@ -331,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_without_a_suffix_are_services_and_folders_do_not_count() {
+    fn unit_name_defaults_to_service_and_ignores_directories() {
         for (argument, name) in [
             ("web", "web.service"),
             ("web@1", "web@1.service"),

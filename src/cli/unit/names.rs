@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::options::UnitPatterns;
 use crate::model::tree::DirectoryTree;
-use crate::model::{self, UNITS, replicas};
+use crate::model::{self, UNITS_DIR, replicas};
 use crate::registry::{self, RegistryError};
 
 /// Resolves names and patterns such as `web@*`. Patterns match stored units.
@@ -18,7 +18,7 @@ pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Resu
     if !arguments.iter().any(|argument| is_pattern(argument)) {
         return unit_names(arguments);
     }
-    let all = read_tree(client, UNITS).await?;
+    let all = read_tree(client, UNITS_DIR).await?;
     let all: Vec<UnitName> = all.files.keys().filter_map(|key| model::parse_unit_key(key)).collect();
     let mut resolved: Vec<UnitName> = Vec::new();
     for argument in arguments {
@@ -44,7 +44,8 @@ pub(super) async fn resolve_with_records(
     arguments: &[String],
 ) -> Result<(Vec<UnitName>, DirectoryTree), Failure> {
     let units = resolve_units(client, arguments).await?;
-    let records = if units.len() > 1 { read_tree(client, UNITS).await? } else { DirectoryTree::default() };
+    let records =
+        if units.len() > 1 { read_tree(client, UNITS_DIR).await? } else { DirectoryTree::default() };
     Ok((units, records))
 }
 

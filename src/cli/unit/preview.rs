@@ -1,7 +1,7 @@
 //! Implements `--dry-run` and `--if-plan`. Applies the requested change to a copy of the cluster state and runs the
 //! scheduler's planner on that copy.
 
-use super::change::changed_text;
+use super::change::changed_unit_file;
 use super::view::ClusterView;
 use super::{source, unit_name};
 use crate::cli::Failure;
@@ -14,7 +14,7 @@ use crate::schedule::budget;
 use crate::schedule::{ClusterState, PlacementAction, plan};
 
 /// Exit status of a dry run that finds changes.
-const CHANGES_STATUS: u8 = 2;
+const CHANGES_FOUND_STATUS: u8 = 2;
 
 const PLAN_ID_DIGITS: usize = 8;
 
@@ -30,7 +30,7 @@ pub(in crate::cli) struct DryRunArgs {
     pub if_plan: Option<String>,
 }
 
-/// A plan as printable lines.
+/// The changes that a command would make, as lines of text for `--dry-run`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PlanPreview {
     lines: Vec<String>,
@@ -86,8 +86,8 @@ impl PlannedStart {
         Self { replaces_text, is_running: view.running_on(&unit).is_some(), location, unit, record }
     }
 
-    /// Returns a preview line that says whether the unit file is replaced, and whether the unit starts or restarts on
-    /// its current machine. The scheduler's `actions` show only placement changes.
+    /// Returns the `--dry-run` line for a change that the scheduler's `actions` do not show: replacing the unit file, or
+    /// starting or restarting the unit on its current machine.
     fn describe(&self, actions: &[PlacementAction]) -> Option<String> {
         let is_placed = |action: &PlacementAction| matches!(action, PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. } if *unit == self.unit);
         let start = match &self.location {
@@ -119,7 +119,8 @@ impl DryRunArgs {
         self.confirm_plan(client, |cluster| plan_difference(cluster, change)).await
     }
 
-    /// Like [`Self::confirm`], for starting units.
+    /// Applies `--dry-run` and `--if-plan` to a request to start units. Returns whether to proceed, like
+    /// [`Self::confirm`].
     pub(super) async fn confirm_start(
         &self,
         client: &Client,
@@ -138,7 +139,8 @@ impl DryRunArgs {
         .await
     }
 
-    /// Like [`Self::confirm`], for the actions that `plan` returns.
+    /// Applies `--dry-run` and `--if-plan` to the placement actions that `plan` returns. Returns whether to proceed,
+    /// like [`Self::confirm`].
     pub async fn confirm_plan(
         &self,
         client: &Client,
@@ -174,7 +176,7 @@ impl DryRunArgs {
             outln!("{line}");
         }
         outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
-        Err(Failure::with_code(if preview.is_impossible { 1 } else { CHANGES_STATUS }, ""))
+        Err(Failure::with_code(if preview.is_impossible { 1 } else { CHANGES_FOUND_STATUS }, ""))
     }
 }
 
@@ -205,7 +207,7 @@ pub(super) async fn planned_starts(
         let unit = unit_name(argument)?;
         let mut record = match registry::read_record(client, &unit).await? {
             None => source::find_unit_text(client, argument, &unit).await?.record,
-            Some(stored) => match changed_text(client, argument, &unit, &stored, replace).await? {
+            Some(stored) => match changed_unit_file(client, argument, &unit, &stored, replace).await? {
                 Some(text) if replace => text.record,
                 _ => stored.record,
             },
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_change_brings_is_told_and_numbered() {
+    fn preview_lists_only_new_effects_and_has_a_plan_id() {
         let mut before = cluster();
         add(&mut before, "old.service", UnitOptions::default());
         let effects = compare(&before, |cluster| add(cluster, "web.service", UnitOptions::default()));
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_has_its_machine_is_started_or_restarted_there() {
+    fn placed_unit_is_started_or_restarted_in_place() {
         let effects = |replaces_text: bool, runs: bool, actions: &[PlacementAction]| {
             let text = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
             let (unit, record) = ("a.service".parse().unwrap(), serde_json::from_str(text).unwrap());
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_place_cannot_be_done() {
+    fn unplaceable_unit_makes_the_plan_impossible() {
         let nowhere = UnitOptions { machine_id: Some("m9".into()), ..UnitOptions::default() };
         let effects = compare(&cluster(), |cluster| add(cluster, "web.service", nowhere));
         assert!(effects.is_impossible && effects.lines[0].starts_with("web.service: pending"), "{effects:?}");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::view::ClusterView;
 use crate::ids::{MachineId, UnitName};
-use crate::model::trigger::missing_target;
+use crate::model::trigger::parse_missing_target;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
 
 /// The unit state that a command waits for.
@@ -107,7 +107,7 @@ fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalP
         Ok(reported) => reported,
         Err(progress) => return progress,
     };
-    if let Some(target) = awaited_target(view, unit, state) {
+    if let Some(target) = pending_activated_unit(view, unit, state) {
         return Pending(format!("waiting for {target} on {name}"));
     }
     let (active, sub) = (&state.active, &state.sub);
@@ -130,10 +130,10 @@ fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalP
     }
 }
 
-/// Returns the unit that `trigger`, such as a socket or timer, is waiting for. That is the unit it activates, provided
-/// that unit is still missing from the trigger's machine but is expected to arrive there.
-fn awaited_target(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
-    let target = missing_target(&state.problem).filter(|_| state.active != "active")?;
+/// Returns the unit that the timer, path or socket `trigger` activates, if `trigger` is still waiting for that unit to
+/// be installed on the same machine. Returns `None` if the unit is not expected to arrive there.
+fn pending_activated_unit(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
+    let target = parse_missing_target(&state.problem).filter(|_| state.active != "active")?;
     let record = view
         .units
         .get(&target)
@@ -183,8 +183,8 @@ fn load_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalPr
     }
 }
 
-/// Returns the name of the unit's machine and the state it reports, once that machine has processed generation `generation`
-/// of the unit record. Otherwise returns `Err` with the progress to report.
+/// Returns the name of the unit's machine and the unit state that the machine reports. If the machine has not yet
+/// processed version `generation` of the unit's record, returns `Err` with the progress to display.
 fn state_after_request<'a>(
     view: &'a ClusterView,
     unit: &UnitName,
@@ -236,7 +236,8 @@ fn error_suffix(state: &UnitState) -> String {
     if state.problem.is_empty() { String::new() } else { format!(": {}", state.problem) }
 }
 
-/// Describes a pending removal from a machine that reports no state for the unit.
+/// Returns the status message for a unit that must still be removed from machine `id`, which reports no state for the
+/// unit.
 fn removal_status(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
     match view.absent_machine_with(unit) {
         Some(absent) => {
@@ -246,7 +247,8 @@ fn removal_status(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String
     }
 }
 
-/// Returns the progress of starting a global unit. Each machine decides whether to run it, so one success is enough.
+/// Returns the progress of starting a global unit. Each machine decides for itself whether to run the unit, so a
+/// successful start on one machine is enough.
 fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
     let unplaced =
         view.schedule.get(unit).filter(|record| record.machine.is_none() && record.request >= generation);
@@ -272,7 +274,9 @@ fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -
     }
     let error_text = |id: &MachineId, state: &UnitState| match state.active.as_str() {
         _ if state.refused => Some(view.rejection_text(id, state)),
-        _ if missing_target(&state.problem).is_some() && awaited_target(view, unit, state).is_none() => {
+        _ if parse_missing_target(&state.problem).is_some()
+            && pending_activated_unit(view, unit, state).is_none() =>
+        {
             Some(format!("inactive on {}: {}", view.machine_name(id), state.problem))
         }
         "failed" => Some(format!("failed on {}: {}", view.machine_name(id), failure_text(state))),
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_is_over_when_the_machine_has_acted_on_it() {
+    fn start_completes_once_the_machine_handles_the_request() {
         let at =
             |state: String| goal_progress(&view(LAUNCHED, PLACED, &state), &unit(), UnitGoal::Started(3));
         assert_eq!(at(state("active", 7, 3)), Reached("active (x) on one/m1".into()));
@@ -356,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_final_once_nothing_is_done_about_it() {
+    fn failure_is_final_once_retries_are_exhausted() {
         let at = |options: &str, count: u32| {
             let record = LAUNCHED.replace("{}", options);
             let failures = format!(r#""request":2,"failures":{{"request":3,"count":{count},"on":["m1"]}}"#);
@@ -370,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_to_this_request_blocks_it() {
+    fn stale_placement_does_not_block_a_new_request() {
         let at = |generation: u64| {
             let unplaced = format!(
                 r#"{{"machine":null,"generation":7,"reason":"full","since":"","request":{generation}}}"#
@@ -382,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_is_over_when_nothing_is_up_and_the_machine_has_acted() {
+    fn stop_completes_once_the_request_is_handled_and_the_unit_inactive() {
         let at = |state: String| goal_progress(&view(LOADED, PLACED, &state), &unit(), UnitGoal::Stopped(4));
         assert_eq!(at(state("active", 7, 3)), Pending("active (x) on one/m1".into()));
         assert_eq!(at(state("inactive", 7, 3)), Pending("waiting for one/m1".into()));
@@ -429,17 +433,17 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_somebody_takes_back_fails() {
+    fn withdrawn_request_fails() {
         assert!(matches!(goal_progress(&view(LOADED, PLACED, ""), &unit(), UnitGoal::Started(3)), Failed(_)));
         assert!(matches!(goal_progress(&view("", "", ""), &unit(), UnitGoal::Started(3)), Failed(_)));
     }
 
     #[test]
-    fn a_trigger_fails_only_if_its_service_is_not_on_its_way() {
+    fn trigger_fails_only_if_its_service_is_not_placed_with_it() {
         let timer: UnitName = "a.timer".parse().unwrap();
         let at = |service: &str, placement: &str| {
             let mut view = view(service, placement, "");
-            let problem = crate::model::trigger::missing_target_problem(&timer, &unit());
+            let problem = crate::model::trigger::missing_target_message(&timer, &unit());
             let state = UnitState { problem, ..serde_json::from_str(&state("inactive", 7, 3)).unwrap() };
             view.units.insert(timer.clone(), serde_json::from_str(LAUNCHED).unwrap());
             view.schedule.insert(timer.clone(), serde_json::from_str(PLACED).unwrap());

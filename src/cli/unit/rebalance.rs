@@ -12,7 +12,7 @@ use crate::cli::Failure;
 use crate::client::{Client, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
-use crate::model::{BALANCE, BALANCE_REQUEST, RecordTime};
+use crate::model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime};
 use crate::schedule::balance::{all_moves, units_in_transition};
 
 /// Requests a rebalance and prints each move.
@@ -27,19 +27,19 @@ pub(super) async fn rebalance(
     let before = placements(&ClusterView::load(client).await?);
     let value = serde_json::json!({ "since": RecordTime::new(wall_time()) }).to_string();
     let request_index =
-        client.put(BALANCE_REQUEST, &PutOptions { value: Some(value), ..Default::default() }).await;
+        client.put(REBALANCE_REQUEST_KEY, &PutOptions { value: Some(value), ..Default::default() }).await;
     let request_index = request_index?.node.modified_index;
     if wait_args.no_block {
         return Ok(());
     }
-    let (mut live, mut request) = (LiveClusterView::open(client), Mirror::open(client, BALANCE));
+    let (mut live, mut request) = (LiveClusterView::open(client), Mirror::open(client, REBALANCE_DIR));
     let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
     let mut reported = before.clone();
     loop {
         // Read the rebalance request before the placements. The scheduler deletes the request only after it has written
         // the moves.
-        let is_done =
-            request.read(|tree| tree.index >= request_index && !tree.files.contains_key(BALANCE_REQUEST));
+        let is_done = request
+            .read(|tree| tree.index >= request_index && !tree.files.contains_key(REBALANCE_REQUEST_KEY));
         if let Some(view) = live.view() {
             for (unit, id) in placements(&view) {
                 if reported.insert(unit.clone(), id.clone()).is_some_and(|from| from != id) {

@@ -56,7 +56,7 @@ pub(super) async fn scale(
     if is_started {
         budget::reserve_slots(client, &surplus, "scaled by hand", wait_args.force).await?;
     }
-    let generation = registry::scale(client, &template, count).await?;
+    let generation = registry::set_replica_count(client, &template, count).await?;
     outln!("{template}: scaled from {before} to {count} replica(s)");
     if !is_started || wait_args.no_block {
         return Ok(());

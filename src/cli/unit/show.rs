@@ -16,16 +16,16 @@ use crate::config::ClientSettings;
 use crate::ids::{MachineId, UnitName};
 use crate::model::failure::FailureHistory;
 use crate::model::replicas;
-use crate::model::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, UnitRecord, UnitState};
+use crate::model::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
 use crate::registry;
 
-pub(super) async fn cat(client: &Client, arguments: &[String]) -> Result<(), Failure> {
+pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
     let several = units.len() > 1;
     for unit in units {
         let stored = registry::read_record(client, &unit).await?;
         let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
-        let text = registry::read_text(client, &unit, &record.hash).await?;
+        let text = registry::read_stored_unit_file(client, &unit, &record.hash).await?;
         if several {
             outln!("# {unit}");
         }
@@ -90,7 +90,7 @@ async fn fetch_systemd_status(
     view: &ClusterView,
     units: &[UnitName],
 ) -> Result<SystemdStatusTexts, Failure> {
-    let local_id = this_machine::or_local_id(None).ok();
+    let local_id = this_machine::machine_id_or_local(None).ok();
     let agents = AgentClient::new(settings, &view.machines, local_id)?;
     let locations = |unit: &UnitName| {
         let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned());
@@ -209,13 +209,13 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     lines.join("\n")
 }
 
-/// Returns a unit's consecutive failures, including the current one if the unit is failed now. The placement record
-/// lists only failures that were already retried.
+/// Returns a unit's consecutive failures. The stored history has only failures that were already retried, so this adds
+/// the current failure, if there is one.
 fn failure_history(
     view: &ClusterView,
     unit: &UnitName,
     record: &UnitRecord,
-    placement: &ScheduleRecord,
+    placement: &PlacementRecord,
 ) -> FailureHistory {
     let recorded = placement.failures.clone();
     let state = |id: &MachineId| view.states.get(unit)?.get(id);

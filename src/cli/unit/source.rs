@@ -10,7 +10,7 @@ use crate::ids::UnitName;
 use crate::model::replicas;
 use crate::model::unit::UnitRecord;
 use crate::model::unitfile;
-use crate::registry::{ParsedUnit, RegistryError, parse_unit, read_record, read_text};
+use crate::registry::{ParsedUnit, RegistryError, parse_unit, read_record, read_stored_unit_file};
 
 /// Reads and validates the file that `argument` names, if it exists.
 pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
@@ -31,7 +31,7 @@ pub(super) async fn find_unit_text(
     if let Some(found) = read_local_unit(argument, unit)? {
         return Ok(found);
     }
-    if let Some(found) = from_template(client, argument, unit).await? {
+    if let Some(found) = unit_file_from_template(client, argument, unit).await? {
         return Ok(found);
     }
     let template = unit.template().map(|template| format!(", nor was its template {template}"));
@@ -39,15 +39,19 @@ pub(super) async fn find_unit_text(
     Err(Failure::new(format!("unit {unit} was not found in the store or as a local file{template}")))
 }
 
-/// Returns an instance's text from its template: the stored one, or else a file in the directory of `argument`.
-pub(super) async fn from_template(
+/// Returns the unit file for a template instance. Uses the template in the store if there is one. Otherwise reads the
+/// template file from the directory of the path `argument`.
+pub(super) async fn unit_file_from_template(
     client: &Client,
     argument: &str,
     unit: &UnitName,
 ) -> Result<Option<ParsedUnit>, Failure> {
     let Some(template) = unit.template() else { return Ok(None) };
     if let Some(stored) = read_record(client, &template).await? {
-        return Ok(Some(parse_unit(unit, read_text(client, &template, &stored.record.hash).await?)?));
+        return Ok(Some(parse_unit(
+            unit,
+            read_stored_unit_file(client, &template, &stored.record.hash).await?,
+        )?));
     }
     read_local_template(argument, &template, unit)
 }
@@ -75,8 +79,9 @@ pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
     RegistryError::UnknownUnit(unit.clone()).into()
 }
 
-/// Parses a unit argument. Rejects a template unless its stored or local text has `Replicas=`.
-pub(super) fn parse_runnable(argument: &str, view: &ClusterView) -> Result<UnitName, Failure> {
+/// Parses an argument as the name of a unit that can be started. A template is accepted only if its unit file sets
+/// `Replicas=`.
+pub(super) fn parse_startable_unit(argument: &str, view: &ClusterView) -> Result<UnitName, Failure> {
     let unit = unit_name(argument)?;
     let has_replicas = |record: &UnitRecord| replicas::count(&unit, record).is_some();
     let stored_has_replicas = || view.units.get(&unit).is_some_and(has_replicas);

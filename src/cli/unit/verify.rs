@@ -53,7 +53,7 @@ pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> R
     }
     for (unit, text) in texts {
         lint::check_unit_file(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
-        print_warnings(unit, lint::warnings(text));
+        print_warnings(unit, lint::compatibility_warnings(text));
     }
     let folder = PrivateTempDir::new()?;
     let files: Vec<_> =
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_systemd_refuses_is_told_and_nothing_else() {
+    fn only_units_that_systemd_rejects_get_a_rejection_reason() {
         // This output comes from systemd-analyze in systemd 252.
         let output = "/tmp/v/a@.service:3: Unknown key 'Typo' in section [Service], ignoring.\n\
             a@i.service: Service has no ExecStart=, ExecStop=, or SuccessAction=. Refusing.\n\
@@ -151,22 +151,23 @@ mod tests {
             d.timer: Timer unit lacks value setting. Refusing.\n\
             Unit d.timer has a bad unit file setting.\n\
             b.service: Command /nope is not executable: No such file or directory\n";
-        let told = |name: &str| rejection_reason(&name.parse().unwrap(), output, &format!("/tmp/v/{name}:"));
-        let template = told("a@.service").unwrap();
+        let reason_for =
+            |name: &str| rejection_reason(&name.parse().unwrap(), output, &format!("/tmp/v/{name}:"));
+        let template = reason_for("a@.service").unwrap();
         assert_eq!(
             template,
             "a@.service is refused by systemd: line 3: Unknown key 'Typo' in section [Service], ignoring.; \
              Service has no ExecStart=, ExecStop=, or SuccessAction=."
         );
         assert_eq!(
-            told("d.timer").unwrap(),
+            reason_for("d.timer").unwrap(),
             "d.timer is refused by systemd: Timer unit lacks value setting."
         );
-        assert_eq!((told("b.service"), told("i.service")), (None, None));
+        assert_eq!((reason_for("b.service"), reason_for("i.service")), (None, None));
     }
 
     #[test]
-    fn warnings_cover_the_text_but_not_this_machine() {
+    fn warnings_omit_host_specific_problems() {
         let output = "/v/a@.service:2: Unknown key 'Enviroment'\n\
             /v/a@.service:3: Failed to parse CPU affinity 'i'\n\
             /v/b.service:1: Unknown section 'Sevice'. Ignoring.\n\

@@ -10,9 +10,10 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
 use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::model::unit::{PartitionPolicy, ScheduleRecord, UnitRecord, UnitState};
+use crate::model::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
 use crate::model::{
-    self, ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, MachineKey, REFUSED_MACHINES, SCHEDULE, UNITS, replicas,
+    self, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR,
+    REFUSED_MACHINES_DIR, UNITS_DIR, replicas,
 };
 use crate::registry::StoredUnit;
 use crate::schedule::UnitMirrors;
@@ -26,7 +27,7 @@ pub(in crate::cli) struct ClusterView {
     /// derived from their template's record.
     pub indices: BTreeMap<UnitName, u64>,
     /// Placements chosen by the scheduler.
-    pub schedule: BTreeMap<UnitName, ScheduleRecord>,
+    pub schedule: BTreeMap<UnitName, PlacementRecord>,
     /// The machines that are present.
     pub machines: BTreeMap<MachineId, MachineInfo>,
     /// Machines that have joined the cluster but are currently offline, with their host names if known.
@@ -49,19 +50,20 @@ pub(in crate::cli) struct ClusterView {
 impl ClusterView {
     /// Loads a partial view: only unit records, present machines and unit states.
     pub async fn load_units(client: &Client) -> Result<Self, Failure> {
-        let (units, machines) = tokio::try_join!(read_tree(client, UNITS), read_tree(client, MACHINES))?;
+        let (units, machines) =
+            tokio::try_join!(read_tree(client, UNITS_DIR), read_tree(client, MACHINES_DIR))?;
         let none = DirectoryTree::default();
         Ok(Self::from_trees(&units, &none, &machines, &none, &none))
     }
 
     pub async fn load(client: &Client) -> Result<Self, Failure> {
         let (units, schedule, machines, settings, assignments, duplicates, enrolled) = tokio::try_join!(
-            read_tree(client, UNITS),
-            read_tree(client, SCHEDULE),
-            read_tree(client, MACHINES),
-            read_tree(client, MACHINE_SETTINGS),
-            read_tree(client, ASSIGNMENTS),
-            read_tree(client, REFUSED_MACHINES),
+            read_tree(client, UNITS_DIR),
+            read_tree(client, PLACEMENTS_DIR),
+            read_tree(client, MACHINES_DIR),
+            read_tree(client, MACHINE_SETTINGS_DIR),
+            read_tree(client, ASSIGNMENTS_DIR),
+            read_tree(client, REFUSED_MACHINES_DIR),
             EnrolledMachines::load(client)
         )?;
         let mut view = Self::from_trees(&units, &schedule, &machines, &settings, &assignments);
@@ -69,7 +71,8 @@ impl ClusterView {
         Ok(view)
     }
 
-    /// Returns a snapshot without `absent` and `duplicates`, or `None` until the mirrors have loaded.
+    /// Builds a view from local copies of the store's directories. Leaves the fields `absent` and `duplicates` empty.
+    /// Returns `None` until all copies have loaded.
     pub fn from_mirrors(mirrors: &UnitMirrors, settings: &DirectoryTree) -> Option<Self> {
         let [units, schedule, machines, assignments] = mirrors.all().map(Mirror::lock);
         Some(Self::from_trees(
@@ -81,7 +84,8 @@ impl ClusterView {
         ))
     }
 
-    /// Fills in `absent` and `duplicates`.
+    /// Adds the machines that are not registered: offline machines (`absent`), and machines that were refused because of
+    /// a duplicate ID (`duplicates`).
     pub fn add_missing_machines(&mut self, enrolled: &EnrolledMachines, duplicates: &DirectoryTree) {
         let present = self.machines.keys().cloned().collect();
         let name = |id: &MachineId| self.machines.get(id).map(|info| info.hostname.clone());
@@ -185,8 +189,8 @@ impl ClusterView {
         }
     }
 
-    /// Returns an error message if the unit's name conflicts with a local unit on every machine that reports a state for
-    /// it. Always returns `None` for a global unit.
+    /// Returns an error message if all machines that report on the unit have refused it, because its name is reserved or
+    /// belongs to a local unit. Always returns `None` for a global unit.
     pub fn name_conflict(&self, unit: &UnitName) -> Option<String> {
         let states = self.states.get(unit)?;
         let global = self.units.get(unit).is_some_and(|record| record.options.global);
@@ -236,8 +240,8 @@ impl ClusterView {
     }
 }
 
-/// Source of [`ClusterView`] snapshots that watches keep up to date. The snapshots leave `settings`, `absent` and
-/// `duplicates` empty.
+/// Watches the store and provides current [`ClusterView`] snapshots. The snapshots leave the fields `settings`, `absent`
+/// and `duplicates` empty.
 pub(super) struct LiveClusterView(UnitMirrors);
 
 impl LiveClusterView {
@@ -272,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_refused_at_once_only_while_no_other_machine_has_or_may_have_the_unit() {
+    fn name_conflict_is_final_only_without_another_candidate_machine() {
         let taken = r#""m1":{"load":"not-found","active":"inactive","sub":"dead","generation":1,"refused":true,"problem":"it is taken"}"#;
         let stopped = r#""m2":{"load":"loaded","active":"inactive","sub":"dead","generation":1}"#;
         assert_eq!(

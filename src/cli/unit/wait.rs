@@ -12,7 +12,7 @@ use crate::cli::Failure;
 use crate::cli::terminal::status_lines::StatusLines;
 use crate::client::{Client, GetOptions};
 use crate::ids::UnitName;
-use crate::model::ENGINE_LEASE;
+use crate::model::SCHEDULER_LEASE_KEY;
 
 /// Exit status after Ctrl-C, as shells report it.
 const INTERRUPTED_STATUS: u8 = 130;
@@ -48,7 +48,7 @@ pub(super) async fn wait_for_goals(
             }
             () = sleep_until(deadline) => {
                 lines.clear();
-                let hint = no_engine_hint(client).await;
+                let hint = no_scheduler_hint(client).await;
                 let timed_out = pending.iter().map(|(unit, (_, status))| Failure::new(format!("{unit}: timed out: {status}{hint}")));
                 failures.extend(timed_out);
                 break;
@@ -109,8 +109,8 @@ fn new_failure_text(unit: &UnitName, previous: &str, reason: &str) -> Option<Str
 }
 
 /// Returns a hint to append to a timeout message if no agent holds the scheduler's lease, and otherwise an empty string.
-async fn no_engine_hint(client: &Client) -> String {
-    match client.get(ENGINE_LEASE, &GetOptions::linearizable()).await {
+async fn no_scheduler_hint(client: &Client) -> String {
+    match client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await {
         Err(error) if error.is_not_found() => {
             "; no scheduler is active: check that muster-agent is running".into()
         }
@@ -123,13 +123,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_said_twice() {
-        let told =
+    fn failure_text_is_not_repeated() {
+        let text_for =
             |previous: &str, reason: &str| new_failure_text(&"a.service".parse().unwrap(), previous, reason);
-        assert_eq!(told("placed on m1", "failed on m1").as_deref(), Some("a.service: failed on m1"));
-        assert_eq!(told("failed on m1", "failed on m1"), None);
+        assert_eq!(text_for("placed on m1", "failed on m1").as_deref(), Some("a.service: failed on m1"));
+        assert_eq!(text_for("failed on m1", "failed on m1"), None);
         assert_eq!(
-            told("failed on m1", "failed on m1\n    no such file").as_deref(),
+            text_for("failed on m1", "failed on m1\n    no such file").as_deref(),
             Some("    no such file")
         );
     }

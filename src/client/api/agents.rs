@@ -20,7 +20,7 @@ use crate::trust;
 use crate::trust::authority::{STORE_DNS_NAME, is_cluster_ca, machine_dns_name};
 
 /// The socket of this machine's agent (`muster-fleet.socket`).
-const SOCKET: &str = "/run/muster/fleet.sock";
+const LOCAL_AGENT_SOCKET: &str = "/run/muster/fleet.sock";
 
 /// Timeout for connecting to an agent, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,7 +87,8 @@ impl AgentClient {
         let (mut http, mut urls) = (builder()?, BTreeMap::new());
         for (id, info) in machines {
             let Some(mut url) = info.api.as_deref().and_then(|text| Url::parse(text).ok()) else { continue };
-            // Certificates from the built-in CA identify a machine by its id.
+            // A certificate from the built-in CA contains a host name derived from the machine id. Connect under that
+            // name, and resolve the name to the agent's IP address.
             let address =
                 url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().ok());
             if let Some(address) = address.filter(|_| uses_builtin_ca && url.scheme() == "https") {
@@ -97,9 +98,9 @@ impl AgentClient {
             }
             urls.insert(id.clone(), url);
         }
-        let may_open = access(SOCKET, AccessFlags::R_OK | AccessFlags::W_OK);
+        let may_open = access(LOCAL_AGENT_SOCKET, AccessFlags::R_OK | AccessFlags::W_OK);
         let local_id = match local_id.filter(|_| may_open.is_ok()) {
-            Some(id) => Some((id, build(builder()?.unix_socket(Path::new(SOCKET)))?)),
+            Some(id) => Some((id, build(builder()?.unix_socket(Path::new(LOCAL_AGENT_SOCKET)))?)),
             None => None,
         };
         Ok(Self { http: build(http)?, local: local_id, urls })
@@ -114,7 +115,8 @@ impl AgentClient {
         self.local.as_ref().is_some_and(|(local_id, _)| local_id == machine)
     }
 
-    /// Sends `GET /muster/v1/PAGE`, such as `journal`, to a machine's agent. Errors are human-readable.
+    /// Sends a GET request to a machine's agent for a path below `/muster/v1/`, such as `journal`. Errors are
+    /// human-readable.
     pub async fn get(
         &self,
         machine: &MachineId,

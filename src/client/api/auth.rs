@@ -83,7 +83,6 @@ impl Client {
         self.send_auth_change(Method::DELETE, &user_path(name), None).await
     }
 
-    /// Returns the names of all roles.
     pub async fn roles(&self) -> Result<Vec<String>, ClientError> {
         let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/auth/roles")).await?;
         let roles: RoleListJson = reply.parse(&endpoint)?;
@@ -321,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_sent_without_what_is_not_changed() {
+    fn user_body_omits_unchanged_fields() {
         let roles = ["a,b".to_string()];
         assert_eq!(
             to_json(&PutUserBody { grant: &roles, ..PutUserBody::new("u") }),
@@ -335,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_is_sent_as_a_grant_or_a_revocation() {
+    fn role_body_encodes_a_revoked_permission() {
         let body = PutRoleBody {
             revoke: Some(PermissionsJson::for_path("/a*", PermissionKind::Read)),
             ..PutRoleBody::new("r")
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_were_never_set_are_empty() {
+    fn null_lists_parse_as_empty() {
         let list: UserListJson = serde_json::from_str(r#"{"users":null}"#).expect("a list");
         assert!(list.users.is_none());
         let form: RoleJson =

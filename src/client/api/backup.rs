@@ -17,7 +17,7 @@ use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time for which a restore step is retried while the store is unavailable, for example during an election.
-const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+const RESTORE_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -91,10 +91,10 @@ impl BackupDownload {
         self.client.endpoints.url(self.position)
     }
 
-    /// Returns the next chunk, or `None` at the end.
+    /// Returns the next chunk of the backup, or `None` at the end.
     ///
     /// # Errors
-    /// `Interrupted`; the client then prefers another endpoint.
+    /// Fails with `Interrupted` if the download breaks or stalls. The next request then goes to another endpoint.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupTransferError> {
         let failure = match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
             Ok(Ok(bytes)) => return Ok(bytes),
@@ -112,7 +112,8 @@ impl BackupDownload {
 }
 
 impl RestoreUpload {
-    /// Starts restoring a backup whose format needs `version`, such as `0.1`. Aborts any other restore in progress.
+    /// Starts the restore and aborts any other restore in progress. `version` is the oldest Muster version that can read
+    /// the backup, such as `0.1`.
     ///
     /// # Errors
     /// The store refuses, has no backup API, or is unavailable for a minute.
@@ -162,7 +163,7 @@ impl RestoreUpload {
             index: u64,
         }
         let request = EndpointRequest { method, query, raw_body: body, ..self.build_request(path) };
-        let until = Instant::now() + STEP_TIMEOUT;
+        let until = Instant::now() + RESTORE_STEP_TIMEOUT;
         loop {
             match self.client.send_idempotent(&request).await {
                 Ok((reply, _)) if reply.status == 200 => {

@@ -16,7 +16,8 @@ use crate::client::{Client, DeleteOptions, PutOptions};
 
 const BATCH_PATH: &str = "/muster/v1/writes";
 
-/// Batch limits, both below the store's own. The byte limit is approximate.
+/// Maximum number of writes in one batch request. This limit and the approximate byte limit below are lower than the
+/// server's limits.
 const MAX_BATCH_WRITES: usize = 256;
 const MAX_BATCH_BYTES: usize = 512 << 10;
 
@@ -46,10 +47,10 @@ impl WriteOp {
     fn encode_parameters(&self) -> String {
         match self {
             Self::Put(_, options) => {
-                let parts = [options.query(), options.form_body()];
+                let parts = [options.query_string(), options.form_body()];
                 parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&")
             }
-            Self::Delete(_, options) => options.query(),
+            Self::Delete(_, options) => options.query_string(),
         }
     }
 
@@ -112,8 +113,8 @@ impl Client {
         outcomes.into_iter().flatten().collect()
     }
 
-    /// Sends `writes` in one request. Returns `None`, having written nothing, if there are fewer than two or the store
-    /// has no batch API.
+    /// Sends `writes` in one batch request. Returns `None` without writing anything if there are fewer than two writes
+    /// or the server has no batch API.
     async fn write_batch(&self, writes: &[WriteOp]) -> Option<Vec<Result<KeyResponse, ClientError>>> {
         if writes.len() < 2 || self.batch_unsupported.load(Ordering::Relaxed) {
             return None;
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_have_limits_and_leave_out_nothing() {
+    fn batches_are_split_by_count_and_size() {
         let lengths =
             |writes: &[WriteOp]| split_batches(writes).iter().map(|part| part.len()).collect::<Vec<_>>();
         assert_eq!(lengths(&[]), Vec::<usize>::new());
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_has_the_parameters_of_a_request_for_it_alone() {
+    fn batched_write_uses_single_request_parameters() {
         assert_eq!(put(1).encode_parameters(), "prevIndex=7&value=x");
         let delete =
             WriteOp::Delete("/k".into(), DeleteOptions { prev_index: Some(7), ..Default::default() });

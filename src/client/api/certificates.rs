@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::request::EndpointRequest;
-use crate::model::certificate::{HeldAuthorities, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
+use crate::model::certificate::{HolderCaState, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
 
 impl Client {
     /// Returns the CA certificates that the server advertises, as PEM. Over an unverified connection, the caller must
@@ -32,7 +32,7 @@ impl Client {
     /// 403 if the token is rejected, 409 if a live machine has the same id, 400 if the clocks differ.
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinResponse, ClientError> {
         let (reply, endpoint) =
-            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/join", request)).await?;
+            self.send_idempotent(&request_with_secret_body(Method::POST, "/muster/v1/join", request)).await?;
         reply.parse(&endpoint)
     }
 
@@ -40,29 +40,31 @@ impl Client {
     ///
     /// # Errors
     /// 403 if the certificate is revoked.
-    pub async fn renew(&self, request: &RenewRequest) -> Result<RenewResponse, ClientError> {
-        let (reply, endpoint) =
-            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/renew", request)).await?;
+    pub async fn renew_certificate(&self, request: &RenewRequest) -> Result<RenewResponse, ClientError> {
+        let (reply, endpoint) = self
+            .send_idempotent(&request_with_secret_body(Method::POST, "/muster/v1/renew", request))
+            .await?;
         reply.parse(&endpoint)
     }
 
-    /// Reports to the store which CAs this machine trusts, has certificates from, or has keys for. The client
-    /// certificate identifies the machine. Idempotent.
+    /// Reports this machine's CA status to the store: which CAs it trusts, which CAs signed its certificates, and which
+    /// CA keys it holds. The client certificate identifies the machine. The request is idempotent.
     ///
     /// # Errors
     /// 403 if the certificate is revoked.
-    pub async fn report_authorities(&self, authorities: &HeldAuthorities) -> Result<(), ClientError> {
+    pub async fn report_ca_status(&self, authorities: &HolderCaState) -> Result<(), ClientError> {
         let (reply, endpoint) = self
-            .send_idempotent(&secret_request(Method::POST, "/muster/v1/certificates", authorities))
+            .send_idempotent(&request_with_secret_body(Method::POST, "/muster/v1/certificates", authorities))
             .await?;
         if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&endpoint)) }
     }
 
-    /// Revokes the client's certificate and all other certificates that stem from the same join. Safe to retry.
+    /// Revokes all certificates that were issued when this machine joined the cluster, and their renewals. The request
+    /// is safe to retry.
     ///
     /// # Errors
-    /// 403 if the certificate is revoked.
-    pub async fn leave(&self) -> Result<(), ClientError> {
+    /// 403 if the client's certificate is revoked.
+    pub async fn revoke_own_certificates(&self) -> Result<(), ClientError> {
         let (reply, endpoint) =
             self.send_idempotent(&EndpointRequest::without_body(Method::POST, "/muster/v1/leave")).await?;
         if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&endpoint)) }
@@ -78,7 +80,7 @@ impl Client {
 }
 
 /// Builds a request whose body never appears in the curl debug log.
-fn secret_request(method: Method, path: &str, body: &impl Serialize) -> EndpointRequest {
+fn request_with_secret_body(method: Method, path: &str, body: &impl Serialize) -> EndpointRequest {
     // Serializing a struct of strings cannot fail.
     let raw_body = Some(serde_json::to_vec(body).unwrap_or_default().into());
     EndpointRequest { raw_body, ..EndpointRequest::without_body(method, path) }

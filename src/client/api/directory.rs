@@ -1,4 +1,4 @@
-//! Client for the keys below one URL, for nodes that know only a discovery URL.
+//! Client for one etcd v2 directory that is addressed by its full URL. New nodes use it to access their discovery URL.
 
 use std::time::Duration;
 

@@ -17,7 +17,6 @@ use crate::client::response::{MemberInfo, MemberStatuses, MembersResponse};
 
 const ENDPOINT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns whether `url` points to the local machine.
 fn is_local(url: &Url) -> bool {
     match url.host() {
         Some(Host::Ipv4(address)) => address.is_loopback() || address.is_unspecified(),
@@ -43,8 +42,10 @@ impl Client {
         Ok(reply.parse::<MembersResponse>(&endpoint)?.members)
     }
 
-    /// Refreshes the endpoint list periodically until the returned handle is dropped, so that a daemon still finds the
-    /// store when all configured endpoints are down. Also chooses the home endpoint. Needs a tokio runtime.
+    /// Starts a task that periodically adds the members' URLs to the endpoint list. A daemon can then reach the store
+    /// even if all configured endpoints are down. Dropping the returned handle stops the task.
+    ///
+    /// Also calls [`Client::choose_home_endpoint`]. Needs a tokio runtime.
     pub fn spawn_endpoint_refresh(&self) -> AbortOnDropHandle<()> {
         self.choose_home_endpoint();
         let client = self.clone();
@@ -105,9 +106,11 @@ impl Client {
         reply.parse(&endpoint)
     }
 
-    /// Removes a member by its hexadecimal id. Muster refuses a removal that would lose quorum unless `force` is
-    /// `Some(true)`. With `Some(false)` it explains the refusal; with `None`, request and response are the same as
-    /// etcd's.
+    /// Removes the member with the hexadecimal `id`. `force` decides what happens if the removal would lose quorum:
+    ///
+    /// - `Some(true)`: the member is removed anyway.
+    /// - `Some(false)`: the server refuses and explains why.
+    /// - `None`: the server refuses with etcd's generic error.
     ///
     /// # Errors
     /// 404 for an unknown member, 410 if it was already removed, 409 if quorum would be lost.
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_is_added_as_etcd_wants_it_and_a_replica_says_so() {
+    async fn add_member_sends_etcd_body_and_learner_flag() {
         let response = r#"{"id":"a1","name":"","peerURLs":["http://h:1"],"clientURLs":[]}"#;
         let (client, server) = client([
             ScriptedReply::Answer(201, 0, response.into()),
@@ -223,19 +226,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_keeps_the_servers_words() {
+    async fn error_keeps_the_server_message() {
         let (client, server) =
             client([ScriptedReply::Answer(404, 0, r#"{"message":"No such member: b2"}"#.into())]).await;
-        let error = client.remove_member("b2", None).await.expect_err("a refusal");
+        let error = client.remove_member("b2", None).await.expect_err("an error response");
         assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
         assert_eq!(error.to_string(), "No such member: b2");
         assert_eq!(server.requests(), ["DELETE /v2/members/b2"]);
     }
 
     #[tokio::test]
-    async fn a_server_without_the_page_declines() {
+    async fn missing_route_returns_http_404() {
         let (client, _server) = client([ScriptedReply::Answer(404, 0, "404 page not found\n".into())]).await;
-        let error = client.move_leader(None).await.expect_err("a refusal");
+        let error = client.move_leader(None).await.expect_err("an error response");
         assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
     }
 }

@@ -7,7 +7,7 @@ use crate::config::ClientTls;
 use crate::trust;
 
 /// Requests `url` and succeeds on a 2xx or 3xx status. Does not follow redirects. Errors are human-readable.
-pub async fn get(url: Url) -> Result<(), String> {
+pub async fn check_http_health(url: Url) -> Result<(), String> {
     let tls = trust::TlsClient::new(&ClientTls::default()).map_err(|error| error.to_string())?;
     let http = crate::client::http::builder(&tls, url.scheme() == "https");
     let http = http.redirect(Policy::none()).build().map_err(|error| error.to_string())?;

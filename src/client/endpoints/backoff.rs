@@ -29,8 +29,11 @@ impl Backoff {
         Self::new(INITIAL_DELAY, max_delay)
     }
 
-    /// Returns a backoff for a key that is refreshed every third of `ttl`. The key must survive an outage of half its TTL,
-    /// which leaves a sixth for the delay and the request.
+    /// Returns a backoff for retrying the refresh of a key with the given `ttl`. The delay is at most a seventh of the
+    /// TTL.
+    ///
+    /// The key is refreshed after a third of its TTL and must then survive an outage of half its TTL. Only a sixth of
+    /// the TTL remains for the delay and the request.
     pub fn for_ttl(ttl: Duration) -> Self {
         Self::up_to((ttl / 7).min(MAX_DELAY))
     }
@@ -84,18 +87,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_the_limit_and_start_over_after_a_success() {
+    fn delay_grows_to_the_maximum_and_resets() {
         let mut backoff = Backoff::default();
-        let pauses: Vec<Duration> = (0..40).map(|_| backoff.next_delay()).collect();
-        assert!(pauses[0] >= INITIAL_DELAY / 2 && pauses[0] <= INITIAL_DELAY);
-        assert!(pauses[3] >= INITIAL_DELAY * 4 && pauses[3] <= INITIAL_DELAY * 8);
-        assert!(pauses[39] >= MAX_DELAY / 2 && pauses[39] <= MAX_DELAY);
+        let delays: Vec<Duration> = (0..40).map(|_| backoff.next_delay()).collect();
+        assert!(delays[0] >= INITIAL_DELAY / 2 && delays[0] <= INITIAL_DELAY);
+        assert!(delays[3] >= INITIAL_DELAY * 4 && delays[3] <= INITIAL_DELAY * 8);
+        assert!(delays[39] >= MAX_DELAY / 2 && delays[39] <= MAX_DELAY);
         backoff.reset();
         assert!(backoff.next_delay() <= INITIAL_DELAY);
     }
 
     #[test]
-    fn two_clients_do_not_wait_alike() {
+    fn jitter_varies_the_delay() {
         let waits: Vec<Duration> = (0..20).map(|_| jitter(Duration::from_secs(1))).collect();
         assert!(waits.iter().any(|wait| *wait != waits[0]));
     }

@@ -13,10 +13,11 @@ impl Client {
     /// Makes this client and its clones prefer an endpoint on this machine, or else a random one. Daemons call it before
     /// their first request; other clients try the endpoints in order.
     pub fn choose_home_endpoint(&self) {
-        self.endpoints.set_home(choose(&self.endpoints.urls(), is_on_this_machine));
+        self.endpoints.set_home(choose_endpoint_index(&self.endpoints.urls(), is_on_this_machine));
     }
 
-    /// Prefers the home endpoint again if it is healthy and still one of the `members`.
+    /// Switches back to the endpoint that this client chose at startup, after a failover. Does nothing unless that
+    /// endpoint is healthy and belongs to one of `members`.
     pub(in crate::client) async fn return_to_home_endpoint(&self, members: &[MemberInfo]) {
         let Some(home) = self.endpoints.home().filter(|home| *home != self.endpoints.preferred()) else {
             return;
@@ -33,14 +34,16 @@ impl Client {
 }
 
 /// Returns the position of a random local URL, or of any URL if none is local.
-fn choose(urls: &[Url], is_local: impl Fn(&Url) -> bool) -> usize {
+fn choose_endpoint_index(urls: &[Url], is_local: impl Fn(&Url) -> bool) -> usize {
     let local: Vec<usize> = (0..urls.len()).filter(|position| is_local(&urls[*position])).collect();
     if local.is_empty() { random_below(urls.len()) } else { local[random_below(local.len())] }
 }
 
-/// Uses neither DNS, which may block, nor netlink, which some of the services may not open.
+/// Returns whether `url` points to this machine. The check avoids DNS, because a lookup may block. It also avoids
+/// netlink, because some Muster services are not allowed to open netlink sockets.
 fn is_on_this_machine(url: &Url) -> bool {
-    // Connecting a UDP socket sends nothing. The kernel picks the destination as the source only for its own addresses.
+    // An address is local if the kernel also chooses it as the source address for reaching it. Connecting a UDP socket
+    // reveals that choice without sending a packet.
     let is_own = |any: IpAddr, address: IpAddr| {
         let source = UdpSocket::bind((any, 0)).and_then(|socket| {
             socket.connect((address, url.port_or_known_default().unwrap_or_default()))?;
@@ -69,7 +72,7 @@ mod tests {
     fn daemons_use_all_members_unless_one_is_local() {
         let urls = ["http://a", "http://b", "http://c"].map(|url| Url::parse(url).unwrap());
         let chosen = |local| -> BTreeSet<usize> {
-            (0..1000).map(|_| choose(&urls, |url| url.host_str() == Some(local))).collect()
+            (0..1000).map(|_| choose_endpoint_index(&urls, |url| url.host_str() == Some(local))).collect()
         };
         assert_eq!(chosen("elsewhere"), BTreeSet::from([0, 1, 2]));
         assert_eq!(chosen("b"), BTreeSet::from([1]));

@@ -15,7 +15,6 @@ const MAX_LEARNED_ENDPOINTS: usize = 32;
 pub struct Endpoints {
     /// Fixed-size storage for the endpoints, filled from the front. Entries are never removed or moved.
     slots: Box<[OnceLock<EndpointState>]>,
-    /// Number of filled slots.
     count: AtomicUsize,
     /// Serializes additions.
     add_lock: Mutex<()>,
@@ -88,7 +87,8 @@ impl Endpoints {
         self.home.get().copied()
     }
 
-    /// Sets the home endpoint and prefers it. Only the first call has an effect.
+    /// Makes the endpoint at `position` the preferred endpoint, and the one to return to after a failover. Only the
+    /// first call has an effect.
     pub fn set_home(&self, position: usize) {
         if self.home.set(position).is_ok() {
             self.record_success(position);
@@ -109,7 +109,7 @@ impl Endpoints {
     /// Notifies subscribers of a failure. If `position` was the preferred endpoint, its successor takes over.
     pub fn record_failure(&self, position: usize) {
         let next = (position + 1) % self.len();
-        // Losing the race is harmless: the winner has newer information.
+        // If the exchange fails, another request has already chosen a different endpoint, and that choice is kept.
         let _ = self.preferred.compare_exchange(position, next, Ordering::Relaxed, Ordering::Relaxed);
         self.state(position).failures.send_modify(|count| *count += 1);
     }
@@ -124,23 +124,23 @@ impl Endpoints {
 mod tests {
     use super::*;
 
-    fn three() -> Endpoints {
+    fn three_endpoints() -> Endpoints {
         Endpoints::new(
             (1..=3).map(|n| Url::parse(&format!("http://127.0.0.{n}:1/")).expect("a URL")).collect(),
         )
     }
 
     #[test]
-    fn the_endpoint_that_answered_last_is_asked_first_and_the_others_follow_around_the_list() {
-        let endpoints = three();
+    fn failover_starts_at_the_last_successful_endpoint() {
+        let endpoints = three_endpoints();
         assert_eq!(endpoints.failover_order(), [0, 1, 2]);
         endpoints.record_success(2);
         assert_eq!(endpoints.failover_order(), [2, 0, 1]);
     }
 
     #[test]
-    fn what_is_learnt_comes_behind_what_was_given_and_once() {
-        let endpoints = three();
+    fn learned_endpoints_are_appended_without_duplicates() {
+        let endpoints = three_endpoints();
         let url = |n: usize| Url::parse(&format!("http://127.0.0.{n}:1/")).expect("a URL");
         endpoints.add_missing([url(2), url(4), url(4)]);
         assert_eq!((endpoints.failover_order(), endpoints.url(3)), (vec![0, 1, 2, 3], &url(4)));
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn only_the_failure_of_the_first_choice_changes_the_order() {
-        let endpoints = three();
+        let endpoints = three_endpoints();
         endpoints.record_failure(1);
         assert_eq!(endpoints.failover_order(), [0, 1, 2]);
         endpoints.record_failure(0);
@@ -158,8 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_on_an_endpoint_hears_of_its_failures_alone() {
-        let endpoints = three();
+    fn failure_subscription_is_per_endpoint() {
+        let endpoints = three_endpoints();
         let (first, second) = (endpoints.subscribe_to_failures(0), endpoints.subscribe_to_failures(1));
         endpoints.record_failure(0);
         assert!(first.has_changed().expect("the sender lives"));

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_come_by_priority_and_weight() {
+    async fn targets_are_sorted_by_priority_and_weight() {
         let answers = [record(2, 0, 1, "last"), record(1, 5, 2, "light"), record(1, 9, 3, "heavy")].concat();
         let server = server(answers, 3).await;
         let urls = client_urls("example.org", None, Some(server)).await.unwrap();
@@ -198,21 +198,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_domain_without_records_is_an_error_that_names_the_question() {
+    async fn empty_lookup_error_names_the_query() {
         let server = server(Vec::new(), 0).await;
         let error = lookup("etcd-server", "example.org", Some(server)).await.unwrap_err().to_string();
         assert!(error.contains("_etcd-server._tcp.example.org"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_record_whose_target_is_more_than_a_host_is_an_error_that_names_it() {
+    async fn record_with_an_invalid_target_is_rejected() {
         let server = server([record(1, 1, 1, "good"), record(1, 1, 2, "a/b")].concat(), 2).await;
         let error = lookup("etcd-server", "example.org", Some(server)).await.unwrap_err().to_string();
         assert!(error.contains("\"a\\/b\" in the SRV records of _etcd-server._tcp.example.org"), "{error}");
     }
 
     #[test]
-    fn a_suffix_goes_into_the_service() {
+    fn suffix_is_appended_to_the_service_name() {
         assert_eq!(service_name("etcd-client", Some("blue")), "etcd-client-blue");
         assert_eq!(service_name("etcd-client", Some("")), "etcd-client");
     }

@@ -15,9 +15,9 @@ use crate::client::endpoints::backoff::Backoff;
 use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
 
-/// Time for which a watch without events must stay open before the retry backoff is reset. This prevents a busy loop
-/// against a server that allows reads but rejects watches.
-const MIN_STABLE_DURATION: Duration = Duration::from_secs(5);
+/// Time after which an open watch counts as working even if it has received no event. The retry backoff is then reset.
+/// An earlier reset would cause a busy loop if the server allows reads but rejects watches.
+const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(5);
 
 /// Changed files of a mirror, for consumers that update derived state incrementally.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,7 +85,8 @@ impl MirrorState {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Applies one change. `is_in_order` means that every earlier change has been applied too, so the copy's index may advance.
+    /// Applies one change to the local copy. Set `is_in_order` if all earlier changes have been applied. Only then does
+    /// the copy's store index advance to the index of this change.
     fn apply(&self, change: &KeyChange<'_>, is_in_order: bool) {
         let mut copy = self.tree();
         let Some(tree) = &mut *copy else { return };
@@ -149,7 +150,8 @@ impl Mirror {
         MirrorGuard(self.shared.tree())
     }
 
-    /// Subscribes to the keys of changed files. A change reaches the feed before [`Mirror::read`] shows it.
+    /// Returns a feed that collects the keys of changed files. Any change that is visible through [`Mirror::read`] is
+    /// already in the feed.
     pub fn change_feed(&self) -> ChangeFeed {
         let feed = ChangeFeed::new();
         self.shared.feeds.lock().expect("feeds lock poisoned").push(Arc::downgrade(&feed.0));
@@ -158,7 +160,7 @@ impl Mirror {
 
     /// Applies the result of the caller's own write without waiting for the watch event.
     pub fn apply_response(&self, response: &KeyResponse) {
-        self.shared.apply(&key_change(&response.action, &response.node), false);
+        self.shared.apply(&to_key_change(&response.action, &response.node), false);
     }
 }
 
@@ -172,7 +174,7 @@ async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
                 shared.replace(tree);
                 let since = Instant::now();
                 let (received_event, error) = apply_events(&client, &shared, after).await;
-                if received_event || since.elapsed() >= MIN_STABLE_DURATION {
+                if received_event || since.elapsed() >= BACKOFF_RESET_DELAY {
                     backoff.reset();
                 }
                 tracing::debug!(dir = shared.dir, %error, "watch of a mirrored directory failed; reloading");
@@ -205,7 +207,7 @@ async fn apply_events(client: &Client, shared: &MirrorState, after: u64) -> (boo
         match watch.next().await {
             Ok(WatchEvent { action, node, .. }) => {
                 received_event = true;
-                shared.apply(&key_change(&action, &node), true);
+                shared.apply(&to_key_change(&action, &node), true);
             }
             Err(error) => return (received_event, error),
         }
@@ -227,7 +229,7 @@ pub(in crate::client) fn tree_from_response(answer: &KeyResponse) -> DirectoryTr
     tree
 }
 
-fn key_change<'a>(action: &str, node: &'a KeyNode) -> KeyChange<'a> {
+fn to_key_change<'a>(action: &str, node: &'a KeyNode) -> KeyChange<'a> {
     let state = match action {
         "delete" | "compareAndDelete" | "expire" => KeyState::Deleted,
         _ if node.dir => KeyState::Directory,

@@ -1,17 +1,16 @@
 //! Watches keys without missing or repeating an event.
 //!
-//! A watch is a chain of long polls. Each poll requests the events from `waitIndex` on, so changes between polls or
-//! during an outage come from the server's history.
+//! A watch is a sequence of long polls. Each poll requests the events from `waitIndex` on, so the server's event history
+//! supplies any changes made between polls or during an outage.
 //!
-//! That history is finite. An idle watch on a busy store would fall out of it and fail at the next reconnect. An idle
-//! poll is therefore replaced periodically by one with a higher index.
+//! The history is finite. On a busy store, an idle watch's index would become too old, and the next reconnect would
+//! fail. The client therefore replaces an idle poll periodically with a poll at a higher index:
 //!
-//! Muster ends an idle poll on request and reports a safe index, so the next poll reuses the connection. etcd and Muster
-//! 0.1 do not, and the client opens a second connection a little later.
-//!
-//! The safe index is then the one in the old poll's response headers, at which the server began to wait. The server sends
-//! older matching events right after the headers, so a poll that stayed idle for [`POLL_RENEWAL_INTERVAL`] had none. The
-//! old poll stays open until the new one is accepted, which shows that server and network were still working.
+//! - Muster ends the idle poll itself and reports the index to continue from. The next poll reuses the connection.
+//! - etcd and Muster 0.1 keep the poll open. The client opens a second connection and continues from the index in the
+//!   old poll's response headers. This skips no event: the server sends older matching events right after the headers,
+//!   and none arrived for [`POLL_RENEWAL_INTERVAL`]. The old poll is closed only after the new poll is accepted, which
+//!   proves that the server and the network were still working.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -34,14 +33,14 @@ pub const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(50);
 /// Action of the pseudo-event with which Muster ends an idle poll.
 const IDLE_ACTION: &str = "idle";
 /// Time for which a long poll must stay open before the retry backoff is reset.
-const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
+const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);
 
 /// A watch on a key; made by [`Client::watch`].
 pub struct KeyWatch {
     spec: WatchSpec,
     position: WatchPosition,
     /// Poll opened by `start` and not awaited yet.
-    accepted_poll: Option<AcceptedPoll>,
+    accepted_poll: Option<OpenLongPoll>,
     /// Poll in progress, stored here to make [`KeyWatch::next`] cancel-safe.
     pending: Option<BoxFuture<'static, PollResult>>,
     /// Events received but not yet returned to the caller.
@@ -77,8 +76,8 @@ impl KeyWatch {
         }
     }
 
-    /// Opens the watch now, trying each endpoint once. No later event is missed. Without this call, [`KeyWatch::next`]
-    /// opens the watch and retries forever.
+    /// Opens the watch immediately, trying each endpoint once. After success, the watch reports every later event. This
+    /// call is optional: [`KeyWatch::next`] also opens the watch, but retries forever.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] if no endpoint responds; otherwise as [`KeyWatch::next`].
@@ -174,7 +173,7 @@ impl From<ClientError> for PollError {
 async fn next_events(
     spec: WatchSpec,
     mut watch_position: WatchPosition,
-    mut accepted_poll: Option<AcceptedPoll>,
+    mut accepted_poll: Option<OpenLongPoll>,
 ) -> PollResult {
     let endpoints = &spec.client.endpoints;
     let mut backoff = Backoff::default();
@@ -188,7 +187,7 @@ async fn next_events(
             Err(PollError::Transient(failure)) => {
                 tracing::debug!(key = spec.key, endpoint = %endpoints.url(position), after = watch_position.after,
                     error = %failure.text, "watch interrupted; trying the next endpoint");
-                if since.elapsed() >= MIN_STABLE_DURATION {
+                if since.elapsed() >= BACKOFF_RESET_DELAY {
                     backoff.reset();
                     failed_in_a_row = 0;
                 }
@@ -204,11 +203,11 @@ async fn next_events(
 }
 
 /// A poll that a server has accepted.
-struct AcceptedPoll {
+struct OpenLongPoll {
     response: Response,
     /// Position in the endpoint list.
     position: usize,
-    /// The server's index when it began to wait.
+    /// Store index at the time when the server accepted the long poll.
     accepted_at: u64,
 }
 
@@ -218,7 +217,7 @@ impl WatchSpec {
         &self,
         watch_position: &mut WatchPosition,
         position: usize,
-        accepted_poll: Option<AcceptedPoll>,
+        accepted_poll: Option<OpenLongPoll>,
     ) -> Result<VecDeque<WatchEvent>, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let mut failures = self.client.endpoints.subscribe_to_failures(position);
@@ -280,10 +279,11 @@ impl WatchSpec {
         after: Option<u64>,
         cluster: &mut Option<String>,
         position: usize,
-    ) -> Result<AcceptedPoll, PollError> {
+    ) -> Result<OpenLongPoll, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let wait_index = after.map_or(0, |after| after.saturating_add(1));
-        // With `burst`, Muster returns all available events at once. etcd ignores it and `idleTimeout`.
+        // The `burst` parameter asks Muster to return all available events in one response. etcd ignores both `burst`
+        // and `idleTimeout`.
         let idle_seconds = POLL_RENEWAL_INTERVAL.as_secs();
         let query = format!(
             "burst=true&idleTimeout={idle_seconds}&recursive={}&wait=true&waitIndex={wait_index}",
@@ -314,8 +314,8 @@ impl WatchSpec {
             ));
         }
         *cluster = id.or(cluster.take());
-        // The server's index may be below `after` because it is lagging, in which case it catches up. If a linearizable
-        // read also returns a lower index, the store was recreated, and waiting for `after` would skip events.
+        // If the server's index is below `after`, the server is either lagging or has been recreated. A linearizable
+        // read tells these cases apart. On a recreated store, waiting for index `after` would skip events.
         if let Some(after) = after
             && accepted_at < after
             && self.current_index().await? < after
@@ -325,7 +325,7 @@ impl WatchSpec {
                 accepted_at,
             ));
         }
-        Ok(AcceptedPoll { response, position, accepted_at })
+        Ok(OpenLongPoll { response, position, accepted_at })
     }
 }
 
@@ -334,7 +334,8 @@ fn renewal_delay(interval: Duration) -> Duration {
     interval + jitter(interval / 8)
 }
 
-/// Builds etcd's "history cleared" error for other cases in which events are lost.
+/// Builds etcd's "history cleared" error on the client side. It is used when the client itself detects lost events, for
+/// example because the cluster was replaced.
 fn history_cleared_error(cause: String, index: u64) -> PollError {
     let message = "The event in requested index is outdated and cleared".into();
     PollError::Fatal(ClientError::HistoryCleared {

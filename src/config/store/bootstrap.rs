@@ -78,7 +78,7 @@ pub(super) fn parse_method(f: &StoreFragment) -> Result<BootstrapMethod, ConfigE
         ("discovery_srv_name", f.discovery_srv_name.is_some(), "discovery_srv"),
         ("discovery_srv_resolver", f.discovery_srv_resolver.is_some(), "discovery_srv"),
     ] {
-        // `proxy` is etcd's default, so it is accepted even without a discovery URL.
+        // Accept `discovery_fallback = "proxy"` even without a discovery URL, because that value is etcd's default.
         let harmless = key == "discovery_fallback" && f.discovery_fallback.as_deref() == Some("proxy");
         if set && !harmless && !given.contains(&needs) {
             return Err(setting_error(key, format!("requires store.{needs}")));
@@ -162,45 +162,45 @@ fn parse_srv_discovery(f: &StoreFragment, domain: &str) -> Result<SrvDiscovery, 
 mod tests {
     use super::*;
 
-    fn of(change: impl FnOnce(&mut StoreFragment)) -> Result<BootstrapMethod, String> {
+    fn method_with(change: impl FnOnce(&mut StoreFragment)) -> Result<BootstrapMethod, String> {
         let mut fragment = StoreFragment::default();
         change(&mut fragment);
         parse_method(&fragment).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn a_discovery_url_is_taken_as_it_is_but_for_a_slash_at_the_end() {
-        let found = of(|f| f.discovery = Some("http://h:1/v2/keys/a%20b/".into())).unwrap();
+    fn discovery_url_loses_only_its_trailing_slash() {
+        let found = method_with(|f| f.discovery = Some("http://h:1/v2/keys/a%20b/".into())).unwrap();
         let BootstrapMethod::DiscoveryUrl(registry) = found else { panic!("{found:?}") };
         assert_eq!(registry.url.as_str(), "http://h:1/v2/keys/a%20b");
         assert_eq!(registry.fallback, DiscoveryFallback::Learner);
     }
 
     #[test]
-    fn urls_that_cannot_work_say_why() {
+    fn invalid_discovery_url_is_rejected() {
         for (url, word) in
             [("ftp://discovery.etcd.io/x", "https://"), ("http://h:1", "directory"), ("h:1/x", "http://")]
         {
-            let error = of(|f| f.discovery = Some(url.into())).unwrap_err();
+            let error = method_with(|f| f.discovery = Some(url.into())).unwrap_err();
             assert!(error.starts_with("store.discovery:") && error.contains(word), "{error}");
         }
     }
 
     #[test]
     fn contradictions_name_both_keys() {
-        let error = of(|f| {
+        let error = method_with(|f| {
             f.discovery = Some("http://h:1/x".into());
             f.initial_cluster = Some("a=http://a:1".into());
         });
         let error = error.unwrap_err();
         assert!(error.contains("store.discovery:") && error.contains("store.initial_cluster"), "{error}");
-        let error = of(|f| {
+        let error = method_with(|f| {
             f.discovery_srv = Some("example.org".into());
             f.initial_cluster_state = Some("existing".into());
         });
         let error = error.unwrap_err();
         assert!(error.contains("discovery_srv") && error.contains("initial_cluster_state"), "{error}");
-        let error = of(|f| f.discovery_fallback = Some("exit".into())).unwrap_err();
+        let error = method_with(|f| f.discovery_fallback = Some("exit".into())).unwrap_err();
         assert!(
             error.contains("discovery_fallback") && error.contains("requires store.discovery"),
             "{error}"
@@ -208,9 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn etcds_word_for_surplus_nodes_is_taken() {
+    fn proxy_fallback_is_an_alias_for_learner() {
         let with = |word: &str| {
-            of(|f| {
+            method_with(|f| {
                 f.discovery = Some("http://h:1/x".into());
                 f.discovery_fallback = Some(word.into());
             })
@@ -225,12 +225,12 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_may_have_a_resolver_of_its_own() {
-        let found = of(|f| {
+    fn srv_discovery_accepts_a_custom_resolver() {
+        let found = method_with(|f| {
             f.discovery_srv = Some("example.org".into());
             f.discovery_srv_resolver = Some("127.0.0.1:5300".into());
         });
         assert!(matches!(found, Ok(BootstrapMethod::Srv(srv)) if srv.resolver.is_some()));
-        assert!(of(|f| f.discovery_srv = Some("http://example.org".into())).is_err());
+        assert!(method_with(|f| f.discovery_srv = Some("http://example.org".into())).is_err());
     }
 }

@@ -1,6 +1,7 @@
 //! The macro that turns one declaration of a store setting into its configuration key, flag and etcd variable.
 
-/// Describes a store setting to the code that derives defaults, `ETCD_*` variables and the flags of `etcd` from it.
+/// Declaration of one store setting. The setting's default, its `ETCD_*` variable and its etcd-compatible flag are
+/// derived from it.
 #[derive(Debug)]
 pub struct SettingDeclaration {
     /// Name of the flag, with `_` in place of `-`.

@@ -6,7 +6,7 @@ use super::urls::{parse_urls, setting_error};
 use crate::config::{ConfigError, Credentials};
 
 /// Parses the URLs and extracts their `user:password@`. All URLs that contain credentials must contain the same ones.
-pub(super) fn parse(given: Vec<String>) -> Result<(Vec<Url>, Option<Credentials>), ConfigError> {
+pub(super) fn parse_join_urls(given: Vec<String>) -> Result<(Vec<Url>, Option<Credentials>), ConfigError> {
     let mut urls = parse_urls("join", given)?;
     let mut found: Option<Credentials> = None;
     for url in &mut urls {
@@ -50,25 +50,28 @@ mod tests {
 
     fn read(urls: &[&str]) -> Result<(Vec<String>, UserAndPassword), String> {
         let (urls, who) =
-            parse(urls.iter().map(|url| url.to_string()).collect()).map_err(|e| e.to_string())?;
+            parse_join_urls(urls.iter().map(|url| url.to_string()).collect()).map_err(|e| e.to_string())?;
         Ok((urls.iter().map(Url::to_string).collect(), who.map(|who| (who.username, who.password))))
     }
 
-    fn who(name: &str, password: &str) -> UserAndPassword {
+    fn user_and_password(name: &str, password: &str) -> UserAndPassword {
         Some((name.into(), password.into()))
     }
 
     #[test]
-    fn a_user_is_taken_out_of_the_urls() {
+    fn credentials_are_extracted_from_urls() {
         assert_eq!(read(&["http://h:1"]).unwrap(), (vec!["http://h:1/".into()], None));
         let (urls, found) = read(&["http://h:1", "http://root:p%40%2F%25%3A+&=w@g:2"]).unwrap();
-        assert_eq!((urls.join(" ").as_str(), found), ("http://h:1/ http://g:2/", who("root", "p@/%:+&=w")));
-        assert_eq!(read(&["http://u@h:1"]).unwrap().1, who("u", ""));
-        assert_eq!(read(&["http://u:p@h:1", "http://u:p@g:1"]).unwrap().1, who("u", "p"));
+        assert_eq!(
+            (urls.join(" ").as_str(), found),
+            ("http://h:1/ http://g:2/", user_and_password("root", "p@/%:+&=w"))
+        );
+        assert_eq!(read(&["http://u@h:1"]).unwrap().1, user_and_password("u", ""));
+        assert_eq!(read(&["http://u:p@h:1", "http://u:p@g:1"]).unwrap().1, user_and_password("u", "p"));
     }
 
     #[test]
-    fn what_is_wrong_is_said_without_the_password() {
+    fn errors_hide_the_password() {
         for urls in [
             &["http://u:secret@h:1", "http://u:other@h:1"][..],
             &["http://:secret@h:1"],

@@ -12,14 +12,16 @@ use crate::config::{ConfigError, ListenerTlsFragment};
 const CLIENT_PORT: u16 = 4001;
 const PEER_PORT: u16 = 7001;
 
-/// Translates etcd 0.4 settings into current ones. With these settings or with discovery, the member name defaults to
-/// one that is unique to the machine.
+/// Translates etcd 0.4 settings, such as `addr`, into current settings.
+///
+/// If the node has no name and uses etcd 0.4 settings or discovery, this function also names it after the host name or
+/// machine id.
 ///
 /// # Errors
 /// An address is invalid or contradicts a current setting.
 pub(super) fn translate_settings(mut f: StoreFragment) -> Result<StoreFragment, ConfigError> {
     let has_tls =
-        |tls: &Option<ListenerTlsFragment>| tls.as_ref().is_some_and(ListenerTlsFragment::has_identity);
+        |tls: &Option<ListenerTlsFragment>| tls.as_ref().is_some_and(ListenerTlsFragment::has_certificate);
     let scheme = |tls| if has_tls(tls) && f.insecure != Some(true) { "https" } else { "http" };
     let (client_scheme, peer_scheme) = (scheme(&f.tls), scheme(&f.peer_tls));
     let uses_legacy = f.addr.is_some() || f.peer_addr.is_some();
@@ -152,7 +154,7 @@ fn machine_name() -> Option<String> {
 }
 
 /// Adds a listener on etcd's old port for each listen URL.
-pub(super) fn add_ports(clients: &mut Vec<Url>, peers: &mut Vec<Url>) {
+pub(super) fn add_legacy_port_listeners(clients: &mut Vec<Url>, peers: &mut Vec<Url>) {
     for (urls, port) in [(clients, CLIENT_PORT), (peers, PEER_PORT)] {
         for mut url in urls.clone() {
             // Cannot fail: these URLs have a host.
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drop_in_of_cloud_init_is_enough() {
+    fn addr_and_peer_addr_imply_all_urls() {
         let f = translated(|f| {
             f.addr = Some("10.0.0.1:4001".into());
             f.peer_addr = Some("10.0.0.1:7001".into());
@@ -225,7 +227,7 @@ mod tests {
         let url = |text: &str| Url::parse(text).unwrap();
         let mut clients = vec![url("http://a:2379"), url("http://a:4001"), url("http://[::1]:2379")];
         let mut peers = vec![url("http://a:2380")];
-        add_ports(&mut clients, &mut peers);
+        add_legacy_port_listeners(&mut clients, &mut peers);
         let texts: Vec<&str> = clients.iter().chain(&peers).map(Url::as_str).collect();
         let wanted = [
             "http://a:2379/",

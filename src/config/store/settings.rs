@@ -23,8 +23,8 @@ pub struct StoreSettings {
     pub advertise_client: Vec<String>,
     pub listen_peer: Vec<Url>,
     pub advertise_peer: Vec<String>,
-    /// Peer URLs of the initial members by name, including this node. With discovery, it holds only this node until the
-    /// others are found.
+    /// Maps the name of each initial member to its peer URLs, including this node. If discovery is used, the map
+    /// contains only this node until discovery finishes.
     pub initial_cluster: BTreeMap<String, Vec<String>>,
     pub bootstrap: BootstrapMethod,
     pub is_new_cluster: bool,
@@ -82,7 +82,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let advertise_client = urls("advertise_client_urls", f.advertise_client_urls)?;
         let mut listen_peer = urls("listen_peer_urls", f.listen_peer_urls)?;
         if f.legacy_ports == Some(true) {
-            legacy::add_ports(&mut listen_client, &mut listen_peer);
+            legacy::add_legacy_port_listeners(&mut listen_client, &mut listen_peer);
         }
         let advertise_peer = to_strings(&urls("initial_advertise_peer_urls", f.initial_advertise_peer_urls)?);
         let is_new_cluster = parse_cluster_state(f.initial_cluster_state.as_deref())?;
@@ -90,8 +90,8 @@ impl TryFrom<StoreFragment> for StoreSettings {
             Some(text) => parse_cluster(&text, !is_new_cluster)?,
             None => BTreeMap::from([(name.clone(), advertise_peer.clone())]),
         };
-        check_own_entry(&name, &advertise_peer, &initial_cluster)?;
-        let (join, credentials) = f.join.map(join::parse).transpose()?.unzip();
+        check_self_in_initial_cluster(&name, &advertise_peer, &initial_cluster)?;
+        let (join, credentials) = f.join.map(join::parse_join_urls).transpose()?.unzip();
         let read_replica = f.read_replica.unwrap_or_default();
         if read_replica && join.is_none() {
             let reason = "only a node that joins a cluster can be a read replica: set join";
@@ -111,7 +111,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             initial_cluster,
             bootstrap,
             is_new_cluster,
-            wait_for_all_members: parse_found_with(f.found_with.as_deref())?,
+            wait_for_all_members: parse_wait_for_all_members(f.found_with.as_deref())?,
             cluster_token: f.initial_cluster_token.unwrap_or_else(|| default_of("initial_cluster_token")),
             snapshot_count: f
                 .snapshot_count
@@ -145,8 +145,8 @@ fn require_srv_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
     ListenerTls { server_name: tls.server_name.or(domain), ..tls }
 }
 
-/// Derives the TLS settings for connecting to discovery servers and to other members' client ports. The allowed peer
-/// name is dropped, because it does not apply to those certificates.
+/// Derives client TLS settings from the peer TLS settings, for connections to discovery servers and to other members'
+/// client ports. The restriction on certificate names is removed, because it applies only to peer certificates.
 fn join_tls(tls: &ListenerTls) -> ClientTls {
     ClientTls { allowed: None, ..tls.client_tls() }
 }
@@ -186,7 +186,8 @@ fn listener_tls(
     }
 }
 
-/// Returns true for `new`, the default, and false for `existing`.
+/// Parses the `initial_cluster_state` setting. Returns `true` for `new`, which is the default, and `false` for
+/// `existing`.
 fn parse_cluster_state(state: Option<&str>) -> Result<bool, ConfigError> {
     match state {
         None | Some("new") => Ok(true),
@@ -198,8 +199,9 @@ fn parse_cluster_state(state: Option<&str>) -> Result<bool, ConfigError> {
     }
 }
 
-/// Returns true for `all` and false for `majority`, the default.
-fn parse_found_with(with: Option<&str>) -> Result<bool, ConfigError> {
+/// Parses the `found_with` setting, which says how many initial members a bootstrap needs. Returns `true` for `all`, and
+/// `false` for `majority`, which is the default.
+fn parse_wait_for_all_members(with: Option<&str>) -> Result<bool, ConfigError> {
     match with {
         None | Some("majority") => Ok(false),
         Some("all") => Ok(true),
@@ -229,7 +231,7 @@ fn validate_timing(
 
 /// Checks that `initial_cluster` lists this node with its advertised peer URLs, because all members must agree on the
 /// list.
-fn check_own_entry(
+fn check_self_in_initial_cluster(
     name: &str,
     advertised: &[String],
     cluster: &BTreeMap<String, Vec<String>>,
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_said_means_a_single_node_on_etcds_ports() {
+    fn default_is_a_single_node_on_etcd_ports() {
         let s = settings(|_| {}).unwrap();
         assert_eq!(s.data_dir, PathBuf::from("default.muster"));
         assert_eq!(s.initial_cluster["default"], ["http://localhost:2380"]);
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_named() {
+    fn inconsistent_settings_are_rejected() {
         let e = settings(|f| f.initial_cluster = Some("a=http://x:1".into())).unwrap_err();
         assert!(e.contains("does not list") && e.contains("default"), "{e}");
         let e = settings(|f| f.initial_cluster = Some("default=http://x:1".into())).unwrap_err();

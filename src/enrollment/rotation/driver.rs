@@ -9,7 +9,7 @@ use crate::enrollment::{EnrollmentDir, EnrollmentError};
 use crate::model::RecordTime;
 use crate::model::builtin_roles::store_user_name;
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AUTHORITY, AuthorityRecord, REASON_NOT_ROTATED, RevocationRecord,
+    self, ADMISSION_TTL_SECONDS, AuthorityRecord, CA_RECORD_KEY, REASON_NOT_ROTATED, RevocationRecord,
     RotationStage,
 };
 use crate::trust::authority::{AuthorityError, CertificateAuthority, PrivateKey, match_keys};
@@ -75,8 +75,8 @@ impl CaRotation {
         .await
     }
 
-    /// Returns the progress of the current stage, and starts the next stage if all holders are ready. Returns `None` if
-    /// no rotation is in progress.
+    /// Advances the CA rotation to its next stage if all machines and users have completed the current stage. Returns
+    /// the progress of the current stage, or `None` if no rotation is in progress.
     pub async fn step(&self, now: Timestamp) -> Result<Option<RotationProgress>, EnrollmentError> {
         let status = self.status(now).await?;
         let Some(progress) = RotationProgress::from_status(&status) else { return Ok(None) };
@@ -89,8 +89,9 @@ impl CaRotation {
         Ok(Some(progress))
     }
 
-    /// Revokes the certificates of machines and users that the rotation skipped and that have no certificate from the
-    /// new CA. They are about to lose access, so the cluster must stop expecting them.
+    /// Revokes the certificates of the machines and users that were excluded from the CA rotation, unless they have a
+    /// certificate from the new CA. They lose access when the old CA is removed, so the cluster must stop waiting for
+    /// them.
     async fn revoke_skipped(&self, status: &RotationStatus, now: Timestamp) -> Result<(), EnrollmentError> {
         let without = status.trusted.change.as_ref().map(|change| change.without.clone()).unwrap_or_default();
         let is_skipped = |holder: &&CertificateHolder| {
@@ -99,8 +100,8 @@ impl CaRotation {
         let new = status.authorities.first();
         for holder in status.holders.iter().filter(is_skipped) {
             let mut names = vec![holder.name.clone()];
-            // If this store member may have the new CA key, list its store user in the revocation. That signals that
-            // another rotation is needed.
+            // An excluded store member may still have the new CA's key. Add its store user name to the revocation, which
+            // signals that another rotation is needed.
             let keys = holder.authorities.keys.as_ref().zip(new);
             if holder.is_store_member && keys.is_none_or(|(keys, new)| keys.contains(new)) {
                 names.extend(holder.machine.as_ref().map(store_user_name));
@@ -130,7 +131,7 @@ impl CaRotation {
     ) -> Result<(), EnrollmentError> {
         let value = Some(serde_json::to_string(record).map_err(EnrollmentError::Record)?);
         let options = PutOptions { value, prev_index: Some(status.index), ..PutOptions::default() };
-        match self.client.put(AUTHORITY, &options).await {
+        match self.client.put(CA_RECORD_KEY, &options).await {
             Err(ClientError::UnknownOutcome { .. }) => Ok(()),
             Err(error) if !error.is_compare_failed() => Err(error.into()),
             _ => Ok(()),

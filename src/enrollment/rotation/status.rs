@@ -10,12 +10,12 @@ use crate::enrollment::EnrollmentError;
 use crate::enrollment::sync::fingerprint_strings;
 use crate::ids::{AdmissionId, MachineId};
 use crate::model::certificate::{
-    self, ADMISSIONS, AUTHORITY, AdmissionRecord, AuthorityRecord, HeldAuthorities, REASON_NOT_ROTATED,
-    REASON_REMOVED, REVOCATIONS, RevocationRecord, RotationStage, parse_admission_key,
+    self, ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState, REASON_NOT_ROTATED,
+    REASON_REMOVED, REVOCATIONS_DIR, RevocationRecord, RotationStage, parse_admission_key,
 };
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::MachineInfo;
-use crate::model::{MACHINES, MachineKey, builtin_roles, parse_machine_key};
+use crate::model::{MACHINES_DIR, MachineKey, builtin_roles, parse_machine_key};
 use crate::trust::fingerprint::Fingerprint;
 
 const MAX_LISTED_HOLDERS: usize = 10;
@@ -23,9 +23,9 @@ const MAX_LISTED_HOLDERS: usize = 10;
 /// A machine or user with certificates from the built-in CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateHolder {
-    /// Id under which the machine or user was most recently admitted to the cluster and issued certificates.
+    /// Id that all current certificates of this machine or user share. Revocations refer to this id.
     pub admission: AdmissionId,
-    /// Common name, which identifies the holder in a rotation's skip list.
+    /// Common name in the holder's certificate. The list of holders that are excluded from a CA rotation uses this name.
     pub name: String,
     pub display_name: String,
     /// Id of the machine that holds the certificates; `None` if the holder is a user.
@@ -33,7 +33,7 @@ pub struct CertificateHolder {
     pub is_store_member: bool,
     /// Whether the machine's agent is running and connected to the store.
     pub is_present: bool,
-    pub authorities: HeldAuthorities,
+    pub authorities: HolderCaState,
 }
 
 /// Snapshot of the CA record and all certificate holders.
@@ -54,16 +54,16 @@ pub struct RotationStatus {
 impl RotationStatus {
     /// Reads the status from the store. Returns `None` if the cluster has no built-in CA.
     pub async fn read(client: &Client, now: Timestamp) -> Result<Option<Self>, EnrollmentError> {
-        let response = match client.get(AUTHORITY, &GetOptions::linearizable()).await {
+        let response = match client.get(CA_RECORD_KEY, &GetOptions::linearizable()).await {
             Err(error) if error.is_not_found() => return Ok(None),
             response => response?,
         };
         let text = response.node.value.unwrap_or_default();
         let trusted: AuthorityRecord = serde_json::from_str(&text).map_err(EnrollmentError::Record)?;
-        let revoked = client.read_tree(REVOCATIONS).await?.files;
+        let revoked = client.read_tree(REVOCATIONS_DIR).await?.files;
         let revoked: BTreeMap<String, RevocationRecord> =
             revoked.into_iter().filter_map(|(key, file)| Some((key, parse_json(&file.value)?))).collect();
-        let admitted = client.read_tree(ADMISSIONS).await?.files;
+        let admitted = client.read_tree(ADMISSIONS_DIR).await?.files;
         let is_revoked = |key: &str| {
             certificate::revocation_key_for(key)
                 .is_some_and(|revocation_key| revoked.contains_key(&revocation_key))
@@ -72,7 +72,7 @@ impl RotationStatus {
         let valid = valid
             .filter_map(|(key, file)| Some((parse_admission_key(key)?, parse_json(&file.value)?)))
             .collect();
-        let machines = client.read_tree(MACHINES).await?.files;
+        let machines = client.read_tree(MACHINES_DIR).await?.files;
         let present_machine = |key: &String, value: &str| {
             let (id, kind) = parse_machine_key(key)?;
             let info: MachineInfo = (kind == MachineKey::Info).then(|| parse_json(value))??;
@@ -98,7 +98,8 @@ impl RotationStatus {
         }))
     }
 
-    /// Returns the online store members that report that they do not have the signing CA's private key.
+    /// Returns the store members that are online but lack the private key of the signing CA, according to their own
+    /// reports.
     pub fn members_without_key(&self) -> impl Iterator<Item = &CertificateHolder> {
         let signing_ca = self.authorities.first();
         self.holders.iter().filter(move |holder| {
@@ -109,7 +110,7 @@ impl RotationStatus {
     }
 
     pub(super) fn has_completed(&self, holder: &CertificateHolder, stage: RotationStage) -> bool {
-        let HeldAuthorities { trusts, signed_by, keys } = &holder.authorities;
+        let HolderCaState { trusts, signed_by, keys } = &holder.authorities;
         // The new CA is listed second while the old one still signs.
         let new =
             if stage == RotationStage::Trust { self.authorities.get(1) } else { self.authorities.first() };
@@ -235,7 +236,7 @@ mod tests {
         RecordTime::new(text.parse().unwrap())
     }
 
-    fn admitted(names: &[&str], machine: Option<&str>, since: &str) -> AdmissionRecord {
+    fn admission_record(names: &[&str], machine: Option<&str>, since: &str) -> AdmissionRecord {
         AdmissionRecord {
             names: names.iter().map(|name| name.to_string()).collect(),
             keys: None,
@@ -243,7 +244,7 @@ mod tests {
             hostname: machine.map(|id| format!("host-{}", &id[..1])).unwrap_or_default(),
             since: at(since),
             until: at("2026-12-31T00:00:00Z"),
-            holds: HeldAuthorities::default(),
+            holds: HolderCaState::default(),
         }
     }
 
@@ -251,17 +252,17 @@ mod tests {
         (1..).map(AdmissionId::new).zip(all).collect()
     }
 
-    fn known(names: &[&str]) -> Option<Vec<String>> {
+    fn ca_names(names: &[&str]) -> Option<Vec<String>> {
         Some(names.iter().map(|name| name.to_string()).collect())
     }
 
-    fn scene() -> RotationStatus {
+    fn sample_status() -> RotationStatus {
         let store = format!("store:{M1}");
         let day = "2026-12-01T00:00:00Z";
         let all = vec![
-            admitted(&["machine:…", &store], Some(M1), day),
-            admitted(&["machine:…"], Some(M2), day),
-            admitted(&["ann"], None, day),
+            admission_record(&["machine:…", &store], Some(M1), day),
+            admission_record(&["machine:…"], Some(M2), day),
+            admission_record(&["ann"], None, day),
         ];
         let present = BTreeSet::from([M1.parse().unwrap()]);
         let change = Some(certificate::RotationRecord {
@@ -278,7 +279,7 @@ mod tests {
         }
     }
 
-    fn missing(status: &RotationStatus) -> Vec<String> {
+    fn pending_names(status: &RotationStatus) -> Vec<String> {
         RotationProgress::from_status(status)
             .unwrap()
             .pending
@@ -288,64 +289,64 @@ mod tests {
     }
 
     #[test]
-    fn the_new_authority_signs_only_when_all_machines_trust_it_and_all_members_have_its_key() {
-        let mut scene = scene();
-        assert_eq!(missing(&scene), ["host-3/33560194", "host-8/8cd4acaf"]);
-        let told = RotationProgress::from_status(&scene).unwrap().to_string();
+    fn trust_stage_waits_for_all_machines_and_member_keys() {
+        let mut status = sample_status();
+        assert_eq!(pending_names(&status), ["host-3/33560194", "host-8/8cd4acaf"]);
+        let text = RotationProgress::from_status(&status).unwrap().to_string();
         assert!(
-            told.ends_with("0 of 2; waiting for host-3/33560194 (unavailable), host-8/8cd4acaf"),
-            "{told}"
+            text.ends_with("0 of 2; waiting for host-3/33560194 (unavailable), host-8/8cd4acaf"),
+            "{text}"
         );
-        scene.holders[0].authorities.trusts = known(&["old", "new"]);
-        scene.holders[1].authorities.trusts = known(&["old", "new"]);
-        scene.holders[1].authorities.keys = known(&["old"]);
-        assert_eq!(missing(&scene), ["host-8/8cd4acaf"]);
-        scene.holders[1].authorities.keys = known(&["old", "new"]);
-        assert_eq!(missing(&scene), [""; 0]);
+        status.holders[0].authorities.trusts = ca_names(&["old", "new"]);
+        status.holders[1].authorities.trusts = ca_names(&["old", "new"]);
+        status.holders[1].authorities.keys = ca_names(&["old"]);
+        assert_eq!(pending_names(&status), ["host-8/8cd4acaf"]);
+        status.holders[1].authorities.keys = ca_names(&["old", "new"]);
+        assert_eq!(pending_names(&status), [""; 0]);
     }
 
     #[test]
-    fn the_old_authority_is_trusted_until_nobody_shows_its_certificates_people_among_them() {
-        let mut scene = scene();
-        scene.authorities = vec!["new".into(), "old".into()];
+    fn renew_stage_waits_for_machines_and_users() {
+        let mut status = sample_status();
+        status.authorities = vec!["new".into(), "old".into()];
         let without = vec![format!("machine:{M2}")];
-        scene.trusted.change =
+        status.trusted.change =
             Some(certificate::RotationRecord { stage: RotationStage::Renew, made: None, without });
-        for holder in &mut scene.holders {
-            holder.authorities.signed_by = known(&["new", "old"]);
+        for holder in &mut status.holders {
+            holder.authorities.signed_by = ca_names(&["new", "old"]);
         }
-        assert_eq!(missing(&scene), ["host-8/8cd4acaf", "ann"], "who is left out is not waited for");
-        for holder in &mut scene.holders {
-            holder.authorities.signed_by = known(&["new"]);
+        assert_eq!(pending_names(&status), ["host-8/8cd4acaf", "ann"], "excluded holders are not pending");
+        for holder in &mut status.holders {
+            holder.authorities.signed_by = ca_names(&["new"]);
         }
-        assert_eq!(missing(&scene), [""; 0]);
+        assert_eq!(pending_names(&status), [""; 0]);
     }
 
     #[test]
-    fn whoever_is_away_forgets_the_old_authority_later() {
-        let mut scene = scene();
-        scene.authorities = vec!["new".into()];
+    fn forget_stage_does_not_wait_for_absent_machines() {
+        let mut status = sample_status();
+        status.authorities = vec!["new".into()];
         let (stage, made) = (RotationStage::Forget, None);
-        scene.trusted.change = Some(certificate::RotationRecord { stage, made, without: vec![] });
-        assert_eq!(missing(&scene), ["host-8/8cd4acaf"]);
-        scene.holders[1].authorities =
-            HeldAuthorities { trusts: known(&["new"]), signed_by: None, keys: known(&["old"]) };
-        assert_eq!(missing(&scene), ["host-8/8cd4acaf"], "its key is not destroyed");
-        assert_eq!(scene.members_without_key().count(), 1);
-        scene.holders[1].authorities.keys = known(&["new"]);
-        assert_eq!((missing(&scene).len(), scene.members_without_key().count()), (0, 0));
+        status.trusted.change = Some(certificate::RotationRecord { stage, made, without: vec![] });
+        assert_eq!(pending_names(&status), ["host-8/8cd4acaf"]);
+        status.holders[1].authorities =
+            HolderCaState { trusts: ca_names(&["new"]), signed_by: None, keys: ca_names(&["old"]) };
+        assert_eq!(pending_names(&status), ["host-8/8cd4acaf"], "its key is not destroyed");
+        assert_eq!(status.members_without_key().count(), 1);
+        status.holders[1].authorities.keys = ca_names(&["new"]);
+        assert_eq!((pending_names(&status).len(), status.members_without_key().count()), (0, 0));
     }
 
     #[test]
-    fn what_was_admitted_last_counts_and_ended_certificates_of_people_do_not() {
-        let mut late = admitted(&["ann"], None, "2026-12-02T00:00:00Z");
-        late.holds.signed_by = known(&["new"]);
-        let mut ended = admitted(&["bob"], None, "2026-12-01T00:00:00Z");
+    fn holders_use_the_latest_admission_and_omit_expired_users() {
+        let mut late = admission_record(&["ann"], None, "2026-12-02T00:00:00Z");
+        late.holds.signed_by = ca_names(&["new"]);
+        let mut ended = admission_record(&["bob"], None, "2026-12-01T00:00:00Z");
         ended.until = at("2026-12-16T00:00:00Z");
-        let all = vec![late, admitted(&["ann"], None, "2026-12-01T00:00:00Z"), ended];
-        let bearers =
+        let all = vec![late, admission_record(&["ann"], None, "2026-12-01T00:00:00Z"), ended];
+        let holders =
             certificate_holders(numbered(all), &BTreeSet::new(), "2026-12-17T00:00:00Z".parse().unwrap());
-        assert_eq!(bearers.len(), 1);
-        assert_eq!(bearers[0].authorities.signed_by, known(&["new"]));
+        assert_eq!(holders.len(), 1);
+        assert_eq!(holders[0].authorities.signed_by, ca_names(&["new"]));
     }
 }

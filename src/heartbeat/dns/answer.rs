@@ -11,7 +11,7 @@ use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 use super::zone::{ServiceTarget, Zone, ZoneLookup, address_label};
 
 /// Seconds for which resolvers may cache a negative answer.
-const NEGATIVE_TTL: u32 = 1;
+const NEGATIVE_TTL_SECONDS: u32 = 1;
 
 #[derive(Debug, Default, PartialEq)]
 pub struct DnsReply {
@@ -23,8 +23,8 @@ pub struct DnsReply {
     pub soa: Option<Record>,
 }
 
-/// Answers a DNS query for `name`. `path` is that name without the `domain` suffix, `ttl` is in seconds, and `rotation` is
-/// the number of positions by which the instances are rotated.
+/// Answers a DNS query for `name`. `path` is `name` without the `domain` suffix, and `ttl` is in seconds. The list of
+/// service instances is rotated by `rotation` positions, to spread the load.
 pub fn build_reply(
     zone: &Zone,
     domain: &Name,
@@ -76,7 +76,7 @@ pub fn build_reply(
     deduplicate_records(&mut reply.answers);
     deduplicate_records(&mut reply.additionals);
     if reply.answers.is_empty() {
-        reply.soa = Some(Record::from_rdata(domain.clone(), NEGATIVE_TTL, soa_rdata(domain)));
+        reply.soa = Some(Record::from_rdata(domain.clone(), NEGATIVE_TTL_SECONDS, soa_rdata(domain)));
     }
     reply
 }
@@ -97,7 +97,8 @@ fn address_rdata(addresses: &[IpAddr], query_type: RecordType) -> impl Iterator<
     })
 }
 
-/// Returns the SRV target: the machine's name, or a name under `addr` if the service has its own address.
+/// Returns the target name for an SRV record. This is normally the machine's DNS name. If the service has its own IP
+/// address, it is a name in the `addr` subdomain that encodes the address.
 fn srv_target(domain: &Name, target: &ServiceTarget) -> Option<Name> {
     let name = match target.addresses.first().filter(|_| target.has_own_address) {
         Some(address) => format!("{}.addr", address_label(address)),
@@ -109,7 +110,7 @@ fn srv_target(domain: &Name, target: &ServiceTarget) -> Option<Name> {
 fn soa_rdata(domain: &Name) -> RData {
     let admin = Name::from_str("hostmaster").and_then(|name| name.append_domain(domain));
     let admin = admin.unwrap_or_else(|_| domain.clone());
-    RData::SOA(SOA::new(domain.clone(), admin, 1, 3600, 600, 86_400, NEGATIVE_TTL))
+    RData::SOA(SOA::new(domain.clone(), admin, 1, 3600, 600, 86_400, NEGATIVE_TTL_SECONDS))
 }
 
 #[cfg(test)]
@@ -118,7 +119,7 @@ mod tests {
     use crate::heartbeat::dns::zone::tests::zone;
 
     #[test]
-    fn two_of_a_service_on_one_machine_have_one_address_and_two_ports() {
+    fn two_instances_on_one_machine_give_one_address_and_two_ports() {
         let domain = Name::from_str("muster.").unwrap();
         let name = Name::from_str("many.service.muster.").unwrap();
         let ask = |query_type| {

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::mirror::HeartbeatMirror;
 use crate::client::{Client, GetOptions};
-use crate::model::ENGINE_LEASE;
+use crate::model::SCHEDULER_LEASE_KEY;
 use crate::repeats::LogThrottle;
 use wildcard::WildcardSocket;
 use zone::Zone;
@@ -121,14 +121,14 @@ impl ZoneMirror {
     async fn probe_store(&self, client: &Client) -> Infallible {
         let outage_log = LogThrottle::until_reset();
         loop {
-            let response = client.get(ENGINE_LEASE, &GetOptions::linearizable()).await;
+            let response = client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await;
             // An API error also proves that the store is reachable.
             let outage = response.err().filter(|error| error.etcd_error().is_none());
             if outage.is_none() {
                 *self.last_contact.lock().expect("last contact lock poisoned") = Some(Instant::now());
             }
             match &outage {
-                Some(error) if outage_log.allows() => {
+                Some(error) if outage_log.should_log_now() => {
                     tracing::warn!(%error, "store unreachable; answering DNS queries from cached data")
                 }
                 None if outage_log.reset() => {

@@ -149,7 +149,7 @@ fn negative_lookup<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) 
     if names.any(is_below) { ZoneLookup::EmptyNonTerminal } else { ZoneLookup::NxDomain }
 }
 
-/// Encodes an address in hexadecimal, as its label under `addr`.
+/// Encodes an IP address as a hexadecimal DNS label, for use in the `addr` subdomain.
 pub fn address_label(address: &IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
@@ -210,7 +210,7 @@ pub(super) mod tests {
     }
 
     /// Returns the machines or addresses that a name resolves to.
-    fn found(path: &str) -> Vec<String> {
+    fn resolve_name(path: &str) -> Vec<String> {
         match zone().lookup(path) {
             ZoneLookup::Service(targets) => targets.iter().map(|target| target.machine.clone()).collect(),
             ZoneLookup::Machine(addresses) => addresses.iter().map(ToString::to_string).collect(),
@@ -222,37 +222,37 @@ pub(super) mod tests {
 
     #[test]
     fn services_are_found_by_all_their_names() {
-        assert_eq!(found("web.service"), ["m1", "m2.example.org"]);
+        assert_eq!(resolve_name("web.service"), ["m1", "m2.example.org"]);
         assert_eq!(
-            (found("web@2.service"), found("primary.web.service")),
+            (resolve_name("web@2.service"), resolve_name("primary.web.service")),
             (vec!["m2.example.org".to_string()], vec!["m1".to_string()])
         );
-        assert_eq!((found("_web._tcp.service").len(), found("v1.2.web.service").len()), (2, 1));
+        assert_eq!((resolve_name("_web._tcp.service").len(), resolve_name("v1.2.web.service").len()), (2, 1));
         assert_eq!(
-            (found("db.service"), found("sql.service")),
+            (resolve_name("db.service"), resolve_name("sql.service")),
             (vec!["m2.example.org".to_string()], vec!["m2.example.org".to_string()])
         );
         assert!(
             matches!(zone().lookup("backup.service"), ZoneLookup::Service(all) if all[0].addresses == ["10.9.9.9".parse::<IpAddr>().unwrap()])
         );
         for unknown in ["we.service", "secondary.web.service", "web", "web.machine", "_x._tcp.service"] {
-            assert_eq!(found(unknown), Vec::<String>::new(), "{unknown}");
+            assert_eq!(resolve_name(unknown), Vec::<String>::new(), "{unknown}");
         }
     }
 
     #[test]
-    fn machines_are_found_by_name_and_id_at_addresses_that_others_reach() {
+    fn machine_name_and_id_resolve_to_routable_addresses() {
         assert_eq!(
-            (found("m1.machine"), found("i1.machine")),
+            (resolve_name("m1.machine"), resolve_name("i1.machine")),
             (vec!["10.0.0.1".to_string()], vec!["10.0.0.1".to_string()])
         );
-        assert_eq!(found("m2.example.org.machine"), ["fd00::2"]);
+        assert_eq!(resolve_name("m2.example.org.machine"), ["fd00::2"]);
         for directory in ["service", "_tcp.service", "example.org.machine"] {
-            assert_eq!(found(directory), ["folder"], "{directory}");
+            assert_eq!(resolve_name(directory), ["folder"], "{directory}");
         }
         for text in ["10.9.9.9", "fd00::2"] {
-            assert_eq!(found(&format!("{}.addr", address_label(&text.parse().unwrap()))), [text]);
+            assert_eq!(resolve_name(&format!("{}.addr", address_label(&text.parse().unwrap()))), [text]);
         }
-        assert!(found("+a090909.addr").is_empty() && found("x.addr").is_empty());
+        assert!(resolve_name("+a090909.addr").is_empty() && resolve_name("x.addr").is_empty());
     }
 }

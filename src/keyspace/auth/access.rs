@@ -50,14 +50,15 @@ impl AuthState {
     }
 }
 
-/// In patterns with this prefix, `/*/` matches any one path component. Elsewhere it is literal, as in etcd.
+/// Prefix of Muster's own keys. In permission patterns below this prefix, `/*/` matches any one path component. In other
+/// patterns `/*/` has no special meaning, as in etcd.
 const MUSTER_PREFIX: &str = "/muster/";
 
-/// Matches a path against a pattern. A trailing `*` matches any suffix; the rest is literal, except below
-/// [`MUSTER_PREFIX`].
+/// Returns whether a permission pattern covers the requested access. A trailing `*` matches any suffix. Below
+/// [`MUSTER_PREFIX`], `/*/` also matches any one path component.
 ///
-/// In etcd `/a/*` also matches `/a/`, the directory itself. Below [`MUSTER_PREFIX`] this holds only for reads, so that
-/// write access to a directory's contents does not allow replacing the directory with a file.
+/// As in etcd, `/a/*` also matches the directory `/a/` itself. Writes below [`MUSTER_PREFIX`] are an exception.
+/// Otherwise a user who may write inside a directory could replace the directory with a file.
 fn pattern_matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAccess) -> bool {
     match pattern.strip_suffix('*') {
         Some(prefix) => {

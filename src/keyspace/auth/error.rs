@@ -2,8 +2,8 @@
 
 use crate::keyspace::Blob;
 
-/// Reason for rejecting an auth command. Users and roles are unchanged, but the command may have initialized the auth
-/// state.
+/// Reason why an auth command was rejected. A rejected command changes no users or roles. If it was the cluster's first
+/// auth command, it may still have advanced the store index, as in etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     #[error("user {name} already exists")]

@@ -33,10 +33,10 @@ pub const GUEST: &str = "guest";
 const MACHINE_NAME_PREFIXES: [&str; 2] = ["machine:", "store:"];
 
 /// Extra store indexes that the first auth write consumes: etcd creates three directories and the enabled flag.
-const INIT_INDEXES: u64 = 4;
+const AUTH_INIT_INDEX_COUNT: u64 = 4;
 
-/// Limit on the total size of users and roles. They form one record in snapshots and backups, and each change copies
-/// them.
+/// Maximum total size of all users and roles. The limit exists because they are stored as a single snapshot record and
+/// are copied on every change.
 pub const MAX_AUTH_BYTES: usize = 10 << 20;
 
 /// Size of a user or role without its strings. This constant and [`STRING_OVERHEAD_BYTES`] are upper bounds on the
@@ -72,8 +72,8 @@ pub enum AuthChange {
 }
 
 pub(super) struct AuthCommandResult {
-    /// Number of store indexes that the command used up. A rejected command also uses some if it initialized the auth
-    /// state.
+    /// Amount by which the command advances the store index. The cluster's first auth command can advance the index even
+    /// if the command is rejected.
     pub consumed_indexes: u64,
     pub result: Result<AuthChange, AuthError>,
 }
@@ -93,8 +93,8 @@ impl AuthState {
         self.enabled
     }
 
-    /// Whether an auth write has ever been applied. Before the first one, etcd's statistics count each lookup of the
-    /// enabled flag as a failed read.
+    /// Returns whether an auth command has ever been applied. This matters for etcd-compatible statistics: until then,
+    /// each check of whether auth is enabled counts as a failed read.
     pub fn is_initialized(&self) -> bool {
         self.used
     }
@@ -126,11 +126,11 @@ impl AuthState {
         names
     }
 
-    /// Returns the users and roles that apply after a restore, in a cluster with its own CA. `self` comes from the
-    /// backup, and `current` is the live state.
+    /// Merges the users and roles of a backup (`self`) into the live state (`current`) and returns the result. Used for
+    /// a restore in a cluster that has its own CA.
     ///
-    /// The backup adds and overwrites entries, except for the users and roles of machines. If auth is currently enabled,
-    /// it stays enabled and keeps the current guest role.
+    /// Entries from the backup are added or overwrite live entries, but the users and roles of machines stay as they
+    /// are. If auth is currently enabled, it stays enabled and keeps the current guest role.
     pub(super) fn merged_into(&self, current: &Self) -> Self {
         let is_machine = |name: &str| MACHINE_NAME_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         let mut merged = current.clone();
@@ -196,8 +196,8 @@ impl AuthExecutor<'_> {
     fn ensure_initialized(&mut self) {
         if !self.auth.used {
             self.auth.used = true;
-            self.consumed_indexes += INIT_INDEXES;
-            self.counters.creates.success += INIT_INDEXES;
+            self.consumed_indexes += AUTH_INIT_INDEX_COUNT;
+            self.counters.creates.success += AUTH_INIT_INDEX_COUNT;
         }
     }
 
@@ -209,7 +209,7 @@ impl AuthExecutor<'_> {
         Ok(())
     }
 
-    fn consume_index(&mut self) {
+    fn advance_store_index(&mut self) {
         self.consumed_indexes += 1;
     }
 
@@ -238,7 +238,7 @@ impl AuthExecutor<'_> {
         self.ensure_initialized();
         self.auth.enabled = enabled;
         self.counters.updates.success += 1;
-        self.consume_index();
+        self.advance_store_index();
         Ok(AuthChange::Done)
     }
 }

@@ -96,13 +96,13 @@ fn command() -> impl Strategy<Value = AuthCommand> {
     ]
 }
 
-/// Returns `old` plus `add` minus `take`. `None` if an added item exists, or if `all_there` is set and a removed item is
+/// Returns `old` plus `add` minus `take`. `None` if an added item exists, or if `must_exist` is set and a removed item is
 /// missing.
-fn changed(old: &[String], add: &[String], take: &[String], all_there: bool) -> Option<Vec<String>> {
+fn add_and_remove(old: &[String], add: &[String], take: &[String], must_exist: bool) -> Option<Vec<String>> {
     let mut set: BTreeSet<String> = old.iter().cloned().collect();
     let added = add.iter().all(|one| set.insert(one.clone()));
     let missing = take.iter().filter(|one| !set.remove(*one)).count();
-    (added && (missing == 0 || !all_there)).then(|| set.into_iter().collect())
+    (added && (missing == 0 || !must_exist)).then(|| set.into_iter().collect())
 }
 
 impl AuthModel {
@@ -115,7 +115,7 @@ impl AuthModel {
     }
 
     /// Applies the command and returns whether it was accepted.
-    fn take(&mut self, command: &AuthCommand) -> bool {
+    fn apply(&mut self, command: &AuthCommand) -> bool {
         let password = |hash: &Option<PasswordHash>| match hash.as_ref().map(PasswordHash::as_str) {
             Some("one") => Some("one"),
             Some(_) => Some("two"),
@@ -146,13 +146,13 @@ impl AuthModel {
                     let roles = Some(Self::with_root(name, Some(roles)));
                     self.users.insert(name.clone(), (password, roles));
                 }
-                self.writes();
+                self.initialize();
                 is_new
             }
             AuthCommand::PutUser { name, hash, .. } if self.users.contains_key(name) => {
                 let (name, hash) = (name.clone(), hash.clone());
                 let (grant, revoke) = (Vec::new(), Vec::new());
-                return self.take(&AuthCommand::UpdateUser { name, hash, grant, revoke });
+                return self.apply(&AuthCommand::UpdateUser { name, hash, grant, revoke });
             }
             AuthCommand::PutUser { name, hash, .. } => {
                 let roles = (name == ROOT).then(|| vec![ROOT.to_string()]);
@@ -162,7 +162,7 @@ impl AuthModel {
             AuthCommand::UpdateUser { name, hash, grant, revoke } => {
                 let Some(user) = self.users.get_mut(name) else { return false };
                 let before = Self::with_root(name, user.1.as_ref());
-                let Some(roles) = changed(&before, grant, revoke, true) else { return false };
+                let Some(roles) = add_and_remove(&before, grant, revoke, true) else { return false };
                 let is_same = roles == before && (user.1.is_some() || !before.is_empty());
                 if hash.is_none() && is_same {
                     return false;
@@ -172,7 +172,7 @@ impl AuthModel {
             }
             AuthCommand::DeleteUser { name } => {
                 let removed = self.users.remove(std::str::from_utf8(name).expect("a name")).is_some();
-                self.writes();
+                self.initialize();
                 removed
             }
             AuthCommand::CreateRole { name, role } => {
@@ -182,19 +182,19 @@ impl AuthModel {
                     let rights = [list(&role.permissions.read), list(&role.permissions.write)];
                     self.roles.insert(name.clone(), rights);
                 }
-                self.writes();
+                self.initialize();
                 is_new
             }
             AuthCommand::UpdateRole { .. } => return self.update_role(command),
             AuthCommand::DeleteRole { name } => {
                 let removed = self.roles.remove(std::str::from_utf8(name).expect("a name")).is_some();
-                self.writes();
+                self.initialize();
                 removed
             }
             AuthCommand::Enable => {
                 let possible = !self.enabled && self.users.contains_key(ROOT);
                 if possible && !self.roles.contains_key(GUEST) {
-                    self.writes();
+                    self.initialize();
                     self.index += 1;
                     self.roles.insert(GUEST.into(), [vec!["/*".into()], vec!["/*".into()]]);
                 }
@@ -204,7 +204,7 @@ impl AuthModel {
             AuthCommand::Disable => std::mem::take(&mut self.enabled),
         };
         if done {
-            self.writes();
+            self.initialize();
             self.index += 1;
         }
         done
@@ -220,23 +220,24 @@ impl AuthModel {
                 permissions.as_ref().and_then(|p| if write { p.write.clone() } else { p.read.clone() });
             list.unwrap_or_default()
         };
-        let new =
-            |write: bool| changed(&old[usize::from(write)], &part(grant, write), &part(revoke, write), false);
+        let new = |write: bool| {
+            add_and_remove(&old[usize::from(write)], &part(grant, write), &part(revoke, write), false)
+        };
         let (Some(read), Some(write)) = (new(false), new(true)) else { return false };
         self.roles.insert(name.clone(), [read, write]);
         true
     }
 
     /// Consumes the four extra indexes if this is the first write.
-    fn writes(&mut self) {
+    fn initialize(&mut self) {
         if !std::mem::replace(&mut self.used, true) {
-            self.index += INIT_INDEXES;
+            self.index += AUTH_INIT_INDEX_COUNT;
         }
     }
 
     /// Straightforward implementation of the access check.
-    fn allows(&self, who: Option<&str>, path: &str, recursive: bool, write: bool) -> bool {
-        let roles = match who {
+    fn allows(&self, user_name: Option<&str>, path: &str, recursive: bool, write: bool) -> bool {
+        let roles = match user_name {
             None => vec![GUEST.to_string()],
             Some(name) => match self.users.get(name) {
                 Some((_, roles)) => Self::with_root(name, roles.as_ref()),
@@ -244,9 +245,9 @@ impl AuthModel {
             },
         };
         // Guests need no extra permission for recursive access.
-        let recursive = recursive && who.is_some();
+        let recursive = recursive && user_name.is_some();
         let fits = |pattern: &String| match pattern.strip_suffix('*') {
-            _ if pattern.starts_with("/muster/") => fits_by_names(pattern, path, recursive),
+            _ if pattern.starts_with("/muster/") => matches_by_component(pattern, path, recursive),
             Some(begin) => path.starts_with(begin),
             None => !recursive && pattern == path,
         };
@@ -259,7 +260,7 @@ impl AuthModel {
 }
 
 /// Matches a `/muster/` pattern component by component; `*` matches any component.
-fn fits_by_names(pattern: &str, path: &str, recursive: bool) -> bool {
+fn matches_by_component(pattern: &str, path: &str, recursive: bool) -> bool {
     let (names, found): (Vec<_>, Vec<_>) = (pattern.split('/').collect(), path.split('/').collect());
     let Some((last, names)) = names.split_last() else { return false };
     let Some((inner, rest)) = found.split_at_checked(names.len()) else { return false };
@@ -275,8 +276,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_commands_do_what_two_maps_would(commands in vec(command(), 1..40)) {
-        let (mut naive, mut auth, mut counters, mut index) = (AuthModel::default(), AuthState::default(), OperationCounters::default(), 0);
+    fn random_commands_match_the_reference_model(commands in vec(command(), 1..40)) {
+        let (mut model, mut auth, mut counters, mut index) = (AuthModel::default(), AuthState::default(), OperationCounters::default(), 0);
         for command in &commands {
             let known = auth.clone();
             let outcome = auth.apply(command, &mut counters);
@@ -285,38 +286,38 @@ proptest! {
                 prop_assert_eq!(&auth, &known);
                 continue;
             }
-            let done = naive.take(command);
+            let done = model.apply(command);
             if let AuthCommand::UpdateRole { .. } = command {
-                naive.index = index;
-                naive.used = auth.is_initialized();
+                model.index = index;
+                model.used = auth.is_initialized();
             }
             prop_assert_eq!(outcome.result.is_ok(), done, "{:?}: {:?}", command, outcome.result);
-            prop_assert_eq!(index, naive.index, "{:?}", command);
-            prop_assert_eq!((auth.is_enabled(), auth.is_initialized()), (naive.enabled, naive.used));
+            prop_assert_eq!(index, model.index, "{:?}", command);
+            prop_assert_eq!((auth.is_enabled(), auth.is_initialized()), (model.enabled, model.used));
             for name in NAMES {
                 let user = auth.user(name.as_bytes()).map(|(_, user)| user);
-                prop_assert_eq!(user.map(|user| user.hash.as_str()), naive.users.get(name).map(|user| user.0));
+                prop_assert_eq!(user.map(|user| user.hash.as_str()), model.users.get(name).map(|user| user.0));
                 let roles: Option<Vec<String>> = user.map(|user| user.roles(name).map(String::from).collect());
-                let expected = naive.users.get(name).map(|user| AuthModel::with_root(name, user.1.as_ref()));
+                let expected = model.users.get(name).map(|user| AuthModel::with_root(name, user.1.as_ref()));
                 prop_assert_eq!(roles, expected, "{} after {:?}", name, command);
             }
-            let visible: Vec<&str> = naive.users.keys().map(String::as_str).filter(|name| *name != "_x").collect();
+            let visible: Vec<&str> = model.users.keys().map(String::as_str).filter(|name| *name != "_x").collect();
             prop_assert_eq!(auth.users().map(|(name, _)| name).collect::<Vec<_>>(), visible);
         }
-        for who in [None, Some("root"), Some("a"), Some("b"), Some("nobody")] {
+        for user_name in [None, Some("root"), Some("a"), Some("b"), Some("nobody")] {
             for path in PATHS {
                 for (recursive, write) in [(false, false), (false, true), (true, false), (true, true)] {
                     let access = KeyAccess { path: path.as_bytes(), recursive, write };
-                    let asks = who.map_or(Principal::Guest, Principal::User);
-                    let allowed = auth.allows(asks, access, &mut OperationCount::default());
-                    prop_assert_eq!(allowed, naive.allows(who, path, recursive, write), "{:?}: {:?}", who, access);
+                    let principal = user_name.map_or(Principal::Guest, Principal::User);
+                    let allowed = auth.allows(principal, access, &mut OperationCount::default());
+                    prop_assert_eq!(allowed, model.allows(user_name, path, recursive, write), "{:?}: {:?}", user_name, access);
                 }
             }
         }
     }
 
     #[test]
-    fn users_and_roles_come_back_from_a_snapshot_as_they_were(commands in vec(command(), 1..20)) {
+    fn auth_state_and_commands_round_trip(commands in vec(command(), 1..20)) {
         let (mut auth, mut counters) = (AuthState::default(), OperationCounters::default());
         for command in &commands {
             auth.apply(command, &mut counters);
@@ -329,13 +330,13 @@ proptest! {
     }
 
     #[test]
-    fn a_refused_command_changes_nothing_but_the_places_for_the_records(commands in vec(command(), 1..30)) {
+    fn rejected_command_at_most_initializes_the_auth_state(commands in vec(command(), 1..30)) {
         let (mut auth, mut counters) = (AuthState::default(), OperationCounters::default());
         for command in &commands {
             let (before, outcome) = (auth.clone(), auth.apply(command, &mut counters));
             if outcome.result.is_err() {
                 let steps = if before.is_initialized() { 0 } else { outcome.consumed_indexes };
-                prop_assert!(outcome.consumed_indexes == steps && [0, INIT_INDEXES].contains(&steps), "{:?}", command);
+                prop_assert!(outcome.consumed_indexes == steps && [0, AUTH_INIT_INDEX_COUNT].contains(&steps), "{:?}", command);
                 prop_assert_eq!(AuthState { used: before.used, ..auth.clone() }, before);
             }
         }
@@ -343,7 +344,7 @@ proptest! {
 }
 
 #[test]
-fn a_password_is_shown_to_nobody_who_debugs() {
+fn debug_output_hides_the_password_hash() {
     let command = AuthCommand::CreateUser {
         name: "a".into(),
         hash: Some(PasswordHash::new("$2b$10$secret")),

@@ -104,7 +104,7 @@ impl AuthExecutor<'_> {
         self.check_size_limit(0, role.approx_bytes(name))?;
         self.auth.roles.insert(name.into(), role.clone());
         self.counters.creates.success += 1;
-        self.consume_index();
+        self.advance_store_index();
         Ok(AuthChange::Role { name: name.into(), role: role.clone(), created: true })
     }
 
@@ -135,7 +135,7 @@ impl AuthExecutor<'_> {
         self.ensure_initialized();
         self.auth.roles.insert(name.into(), role.clone());
         self.counters.updates.success += 1;
-        self.consume_index();
+        self.advance_store_index();
         Ok(AuthChange::Role { name: name.into(), role, created: false })
     }
 
@@ -148,7 +148,7 @@ impl AuthExecutor<'_> {
         self.counters.deletes.count(removed.is_some());
         match removed {
             Some(_) => {
-                self.consume_index();
+                self.advance_store_index();
                 Ok(AuthChange::Done)
             }
             None => Err(AuthError::NoRoleToRemove { name: name.clone() }),

@@ -1,5 +1,5 @@
 use super::*;
-use crate::clock::Stamp;
+use crate::clock::LogTimestamp;
 use crate::keyspace::{AppliedCommand, Command, Keyspace, OperationCount};
 
 fn hash(text: &str) -> Option<PasswordHash> {
@@ -19,16 +19,16 @@ fn user(name: &str, roles: &[&str]) -> AuthCommand {
     }
 }
 
-fn change(name: &str, grant: &[&str], revoke: &[&str]) -> AuthCommand {
+fn update_user(name: &str, grant: &[&str], revoke: &[&str]) -> AuthCommand {
     AuthCommand::UpdateUser { name: name.into(), hash: None, grant: texts(grant), revoke: texts(revoke) }
 }
 
-fn may(read: &[&str], write: &[&str]) -> Permissions {
+fn permissions_for(read: &[&str], write: &[&str]) -> Permissions {
     Permissions { read: Some(texts(read)), write: Some(texts(write)) }
 }
 
 fn role(name: &str, read: &[&str], write: &[&str]) -> AuthCommand {
-    let role = StoredRole { permissions: may(read, write), ..StoredRole::default() };
+    let role = StoredRole { permissions: permissions_for(read, write), ..StoredRole::default() };
     AuthCommand::CreateRole { name: name.into(), role }
 }
 
@@ -46,13 +46,13 @@ impl Fixture {
     fn apply(&mut self, command: AuthCommand) -> Result<AuthChange, AuthError> {
         let command = Command::Auth(Box::new(command));
         let AppliedCommand { event, index, auth } =
-            self.0.apply(&command, Stamp::default(), &mut Vec::new()).unwrap();
+            self.0.apply(&command, LogTimestamp::default(), &mut Vec::new()).unwrap();
         assert_eq!((event, index), (None, self.0.index()));
         *auth.expect("an answer")
     }
 
     /// Applies the commands and asserts that each succeeds.
-    fn done(&mut self, commands: impl IntoIterator<Item = AuthCommand>) -> &mut Self {
+    fn apply_all(&mut self, commands: impl IntoIterator<Item = AuthCommand>) -> &mut Self {
         for command in commands {
             let shown = format!("{command:?}");
             assert!(self.apply(command).is_ok(), "{shown}");
@@ -60,7 +60,7 @@ impl Fixture {
         self
     }
 
-    fn refused(&mut self, command: AuthCommand) -> AuthError {
+    fn apply_err(&mut self, command: AuthCommand) -> AuthError {
         self.apply(command).unwrap_err()
     }
 
@@ -69,95 +69,95 @@ impl Fixture {
         user.roles(name).map(str::to_string).collect()
     }
 
-    fn allows(&self, who: Principal, path: &str, recursive: bool, write: bool) -> bool {
+    fn allows(&self, principal: Principal, path: &str, recursive: bool, write: bool) -> bool {
         let access = KeyAccess { path: path.as_bytes(), recursive, write };
-        self.0.auth().allows(who, access, &mut OperationCount::default())
+        self.0.auth().allows(principal, access, &mut OperationCount::default())
     }
 }
 
 #[test]
-fn every_change_takes_one_index_and_the_first_write_four_more() {
+fn each_change_consumes_one_index_and_initialization_four() {
     let mut f = Fixture::new();
-    f.done([user("a", &[])]);
+    f.apply_all([user("a", &[])]);
     assert_eq!(f.0.index(), 5);
-    f.done([role("r", &[], &[])]);
+    f.apply_all([role("r", &[], &[])]);
     assert_eq!(f.0.index(), 6);
-    f.refused(user("b", &["x"]).clone_without_password());
-    f.refused(delete_user("nobody"));
+    f.apply_err(user("b", &["x"]).clone_without_password());
+    f.apply_err(delete_user("nobody"));
     assert_eq!(f.0.index(), 6);
-    f.done([delete_user("a")]);
+    f.apply_all([delete_user("a")]);
     assert_eq!(f.0.index(), 7);
 }
 
 #[test]
-fn a_refused_removal_may_be_the_first_write() {
+fn rejected_delete_initializes_the_auth_state() {
     let mut f = Fixture::new();
     let before = f.0.auth().clone();
-    assert_eq!(f.refused(delete_user("a")), AuthError::NoUserToRemove { name: "a".into() });
+    assert_eq!(f.apply_err(delete_user("a")), AuthError::NoUserToRemove { name: "a".into() });
     assert_eq!((f.0.index(), f.0.auth().is_initialized()), (4, true));
     assert_ne!(*f.0.auth(), before);
-    f.refused(delete_user("a"));
+    f.apply_err(delete_user("a"));
     assert_eq!(f.0.index(), 4);
 }
 
 #[test]
-fn conditions_that_fail_before_the_first_write_take_no_index() {
+fn failed_preconditions_consume_no_index() {
     let mut f = Fixture::new();
-    assert_eq!(f.refused(change("a", &["r"], &[])), AuthError::NoUser { name: "a".into() });
-    let grant = Some(may(&["/a"], &[]));
+    assert_eq!(f.apply_err(update_user("a", &["r"], &[])), AuthError::NoUser { name: "a".into() });
+    let grant = Some(permissions_for(&["/a"], &[]));
     let update = AuthCommand::UpdateRole { name: "r".into(), grant, revoke: None };
-    assert_eq!(f.refused(update), AuthError::NoRole { name: "r".into() });
-    assert_eq!(f.refused(AuthCommand::Enable), AuthError::NoRootUser);
-    assert_eq!(f.refused(AuthCommand::Disable), AuthError::AlreadyDisabled);
+    assert_eq!(f.apply_err(update), AuthError::NoRole { name: "r".into() });
+    assert_eq!(f.apply_err(AuthCommand::Enable), AuthError::NoRootUser);
+    assert_eq!(f.apply_err(AuthCommand::Disable), AuthError::AlreadyDisabled);
     assert_eq!((f.0.index(), f.0.auth().is_initialized()), (0, false));
 }
 
 #[test]
 fn enabling_makes_the_guest_role_when_it_is_missing() {
     let mut f = Fixture::new();
-    f.done([user("root", &[]), AuthCommand::Enable]);
+    f.apply_all([user("root", &[]), AuthCommand::Enable]);
     assert_eq!(f.0.index(), 7);
     assert!(f.0.auth().is_enabled());
     assert_eq!(f.0.auth().role_names(), ["guest", "root"]);
     assert!(f.allows(Principal::Guest, "/a", false, true));
-    assert_eq!(f.refused(AuthCommand::Enable), AuthError::AlreadyEnabled);
-    assert_eq!(f.refused(delete_user("root")), AuthError::RootNeeded);
-    f.done([AuthCommand::Disable, AuthCommand::Enable]);
+    assert_eq!(f.apply_err(AuthCommand::Enable), AuthError::AlreadyEnabled);
+    assert_eq!(f.apply_err(delete_user("root")), AuthError::RootNeeded);
+    f.apply_all([AuthCommand::Disable, AuthCommand::Enable]);
     assert_eq!(f.0.index(), 9);
 }
 
 #[test]
-fn user_root_has_role_root_whatever_is_taken_from_it() {
+fn root_user_always_has_the_root_role() {
     let mut f = Fixture::new();
-    f.done([user("root", &["a"])]);
+    f.apply_all([user("root", &["a"])]);
     assert_eq!(f.roles("root"), ["a", "root"]);
-    f.done([change("root", &[], &["root"]), change("root", &[], &["root"])]);
+    f.apply_all([update_user("root", &[], &["root"]), update_user("root", &[], &["root"])]);
     assert_eq!(f.roles("root"), ["a", "root"]);
-    assert!(matches!(f.refused(change("root", &["root"], &[])), AuthError::RoleGranted { .. }));
+    assert!(matches!(f.apply_err(update_user("root", &["root"], &[])), AuthError::RoleGranted { .. }));
     assert!(f.0.auth().is_root("root"));
 }
 
 #[test]
-fn roles_of_a_user_are_granted_and_revoked_once() {
+fn duplicate_grant_or_revoke_is_rejected() {
     let mut f = Fixture::new();
-    f.done([user("a", &["y", "x", "x"])]);
+    f.apply_all([user("a", &["y", "x", "x"])]);
     assert_eq!(f.roles("a"), ["y", "x", "x"]);
-    f.done([change("a", &["b"], &["y"])]);
+    f.apply_all([update_user("a", &["b"], &["y"])]);
     assert_eq!(f.roles("a"), ["b", "x"]);
-    let again = f.refused(change("a", &["x"], &[]));
+    let again = f.apply_err(update_user("a", &["x"], &[]));
     assert_eq!(again, AuthError::RoleGranted { user: "a".into(), role: "x".into() });
-    let never = f.refused(change("a", &[], &["n"]));
+    let never = f.apply_err(update_user("a", &[], &["n"]));
     assert_eq!(never, AuthError::RoleNotGranted { user: "a".into(), role: "n".into() });
-    assert_eq!(f.refused(change("a", &["n"], &["n"])), AuthError::UserUnchanged);
+    assert_eq!(f.apply_err(update_user("a", &["n"], &["n"])), AuthError::UserUnchanged);
 }
 
 #[test]
-fn a_user_without_roles_is_changed_once_by_nothing() {
+fn empty_update_of_a_user_without_roles_succeeds_once() {
     let mut f = Fixture::new();
     let nothing = || AuthCommand::PutUser { name: "a".into(), hash: None, roles: None };
-    assert_eq!(f.refused(nothing()), AuthError::EmptyPassword { name: "a".into() });
-    f.done([user("a", &[]), nothing()]);
-    assert_eq!(f.refused(nothing()), AuthError::UserUnchanged);
+    assert_eq!(f.apply_err(nothing()), AuthError::EmptyPassword { name: "a".into() });
+    f.apply_all([user("a", &[]), nothing()]);
+    assert_eq!(f.apply_err(nothing()), AuthError::UserUnchanged);
     let other = AuthCommand::PutUser { name: "a".into(), hash: hash("other"), roles: None };
     assert_eq!(
         f.apply(other),
@@ -167,26 +167,26 @@ fn a_user_without_roles_is_changed_once_by_nothing() {
 }
 
 #[test]
-fn permissions_are_sorted_by_a_change_and_duplicates_refused() {
+fn role_update_sorts_permissions_and_rejects_duplicates() {
     let mut f = Fixture::new();
-    f.done([role("r", &["/b", "/a"], &[])]);
+    f.apply_all([role("r", &["/b", "/a"], &[])]);
     let update = |grant, revoke| AuthCommand::UpdateRole { name: "r".into(), grant, revoke };
-    let duplicate = f.refused(update(Some(may(&["/a"], &[])), None));
+    let duplicate = f.apply_err(update(Some(permissions_for(&["/a"], &[])), None));
     assert_eq!(duplicate, AuthError::ReadGranted { pattern: "/a".into() });
-    f.done([update(None, Some(may(&["/none"], &[])))]);
-    assert_eq!(f.0.auth().role(b"r").unwrap().permissions, may(&["/a", "/b"], &[]));
-    assert_eq!(f.refused(update(None, Some(may(&["/none"], &[])))), AuthError::RoleUnchanged);
-    f.done([update(Some(may(&[], &["/w"])), Some(may(&["/a"], &[])))]);
-    assert_eq!(f.0.auth().role(b"r").unwrap().permissions, may(&["/b"], &["/w"]));
+    f.apply_all([update(None, Some(permissions_for(&["/none"], &[])))]);
+    assert_eq!(f.0.auth().role(b"r").unwrap().permissions, permissions_for(&["/a", "/b"], &[]));
+    assert_eq!(f.apply_err(update(None, Some(permissions_for(&["/none"], &[])))), AuthError::RoleUnchanged);
+    f.apply_all([update(Some(permissions_for(&[], &["/w"])), Some(permissions_for(&["/a"], &[])))]);
+    assert_eq!(f.0.auth().role(b"r").unwrap().permissions, permissions_for(&["/b"], &["/w"]));
     for command in [role("root", &[], &[]), AuthCommand::DeleteRole { name: "root".into() }] {
-        assert_eq!(f.refused(command), AuthError::RootRole);
+        assert_eq!(f.apply_err(command), AuthError::RootRole);
     }
 }
 
 #[test]
-fn patterns_end_in_a_star_or_are_meant_as_written() {
+fn patterns_match_by_prefix_or_exactly() {
     let mut f = Fixture::new();
-    f.done([role("r", &["/x/*", "/exact", ""], &["/w*"]), user("a", &["missing", "r"])]);
+    f.apply_all([role("r", &["/x/*", "/exact", ""], &["/w*"]), user("a", &["missing", "r"])]);
     let a = Principal::User("a");
     assert!(f.allows(a, "/x/y", false, false) && f.allows(a, "/x/y/z", true, false));
     assert!(!f.allows(a, "/x", false, false), "the prefix ends in a slash");
@@ -199,10 +199,10 @@ fn patterns_end_in_a_star_or_are_meant_as_written() {
 }
 
 #[test]
-fn a_star_between_slashes_is_one_name_in_musters_own_keys_and_itself_elsewhere() {
+fn inner_wildcard_applies_only_below_muster() {
     let mut f = Fixture::new();
     let own = ["/muster/heartbeats/*/m1", "/muster/reboot/*/requests/*"];
-    f.done([role("r", &own, &["/app/*/m1"]), user("a", &["r"])]);
+    f.apply_all([role("r", &own, &["/app/*/m1"]), user("a", &["r"])]);
     let reads = |path: &str, recursive: bool| f.allows(Principal::User("a"), path, recursive, false);
     assert!(reads("/muster/heartbeats/web/m1", false) && reads("/muster/heartbeats/*/m1", false));
     for other in ["web/m2", "web/m10", "web/m1/x", "web/m1/", "m1", "/m1", "a/b/m1", ""] {
@@ -216,10 +216,10 @@ fn a_star_between_slashes_is_one_name_in_musters_own_keys_and_itself_elsewhere()
 }
 
 #[test]
-fn who_writes_what_is_in_one_of_musters_directories_puts_no_file_in_its_place() {
+fn write_permission_below_a_muster_directory_cannot_replace_it() {
     let mut f = Fixture::new();
     let all = ["/muster/schedule/*", "/app/*"];
-    f.done([role("r", &all, &all), user("a", &["r"])]);
+    f.apply_all([role("r", &all, &all), user("a", &["r"])]);
     let may = |path: &str, write: bool| f.allows(Principal::User("a"), path, false, write);
     for directory in ["/muster/schedule/", "/muster/schedule//", "/muster/schedule/./"] {
         assert!(!may(directory, true) && may(directory, false), "{directory}");
@@ -229,10 +229,10 @@ fn who_writes_what_is_in_one_of_musters_directories_puts_no_file_in_its_place() 
 }
 
 #[test]
-fn a_guest_is_judged_by_a_role_of_its_own_and_a_user_never_by_that() {
+fn guest_role_applies_only_to_guests() {
     let mut f = Fixture::new();
     assert!(!f.allows(Principal::Guest, "/a", false, false), "there is no such role yet");
-    f.done([role("guest", &["/a"], &[]), user("a", &[])]);
+    f.apply_all([role("guest", &["/a"], &[]), user("a", &[])]);
     assert!(f.allows(Principal::Guest, "/a", true, false), "to a guest a star makes no difference");
     assert!(!f.allows(Principal::User("a"), "/a", false, false));
     assert!(!f.allows(Principal::User("nobody"), "/a", false, false));
@@ -241,7 +241,7 @@ fn a_guest_is_judged_by_a_role_of_its_own_and_a_user_never_by_that() {
 #[test]
 fn hidden_names_are_left_out_of_lists() {
     let mut f = Fixture::new();
-    f.done([user("_u", &[]), user("b", &[]), user("a", &[]), role("_r", &[], &[]), role("z", &[], &[])]);
+    f.apply_all([user("_u", &[]), user("b", &[]), user("a", &[]), role("_r", &[], &[]), role("z", &[], &[])]);
     assert_eq!(f.0.auth().users().map(|(name, _)| name).collect::<Vec<_>>(), ["a", "b"]);
     assert_eq!(f.0.auth().role_names(), ["root", "z"]);
     assert!(f.0.auth().user(b"_u").is_some() && f.0.auth().role(b"_r").is_some());
@@ -254,9 +254,9 @@ fn hashes_do_not_show_in_logs() {
 }
 
 #[test]
-fn a_snapshot_brings_everything_back() {
+fn snapshot_restores_the_auth_state() {
     let mut f = Fixture::new();
-    f.done([user("root", &[]), role("r", &["/a"], &[]), user("a", &["r"]), AuthCommand::Enable]);
+    f.apply_all([user("root", &[]), role("r", &["/a"], &[]), user("a", &["r"]), AuthCommand::Enable]);
     let mut restored = Keyspace::new(1000);
     f.0.snapshot().records().for_each(|record| restored.load_record(record).unwrap());
     assert_eq!(restored.auth(), f.0.auth());
@@ -273,7 +273,7 @@ impl AuthCommand {
 }
 
 #[test]
-fn users_and_roles_grow_no_larger_than_a_record_may_be_and_what_makes_them_smaller_is_always_taken() {
+fn record_size_limit_rejects_growth_but_allows_shrinking() {
     let mut fixture = Fixture::new();
     let patterns = |from: usize| -> Vec<String> {
         (from..from + 1000).map(|number| format!("/{number:04}{}", "x".repeat(1000))).collect()
@@ -283,7 +283,7 @@ fn users_and_roles_grow_no_larger_than_a_record_may_be_and_what_makes_them_small
         grant: Some(Permissions { read: Some(patterns(from)), write: None }),
         revoke: None,
     };
-    fixture.done([role("large", &[], &[]), user("one", &["a"])]);
+    fixture.apply_all([role("large", &[], &[]), user("one", &["a"])]);
     let granted = (0..).take_while(|round| fixture.apply(grant(round * 1000)).is_ok()).count();
     assert_eq!(granted, MAX_AUTH_BYTES / 1_013_000);
     // The size estimate is an upper bound on the encoded size.
@@ -297,7 +297,7 @@ fn users_and_roles_grow_no_larger_than_a_record_may_be_and_what_makes_them_small
     let index = fixture.0.index();
     let large = "y".repeat(1_000_000);
     for refused in
-        [grant(50_000), user(&large, &["a"]), role(&large, &[], &[]), change("one", &[&large], &[])]
+        [grant(50_000), user(&large, &["a"]), role(&large, &[], &[]), update_user("one", &[&large], &[])]
     {
         assert_eq!(fixture.apply(refused), Err(AuthError::TooLarge));
     }
@@ -309,5 +309,5 @@ fn users_and_roles_grow_no_larger_than_a_record_may_be_and_what_makes_them_small
     };
     let password =
         AuthCommand::UpdateUser { name: "one".into(), hash: hash("i"), grant: vec![], revoke: vec![] };
-    fixture.done([user("two", &["a"]), password, delete_user("two"), revoke, user(&large, &["a"])]);
+    fixture.apply_all([user("two", &["a"]), password, delete_user("two"), revoke, user(&large, &["a"])]);
 }

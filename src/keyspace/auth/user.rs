@@ -56,7 +56,7 @@ impl AuthExecutor<'_> {
         self.check_size_limit(0, user.approx_bytes(name))?;
         self.auth.users.insert(name.into(), user);
         self.counters.creates.success += 1;
-        self.consume_index();
+        self.advance_store_index();
         Ok(AuthChange::User { name: name.into(), roles, created: false })
     }
 
@@ -100,8 +100,8 @@ impl AuthExecutor<'_> {
                 return Err(AuthError::RoleNotGranted { user: name.into(), role: role.clone() });
             }
         }
-        // etcd distinguishes unset roles from an empty list, so the first empty update of a user with unset roles counts
-        // as a change.
+        // An update that turns an unset role list into an empty list counts as a change, because etcd distinguishes the
+        // two.
         let is_unchanged =
             hash.is_none() && roles.iter().eq(before.iter()) && (old.roles.is_some() || !before.is_empty());
         if is_unchanged {
@@ -113,7 +113,7 @@ impl AuthExecutor<'_> {
         self.ensure_initialized();
         self.auth.users.insert(name.into(), user);
         self.counters.updates.success += 1;
-        self.consume_index();
+        self.advance_store_index();
         Ok(AuthChange::User { name: name.into(), roles: Some(roles), created: false })
     }
 
@@ -126,7 +126,7 @@ impl AuthExecutor<'_> {
         self.counters.deletes.count(removed.is_some());
         match removed {
             Some(_) => {
-                self.consume_index();
+                self.advance_store_index();
                 Ok(AuthChange::Done)
             }
             None => Err(AuthError::NoUserToRemove { name: name.clone() }),

@@ -6,8 +6,8 @@ use crate::keyspace::{Key, KeyspaceRecord, NodeKind, TreeNode};
 /// Exclusive upper bound on the store index in a backup, so that incrementing it cannot overflow.
 const INDEX_LIMIT: u64 = 1 << 62;
 
-/// Exclusive upper bound on the index of a restored backup. Leaves half of the index range for later writes, so that
-/// later backups are valid too.
+/// A backup can be restored only if its store index is below this limit. The limit leaves half of the valid index range
+/// for later writes, so that backups of the restored cluster are valid too.
 pub const RESTORED_INDEX_LIMIT: u64 = INDEX_LIMIT / 2;
 
 /// Validates a backup's records: the head first, nodes in tree order, and at most one auth record.
@@ -53,7 +53,7 @@ impl BackupValidator {
     }
 
     /// Fails if the backup's index has reached [`RESTORED_INDEX_LIMIT`].
-    pub fn require_spare_indexes(&self) -> Result<(), InvalidRecordError> {
+    pub fn check_restore_index_limit(&self) -> Result<(), InvalidRecordError> {
         match self.index() {
             Some(index) if index >= RESTORED_INDEX_LIMIT => {
                 Err(InvalidRecordError("the store index is too large to allow further writes"))
@@ -63,7 +63,7 @@ impl BackupValidator {
     }
 
     /// Validates the next record. After an error the whole backup must be discarded.
-    pub fn accept(&mut self, record: &KeyspaceRecord) -> Result<(), InvalidRecordError> {
+    pub fn validate_record(&mut self, record: &KeyspaceRecord) -> Result<(), InvalidRecordError> {
         match (record, self.head) {
             (KeyspaceRecord::Head { index, now, .. }, None) => {
                 if *index >= INDEX_LIMIT || now.clock < 0 {
@@ -74,7 +74,7 @@ impl BackupValidator {
             }
             (KeyspaceRecord::Head { .. }, Some(_)) => Err(InvalidRecordError("duplicate header record")),
             (_, None) => Err(InvalidRecordError("the first record is not the header")),
-            (KeyspaceRecord::Node(node), Some((index, _))) => self.accept_node(node, index),
+            (KeyspaceRecord::Node(node), Some((index, _))) => self.validate_node(node, index),
             (KeyspaceRecord::Auth(_), Some(_)) if !self.has_auth => {
                 self.has_auth = true;
                 Ok(())
@@ -93,7 +93,7 @@ impl BackupValidator {
         }
     }
 
-    fn accept_node(&mut self, node: &TreeNode, index: u64) -> Result<(), InvalidRecordError> {
+    fn validate_node(&mut self, node: &TreeNode, index: u64) -> Result<(), InvalidRecordError> {
         let key = &node.key;
         if key.is_root() || self.last.as_ref().is_some_and(|last| last >= key) {
             return Err(InvalidRecordError("its keys are not in order"));
@@ -131,12 +131,12 @@ mod more_tests;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::keyspace::MemberAttributeMap;
     use std::sync::Arc;
 
     fn head(index: u64) -> KeyspaceRecord {
-        KeyspaceRecord::Head { index, now: Stamp::default(), members: MemberAttributeMap::default() }
+        KeyspaceRecord::Head { index, now: LogTimestamp::default(), members: MemberAttributeMap::default() }
     }
 
     fn node(path: &str, kind: NodeKind, modified: u64) -> KeyspaceRecord {
@@ -154,19 +154,19 @@ mod tests {
 
     fn check(records: &[KeyspaceRecord]) -> Result<KeyCounts, InvalidRecordError> {
         let mut check = BackupValidator::default();
-        records.iter().try_for_each(|record| check.accept(record))?;
+        records.iter().try_for_each(|record| check.validate_record(record))?;
         Ok(check.counts())
     }
 
     #[test]
-    fn a_tree_in_order_passes_and_is_counted() {
+    fn sorted_tree_is_accepted_and_counted() {
         let records =
             [head(5), dir("/a"), dir("/a/b"), file("/a/b/c"), file("/a/c"), file("/a!"), file("/b")];
         assert_eq!(check(&records), Ok(KeyCounts { keys: 4, directories: 2, expiring: 0 }));
     }
 
     #[test]
-    fn whatever_is_no_tree_is_refused() {
+    fn invalid_tree_is_rejected() {
         let refused = [
             vec![file("/a")],
             vec![head(5), head(5)],

@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
 use crate::keyspace::{Command, Keyspace, Ttl, WriteContent};
 
 fn keyspace() -> impl Strategy<Value = Keyspace> {
@@ -16,7 +16,7 @@ fn keyspace() -> impl Strategy<Value = Keyspace> {
             let key = Key::parse(path.join("/").as_bytes()).expect("a key");
             let content = WriteContent { value: "v".into(), ttl: ttl.map(Ttl::from_secs), refresh: false };
             // Commands whose parent is a file fail; the others build the tree.
-            let at = Stamp { clock: 5 * NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
+            let at = LogTimestamp { clock: 5 * NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
             let _ = keyspace.apply(&Command::Create { key, dir, content }, at, &mut Vec::new());
         }
         keyspace
@@ -29,11 +29,11 @@ fn records(keyspace: &Keyspace) -> Vec<KeyspaceRecord> {
 
 fn check(records: &[KeyspaceRecord]) -> Result<KeyCounts, InvalidRecordError> {
     let mut check = BackupValidator::default();
-    records.iter().try_for_each(|record| check.accept(record))?;
+    records.iter().try_for_each(|record| check.validate_record(record))?;
     Ok(check.counts())
 }
 
-fn changed(record: &KeyspaceRecord, change: impl FnOnce(&mut TreeNode)) -> KeyspaceRecord {
+fn with_modified_node(record: &KeyspaceRecord, change: impl FnOnce(&mut TreeNode)) -> KeyspaceRecord {
     let KeyspaceRecord::Node(node) = record else { return record.clone() };
     let mut node = TreeNode::clone(node);
     change(&mut node);
@@ -51,12 +51,12 @@ proptest! {
         prop_assert_eq!(directories, keyspace.size().directories as u64);
         prop_assert_eq!(expiring, keyspace.keys_with_ttl() as u64);
         let mut check = BackupValidator::default();
-        records.iter().try_for_each(|record| check.accept(record)).expect("it has passed");
+        records.iter().try_for_each(|record| check.validate_record(record)).expect("it has passed");
         prop_assert_eq!((check.index(), check.clock()), (Some(keyspace.index()), Some(7 * NANOS_PER_SECOND)));
     }
 
     #[test]
-    fn two_records_that_change_places_are_noticed(keyspace in keyspace(), one in any::<prop::sample::Index>()) {
+    fn swapped_records_are_rejected(keyspace in keyspace(), one in any::<prop::sample::Index>()) {
         let mut records = records(&keyspace);
         prop_assume!(records.len() > 2);
         let at = one.index(records.len() - 1);
@@ -65,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_that_comes_twice_is_noticed(keyspace in keyspace(), one in any::<prop::sample::Index>()) {
+    fn duplicate_record_is_rejected(keyspace in keyspace(), one in any::<prop::sample::Index>()) {
         let mut records = records(&keyspace);
         let at = one.index(records.len());
         records.insert(at, records[at].clone());
@@ -73,28 +73,28 @@ proptest! {
     }
 
     #[test]
-    fn a_directory_that_is_missing_is_missed_by_what_lies_in_it(
+    fn missing_parent_directory_is_rejected(
         keyspace in keyspace(),
         one in any::<prop::sample::Index>(),
     ) {
         let mut records = records(&keyspace);
-        let gone = records.remove(one.index(records.len()));
-        let is_needed = match &gone {
-            KeyspaceRecord::Node(gone) => records.iter().any(|record| {
-                matches!(record, KeyspaceRecord::Node(node) if node.key.is_below(gone.key.as_bytes()))
+        let removed = records.remove(one.index(records.len()));
+        let is_needed = match &removed {
+            KeyspaceRecord::Node(removed) => records.iter().any(|record| {
+                matches!(record, KeyspaceRecord::Node(node) if node.key.is_below(removed.key.as_bytes()))
             }),
             _ => !records.is_empty(),
         };
-        prop_assert_eq!(check(&records).is_err(), is_needed, "without {:?}", gone);
+        prop_assert_eq!(check(&records).is_err(), is_needed, "without {:?}", removed);
     }
 
     #[test]
-    fn a_node_that_cannot_be_is_noticed(keyspace in keyspace(), one in any::<prop::sample::Index>(), how in 0usize..5) {
+    fn invalid_node_is_rejected(keyspace in keyspace(), one in any::<prop::sample::Index>(), corruption in 0usize..5) {
         let mut records = records(&keyspace);
         prop_assume!(records.len() > 1);
         let at = 1 + one.index(records.len() - 1);
         let index = keyspace.index();
-        records[at] = changed(&records[at], |node| match how {
+        records[at] = with_modified_node(&records[at], |node| match corruption {
             0 => node.modified = index + 1,
             1 => node.created = node.modified + 1,
             2 => node.kind = NodeKind::GoneFile,

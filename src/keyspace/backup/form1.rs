@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::clock::Stamp;
+use crate::clock::LogTimestamp;
 use crate::format::{Version, record, write_nested};
 use crate::keyspace::{Blob, Deadline, NodeKind};
 
-pub const FIRST_LINE: &[u8] = b"muster backup 1\n";
+pub const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 
 /// Version of the converted records.
 pub const VERSION: Version = Version::new(0, 1);
@@ -28,9 +28,9 @@ pub fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
 
 /// Deserializes `T` without a length prefix and serializes it with one.
 #[derive(Deserialize)]
-struct AddLength<T>(T);
+struct WithLengthPrefix<T>(T);
 
-impl<T: Serialize> Serialize for AddLength<T> {
+impl<T: Serialize> Serialize for WithLengthPrefix<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         write_nested(&self.0, serializer)
     }
@@ -40,17 +40,17 @@ impl<T: Serialize> Serialize for AddLength<T> {
 enum OldRecord {
     Head {
         index: u64,
-        now: Stamp,
-        members: BTreeMap<u64, AddLength<OldMember>>,
+        now: LogTimestamp,
+        members: BTreeMap<u64, WithLengthPrefix<OldMember>>,
     },
-    Node(AddLength<OldNode>),
+    Node(WithLengthPrefix<OldNode>),
     /// Placeholder that keeps the variant number of `Auth` correct. Backups contain no events.
     Event,
     Auth {
         used: bool,
         enabled: bool,
-        users: BTreeMap<String, AddLength<OldUser>>,
-        roles: BTreeMap<String, AddLength<OldRole>>,
+        users: BTreeMap<String, WithLengthPrefix<OldUser>>,
+        roles: BTreeMap<String, WithLengthPrefix<OldRole>>,
     },
 }
 
@@ -83,9 +83,9 @@ struct OldUser {
 
 #[derive(Serialize, Deserialize)]
 struct OldRole {
-    permissions: AddLength<OldPermissions>,
-    grant: Option<AddLength<OldPermissions>>,
-    revoke: Option<AddLength<OldPermissions>>,
+    permissions: WithLengthPrefix<OldPermissions>,
+    grant: Option<WithLengthPrefix<OldPermissions>>,
+    revoke: Option<WithLengthPrefix<OldPermissions>>,
 }
 
 #[derive(Serialize, Deserialize)]

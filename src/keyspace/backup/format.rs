@@ -1,7 +1,7 @@
 //! The backup file format. A backup holds a whole keyspace and consists of:
 //!
 //! 1. A text line with the version needed to read the records.
-//! 2. A frame (see [`crate::keyspace::backup_records::frame`]) with the [`BackupInfo`].
+//! 2. A frame (see [`super::frame`]) with the [`BackupInfo`].
 //! 3. Frames with consecutive records (see [`crate::format`]), then an empty frame.
 //! 4. The number of records (64 bits, little endian).
 //! 5. The SHA-256 of all preceding bytes.
@@ -55,7 +55,6 @@ pub struct BackupSummary {
     pub bytes: u64,
     /// The SHA-256 of the whole file, as `sha256sum` prints it.
     pub sha256: Digest,
-    /// Number of record chunks.
     pub chunks: u64,
     /// [`chain_checksum`] over all chunks.
     pub chunks_checksum: Digest,
@@ -165,7 +164,7 @@ impl BackupEncoder {
     }
 
     /// Returns the remaining frames and the trailer.
-    pub fn end(mut self) -> Result<Bytes, BackupError> {
+    pub fn finish(mut self) -> Result<Bytes, BackupError> {
         let mut output = Vec::new();
         if !self.open_frame.is_empty() {
             append_frame(&mut output, &self.open_frame)?;
@@ -286,9 +285,9 @@ impl BackupReader {
 
     /// Parses the first line. Returns false if more input is needed.
     fn read_first_line(&mut self) -> Result<bool, BackupError> {
-        self.is_form1 = self.buffer.starts_with(form1::FIRST_LINE);
+        self.is_form1 = self.buffer.starts_with(form1::FORMAT_1_HEADER_LINE);
         let (version, length) = if self.is_form1 {
-            (form1::VERSION, form1::FIRST_LINE.len())
+            (form1::VERSION, form1::FORMAT_1_HEADER_LINE.len())
         } else {
             let Some((line, length)) = FileHeader::parse(FILE_KIND, FORMAT_VERSION, &self.buffer)? else {
                 return Ok(false);
@@ -324,7 +323,7 @@ impl BackupReader {
         }
         for_each_record(&frame, |record| {
             self.records += 1;
-            self.validator.accept(&record).map_err(BackupError::from)
+            self.validator.validate_record(&record).map_err(BackupError::from)
         })?;
         self.chunks += 1;
         self.chunks_checksum = chain_checksum(&self.chunks_checksum, &frame);
@@ -353,17 +352,17 @@ impl BackupReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::{NANOS_PER_SECOND, Stamp};
+    use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
     use crate::format::CURRENT_VERSION;
     use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
 
-    fn small() -> Vec<u8> {
+    fn small_backup() -> Vec<u8> {
         let mut keyspace = Keyspace::new(10);
         for (path, ttl) in [("/a/b", None), ("/a/c", Some(Ttl { nanos: 9 * NANOS_PER_SECOND })), ("/d", None)]
         {
             let content = WriteContent { value: path.into(), ttl, refresh: false };
             let key = Key::parse(path.as_bytes()).unwrap();
-            let at = Stamp { clock: NANOS_PER_SECOND, wall: 1_700_000_000 * NANOS_PER_SECOND };
+            let at = LogTimestamp { clock: NANOS_PER_SECOND, wall: 1_700_000_000 * NANOS_PER_SECOND };
             keyspace.apply(&Command::Set { key, dir: false, content }, at, &mut Vec::new()).unwrap();
         }
         write(&keyspace)
@@ -373,11 +372,11 @@ mod tests {
         let info = BackupInfo { cluster: 1, member: 2, wall: 3, version: "4".into() };
         let (mut writer, output) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
         let mut bytes = output.to_vec();
-        let frozen = keyspace.snapshot();
-        for record in frozen.backup_records(2 * NANOS_PER_SECOND) {
+        let snapshot = keyspace.snapshot();
+        for record in snapshot.backup_records(2 * NANOS_PER_SECOND) {
             bytes.extend(writer.push(&record).unwrap().unwrap_or_default());
         }
-        bytes.extend(writer.end().unwrap());
+        bytes.extend(writer.finish().unwrap());
         bytes
     }
 
@@ -391,8 +390,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_counted_whatever_the_size_of_the_pieces() {
-        let bytes = small();
+    fn summary_is_independent_of_read_size() {
+        let bytes = small_backup();
         let whole = read(&bytes, bytes.len()).unwrap();
         assert_eq!(whole.index, 3);
         assert_eq!(whole.counts, KeyCounts { keys: 3, directories: 1, expiring: 1 });
@@ -404,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_form_1_backup_is_read_in_any_pieces_and_any_damage_is_detected() {
+    fn format_1_backup_is_readable_and_corruption_is_detected() {
         let whole = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/form-1/backup")).unwrap();
         let summary = read(&whole, 1).unwrap();
         assert_eq!(summary.sha256, <Digest>::from(Sha256::digest(&whole)));
@@ -423,7 +422,7 @@ mod tests {
             let content = WriteContent { value: vec![n; 200_000].into(), ..WriteContent::default() };
             let key = Key::parse(format!("/{n}").as_bytes()).unwrap();
             let set = Command::Set { key, dir: false, content };
-            keyspace.apply(&set, Stamp::default(), &mut Vec::new()).unwrap();
+            keyspace.apply(&set, LogTimestamp::default(), &mut Vec::new()).unwrap();
         }
         let summary = read(&write(&keyspace), 100_000).unwrap();
         assert_eq!(summary.counts.keys, 30);
@@ -431,8 +430,8 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_is_noticed() {
-        let whole = small();
+    fn any_bit_flip_is_detected() {
+        let whole = small_backup();
         for at in 0..whole.len() {
             for bit in 0..8 {
                 let mut bytes = whole.clone();
@@ -443,8 +442,8 @@ mod tests {
     }
 
     #[test]
-    fn any_missing_tail_and_anything_behind_the_end_is_noticed() {
-        let whole = small();
+    fn truncation_and_trailing_bytes_are_detected() {
+        let whole = small_backup();
         for length in 0..whole.len() {
             let error = read(&whole[..length], 4096).unwrap_err();
             assert_eq!(error, BackupError::Truncated { bytes: length as u64 });
@@ -454,12 +453,12 @@ mod tests {
     }
 
     #[test]
-    fn other_files_and_later_versions_are_told_apart() {
+    fn wrong_file_type_and_wrong_version_give_distinct_errors() {
         assert_eq!(read(b"muster snapshot 1\n", 4096), Err(BackupError::NotABackup));
         assert_eq!(read(b"\x1f\x8b", 4096), Err(BackupError::NotABackup));
-        let said = |line: &[u8]| read(&[line, b"and more"].concat(), 4096).unwrap_err().to_string();
-        assert!(said(b"muster backup 0\n").contains("an earlier version"));
-        assert!(said(b"muster backup 3 0.1\n").contains("a later version of Muster"));
-        assert!(said(b"muster backup 2 9.9\n").contains("needs Muster 9.9 or later"));
+        let error_for = |line: &[u8]| read(&[line, b"and more"].concat(), 4096).unwrap_err().to_string();
+        assert!(error_for(b"muster backup 0\n").contains("an earlier version"));
+        assert!(error_for(b"muster backup 3 0.1\n").contains("a later version of Muster"));
+        assert!(error_for(b"muster backup 2 9.9\n").contains("needs Muster 9.9 or later"));
     }
 }

@@ -17,4 +17,4 @@ pub use format::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES, for_each_record,
 };
 pub use restore::StagedRestore;
-pub use step::{CompletedRestore, Digest, RestoreError, RestoreStep, StagingHeader};
+pub use step::{CompletedRestore, Digest, RestoreError, RestoreStep, StagedRestoreHeader};

@@ -19,8 +19,9 @@ const CA_KEY_PATH: &[u8] = b"/muster/certificates/authority";
 const TOKENS_DIR: &[u8] = b"/muster/tokens";
 
 impl Keyspace {
-    /// Copies the current certificate records into `restored`, merges users and roles, and drops its join tokens. `backup_clock`
-    /// is the cluster clock of `restored`.
+    /// Carries the live access control state over into the `restored` keyspace, if the cluster has its own CA. Copies
+    /// the certificate records, merges users and roles, and removes the backup's join tokens. `backup_clock` is the
+    /// cluster time at which the backup was taken.
     pub(super) fn preserve_access_state(&self, restored: &mut Self, backup_clock: i64) {
         if self.tree.get(CA_KEY_PATH).is_none() {
             return;

@@ -8,12 +8,14 @@ use std::sync::Arc;
 
 use super::check::{BackupValidator, KeyCounts};
 use super::format::{BackupError, chain_checksum, for_each_record};
-use super::step::{CompletedRestore, Digest, MAX_STAGED_BYTES, RestoreError, RestoreStep, StagingHeader};
+use super::step::{
+    CompletedRestore, Digest, MAX_STAGED_BYTES, RestoreError, RestoreStep, StagedRestoreHeader,
+};
 use crate::clock::NANOS_PER_SECOND;
 use crate::format::Version;
 use crate::keyspace::{AppliedCommand, Deadline, Keyspace, KeyspaceRecord, TreeNode};
 
-/// Time without a new chunk, on the cluster clock, after which a staged restore is dropped.
+/// An unfinished restore is discarded if no chunk arrives for this long, as measured by the cluster clock.
 const STAGING_TIMEOUT_NANOS: i64 = 60 * NANOS_PER_SECOND;
 
 impl From<BackupError> for RestoreError {
@@ -28,20 +30,20 @@ impl From<BackupError> for RestoreError {
 /// The keyspace that a restore in progress has built so far.
 #[derive(Debug)]
 pub struct StagedRestore {
-    pub(in crate::keyspace) head: StagingHeader,
+    pub(in crate::keyspace) head: StagedRestoreHeader,
     pub(in crate::keyspace) validator: BackupValidator,
     pub(in crate::keyspace) keyspace: Box<Keyspace>,
 }
 
 impl StagedRestore {
     /// Creates a staged restore that has no records yet. Also used when a Raft snapshot contains a restore in progress.
-    pub(in crate::keyspace) fn new(head: StagingHeader) -> Self {
+    pub(in crate::keyspace) fn new(head: StagedRestoreHeader) -> Self {
         Self { head, validator: BackupValidator::default(), keyspace: Box::new(Keyspace::new(1)) }
     }
 
     pub(in crate::keyspace) fn add_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
-        self.validator.accept(&record)?;
-        self.validator.require_spare_indexes()?;
+        self.validator.validate_record(&record)?;
+        self.validator.check_restore_index_limit()?;
         self.keyspace.load_record(record)
     }
 
@@ -74,7 +76,7 @@ impl Keyspace {
         version: Version,
         fill: impl FnOnce(&mut dyn FnMut(&[u8]) -> Result<(), BackupError>) -> Result<(), E>,
     ) -> Result<Self, E> {
-        let mut staging = StagedRestore::new(StagingHeader {
+        let mut staging = StagedRestore::new(StagedRestoreHeader {
             id: 0,
             chunks: 0,
             chain: Digest::default(),
@@ -131,7 +133,7 @@ impl Keyspace {
         let is_staged = self.staging.as_ref().is_some_and(|staging| staging.head.id == id);
         if !is_staged && !self.is_restored(id) {
             let touched = self.now.clock;
-            let head = StagingHeader { id, chunks: 0, chain: Digest::default(), bytes: 0, touched };
+            let head = StagedRestoreHeader { id, chunks: 0, chain: Digest::default(), bytes: 0, touched };
             let earlier = self.staging.replace(StagedRestore::new(head));
             self.deferred_drops.staged(earlier);
         }
@@ -191,7 +193,8 @@ impl Keyspace {
         self.deferred_drops.keys(tree, deadlines, self.history.clear(self.index));
     }
 
-    /// Restarts TTLs after a restore: counting from now, each key gets the time that it had left at cluster time `base`.
+    /// Restarts all TTLs after a restore. `base` is the cluster time at which the backup was taken. A key that had ten
+    /// seconds left at that time now expires in ten seconds.
     pub(in crate::keyspace) fn rebase_ttls(&mut self, base: i64) {
         for key in self.deadlines.take() {
             let Some(node) = self.tree.get(key.as_bytes()) else { continue };
@@ -210,7 +213,8 @@ impl Keyspace {
         }
     }
 
-    /// Starts the TTLs of a keyspace built from a backup, and drops a staged restore that has timed out.
+    /// Performs the time-dependent steps of a restore. If this keyspace was just built from a backup, starts the TTLs of
+    /// its keys. Also discards an unfinished restore that has timed out.
     pub(in crate::keyspace) fn advance_restore_timers(&mut self) {
         if let Some(base) = self.ttl_base.take() {
             self.rebase_ttls(base);

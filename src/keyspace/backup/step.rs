@@ -32,7 +32,6 @@ pub enum RestoreStep {
     /// Replaces the keyspace with the staged one.
     Commit {
         id: u64,
-        /// Expected number of chunks.
         chunks: u64,
         /// Expected [`chain_checksum`](super::format::chain_checksum) of all chunks.
         chain: Digest,
@@ -85,7 +84,7 @@ crate::format::extendable!(CompletedRestore);
 
 /// Progress of a staged restore, without its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StagingHeader {
+pub struct StagedRestoreHeader {
     pub(super) id: u64,
     pub(super) chunks: u64,
     pub(super) chain: Digest,

@@ -17,7 +17,7 @@ pub struct MemberEntry {
     pub peer_urls: Vec<String>,
     /// Whether the member is a read replica, which receives the log but does not vote.
     pub replica: bool,
-    /// Id of the data directory bound to the member; 0 if none is bound yet.
+    /// Random id of the data directory that this member uses; 0 until the member has registered one.
     pub folder: u64,
     /// Highest start epoch (a counter that grows with each start) that the member has reported; 0 before its first
     /// start.
@@ -25,7 +25,7 @@ pub struct MemberEntry {
 }
 
 impl MemberEntry {
-    fn unstarted(peer_urls: Vec<String>, replica: bool) -> Self {
+    fn new_unstarted(peer_urls: Vec<String>, replica: bool) -> Self {
         Self { peer_urls, replica, folder: 0, run: 0 }
     }
 }
@@ -53,7 +53,7 @@ pub enum MemberError {
     /// The member list no longer has the version that the caller expected.
     #[error("the member list was changed concurrently")]
     ListChanged,
-    /// The member is bound to a different data directory.
+    /// The cluster has registered a different data directory for this member.
     #[error("the member has run before with a different data directory")]
     OtherDataDir,
 }
@@ -77,7 +77,7 @@ impl MemberList {
     }
 
     /// Whether any member was ever removed.
-    pub fn has_removed(&self) -> bool {
+    pub fn has_removed_members(&self) -> bool {
         !self.removed.is_empty()
     }
 
@@ -91,7 +91,7 @@ impl MemberList {
         self.version
     }
 
-    /// Returns the random id of the cluster's bootstrap; 0 until it is recorded.
+    /// Returns the random id that was chosen when the cluster was bootstrapped, or 0 if it is not recorded yet.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
@@ -104,9 +104,12 @@ impl MemberList {
 
     /// Fills an empty list with the initial members. Also used for data written before the keyspace stored a member
     /// list.
-    pub(in crate::keyspace) fn seed(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
+    pub(in crate::keyspace) fn set_initial_members(
+        &mut self,
+        members: impl IntoIterator<Item = (u64, Vec<String>)>,
+    ) {
         assert!(self.members.is_empty(), "the member list must be empty before seeding");
-        let seat = |(id, peer_urls)| (id, MemberEntry::unstarted(peer_urls, false));
+        let seat = |(id, peer_urls)| (id, MemberEntry::new_unstarted(peer_urls, false));
         self.members = members.into_iter().map(seat).collect();
         self.version += 1;
     }
@@ -124,7 +127,7 @@ impl MemberList {
             return Err(MemberError::IdExists);
         }
         self.check_urls(id, peer_urls)?;
-        self.members.insert(id, MemberEntry::unstarted(peer_urls.to_vec(), replica));
+        self.members.insert(id, MemberEntry::new_unstarted(peer_urls.to_vec(), replica));
         self.version += 1;
         Ok(())
     }
@@ -166,17 +169,17 @@ impl MemberList {
 
     /// Makes `id` the only member and a voter, even if it was a read replica or removed. Returns the ids of the other
     /// members.
-    pub(in crate::keyspace) fn keep_only(&mut self, id: u64, peer_urls: &[String]) -> Vec<u64> {
+    pub(in crate::keyspace) fn remove_all_except(&mut self, id: u64, peer_urls: &[String]) -> Vec<u64> {
         let gone: Vec<u64> = self.members.keys().copied().filter(|other| *other != id).collect();
         self.removed.extend(&gone);
         self.removed.remove(&id);
-        self.members = BTreeMap::from([(id, MemberEntry::unstarted(peer_urls.to_vec(), false))]);
+        self.members = BTreeMap::from([(id, MemberEntry::new_unstarted(peer_urls.to_vec(), false))]);
         self.version += 1;
         gone
     }
 
-    /// Records a new bootstrap id and the data directory of each member. The list version is unchanged, because pending
-    /// membership changes stay valid.
+    /// Records the random id of a new cluster bootstrap, and each member's data directory id. Does not increment the
+    /// member list's version, so that pending membership changes stay valid.
     pub(in crate::keyspace) fn record_bootstrap(&mut self, incarnation: u64, folders: &BTreeMap<u64, u64>) {
         self.incarnation = incarnation;
         for (id, seat) in &mut self.members {
@@ -187,9 +190,9 @@ impl MemberList {
         }
     }
 
-    /// Binds a member to a data directory and records its start epoch. The first binding holds until the member is
-    /// removed.
-    pub(in crate::keyspace) fn bind_data_dir(
+    /// Registers the data directory id that a member uses, and records the member's start counter. Once registered, the
+    /// data directory id cannot change until the member is removed.
+    pub(in crate::keyspace) fn register_data_dir(
         &mut self,
         id: u64,
         folder: u64,
@@ -230,109 +233,109 @@ mod tests {
         vec![format!("http://10.0.0.{n}:2380")]
     }
 
-    fn two() -> MemberList {
-        let mut roster = MemberList::default();
-        roster.seed([(1, urls(1)), (2, urls(2))]);
-        roster
+    fn two_members() -> MemberList {
+        let mut list = MemberList::default();
+        list.set_initial_members([(1, urls(1)), (2, urls(2))]);
+        list
     }
 
     #[test]
-    fn an_id_is_used_once_for_ever() {
-        let mut roster = two();
-        assert_eq!(roster.add(2, &urls(9), false), Err(MemberError::IdExists));
-        roster.remove(2, None).unwrap();
-        assert!(roster.is_removed(2) && roster.get(2).is_none());
-        assert_eq!(roster.add(2, &urls(9), false), Err(MemberError::Removed));
-        assert_eq!(roster.remove(2, None), Err(MemberError::Removed));
-        assert_eq!(roster.update(2, &urls(9)), Err(MemberError::Removed));
-        assert_eq!(roster.remove(7, None), Err(MemberError::NoSuchMember));
+    fn member_id_is_never_reused() {
+        let mut list = two_members();
+        assert_eq!(list.add(2, &urls(9), false), Err(MemberError::IdExists));
+        list.remove(2, None).unwrap();
+        assert!(list.is_removed(2) && list.get(2).is_none());
+        assert_eq!(list.add(2, &urls(9), false), Err(MemberError::Removed));
+        assert_eq!(list.remove(2, None), Err(MemberError::Removed));
+        assert_eq!(list.update(2, &urls(9)), Err(MemberError::Removed));
+        assert_eq!(list.remove(7, None), Err(MemberError::NoSuchMember));
     }
 
     #[test]
     fn a_url_belongs_to_one_member() {
-        let mut roster = two();
-        assert_eq!(roster.add(3, &urls(1), false), Err(MemberError::UrlExists));
-        assert_eq!(roster.update(2, &urls(1)), Err(MemberError::UrlExists));
-        roster.update(2, &urls(2)).unwrap();
-        roster.remove(1, None).unwrap();
-        roster.add(3, &urls(1), false).unwrap();
+        let mut list = two_members();
+        assert_eq!(list.add(3, &urls(1), false), Err(MemberError::UrlExists));
+        assert_eq!(list.update(2, &urls(1)), Err(MemberError::UrlExists));
+        list.update(2, &urls(2)).unwrap();
+        list.remove(1, None).unwrap();
+        list.add(3, &urls(1), false).unwrap();
     }
 
     #[test]
-    fn the_urls_of_all_members_fit_into_a_record() {
-        let mut roster = two();
+    fn total_size_of_peer_urls_is_limited() {
+        let mut list = two_members();
         let long = |id: u64| vec![format!("http://{}{id}", "x".repeat(MAX_PEER_URLS_BYTES / 3))];
-        roster.add(3, &long(3), false).unwrap();
-        roster.update(2, &long(2)).unwrap();
-        let before = roster.clone();
-        assert_eq!(roster.add(4, &long(4), true), Err(MemberError::TooLarge));
-        assert_eq!(roster.update(1, &long(1)), Err(MemberError::TooLarge));
-        assert_eq!(roster, before);
-        roster.update(2, &urls(2)).unwrap();
-        roster.add(4, &long(4), true).unwrap();
+        list.add(3, &long(3), false).unwrap();
+        list.update(2, &long(2)).unwrap();
+        let before = list.clone();
+        assert_eq!(list.add(4, &long(4), true), Err(MemberError::TooLarge));
+        assert_eq!(list.update(1, &long(1)), Err(MemberError::TooLarge));
+        assert_eq!(list, before);
+        list.update(2, &urls(2)).unwrap();
+        list.add(4, &long(4), true).unwrap();
     }
 
     #[test]
-    fn somebody_must_be_left_who_votes() {
-        let mut roster = two();
-        roster.add(3, &urls(3), true).unwrap();
-        roster.remove(1, None).unwrap();
-        assert_eq!(roster.remove(2, None), Err(MemberError::LastVoter));
-        roster.promote(3).unwrap();
-        assert_eq!(roster.promote(3), Err(MemberError::AlreadyVoter));
-        roster.remove(2, None).unwrap();
-        assert_eq!(roster.members().len(), 1);
+    fn last_voter_cannot_be_removed() {
+        let mut list = two_members();
+        list.add(3, &urls(3), true).unwrap();
+        list.remove(1, None).unwrap();
+        assert_eq!(list.remove(2, None), Err(MemberError::LastVoter));
+        list.promote(3).unwrap();
+        assert_eq!(list.promote(3), Err(MemberError::AlreadyVoter));
+        list.remove(2, None).unwrap();
+        assert_eq!(list.members().len(), 1);
     }
 
     #[test]
-    fn a_removal_that_rests_on_an_older_list_is_refused() {
-        let mut roster = two();
-        roster.add(3, &urls(3), false).unwrap();
-        let expected_version = roster.version();
-        roster.remove(1, Some(expected_version)).unwrap();
-        assert_eq!(roster.remove(2, Some(expected_version)), Err(MemberError::ListChanged));
-        assert!(roster.get(2).is_some());
+    fn removal_with_a_stale_list_version_is_rejected() {
+        let mut list = two_members();
+        list.add(3, &urls(3), false).unwrap();
+        let expected_version = list.version();
+        list.remove(1, Some(expected_version)).unwrap();
+        assert_eq!(list.remove(2, Some(expected_version)), Err(MemberError::ListChanged));
+        assert!(list.get(2).is_some());
     }
 
     #[test]
-    fn a_member_is_introduced_once_and_with_another_folder_only_after_it_was_removed_and_added() {
-        let mut roster = two();
-        roster.record_bootstrap(77, &BTreeMap::from([(1, 11)]));
-        assert_eq!((roster.incarnation(), roster.data_dir_ids()), (77, BTreeMap::from([(1, 11)])));
-        roster.bind_data_dir(2, 22, 5).unwrap();
-        roster.bind_data_dir(2, 22, 9).unwrap();
-        roster.bind_data_dir(2, 22, 7).unwrap();
+    fn member_is_bound_to_one_data_directory() {
+        let mut list = two_members();
+        list.record_bootstrap(77, &BTreeMap::from([(1, 11)]));
+        assert_eq!((list.incarnation(), list.data_dir_ids()), (77, BTreeMap::from([(1, 11)])));
+        list.register_data_dir(2, 22, 5).unwrap();
+        list.register_data_dir(2, 22, 9).unwrap();
+        list.register_data_dir(2, 22, 7).unwrap();
         assert_eq!(
-            roster.get(2).map(|entry| (entry.folder, entry.run)),
+            list.get(2).map(|entry| (entry.folder, entry.run)),
             Some((22, 9)),
-            "said late, it counts for nothing"
+            "an older start epoch is ignored"
         );
-        assert_eq!(roster.bind_data_dir(2, 23, 10), Err(MemberError::OtherDataDir));
-        assert_eq!(roster.bind_data_dir(1, 12, 1), Err(MemberError::OtherDataDir));
-        roster.remove(2, None).unwrap();
-        assert_eq!(roster.bind_data_dir(2, 22, 10), Err(MemberError::Removed));
-        assert_eq!(roster.bind_data_dir(3, 23, 10), Err(MemberError::NoSuchMember));
-        roster.add(3, &urls(2), false).unwrap();
-        roster.bind_data_dir(3, 23, 10).unwrap();
+        assert_eq!(list.register_data_dir(2, 23, 10), Err(MemberError::OtherDataDir));
+        assert_eq!(list.register_data_dir(1, 12, 1), Err(MemberError::OtherDataDir));
+        list.remove(2, None).unwrap();
+        assert_eq!(list.register_data_dir(2, 22, 10), Err(MemberError::Removed));
+        assert_eq!(list.register_data_dir(3, 23, 10), Err(MemberError::NoSuchMember));
+        list.add(3, &urls(2), false).unwrap();
+        list.register_data_dir(3, 23, 10).unwrap();
     }
 
     #[test]
-    fn a_founding_anew_forgets_the_folders_of_the_one_before() {
-        let mut roster = two();
-        roster.record_bootstrap(77, &BTreeMap::from([(1, 11), (2, 22)]));
-        roster.bind_data_dir(1, 11, 4).unwrap();
-        roster.keep_only(1, &urls(1));
-        roster.record_bootstrap(78, &BTreeMap::from([(1, 11)]));
-        assert_eq!(roster.get(1).map(|entry| (entry.folder, entry.run)), Some((11, 0)));
-        assert_eq!(roster.incarnation(), 78);
+    fn new_bootstrap_resets_data_directory_bindings() {
+        let mut list = two_members();
+        list.record_bootstrap(77, &BTreeMap::from([(1, 11), (2, 22)]));
+        list.register_data_dir(1, 11, 4).unwrap();
+        list.remove_all_except(1, &urls(1));
+        list.record_bootstrap(78, &BTreeMap::from([(1, 11)]));
+        assert_eq!(list.get(1).map(|entry| (entry.folder, entry.run)), Some((11, 0)));
+        assert_eq!(list.incarnation(), 78);
     }
 
     #[test]
-    fn the_one_that_is_kept_votes_even_if_it_was_removed() {
-        let mut roster = two();
-        roster.remove(2, None).unwrap();
-        assert_eq!(roster.keep_only(2, &urls(2)), [1]);
-        assert!(!roster.is_removed(2) && roster.is_removed(1));
-        assert_eq!(roster.members().len(), 1);
+    fn keep_only_reinstates_a_removed_member() {
+        let mut list = two_members();
+        list.remove(2, None).unwrap();
+        assert_eq!(list.remove_all_except(2, &urls(2)), [1]);
+        assert!(!list.is_removed(2) && list.is_removed(1));
+        assert_eq!(list.members().len(), 1);
     }
 }

@@ -9,7 +9,6 @@ use crate::keyspace::{Key, TreeNode};
 pub struct Deadlines(BTreeSet<(i64, Key)>);
 
 impl Deadlines {
-    /// Adds the node's deadline, if it has one.
     pub fn insert(&mut self, node: &TreeNode) {
         if let Some(deadline) = &node.deadline {
             let is_new = self.0.insert((deadline.clock, node.key.clone()));
@@ -17,7 +16,6 @@ impl Deadlines {
         }
     }
 
-    /// Removes the node's deadline, if it has one.
     pub fn remove(&mut self, node: &TreeNode) {
         if let Some(deadline) = &node.deadline {
             let was_there = self.0.remove(&(deadline.clock, node.key.clone()));
@@ -26,7 +24,7 @@ impl Deadlines {
     }
 
     /// The soonest deadline, in nanoseconds on the cluster clock.
-    pub fn soonest(&self) -> Option<i64> {
+    pub fn earliest_deadline(&self) -> Option<i64> {
         self.0.first().map(|(clock, _)| *clock)
     }
 

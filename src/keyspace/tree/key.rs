@@ -133,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn a_subtree_is_contiguous_even_beside_bytes_below_the_slash() {
+    fn subtree_is_contiguous_in_key_order() {
         let mut keys = ["/a", "/a!", "/a/b", "/a/b/c", "/a\0", "/a/!", "/b"].map(key);
         keys.sort();
         assert_eq!(keys, ["/a", "/a/!", "/a/b", "/a/b/c", "/a\0", "/a!", "/b"].map(key));
     }
 
     #[test]
-    fn long_keys_are_ordered_by_what_differs_late() {
+    fn keys_with_a_long_common_prefix_sort_correctly() {
         let long = |end: &str| format!("/{}{end}", "x".repeat(200));
         let sorted = ["", "/a", "\0", "!", "a"].map(|end| key(&long(end)));
         assert!(sorted.is_sorted(), "{sorted:?}");
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_is_relative_to_the_place_one_looks_from() {
+    fn hidden_status_is_relative_to_the_base_directory() {
         assert!(key("/a/_b/c").is_hidden_from(b"/a"));
         assert!(!key("/a/_b/c").is_hidden_from(b"/a/_b"));
         assert!(!key("/a_b").is_hidden_from(b""));

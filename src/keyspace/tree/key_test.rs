@@ -20,7 +20,7 @@ fn text(key: &Key) -> String {
 
 proptest! {
     #[test]
-    fn a_path_is_its_components(path in path()) {
+    fn parsed_key_matches_the_path_components(path in path()) {
         let key = Key::parse(path.as_bytes());
         let parts = components(&path);
         let expected = parts.as_ref().map(|parts| parts.iter().map(|part| format!("/{part}")).collect::<String>());
@@ -52,7 +52,7 @@ proptest! {
     }
 
     #[test]
-    fn a_key_is_read_as_it_was_written_and_nothing_else_is_one(path in path(), bytes in any::<Vec<u8>>()) {
+    fn only_normalized_keys_deserialize(path in path(), bytes in any::<Vec<u8>>()) {
         if let Some(key) = Key::parse(path.as_bytes()) {
             let written = postcard::to_allocvec(&key).expect("bytes");
             prop_assert_eq!(postcard::from_bytes::<Key>(&written).expect("the key again"), key);

@@ -11,6 +11,6 @@ mod ttl;
 pub use blob::Blob;
 pub use expiry::Deadlines;
 pub use key::Key;
-pub use node::{Deadline, NodeKind, NodeView, TreeNode};
+pub use node::{Deadline, NodeKind, NodeWithTtl, TreeNode};
 pub use nodes::{KeyTree, TreeSize};
 pub use ttl::Ttl;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
 use crate::keyspace::{Blob, Key, Ttl};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,15 +26,16 @@ pub struct Deadline {
     pub wall: i64,
 }
 
-/// Deadlines before this wall time (2000-01-01) mean "never". This is etcd's guard against TTL overflow.
-const EARLIEST_EXPIRY: i64 = 946_684_800 * NANOS_PER_SECOND;
+/// The start of the year 2000, in nanoseconds since 1970. A key with an earlier deadline never expires. etcd uses this
+/// rule to handle TTLs that overflow.
+const MIN_EXPIRY_UNIX_NANOS: i64 = 946_684_800 * NANOS_PER_SECOND;
 
 impl Deadline {
     /// Returns the deadline of a TTL that starts at `at`; `None` if it never expires.
-    pub fn new(ttl: Option<Ttl>, at: Stamp) -> Option<Self> {
+    pub fn new(ttl: Option<Ttl>, at: LogTimestamp) -> Option<Self> {
         let ttl = ttl?;
         let wall = at.wall.wrapping_add(ttl.nanos);
-        (wall >= EARLIEST_EXPIRY).then(|| Self { clock: at.clock.saturating_add(ttl.nanos), wall })
+        (wall >= MIN_EXPIRY_UNIX_NANOS).then(|| Self { clock: at.clock.saturating_add(ttl.nanos), wall })
     }
 
     /// Seconds left at `clock`, rounded up.
@@ -83,7 +84,8 @@ impl TreeNode {
         self.deadline.as_ref().map_or(0, |deadline| deadline.seconds_left(clock))
     }
 
-    /// Returns the form in which this node appears in the event that removes it at `index`: without value or TTL.
+    /// Returns a copy of this node without its value and TTL, for use in a delete or expire event. `index` is the store
+    /// index of the removal.
     pub fn tombstone(&self, index: u64) -> Self {
         debug_assert!(index > self.modified, "{self:?} cannot be removed at stale index {index}");
         let kind = if self.is_dir() { NodeKind::GoneDir } else { NodeKind::GoneFile };
@@ -93,13 +95,13 @@ impl TreeNode {
 
 /// A node with its remaining TTL at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeView {
+pub struct NodeWithTtl {
     pub node: Arc<TreeNode>,
     /// Remaining TTL in seconds; 0 is omitted from responses.
     pub ttl: i64,
 }
 
-impl NodeView {
+impl NodeWithTtl {
     /// Captures the node's remaining TTL at cluster time `clock`.
     pub fn new(node: Arc<TreeNode>, clock: i64) -> Self {
         let ttl = node.seconds_left(clock);

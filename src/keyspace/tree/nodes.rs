@@ -9,7 +9,7 @@ use equivalent::{Comparable, Equivalent};
 use imbl::OrdSet;
 
 use super::key::tree_order;
-use super::sibling::SiblingKey;
+use super::sibling::SiblingSortKey;
 use crate::keyspace::{Key, KeyError, TreeNode};
 
 /// All nodes except the root, which is implicit.
@@ -19,7 +19,7 @@ pub struct KeyTree {
     size: TreeSize,
 }
 
-/// Totals that are maintained incrementally, because a full traversal is too slow.
+/// Size of a key tree. It is updated on each change, because traversing the tree to compute it would be too slow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TreeSize {
     /// Number of directories, excluding the root.
@@ -52,13 +52,13 @@ fn node_bytes(node: &TreeNode) -> u64 {
 /// A node with its precomputed sort key.
 #[derive(Clone, Debug)]
 struct TreeEntry {
-    sibling: SiblingKey,
+    sibling: SiblingSortKey,
     node: Arc<TreeNode>,
 }
 
 impl TreeEntry {
     fn new(node: Arc<TreeNode>) -> Self {
-        Self { sibling: SiblingKey::new(node.key.as_bytes()), node }
+        Self { sibling: SiblingSortKey::new(node.key.as_bytes()), node }
     }
 }
 
@@ -85,14 +85,14 @@ impl PartialOrd for TreeEntry {
 /// A search position in tree order: at a path, or just after its subtree.
 #[derive(Clone, Copy)]
 struct TreePosition<'a> {
-    sibling: SiblingKey,
+    sibling: SiblingSortKey,
     path: &'a [u8],
     after_subtree: bool,
 }
 
 impl<'a> TreePosition<'a> {
     fn at(path: &'a [u8]) -> Self {
-        Self { sibling: SiblingKey::new(path), path, after_subtree: false }
+        Self { sibling: SiblingSortKey::new(path), path, after_subtree: false }
     }
 
     fn after_subtree(path: &'a [u8]) -> Self {
@@ -108,7 +108,8 @@ impl Equivalent<TreeEntry> for TreePosition<'_> {
 
 impl Comparable<TreeEntry> for TreePosition<'_> {
     fn compare(&self, entry: &TreeEntry) -> Ordering {
-        // The entry is a sibling of the path, so it is outside the path's subtree.
+        // Fast path for two different names in the same directory. Neither is below the other, so `after_subtree` does
+        // not matter.
         if let Some(order) = self.sibling.try_compare(&entry.sibling) {
             return order;
         }

@@ -47,7 +47,7 @@ fn keys<'a>(nodes: impl Iterator<Item = &'a Arc<TreeNode>>) -> Vec<Key> {
 
 proptest! {
     #[test]
-    fn a_tree_holds_what_a_map_of_paths_holds_in_the_same_order(changes in changes(), look in parts()) {
+    fn tree_matches_a_sorted_map(changes in changes(), probe in parts()) {
         let (mut tree, mut map) = (KeyTree::default(), BTreeMap::new());
         for change in changes {
             match change {
@@ -72,14 +72,14 @@ proptest! {
         let bytes = map.values().map(|node| (node.key.as_bytes().len() + node.value().len()) as u64).sum();
         prop_assert_eq!(tree.size(), TreeSize { directories, bytes });
 
-        let path = key(&look);
+        let path = key(&probe);
         let path = path.as_bytes();
-        prop_assert_eq!(tree.get(path), map.get(&look));
-        let is_below = |other: &PathComponents| other.len() > look.len() && other.starts_with(&look);
+        prop_assert_eq!(tree.get(path), map.get(&probe));
+        let is_below = |other: &PathComponents| other.len() > probe.len() && other.starts_with(&probe);
         let below = map.iter().filter(|(other, _)| is_below(other)).map(|(_, node)| node);
         prop_assert_eq!(keys(tree.descendants(path)), keys(below));
         prop_assert_eq!(tree.has_children(path), map.keys().any(is_below));
-        let mut behind = map.iter().filter(|(other, _)| **other > look && !is_below(other));
+        let mut behind = map.iter().filter(|(other, _)| **other > probe && !is_below(other));
         prop_assert_eq!(tree.nodes_after(path, true).next(), behind.next().map(|(_, node)| node));
         prop_assert_eq!(keys(tree.descendants(b"")), keys(map.values()), "everything is below the root");
     }
@@ -97,26 +97,26 @@ proptest! {
         };
         let mut tree = KeyTree::default();
         apply(&mut tree, before);
-        let (clone, held, extent) = (tree.clone(), keys(tree.iter()), tree.size());
+        let (clone, held, size) = (tree.clone(), keys(tree.iter()), tree.size());
         apply(&mut tree, after);
         prop_assert_eq!(keys(clone.iter()), held);
-        prop_assert_eq!(clone.size(), extent);
+        prop_assert_eq!(clone.size(), size);
     }
 
     #[test]
-    fn what_stands_in_the_way_is_the_topmost(changes in changes(), look in parts()) {
+    fn lookup_error_names_the_topmost_failing_ancestor(changes in changes(), probe in parts()) {
         let mut tree = KeyTree::default();
         for change in changes {
             if let TreeOp::Insert(parts, value, _) = change {
                 tree.insert(node(&parts, value, None));
             }
         }
-        let found = tree.find(&key(&look)).cloned();
-        if let Some(node) = tree.get(key(&look).as_bytes()) {
+        let found = tree.find(&key(&probe)).cloned();
+        if let Some(node) = tree.get(key(&probe).as_bytes()) {
             prop_assert_eq!(found, Ok(node.clone()));
             return Ok(());
         }
-        let above = (1..=look.len()).map(|length| key(&look[..length]));
+        let above = (1..=probe.len()).map(|length| key(&probe[..length]));
         let blocked = above.map(|key| (tree.get(key.as_bytes()).cloned(), key)).find_map(|(node, key)| match node {
             None => Some(KeyError::NotFound { missing: key }),
             Some(node) if !node.is_dir() => Some(KeyError::NotDirectory { file: key }),
@@ -126,17 +126,17 @@ proptest! {
     }
 
     #[test]
-    fn deadlines_come_in_order_and_each_key_once(changes in changes(), clock in 0i64..8) {
+    fn deadlines_are_sorted_and_unique_per_key(changes in changes(), clock in 0i64..8) {
         let (mut deadlines, mut list) = (Deadlines::default(), Vec::<(i64, PathComponents)>::new());
-        let mut there: BTreeMap<PathComponents, Arc<TreeNode>> = BTreeMap::new();
+        let mut nodes: BTreeMap<PathComponents, Arc<TreeNode>> = BTreeMap::new();
         for change in changes {
             let (parts, new) = match change {
                 TreeOp::Insert(parts, value, deadline) => (parts.clone(), Some(node(&parts, value, deadline))),
                 TreeOp::Remove(parts) | TreeOp::TakeBelow(parts) => (parts, None),
             };
             let old = match new.clone() {
-                Some(node) => there.insert(parts.clone(), node),
-                None => there.remove(&parts),
+                Some(node) => nodes.insert(parts.clone(), node),
+                None => nodes.remove(&parts),
             };
             if let Some(old) = old {
                 deadlines.remove(&old);
@@ -149,7 +149,7 @@ proptest! {
         }
         list.sort();
         prop_assert_eq!(deadlines.count(), list.len());
-        prop_assert_eq!(deadlines.soonest(), list.first().map(|(clock, _)| *clock));
+        prop_assert_eq!(deadlines.earliest_deadline(), list.first().map(|(clock, _)| *clock));
         let due = list.first().filter(|(deadline, _)| *deadline <= clock).map(|(_, parts)| key(parts));
         prop_assert_eq!(deadlines.next_due_key(clock), due.as_ref());
         let all: Vec<Key> = list.iter().map(|(_, parts)| key(parts)).collect();
@@ -159,7 +159,7 @@ proptest! {
 }
 
 #[test]
-fn a_key_is_found_by_its_bytes_whatever_they_are() {
+fn keys_may_contain_any_bytes() {
     let mut tree = KeyTree::default();
     for bytes in [&b"/\xff"[..], b"/\xff/\0", b"/ ", b"/\xc3\xa4"] {
         let key = Key::parse(bytes).expect("any bytes are a key");

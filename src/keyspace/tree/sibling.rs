@@ -11,18 +11,18 @@ static DIRECTORY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new)
 
 /// Inline sort key: a hash of the parent directory and a prefix of the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SiblingKey {
+pub struct SiblingSortKey {
     /// Hash of the parent path. Among a million directories, the chance of any collision is below one in ten million.
     directory: u64,
     /// First eight bytes of the name, big endian and zero-padded.
     name: u64,
 }
 
-impl SiblingKey {
+impl SiblingSortKey {
     pub fn new(path: &[u8]) -> Self {
         let (directory, name) = match path.iter().rposition(|byte| *byte == b'/') {
             Some(end) => (&path[..end], &path[end + 1..]),
-            // The root has no parent. "/" is unambiguous, because no key ends with a slash.
+            // The root has no parent, so use "/" as a placeholder. No real parent path ends with a slash.
             None => (b"/".as_slice(), path),
         };
         let mut first = [0; 8];
@@ -53,21 +53,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_it_tells_is_what_the_paths_tell(a in path(), b in path()) {
-            let told = SiblingKey::new(&a).try_compare(&SiblingKey::new(&b));
-            prop_assert!(told.is_none_or(|told| told == tree_order(&a, &b)), "{told:?}");
+        fn sibling_order_agrees_with_tree_order(a in path(), b in path()) {
+            let order = SiblingSortKey::new(&a).try_compare(&SiblingSortKey::new(&b));
+            prop_assert!(order.is_none_or(|order| order == tree_order(&a, &b)), "{order:?}");
         }
     }
 
     #[test]
-    fn it_tells_of_two_names_in_one_directory_and_of_nothing_else() {
-        let told =
-            |a: &str, b: &str| SiblingKey::new(a.as_bytes()).try_compare(&SiblingKey::new(b.as_bytes()));
-        assert_eq!(told("/a/b", "/a/c"), Some(Ordering::Less));
-        assert_eq!(told("/b", "/a"), Some(Ordering::Greater));
-        assert_eq!(told("/a/b", "/b/a"), None);
-        assert_eq!(told("/a/12345678", "/a/123456789"), None);
+    fn only_siblings_with_distinct_prefixes_are_compared() {
+        let order = |a: &str, b: &str| {
+            SiblingSortKey::new(a.as_bytes()).try_compare(&SiblingSortKey::new(b.as_bytes()))
+        };
+        assert_eq!(order("/a/b", "/a/c"), Some(Ordering::Less));
+        assert_eq!(order("/b", "/a"), Some(Ordering::Greater));
+        assert_eq!(order("/a/b", "/b/a"), None);
+        assert_eq!(order("/a/12345678", "/a/123456789"), None);
         // The root is no sibling of its children, so the full paths decide.
-        assert_eq!(told("", "/a"), None);
+        assert_eq!(order("", "/a"), None);
     }
 }

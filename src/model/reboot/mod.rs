@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOCKSMITH_DIR, REBOOT, RecordTime};
+use super::{LOCKSMITH_DIR, REBOOT_DIR, RecordTime};
 use crate::ids::MachineId;
 
 /// Name of a group of machines that share one reboot lock.
@@ -67,8 +67,8 @@ pub struct RebootRecord {
     /// Store index of the request that this reboot fulfills. A later request causes another reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_index: Option<u64>,
-    /// Triggers, such as sentinel files, that were active at shutdown. Those that are unchanged after the reboot count
-    /// as handled.
+    /// The reboot triggers, such as `/run/reboot-required`, that were active at shutdown. A trigger that is unchanged
+    /// after the reboot does not cause another reboot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub signs: Vec<TriggerFingerprint>,
     /// Host name of the machine. It is stored here because the machine's info record expires while the machine is down.
@@ -89,8 +89,9 @@ pub struct RebootRecord {
     /// Time at which the shutdown began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<RecordTime>,
-    /// Store index at which the machine entered the `leaving` phase. The machine with the lowest index shuts down first.
-    /// The field is filled in by the following write, and older versions never set it.
+    /// Store index at which the machine entered the `leaving` phase. Among several machines, the lowest index shuts down
+    /// first. The index is known only after the phase is stored, so the next write of the record adds it. Older versions
+    /// never set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving_index: Option<u64>,
     /// A FleetLock client requested the reboot and performs it once `ready` is set.
@@ -106,8 +107,8 @@ pub struct RebootRecord {
     /// recovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stuck: bool,
-    /// Whether the machine is ready to proceed. It then waits only for the lock or, in the `leaving` phase, for the
-    /// FleetLock client to reboot it.
+    /// Whether all checks for the reboot have passed. The machine then waits only for the reboot lock or, in the
+    /// `leaving` phase, for the FleetLock client to reboot it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ready: bool,
     /// `pre-reboot.d` has started in this boot, so `post-reboot.d` must run even if the reboot is aborted.
@@ -201,8 +202,8 @@ pub struct RebootRequest {
     pub fleetlock: bool,
 }
 
-/// `/muster/reboot/GROUP/answered/ID`: the last reboot caused by a local trigger, such as a sentinel file. Triggers that
-/// survive that reboot do not cause another one.
+/// Record of the last reboot that a local trigger caused, such as the file `/run/reboot-required`. It prevents a reboot
+/// loop if the trigger still exists after the reboot. It is stored at `/muster/reboot/GROUP/answered/ID`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandledTriggers {
     /// Boot id after the reboot.
@@ -220,7 +221,8 @@ pub struct HandledTriggers {
     pub times: Vec<RecordTime>,
 }
 
-/// Identifies a reboot trigger: one version of a sentinel file, or a command.
+/// Identifies the cause of an automatic reboot: either a specific version of a file such as `/run/reboot-required`, or a
+/// check command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TriggerFingerprint {
     /// Hex SHA-1 of the trigger's name and content. Long content is truncated.
@@ -261,7 +263,7 @@ impl RebootGroup {
 
     /// Returns the directory of the group's [`RebootRecord`]s.
     pub fn records_dir(&self) -> String {
-        format!("{REBOOT}/{}/holders", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/holders", query_escaped(&self.0))
     }
 
     /// Returns the key of a machine's [`RebootRecord`].
@@ -270,7 +272,7 @@ impl RebootGroup {
     }
 
     pub fn handled_triggers_dir(&self) -> String {
-        format!("{REBOOT}/{}/answered", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/answered", query_escaped(&self.0))
     }
 
     pub fn handled_triggers_key(&self, id: &MachineId) -> String {
@@ -279,11 +281,11 @@ impl RebootGroup {
 
     /// Returns the key that holds the group's limit on concurrent reboots, if it is set as a percentage.
     pub fn max_unavailable_key(&self) -> String {
-        format!("{REBOOT}/{}/share", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/share", query_escaped(&self.0))
     }
 
     pub fn rebootd_info_dir(&self) -> String {
-        format!("{REBOOT}/{}/members", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/members", query_escaped(&self.0))
     }
 
     pub fn rebootd_info_key(&self, id: &MachineId) -> String {
@@ -292,7 +294,7 @@ impl RebootGroup {
 
     /// Returns the key that pauses the whole group.
     pub fn pause_key(&self) -> String {
-        format!("{REBOOT}/{}/pause", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/pause", query_escaped(&self.0))
     }
 
     pub fn machine_pause_key(&self, id: &MachineId) -> String {
@@ -300,11 +302,11 @@ impl RebootGroup {
     }
 
     pub fn machine_pauses_dir(&self) -> String {
-        format!("{REBOOT}/{}/pauses", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/pauses", query_escaped(&self.0))
     }
 
     pub fn requests_dir(&self) -> String {
-        format!("{REBOOT}/{}/requests", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/requests", query_escaped(&self.0))
     }
 
     pub fn request_key(&self, id: &MachineId) -> String {
@@ -361,7 +363,7 @@ pub fn parse_rebootd_info_key(key: &str) -> Option<MachineId> {
 }
 
 fn parse_machine_id(key: &str, kind: &str) -> Option<MachineId> {
-    let mut parts = key.strip_prefix(REBOOT)?.strip_prefix('/')?.split('/');
+    let mut parts = key.strip_prefix(REBOOT_DIR)?.strip_prefix('/')?.split('/');
     let (_, directory, id) = (parts.next()?, parts.next()?, parts.next()?);
     if directory != kind || parts.next().is_some() {
         return None;
@@ -369,9 +371,9 @@ fn parse_machine_id(key: &str, kind: &str) -> Option<MachineId> {
     id.parse().ok()
 }
 
-/// Returns the group that a key below [`REBOOT`] belongs to.
+/// Returns the group that a key below [`REBOOT_DIR`] belongs to.
 pub fn group_of(key: &str) -> Option<RebootGroup> {
-    let (name, _) = key.strip_prefix(REBOOT)?.strip_prefix('/')?.split_once('/')?;
+    let (name, _) = key.strip_prefix(REBOOT_DIR)?.strip_prefix('/')?.split_once('/')?;
     // Decode the name as a form field without a value.
     url::form_urlencoded::parse(name.as_bytes()).next()?.0.parse().ok()
 }
@@ -408,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_group_is_locksmiths_nameless_one() {
+    fn default_group_uses_the_locksmith_key() {
         assert_eq!(RebootGroup::default().semaphore_key(), "/coreos.com/updateengine/rebootlock/semaphore");
         assert_eq!(RebootGroup::default(), group("default"));
     }
@@ -430,15 +432,15 @@ mod tests {
     }
 
     #[test]
-    fn names_that_would_leave_the_folder_are_refused() {
+    fn invalid_group_names_are_rejected() {
         for bad in ["", ".", ".."] {
-            assert!(bad.parse::<RebootGroup>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<RebootGroup>().is_err(), "{bad:?} was accepted");
         }
         assert!("x".repeat(129).parse::<RebootGroup>().is_err());
     }
 
     #[test]
-    fn a_record_reads_back_and_leaves_out_what_is_unknown() {
+    fn record_round_trips_without_unset_fields() {
         let text =
             r#"{"since":"2026-01-31T12:00:00Z","boot_id":"b","reason":"kernel","phase":"waiting-for-lock"}"#;
         let holder: RebootRecord = serde_json::from_str(text).unwrap();
@@ -457,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn phases_are_shown_as_they_are_written() {
+    fn phase_display_matches_serialization() {
         for phase in [
             RebootPhase::WaitingForWindow,
             RebootPhase::WaitingForLock,

@@ -33,8 +33,8 @@ pub struct RebootdInfo {
     /// The setting `keep_quorum`; false in records of older versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_quorum: bool,
-    /// Whether the machine's agent was running when this record was published. Only then does a missing agent indicate
-    /// that the machine is down.
+    /// Whether the machine's agent was running when this record was published. If not, a missing agent registration does
+    /// not indicate that the machine is down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_agent: bool,
     /// Reboot that the machine needs but that rebootd does not start, because `strategy` is `off`.

@@ -14,10 +14,10 @@ use crate::raft::node::RaftNode;
 use crate::raft::types::TypeConfig;
 
 /// Longest time between two updates of the cluster clock on the leader.
-const MAX_CLOCK_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_CLOCK_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
-pub enum VoteRound {
+pub enum VoteRequestKind {
     PreVote,
     Vote,
 }
@@ -57,8 +57,8 @@ pub async fn run_election_timer(node: Arc<RaftNode>) {
             continue;
         }
         (reset_at, jitter) = (Instant::now(), random_fraction());
-        // If this process was suspended, the leader's messages may still be unread in the socket, so do not campaign
-        // yet.
+        // A timer that fires very late means that this process was suspended. Do not start an election then, because the
+        // leader's messages may be waiting unread in the socket.
         let was_suspended = vote.committed && reset_at > due + timeouts.quorum_loss_timeout();
         if !was_suspended && campaign(&node).await.is_err() {
             return;
@@ -68,7 +68,7 @@ pub async fn run_election_timer(node: Arc<RaftNode>) {
 
 /// Sends a heartbeat every `interval` and advances the cluster clock while this node leads. Runs until Raft ends.
 pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ticker: Ticker) {
-    let ticks_per_heartbeat = interval.div_duration_f64(MAX_CLOCK_INTERVAL).ceil() as u32;
+    let ticks_per_heartbeat = interval.div_duration_f64(MAX_CLOCK_UPDATE_INTERVAL).ceil() as u32;
     let mut metrics = node.raft().server_metrics();
     loop {
         while !node.is_leader() {
@@ -93,19 +93,19 @@ pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ti
 /// is part of a leadership transfer.
 pub async fn handle_vote_request(
     node: &RaftNode,
-    round: VoteRound,
+    round: VoteRequestKind,
     request: VoteRequest<TypeConfig>,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     let vote = node.vote();
     let has_live_leader =
-        vote.committed && node.statistics().leader_contact_age() < node.timeouts().vote_lease();
+        vote.committed && node.statistics().leader_contact_age() < node.timeouts().leader_lease_duration();
     if has_live_leader && !request.leadership_transfer {
         return Ok(VoteResponse::new(vote, None, false));
     }
     end_openraft_lease(node).await?;
     match round {
-        VoteRound::PreVote => node.raft().pre_vote(request).await,
-        VoteRound::Vote => node.raft().vote(request).await,
+        VoteRequestKind::PreVote => node.raft().pre_vote(request).await,
+        VoteRequestKind::Vote => node.raft().vote(request).await,
     }
 }
 
@@ -115,9 +115,11 @@ async fn campaign(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     node.raft().trigger().elect(true).await
 }
 
-/// Ends the leader lease that openraft keeps on a follower, which would otherwise last as long as the RPC timeout. The
-/// only way to end the lease is to tell openraft of a leadership transfer to another member. That notice has no other
-/// effect.
+/// Ends openraft's leader lease on this follower, so that the follower can vote or start an election. The lease would
+/// otherwise last as long as the RPC timeout.
+///
+/// Openraft has no direct call for this. The function therefore reports a leadership transfer to the current leader,
+/// which ends the lease and has no other effect.
 async fn end_openraft_lease(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     let vote = node.vote();
     let leader = vote.leader_id.voted_for;

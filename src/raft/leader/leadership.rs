@@ -17,7 +17,7 @@ impl RaftNode {
 
     /// Returns the leader's id only if the leader appears to be working. A follower must have heard from the leader
     /// recently; the leader itself must still have a quorum.
-    pub fn acting_leader(&self) -> Option<u64> {
+    pub fn healthy_leader(&self) -> Option<u64> {
         let has_contact = if self.is_leader() {
             !self.has_lost_quorum()
         } else {
@@ -32,8 +32,9 @@ impl RaftNode {
         self.quorum_ack_age() > self.timeouts().quorum_loss_timeout()
     }
 
-    /// Returns the age of the newest message that a quorum has acknowledged, or the time since the election if there is
-    /// none yet. Returns zero if this node is a follower or the only voter.
+    /// Returns the time since this leader sent the latest message that a quorum acknowledged. Before the first
+    /// acknowledgement, returns the time since the election. Returns zero on a follower or if this node is the only
+    /// voter.
     pub(in crate::raft) fn quorum_ack_age(&self) -> Duration {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -77,11 +78,15 @@ impl RaftNode {
 
     /// Transfers leadership to another voter, waiting about `timeout`. Returns whether another member now leads.
     pub async fn hand_over_leadership(&self, timeout: Duration) -> bool {
-        self.hand_over_to(&self.members().into_keys().collect(), timeout).await
+        self.transfer_leadership_to(&self.members().into_keys().collect(), timeout).await
     }
 
     /// Transfers leadership to one of `heirs`, waiting about `limit`. Returns whether another member now leads.
-    pub(in crate::raft) async fn hand_over_to(&self, heirs: &BTreeSet<u64>, limit: Duration) -> bool {
+    pub(in crate::raft) async fn transfer_leadership_to(
+        &self,
+        heirs: &BTreeSet<u64>,
+        limit: Duration,
+    ) -> bool {
         let me = self.identity.member;
         let until = Instant::now() + limit;
         while self.leader() == Some(me) {

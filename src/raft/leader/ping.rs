@@ -18,7 +18,7 @@ use crate::raft::types::Peer;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member is logged as distant if its round-trip time is at least this long.
-const LOGGED_ROUND_TRIP: Duration = Duration::from_millis(50);
+const HIGH_LATENCY_LOG_THRESHOLD: Duration = Duration::from_millis(50);
 
 /// State of the link to a member. Its changes are logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
         if let Some(result) = node.ping_result(id) {
             let next = link_state(result, state, node.election_timeout);
             if state != Some(next) {
-                log_change(node, id, (state, next), result, error);
+                log_link_state_change(node, id, (state, next), result, error);
             }
             state = Some(next);
         }
@@ -93,7 +93,11 @@ async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
 
 fn link_state(result: PingResult, before: Option<LinkState>, election: Duration) -> LinkState {
     // Use hysteresis, so that a round-trip time near the threshold does not flood the log.
-    let distant = if before == Some(LinkState::Distant) { LOGGED_ROUND_TRIP / 2 } else { LOGGED_ROUND_TRIP };
+    let distant = if before == Some(LinkState::Distant) {
+        HIGH_LATENCY_LOG_THRESHOLD / 2
+    } else {
+        HIGH_LATENCY_LOG_THRESHOLD
+    };
     match result {
         Err(io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable) => {
             LinkState::Silent
@@ -105,7 +109,7 @@ fn link_state(result: PingResult, before: Option<LinkState>, election: Duration)
     }
 }
 
-fn log_change(
+fn log_link_state_change(
     node: &RaftNode,
     id: u64,
     change: (Option<LinkState>, LinkState),

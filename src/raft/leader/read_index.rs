@@ -18,9 +18,9 @@ use crate::raft::peer::network::{PeerNetwork, TrafficClass};
 use crate::raft::peer::wire::{PeerRequest, PeerResponse};
 use crate::raft::types::{RaftMembership, RaftVote, TypeConfig};
 
-/// A voter with this many unanswered requests is not asked to confirm reads, provided that the other voters form a
-/// quorum.
-const BACKLOG_REQUESTS: usize = 128;
+/// Number of unanswered requests at which a voter counts as overloaded. ReadIndex skips overloaded voters if the other
+/// voters form a quorum.
+const MAX_VOTER_BACKLOG_REQUESTS: usize = 128;
 
 /// A leader's read index that no quorum has confirmed yet.
 pub struct UnconfirmedRead {
@@ -58,8 +58,8 @@ impl UnconfirmedRead {
         let heartbeat = PeerRequest::Append { clock, entries };
         let is_quorum =
             |ids: &BTreeSet<u64>| membership.get_joint_config().iter().all(|voters| has_quorum(voters, ids));
-        // Use only open connections and leave reconnecting to the periodic heartbeats. Reads would retry thousands of
-        // times a second.
+        // Use only connections that are already open; the periodic heartbeats reconnect the others. Reconnecting here
+        // could cause thousands of attempts per second, one for each read.
         let connected = |id| {
             Some((
                 id,
@@ -68,8 +68,9 @@ impl UnconfirmedRead {
         };
         let mut voters: Vec<_> =
             membership.voter_ids().filter(|id| *id != me).filter_map(connected).collect();
-        let responsive =
-            voters.iter().filter(|(_, connection)| connection.unanswered_count() < BACKLOG_REQUESTS);
+        let responsive = voters
+            .iter()
+            .filter(|(_, connection)| connection.unanswered_count() < MAX_VOTER_BACKLOG_REQUESTS);
         let responsive: BTreeSet<u64> = responsive.map(|(id, _)| *id).chain([me]).collect();
         if is_quorum(&responsive) {
             voters.retain(|(id, _)| responsive.contains(id));

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 pub const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 
-static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+static TICK_START_TIME: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 pub struct Ticker {
     timer: TimerFd,
@@ -36,8 +36,9 @@ impl Ticker {
 
     /// Waits until the next multiple of `period`, which must not be zero.
     pub async fn tick(&mut self, period: Duration) {
-        let since_last = Duration::from_nanos((ORIGIN.elapsed().as_nanos() % period.as_nanos()) as u64);
-        // Setting the timer also clears its expiration count, so it is never read.
+        let since_last =
+            Duration::from_nanos((TICK_START_TIME.elapsed().as_nanos() % period.as_nanos()) as u64);
+        // The timerfd never needs to be read, because setting the timer also resets its expiration count.
         let expiration = Expiration::OneShot((period - since_last).into());
         self.timer.set(expiration, TimerSetTimeFlags::empty()).expect("the timer and its delay are valid");
         match self.expired.readable().await {
@@ -48,7 +49,7 @@ impl Ticker {
     }
 }
 
-/// One tick per [`HOUSEKEEPING_INTERVAL`] for all checks that have no event to wait for. Clones share it.
+/// Shared timer that wakes all periodic background checks together, once per [`HOUSEKEEPING_INTERVAL`].
 #[derive(Clone, Default)]
 pub struct HousekeepingTimer(Arc<Notify>);
 

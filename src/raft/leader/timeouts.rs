@@ -7,22 +7,22 @@ const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 
 /// The inputs from which every timeout between members is derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timeouts {
+pub struct RaftTimeouts {
     /// The `election_timeout` setting.
     pub election: Duration,
     /// Round trip to the farthest voter.
     pub round_trip: Duration,
 }
 
-impl Timeouts {
+impl RaftTimeouts {
     /// Adds four round trips to the timeout `base`: two for a request that passes through the leader, and two for a lost
     /// packet.
-    pub fn extend(self, base: Duration) -> Duration {
+    pub fn add_latency(self, base: Duration) -> Duration {
         base + self.round_trip * 4
     }
 
     /// Returns how long a follower refuses to vote after each message from its leader.
-    pub fn vote_lease(self) -> Duration {
+    pub fn leader_lease_duration(self) -> Duration {
         self.election / 2 + self.round_trip
     }
 
@@ -36,22 +36,22 @@ impl Timeouts {
         let range = self.jitter_range() * (1 << failed_elections.min(MAX_BACKOFF_DOUBLINGS));
         self.election * 2 / 5
             + self.round_trip * 3
-            + range.min(self.extend(self.election * 2)).mul_f64(jitter)
+            + range.min(self.add_latency(self.election * 2)).mul_f64(jitter)
     }
 
     /// Returns how long the leader waits for a quorum's acknowledgement before it pauses the cluster clock.
     pub fn clock_pause_timeout(self) -> Duration {
-        self.extend(self.election / 2)
+        self.add_latency(self.election / 2)
     }
 
     /// Returns how long the leader waits for a quorum's acknowledgement before it refuses writes.
     pub fn quorum_loss_timeout(self) -> Duration {
-        self.extend(self.election)
+        self.add_latency(self.election)
     }
 
     /// Time without a message after which a member counts as unreachable.
     pub fn member_loss_timeout(self) -> Duration {
-        self.extend(self.election * 2)
+        self.add_latency(self.election * 2)
     }
 
     /// Returns the range of the random delay added to election timeouts. The range grows with the round trip, because
@@ -65,25 +65,28 @@ impl Timeouts {
 mod tests {
     use super::*;
 
-    fn at(round_trip_ms: u64) -> Timeouts {
-        Timeouts { election: Duration::from_secs(1), round_trip: Duration::from_millis(round_trip_ms) }
+    fn with_round_trip(round_trip_ms: u64) -> RaftTimeouts {
+        RaftTimeouts { election: Duration::from_secs(1), round_trip: Duration::from_millis(round_trip_ms) }
     }
 
     #[test]
     fn on_a_local_network_a_follower_campaigns_within_the_election_timeout() {
-        assert_eq!([0.0, 1.0].map(|jitter| at(0).leader_loss_timeout(jitter).as_millis()), [900, 1000]);
+        assert_eq!(
+            [0.0, 1.0].map(|jitter| with_round_trip(0).leader_loss_timeout(jitter).as_millis()),
+            [900, 1000]
+        );
     }
 
     #[test]
     fn the_vote_lease_ends_before_the_first_follower_campaigns() {
-        for timeouts in [0, 1, 120, 400, 2000].map(at) {
-            assert!(timeouts.vote_lease() < timeouts.leader_loss_timeout(0.0), "{timeouts:?}");
+        for timeouts in [0, 1, 120, 400, 2000].map(with_round_trip) {
+            assert!(timeouts.leader_lease_duration() < timeouts.leader_loss_timeout(0.0), "{timeouts:?}");
         }
     }
 
     #[test]
     fn failed_elections_back_off_up_to_a_limit() {
-        let latest = |failed| at(0).campaign_retry_delay(failed, 1.0).as_millis();
+        let latest = |failed| with_round_trip(0).campaign_retry_delay(failed, 1.0).as_millis();
         assert_eq!([0, 1, 2, 5, u32::MAX].map(latest), [500, 600, 800, 2400, 2400]);
     }
 }

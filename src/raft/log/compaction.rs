@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::WatchReceiver;
 
 use super::disk_budget::{CompactionPlan, DiskBudget, DiskUsage};
-use super::purge_holds::PurgeHolds;
+use super::purge_holds::LogRetentionHolds;
 use super::store::LogStore;
 use crate::raft::leader::ticker::HousekeepingTimer;
 use crate::raft::settings::RaftSettings;
@@ -24,14 +24,15 @@ pub async fn run(
     raft: Raft,
     log: LogStore,
     state: StateMachine,
-    holds: PurgeHolds,
+    holds: LogRetentionHolds,
     settings: RaftSettings,
     timer: HousekeepingTimer,
 ) {
     let mut last_inputs = None;
     let (mut covered, mut is_urgent) = (0, false);
     loop {
-        // Also poll: a purge hold can end, or live data can shrink, without the log growing.
+        // Also wake up periodically, because compaction can become possible without log growth. For example, a snapshot
+        // transfer may end or keys may be deleted.
         tokio::select! {
             () = log.wait_for_growth() => {}
             () = wait_for_snapshot(&raft, covered) => {}
@@ -47,7 +48,8 @@ pub async fn run(
         }
         let applied = *state.watch_applied().borrow();
         let inputs = (covered, purge_limit, applied, log.disk_limit().bytes());
-        // Snapshot files alone matter only if space is short, so an idle node does not list them.
+        // Skip this round if nothing has changed, so that an idle node does not scan the snapshot directory. If disk
+        // space is short, scan anyway, because the snapshot sizes may have changed.
         if !is_urgent && last_inputs.is_some_and(|(last, _)| last == inputs) {
             continue;
         }
@@ -64,7 +66,7 @@ pub async fn run(
         let standing = disk_usage(&log, &state, covered, sizes);
         let mut verdict = DiskBudget::default().plan_compaction(&standing);
         verdict.snapshot |=
-            settings.snapshot_count.is_none() && standing.justifies_snapshot(applied.saturating_sub(covered));
+            settings.snapshot_count.is_none() && standing.should_snapshot(applied.saturating_sub(covered));
         tracing::trace!(?standing, ?verdict, "checked the disk budget");
         is_urgent = verdict.is_urgent;
         let is_full = standing.log >= verdict.limit;
@@ -87,7 +89,7 @@ async fn wait_for_snapshot(raft: &Raft, covered: u64) {
     }
 }
 
-fn purge_limit(raft: &Raft, holds: &PurgeHolds, covered: u64) -> u64 {
+fn purge_limit(raft: &Raft, holds: &LogRetentionHolds, covered: u64) -> u64 {
     let replication = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
     let matched = replication.into_iter().map(|(member, id)| (member, id.map_or(0, |id| id.index)));
     holds.purge_limit(covered, &matched.collect(), Instant::now())
@@ -102,9 +104,9 @@ fn disk_usage(log: &LogStore, state: &StateMachine, covered: u64, sizes: Snapsho
     };
     let SnapshotSizes { complete: complete_snapshots, unfinished, newest } = sizes;
     let (first_uncovered, first_unapplied) = (covered + 1, applied.max(covered) + 1);
-    let covered = log.bytes_in(0..first_uncovered);
-    let uncovered = log.bytes_in(first_uncovered..first_unapplied);
-    let unapplied = log.bytes_in(first_unapplied..u64::MAX);
+    let covered = log.bytes_in_range(0..first_uncovered);
+    let uncovered = log.bytes_in_range(first_uncovered..first_unapplied);
+    let unapplied = log.bytes_in_range(first_unapplied..u64::MAX);
     let (log, segment) = (log.disk_limit().bytes(), log.segment_bytes());
     DiskUsage {
         live,
@@ -131,7 +133,7 @@ async fn execute_plan(
     log.disk_limit().set_limit(limit);
     state.set_snapshot_urgent(is_urgent);
     if cancel_old_transfers {
-        state.snapshot_dir().stop_sending_older();
+        state.snapshot_dir().cancel_outdated_transfers();
     }
     if let Some(upto) = keep.and_then(|keep| log.purge_index_for_size(purge_limit, keep)) {
         tracing::debug!(upto, "purging log entries to stay within the disk budget");
@@ -152,13 +154,13 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::raft::node_test::alone;
+    use crate::raft::node_test::start_single_node;
     use crate::raft::offline::data_dir::NoopObserver;
 
     #[tokio::test]
-    async fn a_crowded_disk_has_older_snapshots_sent_no_further() {
+    async fn disk_pressure_cancels_transfers_of_old_snapshots() {
         let root = tempfile::tempdir().unwrap();
-        let node = alone(root.path(), Arc::new(NoopObserver)).await;
+        let node = start_single_node(root.path(), Arc::new(NoopObserver)).await;
         let directory = node.state().snapshot_dir();
         let [older, newest] = [1, 2].map(|index| root.path().join(format!("snapshots/{index:020}.snap")));
         for path in [&older, &newest] {

@@ -5,7 +5,7 @@
 //! in a snapshot is limited to a fraction of the base, so frequently overwritten keys cannot inflate it.
 
 /// Part of the budget that does not depend on the amount of data.
-const BASE_BYTES: u64 = 512 << 20;
+const BASE_DISK_BUDGET_BYTES: u64 = 512 << 20;
 
 /// Approximate snapshot bytes per key, excluding its name and value.
 const KEY_OVERHEAD_BYTES: u64 = 16;
@@ -13,7 +13,8 @@ const KEY_OVERHEAD_BYTES: u64 = 16;
 /// Fewest log entries between two snapshots, unless disk space or `snapshot_count` demands one sooner.
 const MIN_SNAPSHOT_ENTRIES: u64 = 10_000;
 
-/// Log bytes that justify one byte of snapshot. A higher ratio writes less, but a restart replays more.
+/// A new snapshot is taken once the log has grown by this multiple of the snapshot size. A higher ratio causes fewer
+/// disk writes, but leaves more log to replay after a restart.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub struct DiskBudget {
 
 impl Default for DiskBudget {
     fn default() -> Self {
-        Self { base: super::faults::disk_base().unwrap_or(BASE_BYTES) }
+        Self { base: super::faults::disk_base().unwrap_or(BASE_DISK_BUDGET_BYTES) }
     }
 }
 
@@ -50,8 +51,9 @@ pub struct DiskUsage {
 
 impl DiskUsage {
     /// Whether the `entries` applied since the newest snapshot justify the cost of writing another.
-    pub fn justifies_snapshot(&self, entries: u64) -> bool {
-        // The newest snapshot stands for the event history, which `live` does not include.
+    pub fn should_snapshot(&self, entries: u64) -> bool {
+        // Estimate the size of the next snapshot. `live` excludes the event history, so use the size of the previous
+        // snapshot if that is larger.
         let snapshot_bytes = self.live.max(self.newest_snapshot);
         entries >= MIN_SNAPSHOT_ENTRIES && self.uncovered >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
     }
@@ -63,7 +65,7 @@ pub struct CompactionPlan {
     pub snapshot: bool,
     /// The log is nearly full, so snapshots must run at normal priority.
     pub is_urgent: bool,
-    /// Number of bytes to keep of the log entries that a snapshot already covers. `None` means that nothing is purged.
+    /// How many bytes of already snapshotted log entries to keep when purging. `None` means that nothing is purged.
     pub keep_bytes: Option<u64>,
     /// Log size in bytes at which writes block.
     pub limit: u64,
@@ -100,7 +102,7 @@ impl DiskBudget {
             segment,
         } = *usage;
         let snapshot = live + self.history_bytes();
-        // Always reserve space for the next snapshot, and for at least two in total.
+        // Reserve space for the existing snapshots plus the next one, and never for fewer than two snapshots.
         let reserved = (complete_snapshots + partial_snapshots.max(snapshot)).max(2 * snapshot);
         // Allow for the preallocated segment and for writes that arrive before the limit takes effect.
         let margin = segment + self.base / 16;
@@ -131,23 +133,23 @@ mod tests {
 
     const BUDGET: DiskBudget = DiskBudget { base: 512 * MIB };
 
-    fn standing(live: u64) -> DiskUsage {
+    fn usage_with_live_bytes(live: u64) -> DiskUsage {
         DiskUsage { live, segment: 16 * MIB, ..DiskUsage::default() }
     }
 
     /// Simulates `rate` bytes of writes and `snapshot_rate` bytes of snapshot output per poll. Returns the peak disk
     /// usage and whether writes ever blocked.
-    fn play(live: u64, rate: u64, snapshot_rate: u64) -> (u64, bool) {
-        let mut now = standing(live);
-        let (mut most, mut waited) = (0, false);
+    fn simulate(live: u64, rate: u64, snapshot_rate: u64) -> (u64, bool) {
+        let mut now = usage_with_live_bytes(live);
+        let (mut peak, mut waited) = (0, false);
         // Progress of the snapshot being written.
         let mut building: Option<(u64, u64)> = None;
         for _ in 0..5000 {
-            let verdict = BUDGET.plan_compaction(&now);
-            if let Some(keep) = verdict.keep_bytes {
+            let plan = BUDGET.plan_compaction(&now);
+            if let Some(keep) = plan.keep_bytes {
                 now.covered = now.covered.min(keep);
             }
-            if building.is_none() && verdict.snapshot {
+            if building.is_none() && plan.snapshot {
                 building = Some((now.uncovered, 0));
             }
             now.log = (now.covered + now.uncovered).next_multiple_of(now.segment) + now.segment;
@@ -169,19 +171,19 @@ mod tests {
             }
             now.log = (now.covered + now.uncovered).next_multiple_of(now.segment) + now.segment;
             // Include the preallocated segment.
-            most = most.max(now.log + now.segment + now.complete_snapshots + now.partial_snapshots);
+            peak = peak.max(now.log + now.segment + now.complete_snapshots + now.partial_snapshots);
         }
-        (most, waited)
+        (peak, waited)
     }
 
     #[test]
-    fn whatever_is_written_however_fast_the_bound_holds() {
+    fn disk_usage_stays_within_budget_at_any_write_rate() {
         for live in [0, 4 * MIB, 100 * MIB, 1000 * MIB, 10_000 * MIB] {
             for rate in [MIB / 10, MIB, 10 * MIB, 30 * MIB] {
                 for snapshot_rate in [MIB / 2, 5 * MIB, 100 * MIB] {
-                    let (most, _) = play(live, rate, snapshot_rate);
+                    let (peak, _) = simulate(live, rate, snapshot_rate);
                     let bound = BUDGET.total_bytes(live);
-                    assert!(most <= bound, "{most} of {bound} for {live} live, {rate}, {snapshot_rate}");
+                    assert!(peak <= bound, "{peak} of {bound} for {live} live, {rate}, {snapshot_rate}");
                 }
             }
         }
@@ -189,23 +191,23 @@ mod tests {
 
     #[test]
     fn writers_wait_only_when_snapshots_are_far_slower_than_they_are() {
-        assert!(!play(4 * MIB, 10 * MIB, 10 * MIB).1);
-        assert!(!play(4000 * MIB, 10 * MIB, 30 * MIB).1);
-        assert!(play(4000 * MIB, 30 * MIB, MIB).1);
+        assert!(!simulate(4 * MIB, 10 * MIB, 10 * MIB).1);
+        assert!(!simulate(4000 * MIB, 10 * MIB, 30 * MIB).1);
+        assert!(simulate(4000 * MIB, 30 * MIB, MIB).1);
     }
 
     #[test]
-    fn what_cannot_be_purged_is_never_waited_for() {
+    fn unpurgeable_data_does_not_block_writes() {
         // Two cases: data that was just deleted, and a backlog of unapplied entries.
         let now = DiskUsage {
             newest_snapshot: 5000 * MIB,
             complete_snapshots: 5000 * MIB,
             uncovered: 1,
-            ..standing(0)
+            ..usage_with_live_bytes(0)
         };
-        let verdict = BUDGET.plan_compaction(&now);
-        assert!(verdict.snapshot && verdict.limit >= 96 * MIB, "{verdict:?}");
-        let now = DiskUsage { unapplied: 900 * MIB, log: 960 * MIB, ..standing(0) };
+        let plan = BUDGET.plan_compaction(&now);
+        assert!(plan.snapshot && plan.limit >= 96 * MIB, "{plan:?}");
+        let now = DiskUsage { unapplied: 900 * MIB, log: 960 * MIB, ..usage_with_live_bytes(0) };
         assert!(BUDGET.plan_compaction(&now).limit > now.log);
     }
 
@@ -217,10 +219,10 @@ mod tests {
             complete_snapshots: newest,
             log,
             covered,
-            ..standing(8 * MIB)
+            ..usage_with_live_bytes(8 * MIB)
         };
-        let verdict = BUDGET.plan_compaction(&now);
-        assert_eq!((verdict.snapshot, verdict.is_urgent, verdict.keep_bytes), (false, false, None));
+        let plan = BUDGET.plan_compaction(&now);
+        assert_eq!((plan.snapshot, plan.is_urgent, plan.keep_bytes), (false, false, None));
     }
 
     #[test]
@@ -228,7 +230,7 @@ mod tests {
         let entries_until_snapshot = |live, newest_snapshot| {
             (0..1_000_000).find(|entries| {
                 DiskUsage { live, newest_snapshot, uncovered: entries * 200, ..DiskUsage::default() }
-                    .justifies_snapshot(*entries)
+                    .should_snapshot(*entries)
             })
         };
         assert_eq!(entries_until_snapshot(1000, 0), Some(10_000));

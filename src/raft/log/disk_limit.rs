@@ -27,19 +27,19 @@ impl LogDiskLimit {
     /// Accounts for a new segment file.
     pub fn add(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
-        self.update_full();
+        self.update_full_flag();
     }
 
     /// Accounts for a deleted segment file.
     pub fn subtract(&self, bytes: u64) {
         self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        self.update_full();
+        self.update_full_flag();
     }
 
     /// Sets the size at which the log counts as full.
     pub fn set_limit(&self, bytes: u64) {
         self.set_limit.store(bytes, Ordering::Release);
-        self.update_full();
+        self.update_full_flag();
     }
 
     pub async fn wait_below_limit(&self) {
@@ -47,7 +47,7 @@ impl LogDiskLimit {
         let _ = self.full.subscribe().wait_for(|full| !full).await;
     }
 
-    fn update_full(&self) {
+    fn update_full_flag(&self) {
         let mut seen = (0, 0);
         let changed = self.full.send_if_modified(|was_full| {
             // Read under the sender's lock, so the later of two concurrent updates wins.
@@ -78,19 +78,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_while_there_is_no_room_waits_until_there_is() {
-        let room = LogDiskLimit::new(IntCounter::new("times", "times").unwrap());
-        assert!(room.wait_below_limit().now_or_never().is_some());
-        room.add(10);
-        room.set_limit(10);
-        let mut first = Box::pin(room.wait_below_limit());
+    fn writers_wait_while_the_log_is_at_its_limit() {
+        let disk_limit = LogDiskLimit::new(IntCounter::new("times", "times").unwrap());
+        assert!(disk_limit.wait_below_limit().now_or_never().is_some());
+        disk_limit.add(10);
+        disk_limit.set_limit(10);
+        let mut first = Box::pin(disk_limit.wait_below_limit());
         assert!((&mut first).now_or_never().is_none());
-        room.add(1);
-        assert!(room.wait_below_limit().now_or_never().is_none());
-        room.subtract(2);
+        disk_limit.add(1);
+        assert!(disk_limit.wait_below_limit().now_or_never().is_none());
+        disk_limit.subtract(2);
         assert!(first.now_or_never().is_some());
-        room.set_limit(9);
-        assert!(room.wait_below_limit().now_or_never().is_none());
-        assert_eq!(room.full_count.get(), 2, "it was full twice");
+        disk_limit.set_limit(9);
+        assert!(disk_limit.wait_below_limit().now_or_never().is_none());
+        assert_eq!(disk_limit.full_count.get(), 2, "it was full twice");
     }
 }

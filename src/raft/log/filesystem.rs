@@ -60,7 +60,8 @@ pub trait LogFile: Send + Sync {
     fn sync_all(&self) -> io::Result<()>;
 }
 
-/// Reads a whole file. Runs of zeros, such as a segment's unused part, are not copied and so take no resident memory.
+/// Reads a whole file into a zero-initialized buffer. Chunks that contain only zeros are not copied, so the unused part
+/// of a log segment takes no resident memory.
 pub fn read(fs: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
     let file = fs.open(name)?;
     let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
@@ -109,17 +110,17 @@ impl OsFilesystem {
 
     fn open_with(&self, name: &str, options: &OpenOptions) -> io::Result<SharedLogFile> {
         let path = self.path.join(name);
-        let file = options.open(&path).map_err(|e| with_path(&path, &e))?;
-        Ok(Arc::new(SystemFile { path, file }))
+        let file = options.open(&path).map_err(|e| error_with_path(&path, &e))?;
+        Ok(Arc::new(OsLogFile { path, file }))
     }
 }
 
-struct SystemFile {
+struct OsLogFile {
     path: PathBuf,
     file: File,
 }
 
-fn with_path(path: &Path, error: &io::Error) -> io::Error {
+fn error_with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -130,12 +131,12 @@ impl Filesystem for OsFilesystem {
 
     fn exists(&self, name: &str) -> io::Result<bool> {
         let path = self.path(name);
-        path.try_exists().map_err(|e| with_path(&path, &e))
+        path.try_exists().map_err(|e| error_with_path(&path, &e))
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        std::fs::create_dir_all(&path).map_err(|e| with_path(&path, &e))
+        std::fs::create_dir_all(&path).map_err(|e| error_with_path(&path, &e))
     }
 
     fn list(&self, directory: &str) -> io::Result<Vec<String>> {
@@ -147,8 +148,8 @@ impl Filesystem for OsFilesystem {
             };
             name.into_string().map_err(not_utf8)
         };
-        let entries = std::fs::read_dir(&path).map_err(|e| with_path(&path, &e))?;
-        entries.map(name).collect::<io::Result<_>>().map_err(|e| with_path(&path, &e))
+        let entries = std::fs::read_dir(&path).map_err(|e| error_with_path(&path, &e))?;
+        entries.map(name).collect::<io::Result<_>>().map_err(|e| error_with_path(&path, &e))
     }
 
     fn create(&self, name: &str) -> io::Result<SharedLogFile> {
@@ -169,38 +170,38 @@ impl Filesystem for OsFilesystem {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let to = self.path(to);
-        std::fs::rename(self.path(from), &to).map_err(|e| with_path(&to, &e))
+        std::fs::rename(self.path(from), &to).map_err(|e| error_with_path(&to, &e))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        std::fs::remove_file(&path).map_err(|e| with_path(&path, &e))
+        std::fs::remove_file(&path).map_err(|e| error_with_path(&path, &e))
     }
 
     fn sync_dir(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        File::open(&path).and_then(|directory| directory.sync_all()).map_err(|e| with_path(&path, &e))
+        File::open(&path).and_then(|directory| directory.sync_all()).map_err(|e| error_with_path(&path, &e))
     }
 }
 
-impl LogFile for SystemFile {
+impl LogFile for OsLogFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(bytes, offset).map_err(|e| with_path(&self.path, &e))
+        self.file.read_exact_at(bytes, offset).map_err(|e| error_with_path(&self.path, &e))
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(bytes, offset).map_err(|e| with_path(&self.path, &e))
+        self.file.write_all_at(bytes, offset).map_err(|e| error_with_path(&self.path, &e))
     }
 
     fn length(&self) -> io::Result<u64> {
-        self.file.metadata().map(|meta| meta.len()).map_err(|e| with_path(&self.path, &e))
+        self.file.metadata().map(|meta| meta.len()).map_err(|e| error_with_path(&self.path, &e))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data().map_err(|e| with_path(&self.path, &e))
+        self.file.sync_data().map_err(|e| error_with_path(&self.path, &e))
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.file.sync_all().map_err(|e| with_path(&self.path, &e))
+        self.file.sync_all().map_err(|e| error_with_path(&self.path, &e))
     }
 }

@@ -6,11 +6,11 @@ pub use super::wal::fuzz_test::log_segment;
 
 /// Parses `input` as a zero-padded watermark slot, then again with a valid checksum.
 pub fn watermark(input: &[u8]) {
-    let mut place = [0; SLOT_BYTES];
-    place.iter_mut().zip(input).for_each(|(byte, given)| *byte = *given);
-    let _ = (decode_slot(&place), slot_format(&place));
-    let crc = crc32fast::hash(&place[4..]);
-    place[..4].copy_from_slice(&crc.to_le_bytes());
-    assert!(slot_format(&place).is_some());
-    let _ = decode_slot(&place);
+    let mut slot = [0; SLOT_BYTES];
+    slot.iter_mut().zip(input).for_each(|(byte, given)| *byte = *given);
+    let _ = (decode_slot(&slot), slot_format(&slot));
+    let crc = crc32fast::hash(&slot[4..]);
+    slot[..4].copy_from_slice(&crc.to_le_bytes());
+    assert!(slot_format(&slot).is_some());
+    let _ = decode_slot(&slot);
 }

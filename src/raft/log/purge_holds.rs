@@ -10,10 +10,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Log positions that must not be purged because members are catching up from a snapshot. Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub struct PurgeHolds(Arc<Mutex<Vec<PurgeHold>>>);
+pub struct LogRetentionHolds(Arc<Mutex<Vec<LogRetentionHold>>>);
 
 #[derive(Debug)]
-struct PurgeHold {
+struct LogRetentionHold {
     member: u64,
     /// Entries after this index are kept.
     index: u64,
@@ -24,19 +24,19 @@ struct PurgeHold {
 /// Guard that keeps the log entries after a snapshot from being purged while the snapshot is sent. If the transfer
 /// fails, dropping the guard releases the entries.
 #[derive(Debug)]
-pub struct TransferHold {
-    holds: PurgeHolds,
+pub struct LogRetentionGuard {
+    holds: LogRetentionHolds,
     member: u64,
     index: u64,
     installed_at: Option<Instant>,
 }
 
-impl PurgeHolds {
+impl LogRetentionHolds {
     /// Protects the entries after `index` from purging. `index` is the last entry in the snapshot that `member` is about
     /// to receive.
-    pub fn begin_transfer(&self, member: u64, index: u64) -> TransferHold {
-        self.lock().push(PurgeHold { member, index, progress_at: None });
-        TransferHold { holds: self.clone(), member, index, installed_at: None }
+    pub fn begin_transfer(&self, member: u64, index: u64) -> LogRetentionGuard {
+        self.lock().push(LogRetentionHold { member, index, progress_at: None });
+        LogRetentionGuard { holds: self.clone(), member, index, installed_at: None }
     }
 
     /// Returns the highest index that may be purged, given the newest snapshot's index and each member's match index.
@@ -54,12 +54,12 @@ impl PurgeHolds {
         holds.iter().map(|hold| hold.index).fold(snapshot, u64::min)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<PurgeHold>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<LogRetentionHold>> {
         self.0.lock().expect("purge holds lock poisoned")
     }
 }
 
-impl TransferHold {
+impl LogRetentionGuard {
     /// Marks the snapshot as installed. The entries written during the transfer stay protected until the member has
     /// received them.
     pub fn mark_installed(mut self, now: Instant) {
@@ -67,11 +67,12 @@ impl TransferHold {
     }
 }
 
-impl Drop for TransferHold {
+impl Drop for LogRetentionGuard {
     fn drop(&mut self) {
         let mut holds = self.holds.lock();
-        let is_own =
-            |hold: &PurgeHold| (hold.member, hold.index, hold.progress_at) == (self.member, self.index, None);
+        let is_own = |hold: &LogRetentionHold| {
+            (hold.member, hold.index, hold.progress_at) == (self.member, self.index, None)
+        };
         let Some(own) = holds.iter().position(is_own) else { return };
         if self.installed_at.is_some() {
             holds[own].progress_at = self.installed_at;
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn entries_are_held_from_the_transfer_until_the_member_has_caught_up() {
-        let (holds, now) = (PurgeHolds::default(), Instant::now());
+        let (holds, now) = (LogRetentionHolds::default(), Instant::now());
         let transfer = holds.begin_transfer(2, 100);
         assert_eq!(holds.purge_limit(900, &[(2, 0)].into(), now + STALL_TIMEOUT), 100);
         transfer.mark_installed(now);
@@ -100,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_failed_transfer_a_stalled_member_and_a_removed_member_hold_nothing() {
-        let (holds, now) = (PurgeHolds::default(), Instant::now());
+        let (holds, now) = (LogRetentionHolds::default(), Instant::now());
         drop(holds.begin_transfer(2, 100));
         assert_eq!(holds.purge_limit(900, &[(2, 0)].into(), now), 900);
         holds.begin_transfer(2, 100).mark_installed(now);

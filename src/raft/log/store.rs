@@ -25,7 +25,7 @@ use super::wal::{DurableCallback, RecoveredState, SEGMENT_SIZES, Wal};
 use crate::format::{self, MIN_VERSION};
 use crate::keyspace::batch;
 use crate::raft::data_version;
-use crate::raft::data_version::DAMAGE_ADVICE;
+use crate::raft::data_version::CORRUPTION_RECOVERY_HINT;
 use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
 use crate::raft::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
@@ -34,26 +34,27 @@ pub const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
 /// Size limit of the in-memory cache from which recent entries are replicated.
 const MAX_CACHE_BYTES: usize = 32 << 20;
 
-/// Entry limit of that cache, so that small entries do not fill it between rare snapshots.
+/// Maximum number of log entries in the in-memory cache. Without this limit, small entries would accumulate up to the
+/// byte limit when snapshots are rare.
 const MAX_CACHE_ENTRIES: usize = 10_000;
 
 /// Approximate size of one batched read. A larger entry is read alone.
 const READ_BATCH_BYTES: usize = 4 << 20;
 
 /// Number of appended bytes after which compaction is woken.
-const GROWTH_NOTIFY_BYTES: u64 = 4 << 20;
+const COMPACTION_WAKEUP_BYTES: u64 = 4 << 20;
 
 /// The Raft log on disk. Clones share it.
 #[derive(Clone)]
-pub struct LogStore(Arc<Inner>);
+pub struct LogStore(Arc<LogStoreInner>);
 
-struct Inner {
+struct LogStoreInner {
     wal: Wal,
     purged: Mutex<Option<RaftLogId>>,
     committed: u64,
     vote: Mutex<Option<RaftVote>>,
     cache: Mutex<EntryCache>,
-    /// Notified after every [`GROWTH_NOTIFY_BYTES`] of appended entries.
+    /// Notified after every [`COMPACTION_WAKEUP_BYTES`] of appended entries.
     grown: Notify,
     /// Bytes appended since `grown` was last notified.
     growth: AtomicU64,
@@ -94,7 +95,7 @@ impl LogStore {
         let data_dir = data_dir.to_path_buf();
         let recorded_version = AtomicU16::new(MIN_VERSION.number());
         let (grown, growth, announced_purge) = (Notify::new(), AtomicU64::new(0), watch::Sender::new(0));
-        let inner = Inner {
+        let inner = LogStoreInner {
             wal,
             purged,
             committed,
@@ -110,13 +111,12 @@ impl LogStore {
         Ok(Self(Arc::new(inner)))
     }
 
-    /// Returns the id of the last purged entry.
     pub fn last_purged_id(&self) -> Option<RaftLogId> {
         *lock(&self.0.purged)
     }
 
     /// Whether the log has no entries, purge point or vote.
-    pub fn is_untouched(&self) -> bool {
+    pub fn is_uninitialized(&self) -> bool {
         let (first, next) = self.0.wal.index_range();
         first == next && self.last_purged_id().is_none() && lock(&self.0.vote).is_none()
     }
@@ -130,12 +130,12 @@ impl LogStore {
     }
 
     /// Returns the disk space of the entries in `indexes`.
-    pub fn bytes_in(&self, indexes: Range<u64>) -> u64 {
-        self.0.wal.bytes_in(indexes)
+    pub fn bytes_in_range(&self, indexes: Range<u64>) -> u64 {
+        self.0.wal.bytes_in_range(indexes)
     }
 
-    /// Returns the last index that must be purged to shrink the entries up to `upto` to at most `keep` bytes. Returns
-    /// `None` if no purge is needed.
+    /// Returns the index up to which the log must be purged so that at most `keep` bytes remain. Only entries up to
+    /// index `upto` are counted. Returns `None` if they already fit.
     pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
         self.0.wal.purge_index_for_size(upto, keep)
     }
@@ -199,15 +199,15 @@ impl LogStore {
         write_blocking(|on_durable| self.0.wal.append(encoded, on_durable))
     }
 
-    /// Checks that the entry's version is supported and records it in the data directory. Must precede the entry's
-    /// write.
+    /// Checks that this build supports the entry's format version, and records that version in the data directory. Call
+    /// this before writing the entry.
     fn record_entry_version(&self, entry: &RaftEntry) -> io::Result<()> {
         let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(()) };
         let needed = batch::check_version(&proposal.commands).map_err(|error| {
             io::Error::new(io::ErrorKind::InvalidData, format!("log entry {}: {error}", entry.log_id))
         })?;
         if needed.number() > self.0.recorded_version.load(Ordering::Relaxed) {
-            data_version::raise(&self.0.data_dir, needed)?;
+            data_version::raise_recorded_version(&self.0.data_dir, needed)?;
             self.0.recorded_version.store(needed.number(), Ordering::Relaxed);
         }
         Ok(())
@@ -215,7 +215,7 @@ impl LogStore {
 
     fn record_growth(&self, bytes: u64) {
         self.0.metrics.log_bytes.inc_by(bytes);
-        if self.0.growth.fetch_add(bytes, Ordering::Relaxed) + bytes >= GROWTH_NOTIFY_BYTES {
+        if self.0.growth.fetch_add(bytes, Ordering::Relaxed) + bytes >= COMPACTION_WAKEUP_BYTES {
             self.0.growth.store(0, Ordering::Relaxed);
             self.0.grown.notify_one();
         }
@@ -235,8 +235,8 @@ impl LogStore {
         receiver.await.map_err(|_| io::Error::other("the log flush thread has exited"))?
     }
 
-    /// Returns the entries in `from..until`, up to about `limit` bytes but at least one. Returns none if entry `from` is
-    /// missing, for example after a concurrent purge.
+    /// Reads the entries in `from..until`. Stops after about `limit` bytes, but always includes the first entry. The
+    /// result is empty if entry `from` is missing, for example after a concurrent purge.
     async fn read_entries(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<RaftEntry>> {
         if until <= from {
             return Ok(Vec::new());
@@ -314,7 +314,7 @@ fn write_blocking(work: impl FnOnce(DurableCallback) -> io::Result<()>) -> io::R
 }
 
 fn damaged_log_error(data_dir: &Path, message: &str) -> io::Error {
-    let message = format!("damaged log {}/log: {message}; {DAMAGE_ADVICE}", data_dir.display());
+    let message = format!("damaged log {}/log: {message}; {CORRUPTION_RECOVERY_HINT}", data_dir.display());
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
@@ -352,7 +352,8 @@ impl EntryCache {
         self.bytes = self.entries.values().map(approximate_bytes).sum();
     }
 
-    /// Returns entries from `start`, up to `limit` bytes but at least one; `None` if `start` is not cached.
+    /// Returns the cached entries from index `start` on, or `None` if `start` is not cached. Stops at `limit` bytes, but
+    /// always includes the first entry.
     fn range(&self, start: u64, end: Bound<u64>, limit: usize) -> Option<Vec<RaftEntry>> {
         self.entries.contains_key(&start).then(|| {
             let mut bytes = 0;
@@ -437,8 +438,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Sets the commit index to store with the next log record. No flush is needed, because the index only lets a
-    /// restarted node apply entries before it finds a leader.
+    /// Remembers the commit index, which is written to disk with the next log record. Losing it in a crash is harmless,
+    /// so it is not flushed. It only lets a restarted node apply entries before the node finds a leader.
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         self.0.wal.set_commit_index(committed.map_or(0, |id| id.index));
         Ok(())
@@ -498,11 +499,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::raft::types::{BatchId, CommittedLeader, Proposal};
 
     #[test]
-    fn a_member_that_has_run_is_refused_without_its_log_at_every_start() {
+    fn existing_member_cannot_start_without_its_log() {
         let directory = tempfile::tempdir().unwrap();
         let open = |known| LogStore::open(directory.path(), known, RaftLayerMetrics::new().unwrap());
         for _ in 0..2 {
@@ -514,12 +515,12 @@ mod tests {
     }
 
     /// Creates a log whose entries each exceed half a read batch.
-    async fn large(directory: &Path, count: u64) -> LogStore {
+    async fn log_with_large_entries(directory: &Path, count: u64) -> LogStore {
         let log = LogStore::open(directory, false, RaftLayerMetrics::new().unwrap()).unwrap();
         let entry = |index| {
             let ticket = BatchId { node: 1, session: 1, seq: index };
             let commands = vec![0; READ_BATCH_BYTES / 2 + 1].into();
-            let proposal = Proposal { at: Stamp::default(), ticket, commands };
+            let proposal = Proposal { at: LogTimestamp::default(), ticket, commands };
             let log_id = RaftLogId::new(CommittedLeader::new(1), index);
             RaftEntry { log_id, payload: EntryPayload::Normal(proposal) }
         };
@@ -532,9 +533,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_entries_of_a_range_are_read_however_large_they_are_from_memory_from_disk_and_from_both() {
+    async fn large_ranges_are_read_completely_from_cache_and_disk() {
         let directory = tempfile::tempdir().unwrap();
-        let mut log = large(directory.path(), 5).await;
+        let mut log = log_with_large_entries(directory.path(), 5).await;
         for kept in [0, 3, 5] {
             log.cache().retain(|index| index >= kept);
             assert_eq!(log.try_get_log_entries(1..5).await.unwrap().len(), 4);
@@ -549,9 +550,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_purged_is_not_sent_and_never_passed_over_when_it_is_to_be_applied() {
+    async fn purged_entries_are_not_replicated_or_silently_skipped() {
         let directory = tempfile::tempdir().unwrap();
-        let mut log = large(directory.path(), 5).await;
+        let mut log = log_with_large_entries(directory.path(), 5).await;
         log.purge(RaftLogId::new(CommittedLeader::new(1), 1)).await.unwrap();
         assert!(log.limited_get_log_entries(1, 5).await.unwrap().is_empty());
         assert_eq!(log.limited_get_log_entries(2, 3).await.unwrap().len(), 1);
@@ -564,20 +565,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_entry_that_needs_a_version_that_is_not_known_is_refused_before_anything_of_it_is_written() {
+    async fn entry_of_an_unsupported_version_is_not_written() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = LogStore::open(directory.path(), false, RaftLayerMetrics::new().unwrap()).unwrap();
         for (commands, reason) in
             [(&b"\x09\x09later"[..], "needs Muster 9.9 or later"), (b"\x01", "the version is missing")]
         {
             let ticket = BatchId { node: 1, session: 1, seq: 1 };
-            let proposal = Proposal { at: Stamp::default(), ticket, commands: commands.into() };
+            let proposal = Proposal { at: LogTimestamp::default(), ticket, commands: commands.into() };
             let log_id = RaftLogId::new(CommittedLeader::new(1), 0);
             let entry = RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let error = log.append([entry], IOFlushed::noop()).await.unwrap_err();
             assert!(error.to_string().contains(reason), "{error}");
             assert!(
-                log.is_untouched() && !directory.path().join("version").exists(),
+                log.is_uninitialized() && !directory.path().join("version").exists(),
                 "something was written"
             );
         }

@@ -1,10 +1,10 @@
-//! The watermark file, which holds the sequence number of the last flushed log record.
+//! The watermark file stores the sequence number of the last flushed log record.
 //!
-//! Within the log, a torn write and a tail lost by the disk look alike; the watermark tells them apart. It is written
-//! after each flush and before the acknowledgement, but is not flushed itself. It is never ahead of the log. It may lag
-//! after a power loss, but not after a process exit or SIGKILL.
+//! Recovery uses this number to distinguish a harmless torn write from flushed records that the disk has lost. The file
+//! is written after each log flush and before the acknowledgement, but is not flushed itself. The number is therefore
+//! never too high, and can be too low only after a power loss.
 //!
-//! Writes alternate between two one-sector slots, so one slot is always intact.
+//! Writes alternate between two slots of one sector each, so one slot is always intact.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,14 +19,14 @@ pub(super) const SLOT_BYTES: usize = 512;
 /// Version of the slot format. A slot holds a CRC-32 of its remaining bytes, this version, and a record sequence number.
 const FORMAT_VERSION: u32 = 1;
 
-pub struct Watermark {
+pub struct FlushWatermark {
     path: PathBuf,
     file: SharedLogFile,
     last_flushed: u64,
     next_slot: u64,
 }
 
-impl Watermark {
+impl FlushWatermark {
     /// Opens the watermark file, creating it only if the log is `new`.
     ///
     /// # Errors
@@ -123,22 +123,22 @@ mod tests {
     use crate::raft::log::filesystem::OsFilesystem;
 
     #[test]
-    fn what_was_noted_last_is_read_back() {
+    fn last_flushed_position_is_persisted() {
         let directory = tempfile::tempdir().unwrap();
         let fs = OsFilesystem::new(directory.path());
-        assert_eq!(Watermark::open(&fs, true).unwrap().last_flushed(), 0);
+        assert_eq!(FlushWatermark::open(&fs, true).unwrap().last_flushed(), 0);
         for record in [1, 2, 5, 9] {
-            Watermark::open(&fs, false).unwrap().set_flushed(record).unwrap();
-            assert_eq!(Watermark::open(&fs, false).unwrap().last_flushed(), record);
+            FlushWatermark::open(&fs, false).unwrap().set_flushed(record).unwrap();
+            assert_eq!(FlushWatermark::open(&fs, false).unwrap().last_flushed(), record);
         }
     }
 
     #[test]
-    fn one_damaged_place_leaves_the_other_and_two_are_an_error_that_names_the_file() {
+    fn one_corrupt_slot_is_tolerated_but_two_are_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(FILE_NAME);
         let fs = OsFilesystem::new(directory.path());
-        let mut watermark = Watermark::open(&fs, true).unwrap();
+        let mut watermark = FlushWatermark::open(&fs, true).unwrap();
         watermark.set_flushed(6).unwrap();
         watermark.set_flushed(7).unwrap();
         let whole = std::fs::read(&path).unwrap();
@@ -146,20 +146,20 @@ mod tests {
             let mut bytes = whole.clone();
             bytes[at] ^= 1;
             std::fs::write(&path, &bytes).unwrap();
-            assert!(Watermark::open(&fs, false).unwrap().last_flushed() >= 6, "byte {at}");
+            assert!(FlushWatermark::open(&fs, false).unwrap().last_flushed() >= 6, "byte {at}");
         }
         let mut later = encode_slot(7);
         later[4] += 1;
         let crc = crc32fast::hash(&later[4..]);
         later[..4].copy_from_slice(&crc.to_le_bytes());
         std::fs::write(&path, [later, later].concat()).unwrap();
-        let error = Watermark::open(&fs, false).err().unwrap().to_string();
+        let error = FlushWatermark::open(&fs, false).err().unwrap().to_string();
         assert!(error.contains("in format 2"), "{error}");
         std::fs::write(&path, vec![0; 2 * SLOT_BYTES]).unwrap();
-        let error = Watermark::open(&fs, false).err().unwrap().to_string();
+        let error = FlushWatermark::open(&fs, false).err().unwrap().to_string();
         assert!(error.contains("watermark") && error.contains("damaged"), "{error}");
         std::fs::remove_file(&path).unwrap();
-        let error = Watermark::open(&fs, false).err().unwrap().to_string();
+        let error = FlushWatermark::open(&fs, false).err().unwrap().to_string();
         assert!(error.contains("watermark") && error.contains("missing"), "{error}");
     }
 }

@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 
 use super::bootstrap_decision;
 use super::bootstrap_decision::{
-    BootstrapInputs, BootstrapProposal, BootstrapState, BootstrapStep, BootstrapWait, DataDirStatus,
-    PeerProbe, WaitPhase, majority,
+    BootstrapInputs, BootstrapProposal, BootstrapState, BootstrapStep, BootstrapWaitPhase,
+    BootstrapWaitReason, DataDirStatus, PeerProbeResult, majority,
 };
 use super::join_record;
 use super::join_record::JoinRecord;
@@ -30,14 +30,14 @@ use crate::repeats::LogThrottle;
 /// Time that a majority of new members waits for the rest before bootstrapping without them.
 pub const BOOTSTRAP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Minimum time that a node waits before it bootstraps a single-member cluster, in case members of an existing cluster
-/// connect. A leader tries to connect with each heartbeat, and a member without a leader about once per election
-/// timeout.
-const SINGLE_MEMBER_DELAY: Duration = Duration::from_millis(1500);
+/// Minimum time that a node waits before it bootstraps a single-member cluster. If the node already belongs to a
+/// cluster, its peers connect within this time: a leader tries at every heartbeat, and other members about once per
+/// election timeout.
+const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_millis(1500);
 
-/// Longer form of [`SINGLE_MEMBER_DELAY`] for a node that other machines can reach. It leaves time for a distant peer's
+/// Longer form of [`SOLO_BOOTSTRAP_DELAY`] for a node that other machines can reach. It leaves time for a distant peer's
 /// TLS handshake and one lost packet.
-const NETWORK_SINGLE_MEMBER_DELAY: Duration = Duration::from_secs(3);
+const NETWORKED_SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_secs(3);
 
 /// Time to wait for an existing cluster to list this node as a member. The peer that answers may not have applied the
 /// entry that added this node yet.
@@ -64,9 +64,7 @@ pub struct BootstrapConfig {
     pub may_bootstrap: bool,
     /// Whether a bootstrap requires all initial members instead of a majority.
     pub requires_all: bool,
-    /// Raft heartbeat interval.
     pub heartbeat: Duration,
-    /// Raft election timeout.
     pub election: Duration,
     pub dialer: Dialer,
 }
@@ -111,8 +109,8 @@ pub async fn join_or_bootstrap(
     let data_dir_id = storage.data_dir_id;
     let accepted = join_record::accepted_proposal(&storage.metadata)?;
     let batch_id = BatchId { node: me, session: storage.start_epoch, seq: 1 };
-    // The request that registers the data directory uses the current start epoch. Allocate a higher epoch for all later
-    // batches.
+    // `batch_id` uses up the current start epoch, the number that identifies this start of the node. Allocate a higher
+    // epoch, so that later batches are not mistaken for duplicates.
     storage.start_epoch = storage.metadata.next_start_epoch(batch_id.session)?;
     let identity = PeerIdentity {
         cluster: config.identity.cluster,
@@ -165,8 +163,9 @@ fn initial_join_record(
     Ok(JoinRecord { identity, incarnation, folders: data_dir_ids, founds: true, founders })
 }
 
-/// Latest probe result by member, the channel of new results, and the probing tasks.
-type ProbeTasks = (BTreeMap<u64, PeerProbe>, mpsc::Receiver<(u64, PeerProbe)>, JoinSet<()>);
+/// State of the bootstrap probes: the latest result for each member, the channel that delivers new results, and the
+/// tasks that send the probes.
+type ProbeTasks = (BTreeMap<u64, PeerProbeResult>, mpsc::Receiver<(u64, PeerProbeResult)>, JoinSet<()>);
 
 struct BootstrapDriver {
     config: BootstrapConfig,
@@ -177,7 +176,7 @@ struct BootstrapDriver {
     batch_id: BatchId,
     /// Time since which a majority of new members has been responding.
     majority_since: Option<Instant>,
-    /// Time since which a peer has been reporting an existing cluster.
+    /// Time at which a peer first reported that the cluster already exists.
     cluster_seen_since: Option<Instant>,
     log_throttle: LogThrottle<String>,
 }
@@ -188,7 +187,7 @@ impl BootstrapDriver {
         loop {
             // Wake periodically, because grace periods expire without an event.
             match tokio::time::timeout(PROBE_INTERVALS[0], results.recv()).await {
-                Ok(Some((_, PeerProbe::NewerVersion(reason)))) => {
+                Ok(Some((_, PeerProbeResult::NewerVersion(reason)))) => {
                     return Err(RaftBootstrapError::VersionTooOld(reason));
                 }
                 Ok(Some((member, result))) => drop(probes.insert(member, result)),
@@ -196,7 +195,7 @@ impl BootstrapDriver {
                 Ok(None) => tokio::time::sleep(PROBE_INTERVALS[0]).await,
                 Err(_) => {}
             }
-            match self.decide(&probes) {
+            match self.decide_next_step(&probes) {
                 BootstrapStep::Wait(wait_reason) => self.log_wait_reason(&wait_reason, &probes),
                 BootstrapStep::StartRaft(proposal) => {
                     return Ok(initial_join_record(storage, &self.config, proposal)?);
@@ -204,17 +203,17 @@ impl BootstrapDriver {
                 BootstrapStep::Refuse(status) => {
                     return Err(refusal_error(status, self.config.identity.member));
                 }
-                BootstrapStep::Accept(proposal) => self.set_accepted(storage, Some(proposal))?,
-                BootstrapStep::DropProposal => self.set_accepted(storage, None)?,
+                BootstrapStep::Accept(proposal) => self.set_accepted_proposal(storage, Some(proposal))?,
+                BootstrapStep::DropProposal => self.set_accepted_proposal(storage, None)?,
                 BootstrapStep::Propose(data_dir_ids) => {
                     let (incarnation, by) = (crate::raft::random_id()?, self.config.identity.member);
-                    self.set_accepted(
+                    self.set_accepted_proposal(
                         storage,
                         Some(BootstrapProposal { incarnation, by, folders: data_dir_ids }),
                     )?;
                 }
                 BootstrapStep::BindDataDir(None) => {
-                    if let Some(record) = self.bind_data_dir(&probes).await? {
+                    if let Some(record) = self.register_data_dir(&probes).await? {
                         return Ok(record);
                     }
                     // Wait for fresh probe results.
@@ -249,7 +248,7 @@ impl BootstrapDriver {
         let others =
             self.config.members.iter().filter(|(id, peer)| **id != me && peer.peer_urls != *own_urls);
         for (id, peer) in others {
-            probes.insert(*id, PeerProbe::Pending);
+            probes.insert(*id, PeerProbeResult::Pending);
             let (id, urls, sender) = (*id, peer.peer_urls.clone(), sender.clone());
             let (data_dir_id, peer_urls) = (self.data_dir_id, own_urls.clone());
             let request = PeerRequest::Inquire { cluster, member: me, folder: data_dir_id, peer_urls };
@@ -266,12 +265,12 @@ impl BootstrapDriver {
         (probes, receiver, probe_tasks)
     }
 
-    fn decide(&mut self, probes: &BTreeMap<u64, PeerProbe>) -> BootstrapStep {
+    fn decide_next_step(&mut self, probes: &BTreeMap<u64, PeerProbeResult>) -> BootstrapStep {
         let listed: BTreeSet<u64> = self.config.members.keys().copied().collect();
-        let is_new_member = |probes: &&PeerProbe| {
+        let is_new_member = |probes: &&PeerProbeResult| {
             matches!(
                 probes,
-                PeerProbe::Responded(BootstrapState::Blank { .. } | BootstrapState::Bound { .. })
+                PeerProbeResult::Responded(BootstrapState::Blank { .. } | BootstrapState::Bound { .. })
             )
         };
         let enough = 1 + probes.values().filter(is_new_member).count() >= majority(listed.len());
@@ -282,24 +281,24 @@ impl BootstrapDriver {
             .iter()
             .filter_map(|url| PeerAddress::from_url(url))
             .all(|at| at.is_loopback());
-        let alone_grace = if is_local { SINGLE_MEMBER_DELAY } else { NETWORK_SINGLE_MEMBER_DELAY };
+        let alone_grace = if is_local { SOLO_BOOTSTRAP_DELAY } else { NETWORKED_SOLO_BOOTSTRAP_DELAY };
         let grace = match listed.len() {
             1 => alone_grace.max(self.config.heartbeat * 3).max(self.config.election * 3 / 2),
             _ => BOOTSTRAP_GRACE_PERIOD,
         };
         let phase = match self.majority_since.map(|since| since.elapsed()) {
-            Some(waited) if waited >= grace * 3 => WaitPhase::ProposerOverdue,
-            Some(waited) if waited >= grace => WaitPhase::Expired,
-            _ => WaitPhase::GracePeriod,
+            Some(waited) if waited >= grace * 3 => BootstrapWaitPhase::ProposerOverdue,
+            Some(waited) if waited >= grace => BootstrapWaitPhase::Expired,
+            _ => BootstrapWaitPhase::GracePeriod,
         };
         let mut callers = self.server.callers();
         callers.retain(|caller, _| !listed.contains(caller));
         let cluster_exists = probes
             .values()
-            .any(|probes| matches!(probes, PeerProbe::Responded(BootstrapState::Founded { .. })));
+            .any(|probes| matches!(probes, PeerProbeResult::Responded(BootstrapState::Founded { .. })));
         self.cluster_seen_since =
             self.cluster_seen_since.filter(|_| cluster_exists).or_else(|| cluster_exists.then(Instant::now));
-        bootstrap_decision::decide(&BootstrapInputs {
+        bootstrap_decision::decide_next_step(&BootstrapInputs {
             member_id: self.config.identity.member,
             data_dir_id: self.data_dir_id,
             initial_members: &listed,
@@ -316,7 +315,11 @@ impl BootstrapDriver {
     }
 
     /// Accepts or withdraws a proposal. The change is durable before peers can see it.
-    fn set_accepted(&mut self, storage: &Storage, proposal: Option<BootstrapProposal>) -> io::Result<()> {
+    fn set_accepted_proposal(
+        &mut self,
+        storage: &Storage,
+        proposal: Option<BootstrapProposal>,
+    ) -> io::Result<()> {
         join_record::save_accepted_proposal(&storage.metadata, proposal.as_ref())?;
         match &proposal {
             Some(BootstrapProposal { incarnation, folders: data_dir_ids, .. }) => {
@@ -333,9 +336,9 @@ impl BootstrapDriver {
 
     /// Asks each cluster member in turn to register this node's data directory id in the member list. Returns `None` if
     /// every request fails.
-    async fn bind_data_dir(
+    async fn register_data_dir(
         &mut self,
-        probes: &BTreeMap<u64, PeerProbe>,
+        probes: &BTreeMap<u64, PeerProbeResult>,
     ) -> Result<Option<JoinRecord>, RaftBootstrapError> {
         let identity = self.config.identity.clone();
         let member = identity.member;
@@ -346,7 +349,7 @@ impl BootstrapDriver {
             ticket: self.batch_id,
         };
         for (id, result) in probes {
-            let PeerProbe::Responded(BootstrapState::Founded { .. }) = result else { continue };
+            let PeerProbeResult::Responded(BootstrapState::Founded { .. }) = result else { continue };
             let Some(peer) = self.config.members.get(id) else { continue };
             let failure =
                 match peer_query::query_with_commit(&self.config.dialer, &peer.peer_urls, &request).await {
@@ -380,7 +383,11 @@ impl BootstrapDriver {
         Ok(None)
     }
 
-    fn log_wait_reason(&mut self, wait_reason: &BootstrapWait, probes: &BTreeMap<u64, PeerProbe>) {
+    fn log_wait_reason(
+        &mut self,
+        wait_reason: &BootstrapWaitReason,
+        probes: &BTreeMap<u64, PeerProbeResult>,
+    ) {
         let display_name = |id: &u64| {
             let peer = self.config.members.get(id);
             let at = peer.map(|peer| peer.peer_urls.join(",")).unwrap_or_default();
@@ -391,31 +398,31 @@ impl BootstrapDriver {
         };
         let describe = |id: &u64| {
             let detail = match probes.get(id) {
-                Some(PeerProbe::TimedOut) => " accepts connections but does not respond".into(),
-                Some(PeerProbe::OtherCluster { cluster, .. }) => {
+                Some(PeerProbeResult::TimedOut) => " accepts connections but does not respond".into(),
+                Some(PeerProbeResult::OtherCluster { cluster, .. }) => {
                     format!(" has a different initial member list, or belongs to cluster {cluster:x}")
                 }
-                Some(PeerProbe::Unreachable(reason)) => format!(" is unreachable: {reason}"),
+                Some(PeerProbeResult::Unreachable(reason)) => format!(" is unreachable: {reason}"),
                 _ => String::new(),
             };
             display_name(id) + &detail
         };
         self.log_throttled(match wait_reason {
-            BootstrapWait::Responses(missing) => {
+            BootstrapWaitReason::Responses(missing) => {
                 let missing: Vec<String> = missing.iter().map(describe).collect();
                 format!("waiting for initial members to respond: {}", missing.join("; "))
             }
-            BootstrapWait::Proposal(by) => format!("waiting for a bootstrap proposal from {}", describe(by)),
-            BootstrapWait::Acceptance(missing) => {
+            BootstrapWaitReason::Proposal(by) => format!("waiting for a bootstrap proposal from {}", describe(by)),
+            BootstrapWaitReason::Acceptance(missing) => {
                 let missing: Vec<String> = missing.iter().map(describe).collect();
                 format!("waiting for initial members to accept the bootstrap proposal: {}", missing.join("; "))
             }
-            BootstrapWait::OtherBootstrap(founders) => {
+            BootstrapWaitReason::OtherBootstrap(founders) => {
                 let founders: Vec<String> = founders.iter().map(describe).collect();
                 let founders = founders.join("; ");
                 format!("other members are bootstrapping the cluster; joining afterwards: {founders}")
             }
-            BootstrapWait::MemberListMismatch(members) => {
+            BootstrapWaitReason::MemberListMismatch(members) => {
                 let members: Vec<String> = members.iter().map(describe).collect();
                 format!(
                     "not bootstrapping: listed members belong to a cluster that does not know this node; correct \
@@ -423,11 +430,11 @@ impl BootstrapDriver {
                     members.join("; ")
                 )
             }
-            BootstrapWait::Recognition => {
+            BootstrapWaitReason::Recognition => {
                 "the cluster does not list this member yet; waiting".into()
             }
-            BootstrapWait::Callers => "bootstrapping alone unless a member of an existing cluster connects".into(),
-            BootstrapWait::InitialMembers(callers) => {
+            BootstrapWaitReason::Callers => "bootstrapping alone unless a member of an existing cluster connects".into(),
+            BootstrapWaitReason::InitialMembers(callers) => {
                 let callers: Vec<String> = callers.iter().map(|id| format!("{id:x}")).collect();
                 format!(
                     "not bootstrapping: members outside the initial member list have connected ({}), so the cluster \
@@ -457,18 +464,25 @@ fn refusal_error(status: DataDirStatus, member: u64) -> RaftBootstrapError {
     }
 }
 
-async fn probe_peer(dialer: &Dialer, own_cluster: u64, urls: &[String], request: &PeerRequest) -> PeerProbe {
+async fn probe_peer(
+    dialer: &Dialer,
+    own_cluster: u64,
+    urls: &[String],
+    request: &PeerRequest,
+) -> PeerProbeResult {
     match peer_query::query(dialer, urls, request).await {
         Ok(PeerResponse::Word { cluster, word: state }) if cluster == own_cluster => {
-            PeerProbe::Responded(state)
+            PeerProbeResult::Responded(state)
         }
-        Ok(PeerResponse::Word { cluster, word: state }) => PeerProbe::OtherCluster { cluster, word: state },
+        Ok(PeerResponse::Word { cluster, word: state }) => {
+            PeerProbeResult::OtherCluster { cluster, word: state }
+        }
         Ok(other) => {
             tracing::debug!(?other, "unexpected response to a bootstrap probe");
-            PeerProbe::TimedOut
+            PeerProbeResult::TimedOut
         }
-        Err(PeerQueryError::VersionTooOld(why)) => PeerProbe::NewerVersion(why),
-        Err(PeerQueryError::TimedOut(_)) => PeerProbe::TimedOut,
-        Err(PeerQueryError::Unreachable(reason)) => PeerProbe::Unreachable(reason),
+        Err(PeerQueryError::VersionTooOld(why)) => PeerProbeResult::NewerVersion(why),
+        Err(PeerQueryError::TimedOut(_)) => PeerProbeResult::TimedOut,
+        Err(PeerQueryError::Unreachable(reason)) => PeerProbeResult::Unreachable(reason),
     }
 }

@@ -65,7 +65,7 @@ pub enum DataDirStatus {
 
 /// Latest result of probing another initial member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerProbe {
+pub enum PeerProbeResult {
     Pending,
     Unreachable(String),
     /// The peer accepts connections but gives no valid response.
@@ -80,9 +80,9 @@ pub enum PeerProbe {
     Responded(BootstrapState),
 }
 
-/// How long a majority of new members has waited for the rest.
+/// Stage of the wait for missing initial members. The wait begins once a majority of the initial members responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WaitPhase {
+pub enum BootstrapWaitPhase {
     GracePeriod,
     /// The bootstrap may proceed without unreachable members.
     Expired,
@@ -92,7 +92,6 @@ pub enum WaitPhase {
 
 #[derive(Clone, Debug)]
 pub struct BootstrapInputs<'a> {
-    /// This node's member id.
     pub member_id: u64,
     pub data_dir_id: u64,
     /// All initial members, including this node.
@@ -101,12 +100,13 @@ pub struct BootstrapInputs<'a> {
     /// Whether a bootstrap requires all initial members instead of a majority.
     pub requires_all: bool,
     pub accepted: Option<&'a BootstrapProposal>,
-    pub probes: &'a BTreeMap<u64, PeerProbe>,
-    /// Members outside the initial member list that recently connected to this node. Maps each one's id to the member id
-    /// that it tried to reach.
+    pub probes: &'a BTreeMap<u64, PeerProbeResult>,
+    /// Recent connections from nodes that are not in the initial member list. Maps the caller's member id to the member
+    /// id that the caller tried to reach.
     pub callers: &'a BTreeMap<u64, u64>,
-    pub phase: WaitPhase,
-    /// Whether an existing cluster has reported this node as unknown for too long to blame replication lag.
+    pub phase: BootstrapWaitPhase,
+    /// Whether the wait for an existing cluster to list this node as a member has timed out. Until then, the responding
+    /// peer may just be lagging.
     pub recognition_timed_out: bool,
 }
 
@@ -130,12 +130,12 @@ pub enum BootstrapStep {
     DropProposal,
     /// Propose a bootstrap with these members and data directory ids.
     Propose(BTreeMap<u64, u64>),
-    Wait(BootstrapWait),
+    Wait(BootstrapWaitReason),
 }
 
 /// Reason why a node cannot bootstrap or join yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BootstrapWait {
+pub enum BootstrapWaitReason {
     /// These members have not responded.
     Responses(BTreeSet<u64>),
     /// This member is expected to propose.
@@ -148,17 +148,18 @@ pub enum BootstrapWait {
     Recognition,
     /// These members belong to a different cluster that does not list this node.
     MemberListMismatch(BTreeSet<u64>),
-    /// Before bootstrapping alone, the node listens for members of an existing cluster.
+    /// The node is the only initial member. Before it bootstraps, it waits to see whether members of an existing cluster
+    /// connect to it.
     Callers,
-    /// These members are outside the initial member list but have connected, so the cluster already exists. The node
-    /// waits for an initial member to respond.
+    /// The node waits for one of the configured initial members to respond. It must not bootstrap, because other nodes
+    /// of an existing cluster have connected to it. Holds the ids of those nodes.
     InitialMembers(BTreeSet<u64>),
 }
 
-pub fn decide(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
+pub fn decide_next_step(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
     decide_existing_cluster(inputs)
         .or_else(|| decide_other_cluster(inputs))
-        .or_else(|| decide_unlisted_callers(inputs))
+        .or_else(|| decide_for_unknown_peers(inputs))
         .unwrap_or_else(|| match inputs.accepted {
             Some(proposal) => decide_with_proposal(inputs, proposal),
             None => decide_without_proposal(inputs),
@@ -172,16 +173,20 @@ pub fn majority(count: usize) -> usize {
 impl<'a> BootstrapInputs<'a> {
     fn peer_states(&self) -> impl Iterator<Item = (u64, &'a BootstrapState)> {
         self.probes.iter().filter_map(|(id, probe)| match probe {
-            PeerProbe::Responded(state) => Some((*id, state)),
+            PeerProbeResult::Responded(state) => Some((*id, state)),
             _ => None,
         })
     }
 
     /// Returns `decision` if every peer has been probed, and `Wait` otherwise.
-    fn after_all_probes(&self, decision: BootstrapStep) -> BootstrapStep {
-        let pending = self.probes.iter().filter(|(_, probe)| **probe == PeerProbe::Pending);
+    fn defer_until_all_probed(&self, decision: BootstrapStep) -> BootstrapStep {
+        let pending = self.probes.iter().filter(|(_, probe)| **probe == PeerProbeResult::Pending);
         let pending: BTreeSet<u64> = pending.map(|(id, _)| *id).collect();
-        if pending.is_empty() { decision } else { BootstrapStep::Wait(BootstrapWait::Responses(pending)) }
+        if pending.is_empty() {
+            decision
+        } else {
+            BootstrapStep::Wait(BootstrapWaitReason::Responses(pending))
+        }
     }
 
     /// Returns the peers' bootstrap proposals that include this node's data directory, keyed by proposer. Skips the
@@ -202,8 +207,8 @@ impl<'a> BootstrapInputs<'a> {
 
 /// Decides the next step if a peer already belongs to a running cluster.
 ///
-/// Peers may lag and so disagree about this node. Its status only moves forward: unknown, data directory registered,
-/// removed, re-added. The report that is furthest along wins.
+/// Lagging peers may report different statuses for this node. The status always advances in this order: unknown, data
+/// directory registered, removed, re-added. The most advanced reported status is used.
 fn decide_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     let reports = || {
         inputs.peer_states().filter_map(|(_, state)| match state {
@@ -217,7 +222,7 @@ fn decide_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep
     // A re-added node has a new member id.
     let seat =
         |expected: DataDirStatus| reports().filter(|(you, _)| *you == expected).find_map(|(_, seat)| seat);
-    let refuse = |known| inputs.after_all_probes(BootstrapStep::Refuse(known));
+    let refuse = |known| inputs.defer_until_all_probed(BootstrapStep::Refuse(known));
     let decision = if reported(DataDirStatus::Removed) {
         let seat = seat(DataDirStatus::Removed);
         seat.map_or_else(|| refuse(DataDirStatus::Removed), |seat| BootstrapStep::BindDataDir(Some(seat)))
@@ -231,7 +236,7 @@ fn decide_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep
         let seat = seat(DataDirStatus::Stranger);
         seat.map_or_else(|| refuse(DataDirStatus::Stranger), |seat| BootstrapStep::BindDataDir(Some(seat)))
     } else {
-        BootstrapStep::Wait(BootstrapWait::Recognition)
+        BootstrapStep::Wait(BootstrapWaitReason::Recognition)
     };
     Some(decision)
 }
@@ -240,7 +245,7 @@ fn decide_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep
 fn decide_other_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     let reports = || {
         inputs.probes.iter().filter_map(|(id, probe)| match probe {
-            PeerProbe::OtherCluster { cluster, word: BootstrapState::Founded { you, seat, .. } } => {
+            PeerProbeResult::OtherCluster { cluster, word: BootstrapState::Founded { you, seat, .. } } => {
                 Some((*id, *cluster, *you, *seat))
             }
             _ => None,
@@ -256,23 +261,23 @@ fn decide_other_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     // once its member.
     for status in [DataDirStatus::Removed, DataDirStatus::Other] {
         if reports().any(|(_, _, you, _)| you == status) {
-            return Some(inputs.after_all_probes(BootstrapStep::Refuse(status)));
+            return Some(inputs.defer_until_all_probed(BootstrapStep::Refuse(status)));
         }
     }
-    Some(BootstrapStep::Wait(BootstrapWait::MemberListMismatch(reports().map(|(id, ..)| id).collect())))
+    Some(BootstrapStep::Wait(BootstrapWaitReason::MemberListMismatch(reports().map(|(id, ..)| id).collect())))
 }
 
-/// Decides the next step if members outside the initial member list have connected. The cluster then already exists, but
-/// those members cannot be probed because their addresses are unknown.
+/// Decides the next step if nodes outside the initial member list have connected. Such connections prove that the
+/// cluster already exists. The callers cannot be probed, because their addresses are unknown.
 ///
-/// If this node is the only initial member, it must have run before, so it refuses to start. Otherwise this may be its
-/// first start, so it waits.
-fn decide_unlisted_callers(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
+/// If this node is the only initial member, it must have created that cluster and lost its data, so it refuses to start.
+/// Otherwise it waits for another initial member.
+fn decide_for_unknown_peers(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     if !inputs.may_bootstrap || inputs.callers.is_empty() {
         return None;
     }
     if inputs.initial_members.len() > 1 {
-        return Some(BootstrapStep::Wait(BootstrapWait::InitialMembers(
+        return Some(BootstrapStep::Wait(BootstrapWaitReason::InitialMembers(
             inputs.callers.keys().copied().collect(),
         )));
     }
@@ -310,19 +315,21 @@ fn decide_with_proposal(inputs: &BootstrapInputs<'_>, own_proposal: &BootstrapPr
     }
     let (left, offers) =
         (inputs.initial_members.len() - declined_count, inputs.other_proposals(own_proposal.incarnation));
-    let stalled = missing.iter().any(|id| inputs.probes.get(id) == Some(&PeerProbe::TimedOut));
+    let stalled = missing.iter().any(|id| inputs.probes.get(id) == Some(&PeerProbeResult::TimedOut));
     match offers.first_key_value() {
         Some((by, offer))
-            if *by < own_proposal.by && inputs.phase > WaitPhase::GracePeriod && possible_count < needed =>
+            if *by < own_proposal.by
+                && inputs.phase > BootstrapWaitPhase::GracePeriod
+                && possible_count < needed =>
         {
             BootstrapStep::Accept((*offer).clone())
         }
         _ if left < needed => BootstrapStep::DropProposal,
         // The other participants are gone. Withdrawing is safe: this node has not started Raft, so it has not voted.
-        _ if inputs.phase == WaitPhase::ProposerOverdue && blank >= needed && !stalled => {
+        _ if inputs.phase == BootstrapWaitPhase::ProposerOverdue && blank >= needed && !stalled => {
             BootstrapStep::DropProposal
         }
-        _ => BootstrapStep::Wait(BootstrapWait::Acceptance(missing)),
+        _ => BootstrapStep::Wait(BootstrapWaitReason::Acceptance(missing)),
     }
 }
 
@@ -339,12 +346,13 @@ fn decide_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
                     .folders
                     .get(&inputs.member_id)
                     .is_some_and(|data_dir_id| *data_dir_id != inputs.data_dir_id);
-                // A peer that has started Raft may have counted this member's vote.
+                // The proposal may list a different data directory for this member. If the peer has already started
+                // Raft, this member may have voted from that directory, so it must not start.
                 let lost = other && *begun;
                 let founders = || proposal.folders.keys().copied().collect();
                 return match lost {
                     true => BootstrapStep::Refuse(DataDirStatus::Other),
-                    false => BootstrapStep::Wait(BootstrapWait::OtherBootstrap(founders())),
+                    false => BootstrapStep::Wait(BootstrapWaitReason::OtherBootstrap(founders())),
                 };
             }
             BootstrapState::Founded { .. } => {}
@@ -354,20 +362,22 @@ fn decide_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
     let missing: BTreeSet<u64> =
         inputs.initial_members.iter().copied().filter(|id| !blank.contains_key(id)).collect();
     // A peer that accepts connections is alive and may know of an existing cluster, so wait for it.
-    let all_probed =
-        !inputs.probes.values().any(|probe| matches!(probe, PeerProbe::Pending | PeerProbe::TimedOut));
+    let all_probed = !inputs
+        .probes
+        .values()
+        .any(|probe| matches!(probe, PeerProbeResult::Pending | PeerProbeResult::TimedOut));
     let enough = blank.len() >= majority(inputs.initial_members.len()) && !inputs.requires_all;
-    let grace_expired = inputs.phase > WaitPhase::GracePeriod;
+    let grace_expired = inputs.phase > BootstrapWaitPhase::GracePeriod;
     if inputs.may_bootstrap && inputs.initial_members.len() == 1 && !grace_expired {
-        return BootstrapStep::Wait(BootstrapWait::Callers);
+        return BootstrapStep::Wait(BootstrapWaitReason::Callers);
     }
     let complete = missing.is_empty() || enough && all_probed && grace_expired;
     if !inputs.may_bootstrap || !complete {
-        return BootstrapStep::Wait(BootstrapWait::Responses(missing));
+        return BootstrapStep::Wait(BootstrapWaitReason::Responses(missing));
     }
     match blank.keys().next() {
-        Some(first) if *first != inputs.member_id && inputs.phase < WaitPhase::ProposerOverdue => {
-            BootstrapStep::Wait(BootstrapWait::Proposal(*first))
+        Some(first) if *first != inputs.member_id && inputs.phase < BootstrapWaitPhase::ProposerOverdue => {
+            BootstrapStep::Wait(BootstrapWaitReason::Proposal(*first))
         }
         _ => BootstrapStep::Propose(blank),
     }
@@ -381,32 +391,32 @@ mod tests {
     struct Fixture {
         me: u64,
         listed: BTreeSet<u64>,
-        founds: bool,
-        with_all: bool,
-        bound: Option<BootstrapProposal>,
-        heard: BTreeMap<u64, PeerProbe>,
+        may_bootstrap: bool,
+        requires_all: bool,
+        accepted: Option<BootstrapProposal>,
+        probes: BTreeMap<u64, PeerProbeResult>,
         callers: BTreeMap<u64, u64>,
-        patience: WaitPhase,
-        unknown_for_long: bool,
+        phase: BootstrapWaitPhase,
+        recognition_timed_out: bool,
     }
 
-    fn of(count: u64) -> Fixture {
+    fn cluster_of(count: u64) -> Fixture {
         let listed: BTreeSet<u64> = (1..=count).collect();
-        let probe = (2..=count).map(|id| (id, PeerProbe::Unreachable(String::new()))).collect();
+        let probe = (2..=count).map(|id| (id, PeerProbeResult::Unreachable(String::new()))).collect();
         Fixture {
             me: 1,
             listed,
-            founds: true,
-            with_all: false,
-            bound: None,
-            heard: probe,
+            may_bootstrap: true,
+            requires_all: false,
+            accepted: None,
+            probes: probe,
             callers: BTreeMap::new(),
-            patience: WaitPhase::GracePeriod,
-            unknown_for_long: false,
+            phase: BootstrapWaitPhase::GracePeriod,
+            recognition_timed_out: false,
         }
     }
 
-    fn charter(incarnation: u64, by: u64, members: &[u64]) -> BootstrapProposal {
+    fn proposal_of(incarnation: u64, by: u64, members: &[u64]) -> BootstrapProposal {
         BootstrapProposal { incarnation, by, folders: members.iter().map(|id| (*id, id * 11)).collect() }
     }
 
@@ -414,7 +424,7 @@ mod tests {
         BootstrapState::Blank { folder: id * 11 }
     }
 
-    fn founded(you: DataDirStatus) -> BootstrapState {
+    fn bootstrapped(you: DataDirStatus) -> BootstrapState {
         BootstrapState::Founded { incarnation: 9, you, seat: Some(1) }
     }
 
@@ -423,13 +433,13 @@ mod tests {
     }
 
     impl Fixture {
-        fn says(mut self, id: u64, state: BootstrapState) -> Self {
-            self.heard.insert(id, PeerProbe::Responded(state));
+        fn with_response(mut self, id: u64, state: BootstrapState) -> Self {
+            self.probes.insert(id, PeerProbeResult::Responded(state));
             self
         }
 
-        fn hears(mut self, id: u64, probe: PeerProbe) -> Self {
-            self.heard.insert(id, probe);
+        fn with_probe(mut self, id: u64, probe: PeerProbeResult) -> Self {
+            self.probes.insert(id, probe);
             self
         }
 
@@ -439,297 +449,360 @@ mod tests {
         }
 
         fn seen_by(mut self, me: u64) -> Self {
-            self.heard.remove(&me);
+            self.probes.remove(&me);
             self.me = me;
             self
         }
 
-        fn after(mut self, timeout: WaitPhase) -> Self {
-            self.patience = timeout;
+        fn after(mut self, timeout: BootstrapWaitPhase) -> Self {
+            self.phase = timeout;
             self
         }
 
-        fn decides(&self) -> BootstrapStep {
-            decide(&BootstrapInputs {
+        fn decision(&self) -> BootstrapStep {
+            decide_next_step(&BootstrapInputs {
                 member_id: self.me,
                 data_dir_id: self.me * 11,
                 initial_members: &self.listed,
-                may_bootstrap: self.founds,
-                requires_all: self.with_all,
-                accepted: self.bound.as_ref(),
-                probes: &self.heard,
+                may_bootstrap: self.may_bootstrap,
+                requires_all: self.requires_all,
+                accepted: self.accepted.as_ref(),
+                probes: &self.probes,
                 callers: &self.callers,
-                phase: self.patience,
-                recognition_timed_out: self.unknown_for_long,
+                phase: self.phase,
+                recognition_timed_out: self.recognition_timed_out,
             })
         }
     }
 
     fn waits(members: &[u64]) -> BootstrapStep {
-        BootstrapStep::Wait(BootstrapWait::Responses(members.iter().copied().collect()))
+        BootstrapStep::Wait(BootstrapWaitReason::Responses(members.iter().copied().collect()))
     }
 
     #[test]
-    fn all_together_they_found_at_once_and_the_first_of_them_draws_the_charter_up() {
-        let all = || of(3).says(2, blank(2)).says(3, blank(3));
-        assert_eq!(all().decides(), BootstrapStep::Propose(charter(0, 0, &[1, 2, 3]).folders));
-        let second = all().says(1, blank(1)).seen_by(2);
-        assert_eq!(second.decides(), BootstrapStep::Wait(BootstrapWait::Proposal(1)));
+    fn first_member_proposes_as_soon_as_all_respond() {
+        let all = || cluster_of(3).with_response(2, blank(2)).with_response(3, blank(3));
+        assert_eq!(all().decision(), BootstrapStep::Propose(proposal_of(0, 0, &[1, 2, 3]).folders));
+        let second = all().with_response(1, blank(1)).seen_by(2);
+        assert_eq!(second.decision(), BootstrapStep::Wait(BootstrapWaitReason::Proposal(1)));
         assert_eq!(
-            second.after(WaitPhase::ProposerOverdue).decides(),
-            BootstrapStep::Propose(charter(0, 0, &[1, 2, 3]).folders),
+            second.after(BootstrapWaitPhase::ProposerOverdue).decision(),
+            BootstrapStep::Propose(proposal_of(0, 0, &[1, 2, 3]).folders),
             "the first does not see them, so another one does it"
         );
     }
 
     #[test]
-    fn a_majority_founds_without_those_that_do_not_come_but_not_before_they_had_time() {
-        let two = || of(3).says(2, blank(2));
-        assert_eq!(two().decides(), waits(&[3]));
+    fn majority_bootstraps_only_after_the_grace_period() {
+        let two = || cluster_of(3).with_response(2, blank(2));
+        assert_eq!(two().decision(), waits(&[3]));
         assert_eq!(
-            two().after(WaitPhase::Expired).decides(),
-            BootstrapStep::Propose(charter(0, 0, &[1, 2]).folders)
+            two().after(BootstrapWaitPhase::Expired).decision(),
+            BootstrapStep::Propose(proposal_of(0, 0, &[1, 2]).folders)
         );
-        let third = |probe| two().hears(3, probe).after(WaitPhase::ProposerOverdue).decides();
-        assert_eq!(third(PeerProbe::Pending), waits(&[3]), "not even asked");
-        assert_eq!(third(PeerProbe::TimedOut), waits(&[3]), "it is there, and may know better");
-        assert_eq!(of(3).after(WaitPhase::ProposerOverdue).decides(), waits(&[2, 3]), "one of three is none");
-        let half = of(4).says(2, blank(2)).after(WaitPhase::ProposerOverdue);
-        assert_eq!(half.decides(), waits(&[3, 4]));
-    }
-
-    #[test]
-    fn with_all_nobody_is_left_out_however_long_it_takes() {
-        let mut two = of(3).says(2, blank(2)).after(WaitPhase::ProposerOverdue);
-        two.with_all = true;
-        assert_eq!(two.decides(), waits(&[3]));
-        assert!(matches!(two.says(3, blank(3)).decides(), BootstrapStep::Propose(_)));
-    }
-
-    #[test]
-    fn one_alone_founds_unless_somebody_calls_who_knows_it() {
-        assert_eq!(of(1).decides(), BootstrapStep::Wait(BootstrapWait::Callers));
-        let over = || of(1).after(WaitPhase::Expired);
-        assert_eq!(over().decides(), BootstrapStep::Propose(charter(0, 0, &[1]).folders));
-        assert_eq!(of(1).called_by(7, 1).decides(), BootstrapStep::Refuse(DataDirStatus::Other));
-        assert_eq!(over().called_by(7, 1).decides(), BootstrapStep::Refuse(DataDirStatus::Other));
+        let third = |probe| two().with_probe(3, probe).after(BootstrapWaitPhase::ProposerOverdue).decision();
+        assert_eq!(third(PeerProbeResult::Pending), waits(&[3]), "the probe is pending");
+        assert_eq!(third(PeerProbeResult::TimedOut), waits(&[3]), "a slow peer may know of a cluster");
         assert_eq!(
-            over().called_by(7, 8).decides(),
+            cluster_of(3).after(BootstrapWaitPhase::ProposerOverdue).decision(),
+            waits(&[2, 3]),
+            "one of three is not a majority"
+        );
+        let half = cluster_of(4).with_response(2, blank(2)).after(BootstrapWaitPhase::ProposerOverdue);
+        assert_eq!(half.decision(), waits(&[3, 4]));
+    }
+
+    #[test]
+    fn requires_all_waits_for_every_member() {
+        let mut two = cluster_of(3).with_response(2, blank(2)).after(BootstrapWaitPhase::ProposerOverdue);
+        two.requires_all = true;
+        assert_eq!(two.decision(), waits(&[3]));
+        assert!(matches!(two.with_response(3, blank(3)).decision(), BootstrapStep::Propose(_)));
+    }
+
+    #[test]
+    fn single_member_bootstraps_unless_an_existing_peer_calls() {
+        assert_eq!(cluster_of(1).decision(), BootstrapStep::Wait(BootstrapWaitReason::Callers));
+        let over = || cluster_of(1).after(BootstrapWaitPhase::Expired);
+        assert_eq!(over().decision(), BootstrapStep::Propose(proposal_of(0, 0, &[1]).folders));
+        assert_eq!(cluster_of(1).called_by(7, 1).decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        assert_eq!(over().called_by(7, 1).decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        assert_eq!(
+            over().called_by(7, 8).decision(),
             BootstrapStep::Refuse(DataDirStatus::Stranger),
             "added anew"
         );
         let mut bound = over();
-        bound.bound = Some(charter(5, 1, &[1]));
-        assert_eq!(bound.decides(), BootstrapStep::StartRaft(charter(5, 1, &[1])));
+        bound.accepted = Some(proposal_of(5, 1, &[1]));
+        assert_eq!(bound.decision(), BootstrapStep::StartRaft(proposal_of(5, 1, &[1])));
     }
 
     #[test]
-    fn several_do_not_found_a_cluster_anew_that_members_who_joined_it_live_in() {
-        let two = || of(3).says(2, blank(2)).after(WaitPhase::ProposerOverdue);
-        let waits = BootstrapStep::Wait(BootstrapWait::InitialMembers([7].into()));
-        assert_eq!(two().called_by(7, 1).decides(), waits);
-        let mut bound = two().says(2, bound_to(&charter(5, 1, &[1, 2]), false));
-        bound.bound = Some(charter(5, 1, &[1, 2]));
-        assert_eq!(bound.called_by(7, 1).decides(), waits);
-        let told = two().says(3, founded(DataDirStatus::Unintroduced)).called_by(7, 1);
-        assert_eq!(told.decides(), BootstrapStep::BindDataDir(None), "one that knows has answered");
+    fn call_from_an_existing_member_blocks_bootstrap() {
+        let two = || cluster_of(3).with_response(2, blank(2)).after(BootstrapWaitPhase::ProposerOverdue);
+        let waits = BootstrapStep::Wait(BootstrapWaitReason::InitialMembers([7].into()));
+        assert_eq!(two().called_by(7, 1).decision(), waits);
+        let mut bound = two().with_response(2, bound_to(&proposal_of(5, 1, &[1, 2]), false));
+        bound.accepted = Some(proposal_of(5, 1, &[1, 2]));
+        assert_eq!(bound.called_by(7, 1).decision(), waits);
+        let informed = two().with_response(3, bootstrapped(DataDirStatus::Unintroduced)).called_by(7, 1);
+        assert_eq!(
+            informed.decision(),
+            BootstrapStep::BindDataDir(None),
+            "a member of the existing cluster responded"
+        );
     }
 
     #[test]
-    fn whoever_was_told_of_other_members_does_not_count() {
-        let foreign = || PeerProbe::OtherCluster { cluster: 77, word: blank(2) };
-        let two = of(3).hears(2, foreign()).after(WaitPhase::ProposerOverdue);
-        assert_eq!(two.decides(), waits(&[2, 3]));
-        let enough = of(3).hears(2, foreign()).says(3, blank(3)).after(WaitPhase::ProposerOverdue);
-        assert_eq!(enough.decides(), BootstrapStep::Propose(charter(0, 0, &[1, 3]).folders));
+    fn peer_with_another_member_list_does_not_count() {
+        let foreign = || PeerProbeResult::OtherCluster { cluster: 77, word: blank(2) };
+        let two = cluster_of(3).with_probe(2, foreign()).after(BootstrapWaitPhase::ProposerOverdue);
+        assert_eq!(two.decision(), waits(&[2, 3]));
+        let enough = cluster_of(3)
+            .with_probe(2, foreign())
+            .with_response(3, blank(3))
+            .after(BootstrapWaitPhase::ProposerOverdue);
+        assert_eq!(enough.decision(), BootstrapStep::Propose(proposal_of(0, 0, &[1, 3]).folders));
     }
 
     #[test]
-    fn nothing_is_founded_beside_a_cluster_that_has_grown_or_comes_from_a_backup() {
+    fn peer_in_a_grown_or_restored_cluster_blocks_bootstrap() {
         let foreign = |you, seat| {
             let state = BootstrapState::Founded { incarnation: 9, you, seat };
-            let probe = PeerProbe::OtherCluster { cluster: 77, word: state };
-            of(3).hears(2, probe).says(3, blank(3)).after(WaitPhase::ProposerOverdue)
+            let probe = PeerProbeResult::OtherCluster { cluster: 77, word: state };
+            cluster_of(3)
+                .with_probe(2, probe)
+                .with_response(3, blank(3))
+                .after(BootstrapWaitPhase::ProposerOverdue)
         };
         let became = BootstrapStep::AdoptIdentity { cluster: 77, member: 8 };
-        assert_eq!(foreign(DataDirStatus::Stranger, Some(8)).decides(), became);
+        assert_eq!(foreign(DataDirStatus::Stranger, Some(8)).decision(), became);
         let same = BootstrapStep::AdoptIdentity { cluster: 77, member: 1 };
-        assert_eq!(foreign(DataDirStatus::Other, Some(1)).decides(), same);
+        assert_eq!(foreign(DataDirStatus::Other, Some(1)).decision(), same);
         assert_eq!(
-            foreign(DataDirStatus::Other, None).decides(),
+            foreign(DataDirStatus::Other, None).decision(),
             BootstrapStep::Refuse(DataDirStatus::Other)
         );
         assert_eq!(
-            foreign(DataDirStatus::Removed, None).decides(),
+            foreign(DataDirStatus::Removed, None).decision(),
             BootstrapStep::Refuse(DataDirStatus::Removed)
         );
         let other = foreign(DataDirStatus::Stranger, None);
-        assert_eq!(other.decides(), BootstrapStep::Wait(BootstrapWait::MemberListMismatch([2].into())));
-        let mut bound =
-            foreign(DataDirStatus::Stranger, None).says(3, bound_to(&charter(5, 1, &[1, 3]), false));
-        bound.bound = Some(charter(5, 1, &[1, 3]));
-        assert_eq!(bound.decides(), BootstrapStep::Wait(BootstrapWait::MemberListMismatch([2].into())));
-        let own = foreign(DataDirStatus::Stranger, Some(8)).says(3, founded(DataDirStatus::Unintroduced));
-        assert_eq!(own.decides(), BootstrapStep::BindDataDir(None), "its own cluster is there as well");
-    }
-
-    #[test]
-    fn one_that_only_looks_for_a_cluster_never_founds_one() {
-        let mut all = of(3).says(2, blank(2)).says(3, blank(3)).after(WaitPhase::ProposerOverdue);
-        all.founds = false;
-        assert_eq!(all.decides(), waits(&[]));
-    }
-
-    #[test]
-    fn one_voice_that_knows_of_a_founded_cluster_is_enough() {
-        let two = || of(3).says(2, blank(2)).after(WaitPhase::ProposerOverdue);
         assert_eq!(
-            two().says(3, founded(DataDirStatus::Unintroduced)).decides(),
+            other.decision(),
+            BootstrapStep::Wait(BootstrapWaitReason::MemberListMismatch([2].into()))
+        );
+        let mut bound = foreign(DataDirStatus::Stranger, None)
+            .with_response(3, bound_to(&proposal_of(5, 1, &[1, 3]), false));
+        bound.accepted = Some(proposal_of(5, 1, &[1, 3]));
+        assert_eq!(
+            bound.decision(),
+            BootstrapStep::Wait(BootstrapWaitReason::MemberListMismatch([2].into()))
+        );
+        let own = foreign(DataDirStatus::Stranger, Some(8))
+            .with_response(3, bootstrapped(DataDirStatus::Unintroduced));
+        assert_eq!(own.decision(), BootstrapStep::BindDataDir(None), "its own cluster is there as well");
+    }
+
+    #[test]
+    fn joining_member_never_bootstraps() {
+        let mut all = cluster_of(3)
+            .with_response(2, blank(2))
+            .with_response(3, blank(3))
+            .after(BootstrapWaitPhase::ProposerOverdue);
+        all.may_bootstrap = false;
+        assert_eq!(all.decision(), waits(&[]));
+    }
+
+    #[test]
+    fn one_peer_in_an_existing_cluster_prevents_bootstrap() {
+        let two = || cluster_of(3).with_response(2, blank(2)).after(BootstrapWaitPhase::ProposerOverdue);
+        assert_eq!(
+            two().with_response(3, bootstrapped(DataDirStatus::Unintroduced)).decision(),
             BootstrapStep::BindDataDir(None)
         );
         assert_eq!(
-            two().says(3, founded(DataDirStatus::Same)).decides(),
+            two().with_response(3, bootstrapped(DataDirStatus::Same)).decision(),
             BootstrapStep::BindDataDir(None),
-            "it broke off before"
+            "an earlier join was interrupted"
         );
         assert_eq!(
-            two().says(3, founded(DataDirStatus::Other)).decides(),
+            two().with_response(3, bootstrapped(DataDirStatus::Other)).decision(),
             BootstrapStep::Refuse(DataDirStatus::Other)
         );
-        let mut unknown = two().says(3, founded(DataDirStatus::Stranger));
-        assert_eq!(unknown.decides(), BootstrapStep::Wait(BootstrapWait::Recognition), "it may lag behind");
-        unknown.unknown_for_long = true;
-        assert_eq!(unknown.decides(), BootstrapStep::Refuse(DataDirStatus::Stranger));
-    }
-
-    #[test]
-    fn a_lost_folder_is_refused_by_the_one_who_knows_even_if_others_know_less() {
-        let both = of(3).says(2, founded(DataDirStatus::Unintroduced)).says(3, founded(DataDirStatus::Other));
-        assert_eq!(both.decides(), BootstrapStep::Refuse(DataDirStatus::Other));
-        let mut bound =
-            of(3).says(2, founded(DataDirStatus::Other)).says(3, founded(DataDirStatus::Unintroduced));
-        bound.bound = Some(charter(5, 1, &[1, 2, 3]));
-        assert_eq!(bound.decides(), BootstrapStep::Refuse(DataDirStatus::Other));
-    }
-
-    #[test]
-    fn a_member_that_was_removed_may_be_added_anew_and_then_is_another() {
+        let mut unknown = two().with_response(3, bootstrapped(DataDirStatus::Stranger));
         assert_eq!(
-            of(3).says(2, founded(DataDirStatus::Removed)).decides(),
+            unknown.decision(),
+            BootstrapStep::Wait(BootstrapWaitReason::Recognition),
+            "it may lag behind"
+        );
+        unknown.recognition_timed_out = true;
+        assert_eq!(unknown.decision(), BootstrapStep::Refuse(DataDirStatus::Stranger));
+    }
+
+    #[test]
+    fn one_report_of_another_data_directory_causes_refusal() {
+        let both = cluster_of(3)
+            .with_response(2, bootstrapped(DataDirStatus::Unintroduced))
+            .with_response(3, bootstrapped(DataDirStatus::Other));
+        assert_eq!(both.decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        let mut bound = cluster_of(3)
+            .with_response(2, bootstrapped(DataDirStatus::Other))
+            .with_response(3, bootstrapped(DataDirStatus::Unintroduced));
+        bound.accepted = Some(proposal_of(5, 1, &[1, 2, 3]));
+        assert_eq!(bound.decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+    }
+
+    #[test]
+    fn member_added_again_adopts_its_new_id() {
+        assert_eq!(
+            cluster_of(3).with_response(2, bootstrapped(DataDirStatus::Removed)).decision(),
             BootstrapStep::Refuse(DataDirStatus::Removed)
         );
-        assert_eq!(of(3).says(2, anew()).decides(), BootstrapStep::BindDataDir(Some(8)));
+        assert_eq!(
+            cluster_of(3).with_response(2, added_again()).decision(),
+            BootstrapStep::BindDataDir(Some(8))
+        );
     }
 
     /// Probe response for member 1 after it was removed and re-added as member 8.
-    fn anew() -> BootstrapState {
+    fn added_again() -> BootstrapState {
         BootstrapState::Founded { incarnation: 9, you: DataDirStatus::Removed, seat: Some(8) }
     }
 
     #[test]
-    fn members_that_lag_behind_do_not_decide_what_others_know_better() {
-        let before = || of(3).says(2, founded(DataDirStatus::Other));
-        assert_eq!(before().says(3, anew()).decides(), BootstrapStep::BindDataDir(Some(8)), "removed since");
-        assert_eq!(before().hears(3, PeerProbe::Pending).decides(), waits(&[3]), "it may know better");
+    fn lagging_peers_do_not_override_newer_information() {
+        let before = || cluster_of(3).with_response(2, bootstrapped(DataDirStatus::Other));
+        assert_eq!(
+            before().with_response(3, added_again()).decision(),
+            BootstrapStep::BindDataDir(Some(8)),
+            "removed since"
+        );
+        assert_eq!(
+            before().with_probe(3, PeerProbeResult::Pending).decision(),
+            waits(&[3]),
+            "the pending peer may have newer information"
+        );
         let between = BootstrapState::Founded { incarnation: 9, you: DataDirStatus::Removed, seat: None };
-        let removed = || of(3).says(2, between.clone());
-        assert_eq!(removed().says(3, anew()).decides(), BootstrapStep::BindDataDir(Some(8)), "added since");
-        assert_eq!(removed().hears(3, PeerProbe::Pending).decides(), waits(&[3]));
+        let removed = || cluster_of(3).with_response(2, between.clone());
+        assert_eq!(
+            removed().with_response(3, added_again()).decision(),
+            BootstrapStep::BindDataDir(Some(8)),
+            "added since"
+        );
+        assert_eq!(removed().with_probe(3, PeerProbeResult::Pending).decision(), waits(&[3]));
         // A lagging peer does not know the new id and still lists the old member at these URLs.
         let old = BootstrapState::Founded { incarnation: 9, you: DataDirStatus::Stranger, seat: Some(1) };
-        let mut new = of(3).says(2, old);
+        let mut new = cluster_of(3).with_response(2, old);
         new.me = 8;
-        assert_eq!(new.decides(), BootstrapStep::Wait(BootstrapWait::Recognition));
+        assert_eq!(new.decision(), BootstrapStep::Wait(BootstrapWaitReason::Recognition));
         assert_eq!(
-            new.says(3, founded(DataDirStatus::Unintroduced)).decides(),
+            new.with_response(3, bootstrapped(DataDirStatus::Unintroduced)).decision(),
             BootstrapStep::BindDataDir(None)
         );
     }
 
     #[test]
-    fn a_charter_is_accepted_and_begun_once_a_majority_has() {
-        let drawn = charter(5, 1, &[1, 2, 3]);
-        let second = || of(3).says(3, blank(3)).says(1, bound_to(&drawn, false)).seen_by(2);
-        assert_eq!(second().decides(), BootstrapStep::Accept(drawn.clone()));
-        let mut third = of(3).says(1, blank(1)).says(2, blank(2)).seen_by(3);
-        third.bound = Some(drawn.clone());
-        assert_eq!(third.decides(), BootstrapStep::Wait(BootstrapWait::Acceptance([1, 2].into())));
-        assert_eq!(third.says(1, bound_to(&drawn, false)).decides(), BootstrapStep::StartRaft(drawn));
+    fn raft_starts_once_a_majority_accepts_the_proposal() {
+        let proposed = proposal_of(5, 1, &[1, 2, 3]);
+        let second = || {
+            cluster_of(3).with_response(3, blank(3)).with_response(1, bound_to(&proposed, false)).seen_by(2)
+        };
+        assert_eq!(second().decision(), BootstrapStep::Accept(proposed.clone()));
+        let mut third = cluster_of(3).with_response(1, blank(1)).with_response(2, blank(2)).seen_by(3);
+        third.accepted = Some(proposed.clone());
+        assert_eq!(third.decision(), BootstrapStep::Wait(BootstrapWaitReason::Acceptance([1, 2].into())));
+        assert_eq!(
+            third.with_response(1, bound_to(&proposed, false)).decision(),
+            BootstrapStep::StartRaft(proposed)
+        );
     }
 
     #[test]
-    fn one_that_a_charter_does_not_name_waits_until_the_others_have_founded() {
-        let others = charter(5, 1, &[1, 2]);
-        let third = || of(3).says(1, bound_to(&others, true)).says(2, bound_to(&others, false)).seen_by(3);
+    fn member_outside_the_proposal_waits_for_bootstrap() {
+        let others = proposal_of(5, 1, &[1, 2]);
+        let third = || {
+            cluster_of(3)
+                .with_response(1, bound_to(&others, true))
+                .with_response(2, bound_to(&others, false))
+                .seen_by(3)
+        };
         assert_eq!(
-            third().after(WaitPhase::ProposerOverdue).decides(),
-            BootstrapStep::Wait(BootstrapWait::OtherBootstrap([1, 2].into()))
+            third().after(BootstrapWaitPhase::ProposerOverdue).decision(),
+            BootstrapStep::Wait(BootstrapWaitReason::OtherBootstrap([1, 2].into()))
         );
         assert_eq!(
-            third().says(1, founded(DataDirStatus::Unintroduced)).decides(),
+            third().with_response(1, bootstrapped(DataDirStatus::Unintroduced)).decision(),
             BootstrapStep::BindDataDir(None)
         );
     }
 
     #[test]
-    fn a_folder_that_is_lost_while_the_cluster_is_founded_is_noticed() {
-        let mut with_another = charter(5, 1, &[1, 2, 3]);
+    fn data_directory_lost_during_bootstrap_is_detected() {
+        let mut with_another = proposal_of(5, 1, &[1, 2, 3]);
         with_another.folders.insert(2, 99);
-        let second = |begun| of(3).says(1, bound_to(&with_another, begun)).says(3, blank(3)).seen_by(2);
-        assert_eq!(second(true).decides(), BootstrapStep::Refuse(DataDirStatus::Other));
-        let all = BootstrapWait::OtherBootstrap([1, 2, 3].into());
-        assert_eq!(second(false).decides(), BootstrapStep::Wait(all), "nobody has counted its vote");
-        let mut first = of(3).says(2, blank(2)).says(3, BootstrapState::Blank { folder: 34 });
-        first.bound = Some(with_another);
+        let second = |begun| {
+            cluster_of(3)
+                .with_response(1, bound_to(&with_another, begun))
+                .with_response(3, blank(3))
+                .seen_by(2)
+        };
+        assert_eq!(second(true).decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        let all = BootstrapWaitReason::OtherBootstrap([1, 2, 3].into());
+        assert_eq!(second(false).decision(), BootstrapStep::Wait(all), "nobody has counted its vote");
+        let mut first =
+            cluster_of(3).with_response(2, blank(2)).with_response(3, BootstrapState::Blank { folder: 34 });
+        first.accepted = Some(with_another);
         assert_eq!(
-            first.decides(),
+            first.decision(),
             BootstrapStep::DropProposal,
-            "two of three are gone that it was drawn up with"
+            "two of the three proposed data directories are gone"
         );
     }
 
     #[test]
-    fn a_charter_is_given_up_when_those_it_was_drawn_up_with_do_not_come_back() {
+    fn proposal_is_dropped_if_its_members_do_not_return() {
         // Member 1 proposed with member 2 and then lost its data; member 3 started late.
-        let drawn = charter(5, 1, &[1, 2]);
-        let second = |first: PeerProbe| {
-            let mut second = of(3).says(3, blank(3)).hears(1, first).seen_by(2);
-            second.bound = Some(drawn.clone());
+        let proposed = proposal_of(5, 1, &[1, 2]);
+        let second = |first: PeerProbeResult| {
+            let mut second = cluster_of(3).with_response(3, blank(3)).with_probe(1, first).seen_by(2);
+            second.accepted = Some(proposed.clone());
             second
         };
         assert_eq!(
-            second(PeerProbe::Responded(BootstrapState::Blank { folder: 99 })).decides(),
+            second(PeerProbeResult::Responded(BootstrapState::Blank { folder: 99 })).decision(),
             BootstrapStep::DropProposal
         );
-        let gone = second(PeerProbe::Unreachable(String::new()));
-        assert_eq!(gone.decides(), BootstrapStep::Wait(BootstrapWait::Acceptance([1].into())));
-        assert_eq!(gone.after(WaitPhase::ProposerOverdue).decides(), BootstrapStep::DropProposal);
-        let stalled = second(PeerProbe::TimedOut).after(WaitPhase::ProposerOverdue);
+        let gone = second(PeerProbeResult::Unreachable(String::new()));
+        assert_eq!(gone.decision(), BootstrapStep::Wait(BootstrapWaitReason::Acceptance([1].into())));
+        assert_eq!(gone.after(BootstrapWaitPhase::ProposerOverdue).decision(), BootstrapStep::DropProposal);
+        let stalled = second(PeerProbeResult::TimedOut).after(BootstrapWaitPhase::ProposerOverdue);
         assert_eq!(
-            stalled.decides(),
-            BootstrapStep::Wait(BootstrapWait::Acceptance([1].into())),
-            "it is there"
+            stalled.decision(),
+            BootstrapStep::Wait(BootstrapWaitReason::Acceptance([1].into())),
+            "a slow peer still exists"
         );
     }
 
     #[test]
-    fn of_two_charters_the_one_gives_way_that_cannot_win() {
-        let (one, two) = (charter(5, 1, &[1, 2, 3]), charter(6, 2, &[1, 2, 3]));
-        let mut second = of(3).says(1, bound_to(&one, false)).seen_by(2);
-        second.bound = Some(two.clone());
+    fn competing_proposal_yields_if_it_cannot_win() {
+        let (one, two) = (proposal_of(5, 1, &[1, 2, 3]), proposal_of(6, 2, &[1, 2, 3]));
+        let mut second = cluster_of(3).with_response(1, bound_to(&one, false)).seen_by(2);
+        second.accepted = Some(two.clone());
         let waits = |missing: &[u64]| {
-            BootstrapStep::Wait(BootstrapWait::Acceptance(missing.iter().copied().collect()))
+            BootstrapStep::Wait(BootstrapWaitReason::Acceptance(missing.iter().copied().collect()))
         };
-        assert_eq!(second.decides(), waits(&[1, 3]), "the third may accept it yet");
-        assert_eq!(second.after(WaitPhase::Expired).decides(), BootstrapStep::Accept(one.clone()));
-        let mut first = of(3).says(2, bound_to(&two, false)).after(WaitPhase::ProposerOverdue);
-        first.bound = Some(one.clone());
-        assert_eq!(first.decides(), waits(&[2, 3]), "the first waits for the second to give way");
-        let mut even = of(4)
-            .says(2, bound_to(&one, false))
-            .says(3, bound_to(&two, false))
-            .says(4, bound_to(&two, false));
-        even.bound = Some(one);
-        assert_eq!(even.decides(), BootstrapStep::DropProposal, "two of four can never be three");
+        assert_eq!(second.decision(), waits(&[1, 3]), "the third may accept it yet");
+        assert_eq!(second.after(BootstrapWaitPhase::Expired).decision(), BootstrapStep::Accept(one.clone()));
+        let mut first =
+            cluster_of(3).with_response(2, bound_to(&two, false)).after(BootstrapWaitPhase::ProposerOverdue);
+        first.accepted = Some(one.clone());
+        assert_eq!(first.decision(), waits(&[2, 3]), "the first waits for the second to give way");
+        let mut even = cluster_of(4)
+            .with_response(2, bound_to(&one, false))
+            .with_response(3, bound_to(&two, false))
+            .with_response(4, bound_to(&two, false));
+        even.accepted = Some(one);
+        assert_eq!(even.decision(), BootstrapStep::DropProposal, "two of four can never be three");
     }
 }

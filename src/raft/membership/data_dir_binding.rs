@@ -8,7 +8,7 @@ use crate::raft::node::{NodeError, RaftNode};
 use crate::raft::peer::wire::{BootstrapInfo, PeerResponse};
 use crate::raft::types::BatchId;
 
-const BINDING_TIMEOUT: Duration = Duration::from_secs(7);
+const DATA_DIR_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(7);
 
 impl RaftNode {
     /// Whether this node has applied the log entry that records the cluster's bootstrap.
@@ -38,8 +38,8 @@ impl RaftNode {
             };
         }
         if self.join_record.founds {
-            // Raft already runs with this proposal. Report proposer 0, which has the highest priority, so that no other
-            // proposal replaces it.
+            // This node has already started Raft, so its bootstrap proposal must win over all others. Report the
+            // proposer id as 0, because the lowest id wins.
             let charter = BootstrapProposal { incarnation, by: 0, folders: self.join_record.folders.clone() };
             return BootstrapState::Bound { charter, begun: true };
         }
@@ -52,7 +52,7 @@ impl RaftNode {
     }
 
     /// Commits a log entry that registers `data_dir_id` as the data directory of `member`.
-    pub(in crate::raft) async fn bind_data_dir(
+    pub(in crate::raft) async fn register_data_dir(
         &self,
         member: u64,
         folder: u64,
@@ -62,7 +62,7 @@ impl RaftNode {
         if !self.is_bootstrapped() {
             return PeerResponse::Failed("the contacted member has not caught up".into());
         }
-        let deadline = Instant::now() + BINDING_TIMEOUT;
+        let deadline = Instant::now() + DATA_DIR_REGISTRATION_TIMEOUT;
         let command = Command::Introduce { id: member, folder, run };
         let commands = match batch::encode(&[command], self.state().cluster_version().current()) {
             Ok(commands) => commands.into(),
@@ -83,7 +83,8 @@ impl RaftNode {
                 incarnation: roster.incarnation(),
                 folders: roster.data_dir_ids(),
             }),
-            // An abandoned attempt used up this batch id. The joining node gets a new one when it restarts.
+            // The command was skipped as a duplicate, because an abandoned attempt had used the same batch id. The
+            // joining node gets a new batch id when it restarts.
             DataDirStatus::Unintroduced => {
                 PeerResponse::Failed("the data directory was not registered".into())
             }

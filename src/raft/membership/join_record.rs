@@ -21,12 +21,13 @@ pub struct JoinRecord {
     pub identity: MemberIdentity,
     /// Random id chosen when the cluster was bootstrapped.
     pub incarnation: u64,
-    /// Data directory id of each member when this node joined. The node checks its peers against these ids until it has
-    /// caught up with the log.
+    /// Maps each member id to that member's data directory id, as of the time when this node joined. The node uses this
+    /// map to verify peers until it has caught up with the log.
     pub folders: BTreeMap<u64, u64>,
     /// Whether this member took part in bootstrapping the cluster.
     pub founds: bool,
-    /// Initial Raft membership; empty if a membership already exists.
+    /// Members with which to initialize Raft. The map is empty if the node gets its membership from a snapshot or from
+    /// an existing cluster.
     pub founders: BTreeMap<u64, Peer>,
 }
 

@@ -99,7 +99,7 @@ impl RaftNode {
     pub(in crate::raft) async fn transfer_leadership(&self, to: Option<u64>) -> PeerResponse {
         let Some(progress) = self.progress_as_leader() else { return PeerResponse::NotLeader(self.leader()) };
         let mut heirs: BTreeSet<u64> =
-            progress.voters().intersection(&progress.responding()).copied().collect();
+            progress.voters().intersection(&progress.responding_members()).copied().collect();
         heirs.remove(&progress.leader);
         if let Some(to) = to {
             if !progress.voters().contains(&to) {
@@ -117,7 +117,7 @@ impl RaftNode {
         if heirs.is_empty() {
             return PeerResponse::Moved(Err("no other voter is reachable".into()));
         }
-        let moved = self.hand_over_to(&heirs, LEADER_TRANSFER_TIMEOUT).await;
+        let moved = self.transfer_leadership_to(&heirs, LEADER_TRANSFER_TIMEOUT).await;
         PeerResponse::Moved(match (self.leader().filter(|_| moved), to) {
             (Some(leader), Some(to)) if leader != to => {
                 Err(format!("member {to:x} did not take over; member {leader:x} became leader instead"))
@@ -140,7 +140,8 @@ impl RaftNode {
         let mut rejection = self.peers.registry().watch_rejection();
         let dropped = async { while !self.is_fully_removed(id) && applied.changed().await.is_ok() {} };
         let rejected = async {
-            // A removed node does not receive its final membership change; it learns of it from a peer's rejection.
+            // A removed node never receives the log entry that completes its removal. It finds out when a peer rejects
+            // it.
             let removed = |reason: &Option<RejectionReason>| *reason == Some(RejectionReason::Removed);
             if id != self.identity().member || rejection.wait_for(removed).await.is_err() {
                 std::future::pending::<()>().await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::raft::cluster_version::ClusterVersion;
 use crate::raft::peer::channel::PeerConnection;
 use crate::raft::peer::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
-use crate::raft::peer::handshake::Hello;
+use crate::raft::peer::handshake::HandshakeRequest;
 use crate::raft::peer::identity::PeerIdentity;
 use crate::raft::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
 
@@ -66,7 +66,8 @@ async fn query_with_timeout(
             }
         };
         let exchange = async {
-            let (connection, _) = PeerConnection::open(stream, &Hello::anonymous(), &versions, None).await?;
+            let (connection, _) =
+                PeerConnection::open(stream, &HandshakeRequest::anonymous(), &versions, None).await?;
             connection.send(request)?.1.await
         };
         last_error = match tokio::time::timeout(timeout, exchange).await {
@@ -88,7 +89,8 @@ pub async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -> Optio
             continue;
         };
         let opened =
-            PeerConnection::open(stream, &Hello::anonymous(), &ClusterVersion::unknown(), None).await;
+            PeerConnection::open(stream, &HandshakeRequest::anonymous(), &ClusterVersion::unknown(), None)
+                .await;
         if let Ok((_, identity)) = opened {
             return Some(identity);
         }

@@ -8,7 +8,6 @@ use crate::raft::types::Peer;
 /// The leader's view of the desired and actual membership.
 #[derive(Clone, Debug)]
 pub struct MembershipView<'a> {
-    /// The leader's member id.
     pub leader_id: u64,
     /// Desired members.
     pub member_list: &'a MemberList,
@@ -48,11 +47,11 @@ pub fn next_change(view: &MembershipView<'_>) -> Option<MembershipChange> {
     if view.joint {
         return Some(MembershipChange::Settle);
     }
-    add_or_readdress(view).or_else(|| remove_learners(view)).or_else(|| change_voters(view))
+    plan_add_or_url_update(view).or_else(|| remove_learners(view)).or_else(|| change_voters(view))
 }
 
 /// Finds a member that Raft lacks or knows under outdated URLs.
-fn add_or_readdress(view: &MembershipView<'_>) -> Option<MembershipChange> {
+fn plan_add_or_url_update(view: &MembershipView<'_>) -> Option<MembershipChange> {
     view.member_list.members().iter().find_map(|(id, entry)| match view.nodes.get(id) {
         None => Some(MembershipChange::Learn(
             *id,
@@ -95,7 +94,6 @@ fn change_voters(view: &MembershipView<'_>) -> Option<MembershipChange> {
     has_quorum(&voters, &view.running).then_some(MembershipChange::Vote(voters))
 }
 
-/// Whether a majority of `voters` is in `running`.
 pub fn has_quorum(voters: &BTreeSet<u64>, running: &BTreeSet<u64>) -> bool {
     !voters.is_empty() && voters.intersection(running).count() > voters.len() / 2
 }
@@ -103,7 +101,7 @@ pub fn has_quorum(voters: &BTreeSet<u64>, running: &BTreeSet<u64>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::keyspace::{Command, Keyspace};
 
     fn peer(id: u64) -> Peer {
@@ -111,7 +109,7 @@ mod tests {
     }
 
     /// Three running voters, led by member 1.
-    struct Scene {
+    struct Fixture {
         keyspace: Keyspace,
         voters: BTreeSet<u64>,
         nodes: BTreeMap<u64, Peer>,
@@ -120,7 +118,7 @@ mod tests {
         joint: bool,
     }
 
-    impl Scene {
+    impl Fixture {
         fn new() -> Self {
             let ids = BTreeSet::from([1, 2, 3]);
             let nodes: BTreeMap<u64, Peer> = ids.iter().map(|id| (*id, peer(*id))).collect();
@@ -130,7 +128,7 @@ mod tests {
         }
 
         fn apply(&mut self, command: Command) {
-            self.keyspace.apply(&command, Stamp::default(), &mut Vec::new()).expect("it is accepted");
+            self.keyspace.apply(&command, LogTimestamp::default(), &mut Vec::new()).expect("it is accepted");
         }
 
         fn add(&mut self, id: u64, replica: bool) {
@@ -155,78 +153,78 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_to_do_when_raft_has_what_the_roster_says() {
-        assert_eq!(Scene::new().next(), None);
+    fn no_change_if_raft_matches_the_member_list() {
+        assert_eq!(Fixture::new().next(), None);
     }
 
     #[test]
-    fn a_new_member_learns_first_and_votes_once_it_has_caught_up_and_runs() {
-        let mut scene = Scene::new();
-        scene.add(4, false);
-        assert_eq!(scene.next(), Some(MembershipChange::Learn(4, peer(4))));
-        scene.nodes.insert(4, peer(4));
-        assert_eq!(scene.next(), None, "it has not caught up");
-        scene.caught_up.insert(4);
-        assert_eq!(scene.next(), None, "it has not answered");
-        scene.running.insert(4);
-        assert_eq!(scene.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2, 3, 4]))));
+    fn new_member_is_a_learner_until_it_catches_up() {
+        let mut fixture = Fixture::new();
+        fixture.add(4, false);
+        assert_eq!(fixture.next(), Some(MembershipChange::Learn(4, peer(4))));
+        fixture.nodes.insert(4, peer(4));
+        assert_eq!(fixture.next(), None, "it has not caught up");
+        fixture.caught_up.insert(4);
+        assert_eq!(fixture.next(), None, "it has not answered");
+        fixture.running.insert(4);
+        assert_eq!(fixture.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2, 3, 4]))));
     }
 
     #[test]
-    fn a_read_replica_learns_for_ever_unless_it_is_promoted() {
-        let mut scene = Scene::new();
-        scene.add(4, true);
-        scene.nodes.insert(4, peer(4));
-        scene.caught_up.insert(4);
-        scene.running.insert(4);
-        assert_eq!(scene.next(), None);
-        scene.apply(Command::PromoteMember { id: 4 });
-        assert_eq!(scene.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2, 3, 4]))));
+    fn read_replica_stays_a_learner_until_promoted() {
+        let mut fixture = Fixture::new();
+        fixture.add(4, true);
+        fixture.nodes.insert(4, peer(4));
+        fixture.caught_up.insert(4);
+        fixture.running.insert(4);
+        assert_eq!(fixture.next(), None);
+        fixture.apply(Command::PromoteMember { id: 4 });
+        assert_eq!(fixture.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2, 3, 4]))));
     }
 
     #[test]
     fn a_removed_member_stops_voting_and_then_is_forgotten() {
-        let mut scene = Scene::new();
-        scene.remove(3);
-        assert_eq!(scene.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2]))));
-        scene.voters.remove(&3);
-        assert_eq!(scene.next(), Some(MembershipChange::Forget(BTreeSet::from([3]))));
+        let mut fixture = Fixture::new();
+        fixture.remove(3);
+        assert_eq!(fixture.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2]))));
+        fixture.voters.remove(&3);
+        assert_eq!(fixture.next(), Some(MembershipChange::Forget(BTreeSet::from([3]))));
     }
 
     #[test]
-    fn a_leader_that_was_removed_hands_over() {
-        let mut scene = Scene::new();
-        scene.remove(1);
-        assert_eq!(scene.next(), Some(MembershipChange::HandOver));
+    fn removed_leader_transfers_leadership() {
+        let mut fixture = Fixture::new();
+        fixture.remove(1);
+        assert_eq!(fixture.next(), Some(MembershipChange::HandOver));
     }
 
     #[test]
-    fn a_removal_that_would_lose_the_quorum_waits_until_it_does_not() {
-        let mut scene = Scene::new();
-        scene.running.remove(&3);
-        scene.remove(2);
-        assert_eq!(scene.next(), None, "1 and 3 would have to agree, and 3 is gone");
-        scene.remove(3);
+    fn removal_waits_while_it_would_break_quorum() {
+        let mut fixture = Fixture::new();
+        fixture.running.remove(&3);
+        fixture.remove(2);
+        assert_eq!(fixture.next(), None, "1 and 3 would have to agree, and 3 is gone");
+        fixture.remove(3);
         assert_eq!(
-            scene.next(),
+            fixture.next(),
             Some(MembershipChange::Vote(BTreeSet::from([1]))),
             "both leave in one change"
         );
     }
 
     #[test]
-    fn a_change_that_was_begun_is_finished_first() {
-        let mut scene = Scene::new();
-        scene.add(4, false);
-        scene.joint = true;
-        assert_eq!(scene.next(), Some(MembershipChange::Settle));
+    fn joint_configuration_is_completed_first() {
+        let mut fixture = Fixture::new();
+        fixture.add(4, false);
+        fixture.joint = true;
+        assert_eq!(fixture.next(), Some(MembershipChange::Settle));
     }
 
     #[test]
-    fn other_addresses_are_told_to_raft() {
-        let mut scene = Scene::new();
-        scene.apply(Command::UpdateMember { id: 2, peer_urls: peer(9).peer_urls });
-        assert_eq!(scene.next(), Some(MembershipChange::Readdress(2, peer(9))));
+    fn changed_peer_urls_are_applied_to_raft() {
+        let mut fixture = Fixture::new();
+        fixture.apply(Command::UpdateMember { id: 2, peer_urls: peer(9).peer_urls });
+        assert_eq!(fixture.next(), Some(MembershipChange::Readdress(2, peer(9))));
     }
 
     #[test]

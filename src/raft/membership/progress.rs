@@ -58,12 +58,12 @@ impl ReplicationProgress {
         self.members.iter().filter(|member| member.voter).map(|member| member.id).collect()
     }
 
-    pub fn responding(&self) -> BTreeSet<u64> {
+    pub fn responding_members(&self) -> BTreeSet<u64> {
         self.members.iter().filter(|member| member.running).map(|member| member.id).collect()
     }
 
     /// Returns the members that are at most `entries` behind the leader.
-    pub fn caught_up_within(&self, entries: u64) -> BTreeSet<u64> {
+    pub fn members_within_lag(&self, entries: u64) -> BTreeSet<u64> {
         let is_caught_up = |member: &&MemberProgress| {
             member.matched.is_some_and(|matched| self.last - matched.min(self.last) <= entries)
         };

@@ -16,31 +16,32 @@ use crate::repeats::LogThrottle;
 /// Interval between checks while a change waits for members to respond or catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Largest lag at which a learner is promoted, not counting entries in flight.
 const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 200;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ChangeFailure {
+enum MembershipChangeFailure {
     Failed,
     TimedOut,
 }
 
-/// Estimates the number of entries in flight to the farthest member, as the number appended during two round trips.
-struct InFlightEstimate {
+/// Estimate of the number of log entries in flight to the most distant member. It equals the number of entries that the
+/// leader appends during two round trips.
+struct InFlightEntryEstimate {
     entries: u64,
     sampled_index: u64,
     sampled_at: Instant,
 }
 
-impl InFlightEstimate {
+impl InFlightEntryEstimate {
     fn update(&mut self, node: &RaftNode) {
         let elapsed = self.sampled_at.elapsed();
         if elapsed < Duration::from_secs(1) {
             return;
         }
-        let round_trips = node.members().into_keys().map(|id| node.peers.round_trips().to_member(id));
+        let round_trips = node.members().into_keys().map(|id| node.peers.round_trips().member_rtt(id));
         let share = (round_trips.max().unwrap_or_default() * 2).div_duration_f64(elapsed);
         let (_, index) = node.term_and_last_index();
         let entries = (index.saturating_sub(self.sampled_index) as f64 * share) as u64;
@@ -52,7 +53,7 @@ impl InFlightEstimate {
 pub async fn run(node: Arc<RaftNode>) {
     let mut applied = node.state().watch_applied();
     let log_throttle = LogThrottle::new();
-    let mut in_flight = InFlightEstimate {
+    let mut in_flight = InFlightEntryEstimate {
         entries: 0,
         sampled_index: node.term_and_last_index().1,
         sampled_at: Instant::now(),
@@ -70,20 +71,20 @@ pub async fn run(node: Arc<RaftNode>) {
             continue;
         }
         // A new leader's applied state may be stale; plan again after a read barrier.
-        if node.read_barrier(Instant::now() + CHANGE_TIMEOUT).await.is_err() || !node.is_leader() {
+        if node.read_barrier(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT).await.is_err() || !node.is_leader() {
             continue;
         }
         let Some(step) = next_change(&node, max_lag) else { continue };
         tracing::info!(?step, "changing the Raft membership");
-        match tokio::time::timeout(CHANGE_TIMEOUT, apply_change(&node, step)).await {
+        match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, apply_change(&node, step)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                if let Some(before) = log_throttle.should_log(&ChangeFailure::Failed) {
+                if let Some(before) = log_throttle.should_log(&MembershipChangeFailure::Failed) {
                     tracing::warn!(%error, before, "Raft membership change failed; retrying");
                 }
             }
             Err(_) => {
-                if let Some(before) = log_throttle.should_log(&ChangeFailure::TimedOut) {
+                if let Some(before) = log_throttle.should_log(&MembershipChangeFailure::TimedOut) {
                     tracing::warn!(
                         before,
                         "Raft membership change timed out; check that a majority is running"
@@ -106,7 +107,8 @@ async fn wait_for_pending_change(node: &RaftNode) -> Option<()> {
     Some(())
 }
 
-/// Whether no change would be due even if all members were running and up to date.
+/// Returns whether the Raft membership fully matches the member list. A change that is only waiting for a member to
+/// respond or catch up counts as a mismatch.
 fn is_reconciled(node: &RaftNode) -> bool {
     let config = node.raft().server_metrics().borrow_watched().membership_config.clone();
     let (nodes, voters) = (node.members(), node.voters());
@@ -134,7 +136,7 @@ fn next_change(node: &RaftNode, max_lag: u64) -> Option<MembershipChange> {
     };
     let ReplicationProgress { leader: leader_id, .. } = progress;
     let (voters, running, caught_up) =
-        (progress.voters(), progress.responding(), progress.caught_up_within(max_lag));
+        (progress.voters(), progress.responding_members(), progress.members_within_lag(max_lag));
     let replica = node.state().read();
     plan::next_change(&MembershipView {
         leader_id,
@@ -154,7 +156,7 @@ async fn apply_change(node: &RaftNode, step: MembershipChange) -> Result<(), Str
                 let replica = node.state().read();
                 replica.keyspace.member_list().members().keys().copied().collect()
             };
-            let transferred = node.hand_over_to(&staying, CHANGE_TIMEOUT).await;
+            let transferred = node.transfer_leadership_to(&staying, MEMBERSHIP_CHANGE_TIMEOUT).await;
             return if transferred { Ok(()) } else { Err("leadership transfer failed".into()) };
         }
         MembershipChange::Settle => ChangeMembers::AddVoterIds(Default::default()),
@@ -163,7 +165,8 @@ async fn apply_change(node: &RaftNode, step: MembershipChange) -> Result<(), Str
         MembershipChange::Forget(removed) => ChangeMembers::RemoveNodes(removed),
         MembershipChange::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
     };
-    // Removed voters do not become learners. This flag does not affect existing learners.
+    // Remove former voters entirely instead of keeping them as learners. Existing learners are not affected by this
+    // flag.
     let retain = false;
     node.raft().change_membership(change, retain).await.map(drop).map_err(|error| error.to_string())
 }

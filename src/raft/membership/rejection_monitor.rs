@@ -12,9 +12,9 @@ use crate::raft::peer::identity::decide_rejection;
 use crate::raft::peer::network::TrafficClass;
 use crate::raft::peer::wire::PeerRequest;
 
-/// After this many election timeouts without a leader, the node stops if even one peer reports that
-/// `--force-new-cluster` excluded it.
-const ISOLATION_ELECTION_TIMEOUTS: u32 = 20;
+/// Number of election timeouts without a leader after which a node counts as isolated. An isolated node stops as soon as
+/// one peer reports that `--force-new-cluster` excluded the node.
+const ELECTION_TIMEOUTS_UNTIL_ISOLATED: u32 = 20;
 
 /// Asks the peers whether they still accept this node whenever it loses contact with the cluster. Runs until Raft stops
 /// or the cluster rejects this node.
@@ -33,21 +33,25 @@ pub async fn run(node: Arc<RaftNode>) {
         // A leader that was removed while unavailable still considers itself leader, so check its quorum.
         let has_leader_contact = node.statistics().leader_contact_age()
             < HOUSEKEEPING_INTERVAL.max(node.timeouts().member_loss_timeout());
-        let has_contact = if node.is_leader() { node.acting_leader().is_some() } else { has_leader_contact };
+        let has_contact = if node.is_leader() { node.healthy_leader().is_some() } else { has_leader_contact };
         let (registry, me) = (node.peers.registry(), node.identity().member);
-        // A leader has the current peer addresses. If the leader dialed a peer and reached itself, it is running at that
-        // peer's address.
+        // A rejection by this node itself means that it dialed a peer's address and reached its own listener. A leader's
+        // address list is current, so the leader must be running at the wrong address.
         let has_wrong_address = node.is_leader() && registry.recent_rejections().contains_key(&me);
         if has_contact && !has_wrong_address {
             isolated_since = None;
             continue;
         }
         let is_long_isolated = isolated_since.get_or_insert_with(Instant::now).elapsed()
-            >= node.election_timeout * ISOLATION_ELECTION_TIMEOUTS;
+            >= node.election_timeout * ELECTION_TIMEOUTS_UNTIL_ISOLATED;
         for (id, peer) in members.iter().filter(|(id, _)| **id != me) {
             let channel = node.peers.channel(*id, peer, TrafficClass::Control);
-            // The channel records rejections. Other errors are inconclusive.
-            if channel.call(&PeerRequest::Belong, node.timeouts().extend(HOUSEKEEPING_INTERVAL)).await.is_ok()
+            // Only success needs handling here. The channel itself records a rejection, and other errors say nothing
+            // about membership.
+            if channel
+                .call(&PeerRequest::Belong, node.timeouts().add_latency(HOUSEKEEPING_INTERVAL))
+                .await
+                .is_ok()
             {
                 registry.record_acceptance(*id);
             }

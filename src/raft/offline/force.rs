@@ -5,7 +5,7 @@ use std::io;
 
 use openraft::{EntryPayload, LogId, Membership};
 
-use crate::clock::{Stamp, wall_nanos};
+use crate::clock::{LogTimestamp, wall_nanos};
 use crate::keyspace::{Command, batch};
 use crate::raft::membership::join_record::JoinRecord;
 use crate::raft::peer::identity::RejectionReason;
@@ -43,8 +43,9 @@ impl Storage {
         let bootstrap = Command::Found { incarnation, folders: data_dir_ids.clone() };
         let commands = batch::encode(&[alone, bootstrap], self.version).map_err(io::Error::other)?.into();
         // The cluster clock ignores older stamps, so `i64::MIN` leaves it unchanged.
-        let at = Stamp { clock: i64::MIN, wall: wall_nanos() };
-        // This batch uses its own start epoch, below that of all later batches.
+        let at = LogTimestamp { clock: i64::MIN, wall: wall_nanos() };
+        // Use the current start epoch for this batch only. Later batches get a higher epoch, so they are not mistaken
+        // for duplicates.
         let session = self.start_epoch;
         self.start_epoch = self.metadata.next_start_epoch(session)?;
         let batch_id = BatchId { node: me, session, seq: 1 };

@@ -27,9 +27,9 @@ pub fn lock_and_read(database: &Path) -> io::Result<(File, MemberIdentity)> {
         })
     })?;
     // Try `/dev/shm` first, because the temporary directory is often on the same full disk as the data.
-    let identity = read_copy(database, Path::new("/dev/shm")).or_else(|error| {
+    let identity = read_identity_from_copy(database, Path::new("/dev/shm")).or_else(|error| {
         tracing::debug!(%error, "cannot read the identity through /dev/shm; trying TMPDIR");
-        read_copy(database, &std::env::temp_dir())
+        read_identity_from_copy(database, &std::env::temp_dir())
     });
     let missing = || {
         io::Error::new(
@@ -40,7 +40,7 @@ pub fn lock_and_read(database: &Path) -> io::Result<(File, MemberIdentity)> {
     Ok((lock, identity.and_then(|identity| identity.ok_or_else(missing)).map_err(with_path)?))
 }
 
-fn read_copy(database: &Path, parent: &Path) -> io::Result<Option<MemberIdentity>> {
+fn read_identity_from_copy(database: &Path, parent: &Path) -> io::Result<Option<MemberIdentity>> {
     let not_copied = |error: io::Error| {
         let message =
             format!("cannot copy it to {} (TMPDIR selects another directory): {error}", parent.display());

@@ -23,13 +23,13 @@ const _: () = assert!(LOG_SPACE_TIMEOUT.as_millis() < APPEND_TIMEOUT.as_millis()
 
 /// FIFO lock that keeps the AppendEntries of one connection in order.
 #[derive(Clone, Debug, Default)]
-pub struct AppendOrder(Arc<Mutex<()>>);
+pub struct AppendOrderLock(Arc<Mutex<()>>);
 
 /// Passes an AppendEntries request to openraft and sets the local cluster clock to `clock`, the leader's reading.
 /// Concurrent requests are processed in the order in which their futures are first polled.
-pub async fn handle(
+pub async fn handle_append_entries(
     node: &RaftNode,
-    order: &AppendOrder,
+    order: &AppendOrderLock,
     clock: i64,
     entries: AppendEntriesRequest<TypeConfig>,
 ) -> PeerResponse {
@@ -37,8 +37,8 @@ pub async fn handle(
     if entries.vote >= node.vote() {
         node.statistics().record_leader_contact();
     }
-    // `unconstrained`: once a task has spent its budget, tokio's locks and channels return `Pending` without queueing the
-    // caller, and a later request would overtake this one.
+    // Use `unconstrained` to keep requests in order. If the task has used up its tokio scheduling budget, the lock
+    // returns `Pending` without queueing this request. A later request could then overtake it.
     let guard = async {
         let guard = unconstrained(order.0.lock()).await;
         if !entries.entries.is_empty() {
@@ -59,13 +59,13 @@ pub async fn handle(
         Poll::Pending => answer.await,
     };
     if answer.as_ref().is_ok_and(is_from_current_leader) {
-        node.state().adopt_clock(term, clock);
+        node.state().sync_clock_to_leader(term, clock);
     }
     answer.map_or_else(|error| PeerResponse::Failed(error.to_string()), PeerResponse::Append)
 }
 
-/// Whether the response shows that the request came from the current leader. This includes a log conflict, because a
-/// deposed leader must adopt the new leader's clock even while it waits for a snapshot.
+/// Returns whether this node accepted the sender of an AppendEntries as the current leader. A log conflict also counts
+/// as acceptance, so that a node follows the leader's cluster clock even while it waits for a snapshot.
 fn is_from_current_leader(answer: &AppendEntriesResponse<TypeConfig>) -> bool {
     !matches!(answer, AppendEntriesResponse::HigherVote(_))
 }
@@ -76,7 +76,7 @@ mod tests {
     use crate::raft::types::RaftVote;
 
     #[test]
-    fn a_leader_whose_entries_do_not_fit_yet_tells_the_time_and_a_deposed_one_does_not() {
+    fn only_a_higher_vote_marks_the_sender_as_deposed() {
         assert!(is_from_current_leader(&AppendEntriesResponse::Success));
         assert!(is_from_current_leader(&AppendEntriesResponse::Conflict));
         assert!(!is_from_current_leader(&AppendEntriesResponse::HigherVote(RaftVote::new(2, 1))));

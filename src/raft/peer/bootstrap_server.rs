@@ -11,9 +11,9 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::connection_limits::PeerConnections;
 use super::handshake;
-use super::handshake::{Hello, HelloResponse};
+use super::handshake::{HandshakeRequest, HandshakeResponse};
 use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
-use super::listener::{HELLO_TIMEOUT, PeerListener};
+use super::listener::{HANDSHAKE_STEP_TIMEOUT, PeerListener};
 use super::server::ANONYMOUS_CONNECTION_TIMEOUT;
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
@@ -25,16 +25,17 @@ use crate::trust::MaybeTlsStream;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Time for which a member's connection attempt is remembered.
-const CALLER_TTL: Duration = Duration::from_secs(10);
+const RECENT_PEER_TTL: Duration = Duration::from_secs(10);
 
 /// Maximum number of connecting members to remember. Their ids are not verified, because the worst that a forged id can
 /// do is prevent a bootstrap.
-const MAX_CALLERS: usize = 64;
+const MAX_RECENT_PEERS: usize = 64;
 
 pub struct BootstrapServer {
     identity: PeerIdentity,
     state: Mutex<BootstrapState>,
-    /// Maps each member that connected to the member id that it tried to reach and the time of the attempt.
+    /// Recent connection attempts. Maps the caller's member id to the member id that the caller tried to reach and the
+    /// time of the attempt.
     recent_callers: Mutex<BTreeMap<u64, (u64, Instant)>>,
     callers: PeerConnections,
 }
@@ -57,13 +58,13 @@ impl BootstrapServer {
     /// tried to reach.
     pub fn callers(&self) -> BTreeMap<u64, u64> {
         let mut callers = self.recent_callers.lock().expect("recent callers lock poisoned");
-        callers.retain(|_, (_, at)| at.elapsed() < CALLER_TTL);
+        callers.retain(|_, (_, at)| at.elapsed() < RECENT_PEER_TTL);
         callers.iter().map(|(caller, (target_id, _))| (*caller, *target_id)).collect()
     }
 
     fn record_caller(&self, caller: u64, target_id: u64) {
         let mut callers = self.recent_callers.lock().expect("recent callers lock poisoned");
-        if callers.len() < MAX_CALLERS || callers.contains_key(&caller) {
+        if callers.len() < MAX_RECENT_PEERS || callers.contains_key(&caller) {
             callers.insert(caller, (target_id, Instant::now()));
         }
     }
@@ -118,31 +119,37 @@ impl BootstrapServer {
         let (read, write) = stream.into_split();
         let mut source = FramedRead::new(read, wire::handshake_codec());
         let mut sink = FramedWrite::new(write, wire::codec());
-        let Some(hello) = tokio::time::timeout(HELLO_TIMEOUT, source.next()).await? else { return Ok(()) };
-        let hello = wire::decode::<Hello>(hello?)?.1.map_err(io::Error::other)?;
+        let Some(hello) = tokio::time::timeout(HANDSHAKE_STEP_TIMEOUT, source.next()).await? else {
+            return Ok(());
+        };
+        let hello = wire::decode::<HandshakeRequest>(hello?)?.1.map_err(io::Error::other)?;
         if !hello.is_anonymous() {
             if hello.card.cluster == self.identity.cluster && hello.card.incarnation != 0 {
                 self.record_caller(hello.card.member, hello.to);
             }
             return sink
-                .send(wire::encode(0, &HelloResponse::Unwelcome(self.not_joined_rejection()), MIN_VERSION)?)
+                .send(wire::encode(
+                    0,
+                    &HandshakeResponse::Unwelcome(self.not_joined_rejection()),
+                    MIN_VERSION,
+                )?)
                 .await;
         }
         let version = match handshake::negotiate_version(&hello, &ClusterVersion::unknown()) {
             Ok(version) => version,
             Err(handshake::HandshakeError { why: reason, needed }) => {
                 return sink
-                    .send(wire::encode(0, &HelloResponse::Refused { why: reason, needed }, MIN_VERSION)?)
+                    .send(wire::encode(0, &HandshakeResponse::Refused { why: reason, needed }, MIN_VERSION)?)
                     .await;
             }
         };
         sink.send(wire::encode(
             0,
-            &HelloResponse::Agreed { version, card: self.identity.clone() },
+            &HandshakeResponse::Agreed { version, card: self.identity.clone() },
             MIN_VERSION,
         )?)
         .await?;
-        while let Some(frame) = tokio::time::timeout(HELLO_TIMEOUT, source.next()).await? {
+        while let Some(frame) = tokio::time::timeout(HANDSHAKE_STEP_TIMEOUT, source.next()).await? {
             let (number, request) = wire::decode::<PeerRequest>(frame?)?;
             let answer = match request {
                 Ok(PeerRequest::Inquire { .. }) => {
@@ -171,15 +178,16 @@ mod tests {
     use super::handshake::PREFACE;
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-    fn card(member: u64, incarnation: u64) -> PeerIdentity {
+    fn test_identity(member: u64, incarnation: u64) -> PeerIdentity {
         PeerIdentity { cluster: 1, member, incarnation, folder: member * 11, run: 1, previous: 0 }
     }
 
     /// Starts a bootstrap server and returns it with its address and tasks.
-    async fn waiting() -> (Arc<BootstrapServer>, String, JoinSet<()>) {
-        let server = Arc::new(BootstrapServer::new(card(1, 0), BootstrapState::Blank { folder: 11 }));
+    async fn start_server() -> (Arc<BootstrapServer>, String, JoinSet<()>) {
+        let server =
+            Arc::new(BootstrapServer::new(test_identity(1, 0), BootstrapState::Blank { folder: 11 }));
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut tasks = JoinSet::new();
@@ -188,28 +196,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_remembered_which_members_of_the_cluster_called_and_for_whom() {
-        let (server, address, _tasks) = waiting().await;
+    async fn callers_from_the_same_cluster_are_recorded() {
+        let (server, address, _tasks) = start_server().await;
         let call = async |card: PeerIdentity, to: u64| {
-            let hello = Hello::new(card, to);
+            let hello = HandshakeRequest::new(card, to);
             let channel = PeerChannel::with_hello(hello, vec![address.clone()], ClusterVersion::unknown());
-            assert!(channel.call(&PeerRequest::Belong, LIMIT).await.is_err());
+            assert!(channel.call(&PeerRequest::Belong, TEST_TIMEOUT).await.is_err());
         };
-        call(PeerIdentity { cluster: 9, ..card(2, 5) }, 1).await;
-        call(card(3, 0), 1).await;
-        assert!(server.callers().is_empty(), "another cluster's, and one that waits itself");
-        call(card(2, 5), 1).await;
-        call(card(4, 5), 8).await;
+        call(PeerIdentity { cluster: 9, ..test_identity(2, 5) }, 1).await;
+        call(test_identity(3, 0), 1).await;
+        assert!(server.callers().is_empty(), "foreign and bootstrapping callers are ignored");
+        call(test_identity(2, 5), 1).await;
+        call(test_identity(4, 5), 8).await;
         assert_eq!(server.callers(), BTreeMap::from([(2, 1), (4, 8)]));
         for member in 100..300 {
             server.record_caller(member, 1);
         }
-        assert_eq!(server.callers().len(), MAX_CALLERS);
+        assert_eq!(server.callers().len(), MAX_RECENT_PEERS);
     }
 
     #[tokio::test]
-    async fn strangers_get_as_little_of_it_as_of_any_peer_port() {
-        let (_lobby, address, _tasks) = waiting().await;
+    async fn oversized_and_idle_handshakes_are_closed() {
+        let (_server, address, _tasks) = start_server().await;
         let mut large = TcpStream::connect(&address).await.unwrap();
         large.write_all(PREFACE).await.unwrap();
         large
@@ -222,7 +230,9 @@ mod tests {
         }
         for mut stream in silent.into_iter().chain([large]) {
             // The connection may be closed or reset.
-            let end = tokio::time::timeout(LIMIT, stream.read(&mut [0])).await.expect("it ends");
+            let end = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut [0]))
+                .await
+                .expect("the connection closes");
             assert!(!matches!(end, Ok(1)));
         }
     }

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
 use super::handshake;
-use super::handshake::{HandshakeError, Hello, HelloResponse, PREFACE};
+use super::handshake::{HandshakeError, HandshakeRequest, HandshakeResponse, PREFACE};
 use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
 use super::registry::PeerRegistry;
 use super::wire;
@@ -31,7 +31,7 @@ const MAX_UNANSWERED_REQUESTS: usize = 8192;
 
 /// Delays between the pings that are sent while a reply is overdue. The pings speed up loss recovery: TCP retransmits a
 /// lost packet immediately if a later packet arrives, but otherwise only after 200 ms.
-const LOSS_PROBE_DELAYS: [Duration; 3] =
+const PACKET_LOSS_PROBE_DELAYS: [Duration; 3] =
     [Duration::from_millis(8), Duration::from_millis(16), Duration::from_millis(48)];
 
 /// Throughput of the slowest supported link between two members.
@@ -42,9 +42,9 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(500);
 
 /// A reconnecting channel to one member. Clones share the connection.
 #[derive(Clone)]
-pub struct PeerChannel(Arc<Inner>);
+pub struct PeerChannel(Arc<PeerChannelInner>);
 
-struct Inner {
+struct PeerChannelInner {
     connector: PeerConnector,
     addresses: Mutex<Vec<PeerAddress>>,
     /// The latest connection attempt. If it succeeded, its result holds the current connection.
@@ -57,7 +57,7 @@ type ConnectAttempt = Shared<BoxFuture<'static, Result<PeerConnection, Arc<io::E
 /// Opens connections to one member.
 #[derive(Clone)]
 struct PeerConnector {
-    hello: Hello,
+    hello: HandshakeRequest,
     /// Verifies the peer's identity; `None` accepts any peer.
     registry: Option<Arc<PeerRegistry>>,
     versions: ClusterVersion,
@@ -93,13 +93,13 @@ impl PeerChannel {
         addresses: Vec<PeerAddress>,
         versions: ClusterVersion,
     ) -> Self {
-        let hello = Hello::new(registry.identity().clone(), to);
+        let hello = HandshakeRequest::new(registry.identity().clone(), to);
         Self::from_connector(PeerConnector { hello, registry: Some(registry), versions, dialer }, addresses)
     }
 
     /// Creates a channel to `host:port` addresses that sends `hello` and accepts any peer.
     #[cfg(test)]
-    pub fn with_hello(hello: Hello, addresses: Vec<String>, versions: ClusterVersion) -> Self {
+    pub fn with_hello(hello: HandshakeRequest, addresses: Vec<String>, versions: ClusterVersion) -> Self {
         let addresses = addresses
             .iter()
             .filter_map(|address| PeerAddress::from_url(&format!("http://{address}")))
@@ -111,7 +111,11 @@ impl PeerChannel {
     }
 
     fn from_connector(connector: PeerConnector, addresses: Vec<PeerAddress>) -> Self {
-        Self(Arc::new(Inner { connector, addresses: Mutex::new(addresses), attempt: Mutex::default() }))
+        Self(Arc::new(PeerChannelInner {
+            connector,
+            addresses: Mutex::new(addresses),
+            attempt: Mutex::default(),
+        }))
     }
 
     /// Replaces the addresses used for future connections. An open connection is not affected.
@@ -243,8 +247,8 @@ pub fn peer_rejection(error: &io::Error) -> Option<PeerRejection> {
     error.get_ref()?.downcast_ref::<PeerRejection>().copied()
 }
 
-/// Records that a peer rejected this member, and returns the rejection as an error. `OtherMember` is only logged,
-/// because it means that the dialed address is wrong.
+/// Records that a peer rejected this member, and converts the rejection to an I/O error. An `OtherMember` rejection is
+/// logged but not recorded, because it only means that this member dialed a wrong address.
 fn record_rejection(registry: Option<&Arc<PeerRegistry>>, rejection: PeerRejection) -> io::Error {
     match (registry, rejection.refusal) {
         (Some(registry), refusal @ RejectionReason::OtherMember(_)) => {
@@ -294,7 +298,7 @@ impl PeerConnection {
     /// Performs the client handshake on `stream`. Returns the connection and the peer's identity.
     pub async fn open(
         stream: MaybeTlsStream,
-        hello: &Hello,
+        hello: &HandshakeRequest,
         versions: &ClusterVersion,
         registry: Option<Arc<PeerRegistry>>,
     ) -> io::Result<(Self, PeerIdentity)> {
@@ -310,11 +314,11 @@ impl PeerConnection {
             why: format!("cannot decode the handshake response: {error}"),
             needed: None,
         };
-        let hello_response = wire::decode::<HelloResponse>(hello_response)?.1.map_err(unreadable)?;
+        let hello_response = wire::decode::<HandshakeResponse>(hello_response)?.1.map_err(unreadable)?;
         let identity = match &hello_response {
-            HelloResponse::Agreed { card: identity, .. } => identity.clone(),
-            HelloResponse::Refused { .. } => PeerIdentity::default(),
-            HelloResponse::Unwelcome(rejection) => {
+            HandshakeResponse::Agreed { card: identity, .. } => identity.clone(),
+            HandshakeResponse::Refused { .. } => PeerIdentity::default(),
+            HandshakeResponse::Unwelcome(rejection) => {
                 return Err(record_rejection(registry.as_ref(), *rejection));
             }
         };
@@ -351,7 +355,6 @@ impl PeerConnection {
         ))
     }
 
-    /// Number of requests that have no reply yet.
     pub fn unanswered_count(&self) -> usize {
         self.0.pending.lock().expect("open requests lock poisoned").requests.len()
     }
@@ -360,17 +363,18 @@ impl PeerConnection {
         self.0.pending.lock().expect("open requests lock poisoned").closed
     }
 
-    /// Sends pings so that TCP quickly detects the loss of request number `last_sent`. One ping follows each of the
-    /// [`LOSS_PROBE_DELAYS`], unless another request was sent during that delay.
-    async fn probe_for_loss(&self, mut last_sent: u64) -> Infallible {
-        for delay in LOSS_PROBE_DELAYS {
+    /// Sends pings after request number `last_sent`, so that TCP notices a lost packet sooner. A ping is sent after each
+    /// delay in [`PACKET_LOSS_PROBE_DELAYS`], unless another request was sent in the meantime.
+    async fn probe_for_packet_loss(&self, mut last_sent: u64) -> Infallible {
+        for delay in PACKET_LOSS_PROBE_DELAYS {
             tokio::time::sleep(delay).await;
             let mut pending = self.0.pending.lock().expect("open requests lock poisoned");
             if pending.next == last_sent
                 && let Ok(ping) = wire::encode(last_sent + 1, &PeerRequest::Belong, self.0.version)
             {
                 pending.next += 1;
-                // The request itself reports a broken connection. The ping's reply has no waiter and is dropped.
+                // Ignore a send error, because the original request reports a broken connection. The reply to the ping
+                // is discarded.
                 let _ = self.0.frames.send(ping);
             }
             last_sent = pending.next;
@@ -427,7 +431,7 @@ impl PeerConnection {
             let answer = tokio::select! {
                 biased;
                 answer = receiver => answer,
-                never = connection.probe_for_loss(number), if connection.0.registry.is_some() => match never {},
+                never = connection.probe_for_packet_loss(number), if connection.0.registry.is_some() => match never {},
             };
             let answer =
                 answer.map_err(|_| io::Error::new(io::ErrorKind::ConnectionReset, "connection lost"))?;

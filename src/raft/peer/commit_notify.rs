@@ -1,6 +1,8 @@
-//! Coalesces commit notifications. openraft sends a separate message whenever the commit index advances. Under load the
-//! next entries carry the index instead, which halves the number of messages. Notifications are not delayed while a
-//! client of the follower may be waiting.
+//! Reduces the number of messages that only announce a new commit index.
+//!
+//! Openraft sends an empty AppendEntries whenever the commit index advances. Under load, this module holds that message
+//! back and lets the next entries carry the index, which halves the number of messages. The message is sent at once if a
+//! client of the follower may be waiting for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,24 +18,24 @@ use crate::raft::types::TypeConfig;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
-/// Maximum time to delay a commit notification, measured from when entries were last sent. Notifications are delayed
-/// only while entries follow each other within this interval.
+/// Longest time after sending entries for which a commit index update may be held back. If entries are sent less often
+/// than this, updates are never held back.
 const MAX_COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(5);
 
-/// Time after a follower read during which commit notifications are not delayed.
+/// After a linearizable read on a follower, commit index updates are sent without delay for this long.
 const FOLLOWER_READ_WINDOW: Duration = Duration::from_millis(100);
 
 /// Time of the latest linearizable read through a follower. Such reads wait for commit notifications.
 #[derive(Clone, Debug)]
-pub struct FollowerReads(Arc<watch::Sender<Option<Instant>>>);
+pub struct FollowerReadTracker(Arc<watch::Sender<Option<Instant>>>);
 
-impl Default for FollowerReads {
+impl Default for FollowerReadTracker {
     fn default() -> Self {
         Self(Arc::new(watch::Sender::new(None)))
     }
 }
 
-impl FollowerReads {
+impl FollowerReadTracker {
     pub fn record(&self) {
         self.0.send_replace(Some(Instant::now()));
     }
@@ -43,11 +45,12 @@ impl FollowerReads {
     }
 }
 
-/// Filters the AppendEntries for `target`, dropping commit notifications that a closely following request supersedes.
+/// Filters the stream of AppendEntries requests for `target`. An empty request that only updates the commit index is
+/// dropped if another request follows shortly.
 pub fn coalesce_commits<S>(
     requests: S,
     target: u64,
-    readers: FollowerReads,
+    readers: FollowerReadTracker,
 ) -> impl Stream<Item = AppendRequest> + Send + use<S>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin,
@@ -59,7 +62,7 @@ fn coalesce_with_delay<S>(
     max_delay: Duration,
     requests: S,
     target: u64,
-    readers: FollowerReads,
+    readers: FollowerReadTracker,
 ) -> impl Stream<Item = AppendRequest> + Send + use<S>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin,
@@ -78,12 +81,12 @@ where
 struct CommitCoalescer<S> {
     requests: Fuse<S>,
     target: u64,
-    readers: FollowerReads,
+    readers: FollowerReadTracker,
     max_delay: Duration,
     /// Time when entries were last sent.
     last_sent_at: Option<Instant>,
-    /// Whether commit notifications may be delayed. This requires that entries arrive in quick succession and that the
-    /// latest ones were proposed by members other than the target.
+    /// Whether commit index updates may be held back. This is true while entries are sent in quick succession. It is
+    /// false if the follower proposed the latest entries, because its clients are waiting for them.
     may_delay: bool,
 }
 
@@ -92,7 +95,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
         let mut request = self.requests.next().await?;
         while request.entries.is_empty() {
             let mut reads = self.readers.0.subscribe();
-            let Some(until) = self.may_wait_until() else { break };
+            let Some(until) = self.coalescing_deadline() else { break };
             tokio::select! {
                 next = self.requests.next() => match next {
                     // The next request supersedes the empty one.
@@ -110,7 +113,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
         Some(request)
     }
 
-    fn may_wait_until(&self) -> Option<Instant> {
+    fn coalescing_deadline(&self) -> Option<Instant> {
         let until = self.last_sent_at.filter(|_| self.may_delay)? + self.max_delay;
         (Instant::now() < until && !self.readers.is_active()).then_some(until)
     }
@@ -135,13 +138,13 @@ mod tests {
     use tokio_util::bytes::Bytes;
 
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::raft::types::{BatchId, CommittedLeader, Proposal, RaftLogId, RaftVote};
 
     const TARGET: u64 = 2;
 
     /// Long enough for a slow machine to send the next entries.
-    const LONG: Duration = Duration::from_secs(1);
+    const TEST_DELAY: Duration = Duration::from_secs(1);
 
     fn id(index: u64) -> RaftLogId {
         RaftLogId::new(CommittedLeader::new(1), index)
@@ -152,7 +155,7 @@ mod tests {
         let entry = |node| {
             let batch_id = BatchId { node, session: 1, seq: last };
             let proposal =
-                Proposal { at: Stamp { clock: 0, wall: 0 }, ticket: batch_id, commands: Bytes::new() };
+                Proposal { at: LogTimestamp { clock: 0, wall: 0 }, ticket: batch_id, commands: Bytes::new() };
             Entry { log_id: id(last), payload: EntryPayload::Normal(proposal) }
         };
         AppendEntriesRequest {
@@ -167,44 +170,44 @@ mod tests {
 
     struct Fixture {
         source: Source,
-        readers: FollowerReads,
+        readers: FollowerReadTracker,
         requests: stream::BoxStream<'static, AppendRequest>,
     }
 
     fn sender() -> Fixture {
         let (source, mut requests) = mpsc::unbounded_channel();
-        let readers = FollowerReads::default();
+        let readers = FollowerReadTracker::default();
         let requests = stream::poll_fn(move |context| requests.poll_recv(context));
-        let requests = coalesce_with_delay(LONG, requests, TARGET, readers.clone()).boxed();
+        let requests = coalesce_with_delay(TEST_DELAY, requests, TARGET, readers.clone()).boxed();
         Fixture { source, readers, requests }
     }
 
     /// Whether the commit notification is delayed after two consecutive entries from `node`.
-    async fn waits(node: u64, readers: impl FnOnce(&FollowerReads)) -> bool {
-        let Fixture { source, readers: asked, mut requests } = sender();
+    async fn is_delayed(node: u64, readers: impl FnOnce(&FollowerReadTracker)) -> bool {
+        let Fixture { source, readers: follower_reads, mut requests } = sender();
         for index in [1, 2] {
             source.send(request(index, Some(node))).unwrap();
             assert_eq!(requests.next().await.unwrap().entries.len(), 1);
         }
-        readers(&asked);
+        readers(&follower_reads);
         source.send(request(2, None)).unwrap();
         requests.next().now_or_never().is_none()
     }
 
     #[tokio::test]
-    async fn what_is_committed_comes_with_the_next_entries_unless_somebody_waits_for_it() {
-        assert!(waits(1, |_| {}).await);
-        assert!(!waits(TARGET, |_| {}).await, "its own clients wait");
-        assert!(!waits(1, FollowerReads::record).await, "somebody reads there");
+    async fn commit_notification_is_delayed_unless_a_client_waits() {
+        assert!(is_delayed(1, |_| {}).await);
+        assert!(!is_delayed(TARGET, |_| {}).await, "its own clients wait");
+        assert!(!is_delayed(1, FollowerReadTracker::record).await, "the follower serves reads");
     }
 
     #[tokio::test]
-    async fn it_is_told_by_itself_when_nothing_follows() {
+    async fn commit_notification_is_sent_alone_if_no_entries_follow() {
         let Fixture { source, readers, mut requests } = sender();
         source.send(request(1, Some(1))).unwrap();
         source.send(request(1, None)).unwrap();
         requests.next().await.unwrap();
-        let alone = requests.next().now_or_never().expect("single entries are no stream of them").unwrap();
+        let alone = requests.next().now_or_never().expect("no delay after a single entry").unwrap();
         assert!(alone.entries.is_empty());
 
         source.send(request(2, Some(1))).unwrap();
@@ -212,7 +215,7 @@ mod tests {
         requests.next().await.unwrap();
         let sent = Instant::now();
         assert!(requests.next().await.unwrap().entries.is_empty());
-        assert!(sent.elapsed() > LONG / 2, "after a while");
+        assert!(sent.elapsed() > TEST_DELAY / 2, "after a while");
 
         // One message replaces three.
         source.send(request(3, Some(1))).unwrap();
@@ -227,8 +230,8 @@ mod tests {
         // A follower read ends the delay.
         source.send(request(5, None)).unwrap();
         let began = Instant::now();
-        let (news, ()) = tokio::join!(requests.next(), async { readers.record() });
-        assert!(news.unwrap().entries.is_empty() && began.elapsed() < LONG / 2);
+        let (notification, ()) = tokio::join!(requests.next(), async { readers.record() });
+        assert!(notification.unwrap().entries.is_empty() && began.elapsed() < TEST_DELAY / 2);
         drop(source);
         assert!(requests.next().await.is_none());
     }

@@ -17,7 +17,6 @@ const MAX_ANONYMOUS_CONNECTIONS: usize = 128;
 /// yet detected.
 const MAX_CONNECTIONS_PER_MEMBER: usize = 16;
 
-/// Maximum total number of connections from all members.
 const MAX_MEMBER_CONNECTIONS: usize = 192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -111,7 +110,7 @@ impl Drop for PeerPermit {
 
 impl PeerConnectionCounts {
     fn release(&mut self, holder: PermitOwner) {
-        fn less<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+        fn decrement_count<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
             if let Some(count) = counts.get_mut(&key) {
                 *count -= 1;
                 if *count == 0 {
@@ -120,8 +119,8 @@ impl PeerConnectionCounts {
             }
         }
         match holder {
-            PermitOwner::Unknown(from) => less(&mut self.anonymous, from),
-            PermitOwner::Member(id) => less(&mut self.members, id),
+            PermitOwner::Unknown(from) => decrement_count(&mut self.anonymous, from),
+            PermitOwner::Member(id) => decrement_count(&mut self.members, id),
         }
     }
 }
@@ -135,42 +134,42 @@ mod tests {
     }
 
     #[test]
-    fn one_address_cannot_crowd_out_the_others_and_a_place_is_free_again() {
+    fn anonymous_connections_are_limited_per_address() {
         let callers = PeerConnections::default();
-        let mut seats: Vec<PeerPermit> =
+        let mut permits: Vec<PeerPermit> =
             (0..MAX_ANONYMOUS_PER_ADDRESS).map(|_| callers.acquire(address(1)).unwrap()).collect();
         assert_eq!(callers.acquire(address(1)).unwrap_err(), PeerLimitError::Address);
-        seats.push(callers.acquire(address(2)).unwrap());
-        seats.remove(0);
+        permits.push(callers.acquire(address(2)).unwrap());
+        permits.remove(0);
         assert!(callers.acquire(address(1)).is_ok());
-        drop(seats);
+        drop(permits);
         assert!(callers.counts.lock().unwrap().anonymous.is_empty());
     }
 
     #[test]
-    fn those_that_do_not_say_who_they_are_take_no_place_of_a_member() {
+    fn anonymous_and_member_connections_have_separate_limits() {
         let callers = PeerConnections::default();
-        let seat = |number: usize| callers.acquire(address(u8::try_from(number % 9).unwrap()));
-        let seats: Vec<PeerPermit> =
-            (0..MAX_ANONYMOUS_CONNECTIONS).map(|number| seat(number).unwrap()).collect();
-        assert_eq!(seat(8).unwrap_err(), PeerLimitError::Unknown);
-        drop(seats);
+        let permit = |number: usize| callers.acquire(address(u8::try_from(number % 9).unwrap()));
+        let permits: Vec<PeerPermit> =
+            (0..MAX_ANONYMOUS_CONNECTIONS).map(|number| permit(number).unwrap()).collect();
+        assert_eq!(permit(8).unwrap_err(), PeerLimitError::Unknown);
+        drop(permits);
         let mut known = Vec::new();
         for _ in 0..MAX_CONNECTIONS_PER_MEMBER {
-            let mut seat = seat(0).unwrap();
-            seat.assign_to_member(7).unwrap();
-            known.push(seat);
+            let mut permit = permit(0).unwrap();
+            permit.assign_to_member(7).unwrap();
+            known.push(permit);
         }
-        let mut more = seat(0).unwrap();
+        let mut more = permit(0).unwrap();
         assert_eq!(more.assign_to_member(7).unwrap_err(), PeerLimitError::Member);
         more.assign_to_member(8).unwrap();
         assert_eq!(callers.counts.lock().unwrap().members, BTreeMap::from([(7, 16), (8, 1)]));
         assert!(callers.counts.lock().unwrap().anonymous.is_empty());
         for id in 100..100 + (MAX_MEMBER_CONNECTIONS - known.len() - 1) as u64 {
-            let mut seat = seat(0).unwrap();
-            seat.assign_to_member(id).unwrap();
-            known.push(seat);
+            let mut permit = permit(0).unwrap();
+            permit.assign_to_member(id).unwrap();
+            known.push(permit);
         }
-        assert_eq!(seat(0).unwrap().assign_to_member(99).unwrap_err(), PeerLimitError::All);
+        assert_eq!(permit(0).unwrap().assign_to_member(99).unwrap_err(), PeerLimitError::All);
     }
 }

@@ -6,7 +6,9 @@ use serde::de::DeserializeOwned;
 use tokio_util::bytes::BytesMut;
 use tokio_util::codec::Decoder;
 
-use super::handshake::{Hello, HelloResponse, PREFACE, check_preface, check_response, negotiate_version};
+use super::handshake::{
+    HandshakeRequest, HandshakeResponse, PREFACE, check_preface, check_response, negotiate_version,
+};
 use super::identity::{KnownPeer, PeerIdentity};
 use super::wire::{
     MAX_HANDSHAKE_FRAME_BYTES, PeerRequest, PeerResponse, decode, decode_error_response, encode,
@@ -25,20 +27,20 @@ pub fn hello(input: &[u8]) {
         (PeerIdentity { cluster: 1, member: 2, ..PeerIdentity::default() }, ClusterVersion::unknown());
     while let Ok(Some(frame)) = codec.decode(&mut frames) {
         assert!(frame.len() <= MAX_HANDSHAKE_FRAME_BYTES);
-        if let Some(hello) = reread::<Hello>(&frame) {
+        if let Some(hello) = check_round_trip::<HandshakeRequest>(&frame) {
             let known = KnownPeer { data_dir_id: Some(3), start_epochs: [4, 5], has_lost_entries: false };
             let _ = (negotiate_version(&hello, &versions), me.check_peer(&hello.card, known));
         }
-        if let Some(welcome) = reread::<HelloResponse>(&frame) {
-            let _ = check_response(welcome, &versions);
+        if let Some(response) = check_round_trip::<HandshakeResponse>(&frame) {
+            let _ = check_response(response, &versions);
         }
     }
 }
 
 /// Decodes `input` as a request frame and as a response frame.
 pub fn message(input: &[u8]) {
-    reread::<PeerResponse>(input);
-    match reread::<PeerRequest>(input) {
+    check_round_trip::<PeerResponse>(input);
+    match check_round_trip::<PeerRequest>(input) {
         Some(PeerRequest::Propose { commands, .. }) => drop(batch::decode(&commands)),
         Some(PeerRequest::Append { entries, .. }) => {
             for entry in entries.entries {
@@ -52,13 +54,14 @@ pub fn message(input: &[u8]) {
 }
 
 /// Checks that a decodable frame survives re-encoding and stays within about twice its size.
-fn reread<T: Serialize + DeserializeOwned>(frame: &[u8]) -> Option<T> {
+fn check_round_trip<T: Serialize + DeserializeOwned>(frame: &[u8]) -> Option<T> {
     let (number, message) = decode::<T>(frame.into()).ok()?;
     let message = message.inspect_err(|error| drop(decode_error_response(error))).ok()?;
-    let written = encode(number, &message, CURRENT_VERSION).expect("what was read can be written");
+    let written = encode(number, &message, CURRENT_VERSION).expect("encode the decoded value");
     assert!(written.len() <= 2 * frame.len() + 64, "{} bytes became {}", frame.len(), written.len());
     let (_, again) = decode::<T>((&*written).into()).expect("it has a number");
-    let again = encode(number, &again.expect("and can be read"), CURRENT_VERSION).expect("and written again");
+    let again = encode(number, &again.expect("decode the message"), CURRENT_VERSION)
+        .expect("encode the message again");
     assert_eq!(again, written);
     Some(message)
 }

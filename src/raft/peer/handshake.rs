@@ -1,4 +1,4 @@
-//! The peer handshake: a preface line that names the protocol, a [`Hello`] and a [`HelloResponse`].
+//! The peer handshake: a preface line that names the protocol, a [`HandshakeRequest`] and a [`HandshakeResponse`].
 
 use std::fmt;
 use std::io;
@@ -41,7 +41,7 @@ pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
 
 /// Handshake request. New fields must be appended, and must be safe for older versions to ignore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
+pub struct HandshakeRequest {
     /// Identity of the connecting node.
     pub card: PeerIdentity,
     /// Member id that the caller expects to reach.
@@ -55,7 +55,7 @@ pub struct Hello {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HelloResponse {
+pub enum HandshakeResponse {
     /// The connection is accepted and uses `version`.
     Agreed {
         version: Version,
@@ -86,8 +86,8 @@ impl From<HandshakeError> for io::Error {
     }
 }
 
-impl Hello {
-    /// Creates a request to member `to`. Call [`Hello::with_cluster_version`] before sending it.
+impl HandshakeRequest {
+    /// Creates a request to member `to`. Call [`HandshakeRequest::with_cluster_version`] before sending it.
     pub fn new(identity: PeerIdentity, to: u64) -> Self {
         Self {
             card: identity,
@@ -115,7 +115,10 @@ impl Hello {
 
 /// Server side: picks the newest version that both sides support, which must not be below the cluster version. If this
 /// node is too old, records that in `versions`.
-pub fn negotiate_version(hello: &Hello, versions: &ClusterVersion) -> Result<Version, HandshakeError> {
+pub fn negotiate_version(
+    hello: &HandshakeRequest,
+    versions: &ClusterVersion,
+) -> Result<Version, HandshakeError> {
     let (own_version, cluster_version) = (max_supported_version(), versions.current());
     let refused =
         |reason: fmt::Arguments<'_>, needed| Err(HandshakeError { why: reason.to_string(), needed });
@@ -128,7 +131,7 @@ pub fn negotiate_version(hello: &Hello, versions: &ClusterVersion) -> Result<Ver
         return refused(reason, Some(cluster_version));
     }
     if hello.reached > own_version {
-        versions.record_required(hello.reached);
+        versions.record_required_version(hello.reached);
         return refused(
             format_args!("the contacted member supports only versions up to {own_version}"),
             None,
@@ -151,24 +154,24 @@ pub fn negotiate_version(hello: &Hello, versions: &ClusterVersion) -> Result<Ver
 /// # Errors
 /// The peer refused, or chose a version that is unsupported or below the cluster version.
 pub fn check_response(
-    hello_response: HelloResponse,
+    hello_response: HandshakeResponse,
     versions: &ClusterVersion,
 ) -> Result<Version, HandshakeError> {
     match hello_response {
-        HelloResponse::Agreed { version, .. }
+        HandshakeResponse::Agreed { version, .. }
             if version < versions.current() || version > max_supported_version() =>
         {
             let cluster_version = versions.current();
             let reason = format!("the peer chose version {version}, but the cluster is at {cluster_version}");
             Err(HandshakeError { why: reason, needed: None })
         }
-        HelloResponse::Agreed { version, .. } => Ok(version),
-        HelloResponse::Unwelcome(rejection) => {
+        HandshakeResponse::Agreed { version, .. } => Ok(version),
+        HandshakeResponse::Unwelcome(rejection) => {
             Err(HandshakeError { why: rejection.to_string(), needed: None })
         }
-        HelloResponse::Refused { why: reason, needed } => {
+        HandshakeResponse::Refused { why: reason, needed } => {
             if let Some(needed) = needed {
-                versions.record_required(needed);
+                versions.record_required_version(needed);
             }
             Err(HandshakeError { why: reason, needed })
         }
@@ -182,53 +185,53 @@ mod tests {
     const NEXT: Version = Version::new(9, 9);
 
     #[test]
-    fn the_highest_version_that_both_know_is_spoken() {
+    fn highest_common_version_is_negotiated() {
         let versions = ClusterVersion::unknown();
-        let hello = Hello::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
+        let hello = HandshakeRequest::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
             .with_cluster_version(&versions);
         assert_eq!(negotiate_version(&hello, &versions), Ok(max_supported_version()));
-        let newer = Hello { highest: NEXT, ..hello.clone() };
+        let newer = HandshakeRequest { highest: NEXT, ..hello.clone() };
         assert_eq!(negotiate_version(&newer, &versions), Ok(max_supported_version()));
-        let far = Hello { highest: NEXT, lowest: NEXT, ..hello };
+        let far = HandshakeRequest { highest: NEXT, lowest: NEXT, ..hello };
         let reason = negotiate_version(&far, &versions).unwrap_err().why;
         assert!(reason.contains("no common version"), "{reason}");
     }
 
     #[test]
-    fn who_is_too_old_for_the_cluster_is_told_what_it_needs() {
+    fn outdated_peer_learns_the_required_version() {
         let versions = ClusterVersion::new(NEXT);
         let refused = negotiate_version(
-            &Hello::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3),
+            &HandshakeRequest::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3),
             &versions,
         )
         .unwrap_err();
         assert!(refused.why.contains("needs Muster 9.9 or later"), "{refused}");
         let caller = ClusterVersion::unknown();
         let HandshakeError { why: reason, needed } = refused.clone();
-        assert_eq!(check_response(HelloResponse::Refused { why: reason, needed }, &caller), Err(refused));
+        assert_eq!(check_response(HandshakeResponse::Refused { why: reason, needed }, &caller), Err(refused));
         assert_eq!(caller.unsupported_version(), Some(NEXT));
     }
 
     #[test]
-    fn who_is_called_by_a_cluster_that_has_gone_on_takes_note_and_a_newer_caller_alone_changes_nothing() {
+    fn only_a_newer_cluster_version_marks_this_node_unsupported() {
         let versions = ClusterVersion::unknown();
-        let hello = Hello {
+        let hello = HandshakeRequest {
             lowest: NEXT,
             highest: NEXT,
-            ..Hello::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
+            ..HandshakeRequest::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
         };
         assert!(negotiate_version(&hello, &versions).is_err());
         assert_eq!(versions.unsupported_version(), None);
-        assert!(negotiate_version(&Hello { reached: NEXT, ..hello }, &versions).is_err());
+        assert!(negotiate_version(&HandshakeRequest { reached: NEXT, ..hello }, &versions).is_err());
         assert_eq!(versions.unsupported_version(), Some(NEXT));
     }
 
     #[test]
-    fn other_protocols_are_refused_by_name() {
-        let said = |preface: &[u8; 14]| check_preface(preface).map_err(|error| error.to_string());
-        assert_eq!(said(PREFACE), Ok(()));
-        assert!(said(b"MUSTER-PEER/1\n").unwrap_err().contains("an earlier version"));
-        assert!(said(b"MUSTER-PEER/3\n").unwrap_err().contains("a later version"));
-        assert!(said(b"GET / HTTP/1.1").unwrap_err().contains("does not use Muster's peer protocol"));
+    fn wrong_preface_gives_a_specific_error() {
+        let check = |preface: &[u8; 14]| check_preface(preface).map_err(|error| error.to_string());
+        assert_eq!(check(PREFACE), Ok(()));
+        assert!(check(b"MUSTER-PEER/1\n").unwrap_err().contains("an earlier version"));
+        assert!(check(b"MUSTER-PEER/3\n").unwrap_err().contains("a later version"));
+        assert!(check(b"GET / HTTP/1.1").unwrap_err().contains("does not use Muster's peer protocol"));
     }
 }

@@ -18,7 +18,7 @@ pub struct PeerIdentity {
     pub folder: u64,
     /// Start epoch: a number that increases each time the member starts.
     pub run: u64,
-    /// Value of `run` at the member's previous start, as saved in its data directory; 0 on the first start.
+    /// Start epoch (`run`) of the member's previous start, read from its data directory. It is 0 on the first start.
     pub previous: u64,
 }
 crate::format::extendable!(PeerIdentity);
@@ -33,14 +33,15 @@ pub enum RejectionReason {
     /// The address belongs to a different member. Holds the expected member id.
     #[error("expected member {0:x} at the peer URL, but a different member responded")]
     OtherMember(u64),
-    /// The two members come from separate bootstraps of the cluster. Holds the id of the rejecting member's bootstrap.
+    /// The two members belong to clusters that were bootstrapped separately. Holds the random bootstrap id of the
+    /// rejecting member's cluster.
     #[error("it belongs to a different bootstrap of the cluster (expected {0:x})")]
     OtherFounding(u64),
     /// The cluster has registered a different data directory for this member.
     #[error("its data directory is not the one registered with the cluster")]
     OtherFolder,
-    /// The member runs from an outdated copy of its data directory. Holds the epoch of a start that peers have seen but
-    /// the copy has no record of.
+    /// The member runs from an outdated copy of its data directory: peers have seen a later start of the member than the
+    /// copy records. Holds the number (epoch) of that later start.
     #[error("its data directory is an older copy, with no record of a later start (epoch {0:x})")]
     OlderCopy(u64),
     #[error("it has lost acknowledged log entries, so its data directory is stale")]
@@ -68,12 +69,14 @@ pub struct PeerRejection {
 }
 crate::format::extendable!(PeerRejection);
 
-/// Recorded facts against which a peer's identity is checked.
+/// Information that this member has recorded about a peer. It is used to check the identity that the peer presents in a
+/// handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownPeer {
     /// Id of the data directory registered for the peer; `None` if there is none yet.
     pub data_dir_id: Option<u64>,
-    /// Epoch of the peer's latest known start, from two sources: handshakes with the peer, and the Raft log.
+    /// Number (epoch) of the peer's latest known start. The first value comes from handshakes with the peer, and the
+    /// second from the Raft log.
     pub start_epochs: [u64; 2],
     pub has_lost_entries: bool,
 }
@@ -90,8 +93,9 @@ impl PeerIdentity {
         if known.data_dir_id.is_some_and(|data_dir_id| data_dir_id != other.folder) {
             return Err(RejectionReason::OtherFolder);
         }
-        // Look for a start that the peer's data directory has no record of. Check both epochs: the log may already hold
-        // the current epoch, so their maximum could hide such a start.
+        // The peer's data directory is outdated if this member knows of a start that the directory does not record.
+        // Check each known epoch separately: the higher one may be the current start, while the lower one is the missing
+        // start.
         if let Some(forgotten) = known
             .start_epochs
             .iter()
@@ -148,63 +152,70 @@ pub fn decide_rejection(
 mod tests {
     use super::*;
 
-    fn card() -> PeerIdentity {
+    fn remote_identity() -> PeerIdentity {
         PeerIdentity { cluster: 1, member: 2, incarnation: 5, folder: 22, run: 30, previous: 20 }
     }
 
-    fn mine() -> PeerIdentity {
-        PeerIdentity { member: 1, folder: 11, ..card() }
+    fn local_identity() -> PeerIdentity {
+        PeerIdentity { member: 1, folder: 11, ..remote_identity() }
     }
 
     #[test]
-    fn a_member_is_known_by_its_cluster_its_founding_and_its_folder() {
+    fn peer_must_match_cluster_incarnation_and_data_directory() {
         let known = KnownPeer { data_dir_id: Some(22), start_epochs: [20, 0], has_lost_entries: false };
-        assert_eq!(mine().check_peer(&card(), known), Ok(()));
+        assert_eq!(local_identity().check_peer(&remote_identity(), known), Ok(()));
         assert_eq!(
-            mine().check_peer(&card(), KnownPeer::default()),
+            local_identity().check_peer(&remote_identity(), KnownPeer::default()),
             Ok(()),
-            "whoever has the number was introduced"
+            "the incarnation suffices for an unknown peer"
         );
         let other = |change: fn(&mut PeerIdentity)| {
-            let mut other = card();
+            let mut other = remote_identity();
             change(&mut other);
-            mine().check_peer(&other, known)
+            local_identity().check_peer(&other, known)
         };
         assert_eq!(other(|card| card.cluster = 9), Err(RejectionReason::OtherCluster));
         assert_eq!(other(|card| card.incarnation = 4), Err(RejectionReason::OtherFounding(5)));
         assert_eq!(other(|card| card.folder = 23), Err(RejectionReason::OtherFolder));
         let lost = KnownPeer { has_lost_entries: true, ..known };
-        assert_eq!(mine().check_peer(&card(), lost), Err(RejectionReason::LostEntries));
+        assert_eq!(local_identity().check_peer(&remote_identity(), lost), Err(RejectionReason::LostEntries));
     }
 
     #[test]
-    fn a_folder_that_has_forgotten_a_run_is_an_older_copy() {
+    fn unknown_start_epoch_reveals_a_stale_data_directory() {
         let seen = |start_epoch| KnownPeer {
             data_dir_id: Some(22),
             start_epochs: [start_epoch, 0],
             has_lost_entries: false,
         };
-        assert_eq!(mine().check_peer(&card(), seen(30)), Ok(()), "the run of now was heard of already");
         assert_eq!(
-            mine().check_peer(&card(), seen(10)),
+            local_identity().check_peer(&remote_identity(), seen(30)),
+            Ok(()),
+            "the current start epoch is known"
+        );
+        assert_eq!(
+            local_identity().check_peer(&remote_identity(), seen(10)),
             Ok(()),
             "it ran in between without speaking to anybody"
         );
-        assert_eq!(mine().check_peer(&card(), seen(25)), Err(RejectionReason::OlderCopy(25)));
         assert_eq!(
-            mine().check_peer(&card(), seen(31)),
+            local_identity().check_peer(&remote_identity(), seen(25)),
+            Err(RejectionReason::OlderCopy(25))
+        );
+        assert_eq!(
+            local_identity().check_peer(&remote_identity(), seen(31)),
             Err(RejectionReason::OlderCopy(31)),
             "a newer one runs elsewhere"
         );
         let noted = KnownPeer { data_dir_id: Some(22), start_epochs: [25, 30], has_lost_entries: false };
         assert_eq!(
-            mine().check_peer(&card(), noted),
+            local_identity().check_peer(&remote_identity(), noted),
             Err(RejectionReason::OlderCopy(25)),
-            "the log knows the run of now"
+            "the log has the current start epoch"
         );
     }
 
-    fn told(by: &[(u64, RejectionReason, bool)]) -> BTreeMap<u64, PeerRejection> {
+    fn rejections_from(by: &[(u64, RejectionReason, bool)]) -> BTreeMap<u64, PeerRejection> {
         let rejection = |(by, refusal, leading): &(u64, RejectionReason, bool)| {
             (*by, PeerRejection { refusal: *refusal, by: *by, leading: *leading })
         };
@@ -212,46 +223,46 @@ mod tests {
     }
 
     #[test]
-    fn a_member_ends_when_a_majority_or_the_acting_leader_has_nothing_to_do_with_it_and_not_for_a_minority() {
+    fn rejection_by_a_majority_or_the_leader_stops_a_member() {
         let other = RejectionReason::OtherFolder;
         let three = [1, 2, 3];
-        let ends = |members: &[u64], by: &[_]| decide_rejection(1, members, &told(by), true);
-        assert_eq!(ends(&three, &[(2, other, false)]), None);
-        assert_eq!(ends(&three, &[(2, other, true)]), Some(other));
-        assert_eq!(ends(&three, &[(2, other, false), (3, other, false)]), Some(other));
-        assert_eq!(ends(&[1, 2], &[(2, other, false)]), Some(other), "the only other one");
+        let decision = |members: &[u64], by: &[_]| decide_rejection(1, members, &rejections_from(by), true);
+        assert_eq!(decision(&three, &[(2, other, false)]), None);
+        assert_eq!(decision(&three, &[(2, other, true)]), Some(other));
+        assert_eq!(decision(&three, &[(2, other, false), (3, other, false)]), Some(other));
+        assert_eq!(decision(&[1, 2], &[(2, other, false)]), Some(other), "the only other one");
         let five = [1, 2, 3, 4, 5];
-        assert_eq!(ends(&five, &[(2, other, false), (3, other, false)]), None);
+        assert_eq!(decision(&five, &[(2, other, false), (3, other, false)]), None);
         let most = [(2, other, false), (3, other, false), (4, other, false)];
-        assert_eq!(ends(&five, &most), Some(other));
-        assert_eq!(ends(&three, &[]), None);
+        assert_eq!(decision(&five, &most), Some(other));
+        assert_eq!(decision(&three, &[]), None);
     }
 
     #[test]
-    fn one_that_founded_another_cluster_alone_ends_nobody_even_if_it_leads_there() {
+    fn lone_leader_of_another_incarnation_stops_no_member() {
         let other = RejectionReason::OtherFounding(7);
-        let ends = |members: &[u64], by: &[_]| decide_rejection(1, members, &told(by), true);
-        assert_eq!(ends(&[1, 2, 3], &[(2, other, true)]), None);
-        assert_eq!(ends(&[1, 2], &[(2, other, true)]), None, "each would end the other");
-        assert_eq!(ends(&[1, 2, 3], &[(2, other, true), (3, other, false)]), Some(other));
+        let decision = |members: &[u64], by: &[_]| decide_rejection(1, members, &rejections_from(by), true);
+        assert_eq!(decision(&[1, 2, 3], &[(2, other, true)]), None);
+        assert_eq!(decision(&[1, 2], &[(2, other, true)]), None, "each would end the other");
+        assert_eq!(decision(&[1, 2, 3], &[(2, other, true), (3, other, false)]), Some(other));
         let grown = [1, 2, 3, 4, 5];
-        assert_eq!(ends(&grown, &[(2, other, true), (3, other, false)]), None);
+        assert_eq!(decision(&grown, &[(2, other, true), (3, other, false)]), None);
     }
 
     #[test]
-    fn one_that_was_forced_to_go_on_alone_ends_only_who_has_had_nobody_else_for_long() {
-        let by = told(&[(2, RejectionReason::LeftBehind, true)]);
+    fn forced_new_cluster_stops_only_isolated_members() {
+        let by = rejections_from(&[(2, RejectionReason::LeftBehind, true)]);
         assert_eq!(decide_rejection(1, &[1, 2, 3], &by, false), None);
         assert_eq!(decide_rejection(1, &[1, 2, 3], &by, true), Some(RejectionReason::LeftBehind));
     }
 
     #[test]
-    fn that_it_was_removed_or_is_taken_for_another_one_voice_may_say() {
+    fn one_report_of_removal_or_wrong_id_stops_a_member() {
         let three = [1, 2, 3];
-        let ends = |by: &[_]| decide_rejection(1, &three, &told(by), false);
-        assert_eq!(ends(&[(2, RejectionReason::Removed, false)]), Some(RejectionReason::Removed));
-        let astray = RejectionReason::OtherMember(3);
-        assert_eq!(ends(&[(2, astray, false)]), Some(astray));
-        assert_eq!(ends(&[(2, RejectionReason::Blank, true), (3, RejectionReason::Blank, false)]), None);
+        let decision = |by: &[_]| decide_rejection(1, &three, &rejections_from(by), false);
+        assert_eq!(decision(&[(2, RejectionReason::Removed, false)]), Some(RejectionReason::Removed));
+        let wrong_member = RejectionReason::OtherMember(3);
+        assert_eq!(decision(&[(2, wrong_member, false)]), Some(wrong_member));
+        assert_eq!(decision(&[(2, RejectionReason::Blank, true), (3, RejectionReason::Blank, false)]), None);
     }
 }

@@ -12,7 +12,7 @@ use super::socket::set_socket_options;
 use crate::trust::{self, MaybeTlsStream};
 
 /// Time limit for each step of the handshake on a new connection.
-pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub struct PeerListener {
@@ -49,6 +49,6 @@ impl PeerListener {
             handshake::check_preface(&preface)?;
             Ok(stream)
         };
-        tokio::time::timeout(HELLO_TIMEOUT, greeting).await?
+        tokio::time::timeout(HANDSHAKE_STEP_TIMEOUT, greeting).await?
     }
 }

@@ -18,14 +18,14 @@ use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::watch;
 
 use super::channel::{PeerChannel, PeerConnection, transfer_time};
-use super::commit_notify::{FollowerReads, coalesce_commits};
+use super::commit_notify::{FollowerReadTracker, coalesce_commits};
 use super::dial::{Dialer, PeerAddress};
-use super::pipeline::pipelined;
+use super::pipeline::pipeline_requests;
 use super::registry::PeerRegistry;
-use super::round_trips::{DISTANT_ROUND_TRIP, RoundTrips};
+use super::round_trips::{MIN_RTT_FOR_PIPELINING, RoundTripTimes};
 use super::snapshot_sender::send_snapshot;
 use super::wire::{PeerRequest, PeerResponse, unexpected_response};
-use crate::raft::log::purge_holds::PurgeHolds;
+use crate::raft::log::purge_holds::LogRetentionHolds;
 use crate::raft::metrics::PeerMetrics;
 use crate::raft::settings::RaftSettings;
 use crate::raft::state::machine::{SnapshotFile, StateMachine};
@@ -40,32 +40,31 @@ pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum TrafficClass {
     /// Votes, heartbeats, forwarded proposals, read indexes.
     Control,
-    /// Log entries.
     Log,
     Snapshot,
 }
 
 /// Channels to all other members. Clones share them.
 #[derive(Clone)]
-pub struct PeerNetwork(Arc<Inner>);
+pub struct PeerNetwork(Arc<PeerNetworkInner>);
 
-struct Inner {
+struct PeerNetworkInner {
     registry: Arc<PeerRegistry>,
     dialer: Dialer,
     statistics: Arc<RaftStatistics>,
     state: StateMachine,
     announced_purge: watch::Receiver<u64>,
     channels: Mutex<HashMap<(u64, TrafficClass), (Peer, PeerChannel)>>,
-    readers: FollowerReads,
-    round_trips: RoundTrips,
-    purge_holds: PurgeHolds,
+    readers: FollowerReadTracker,
+    round_trips: RoundTripTimes,
+    purge_holds: LogRetentionHolds,
     heartbeat: Duration,
 }
 
 impl PeerNetwork {
-    /// Creates the network without connecting. `state` supplies the cluster clock that is sent with each AppendEntries.
-    /// `announced_purge` holds the first log index that compaction intends to keep; replication of earlier entries is
-    /// aborted.
+    /// Creates the network layer without connecting to any peer. `state` supplies the cluster clock, which is sent with
+    /// each AppendEntries. `announced_purge` holds the first log index that compaction will keep; replication of earlier
+    /// entries is aborted.
     pub fn new(
         registry: Arc<PeerRegistry>,
         statistics: Arc<RaftStatistics>,
@@ -73,16 +72,16 @@ impl PeerNetwork {
         announced_purge: watch::Receiver<u64>,
         settings: &RaftSettings,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(PeerNetworkInner {
             registry,
             dialer: settings.dialer.clone(),
             statistics,
             state,
             announced_purge,
             channels: Mutex::default(),
-            readers: FollowerReads::default(),
-            round_trips: RoundTrips::default(),
-            purge_holds: PurgeHolds::default(),
+            readers: FollowerReadTracker::default(),
+            round_trips: RoundTripTimes::default(),
+            purge_holds: LogRetentionHolds::default(),
             heartbeat: settings.heartbeat_interval,
         }))
     }
@@ -91,15 +90,15 @@ impl PeerNetwork {
         &self.0.registry
     }
 
-    pub fn follower_reads(&self) -> &FollowerReads {
+    pub fn follower_reads(&self) -> &FollowerReadTracker {
         &self.0.readers
     }
 
-    pub fn round_trips(&self) -> &RoundTrips {
+    pub fn round_trips(&self) -> &RoundTripTimes {
         &self.0.round_trips
     }
 
-    pub fn purge_holds(&self) -> &PurgeHolds {
+    pub fn purge_holds(&self) -> &LogRetentionHolds {
         &self.0.purge_holds
     }
 
@@ -174,11 +173,11 @@ impl AppendStatistics {
         self.statistics.record_response(self.target, succeeded.then(|| started_at.elapsed()));
     }
 
-    /// Records the member's match index from an AppendEntries response. Returns an error if the member reports a
-    /// conflict at an entry that it has already acknowledged, because openraft stalls if a match index decreases.
+    /// Records the follower's match index from an AppendEntries response.
     ///
-    /// Such a conflict proves data loss only if the member had acknowledged `prev` before the request was sent
-    /// (`was_acknowledged`). Otherwise this request may simply have overtaken the request that carried `prev`.
+    /// Fails if the follower reports a conflict at entry `prev` although it had acknowledged that entry before this
+    /// request was sent (`was_acknowledged`). The follower has then lost data, and passing the conflict on would stall
+    /// openraft. Other conflicts are normal, because requests can overtake each other.
     fn check_response(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,
@@ -357,8 +356,9 @@ impl PeerClient {
         }
     }
 
-    /// Waits until compaction needs to purge entry `index`, then returns an error. openraft does not purge entries that
-    /// are being replicated; the error makes it abort that replication and send a snapshot.
+    /// Waits until compaction wants to purge entry `index`, and then returns an error. The error makes openraft stop
+    /// replicating the entry and send a snapshot instead. This is needed because openraft never purges entries that it
+    /// is replicating.
     async fn wait_for_purge(&self, index: u64) -> io::Error {
         if self.peers.0.announced_purge.clone().wait_for(|kept| *kept > index).await.is_err() {
             std::future::pending::<()>().await;
@@ -367,7 +367,7 @@ impl PeerClient {
     }
 
     /// Sends the snapshot whose last entry is `index`, and keeps the later log entries from being purged.
-    async fn send_file(
+    async fn send_snapshot_file(
         &self,
         vote: RaftVote,
         file: &SnapshotFile,
@@ -423,8 +423,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let (bytes, reply) = client.send_append(connection.clone(), request);
                 (bytes, async move { Ok(reply.await?.into_stream_result(prev, last)) })
             });
-            let is_distant = || client.peers.round_trips().to_member(client.target) >= DISTANT_ROUND_TRIP;
-            Ok(pipelined(requests, is_distant).boxed())
+            let is_distant =
+                || client.peers.round_trips().member_rtt(client.target) >= MIN_RTT_FOR_PIPELINING;
+            Ok(pipeline_requests(requests, is_distant).boxed())
         })
     }
 
@@ -454,7 +455,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_file(vote, &snapshot.snapshot, index) => {
+            sent = self.send_snapshot_file(vote, &snapshot.snapshot, index) => {
                 sent.map_err(|e| StreamingError::Unreachable(Unreachable::new(&e)))
             }
         }
@@ -481,7 +482,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-    use super::super::handshake::{Hello, HelloResponse, PREFACE};
+    use super::super::handshake::{HandshakeRequest, HandshakeResponse, PREFACE};
     use super::super::identity::PeerIdentity;
     use super::super::wire;
     use super::*;
@@ -489,24 +490,24 @@ mod tests {
     use crate::keyspace::HistoryLimits;
     use crate::raft::metadata_store::MetadataStore;
     use crate::raft::metrics::RaftLayerMetrics;
-    use crate::raft::node_test::tuning;
+    use crate::raft::node_test::test_raft_settings;
     use crate::raft::offline::data_dir::NoopObserver;
     use crate::raft::state::snapshot::SnapshotDir;
     use crate::raft::types::{CommittedLeader, RaftLogId};
 
     /// A fake follower that responds only when the test says so.
-    struct Follower(Framed<TcpStream, LengthDelimitedCodec>);
+    struct FakeFollower(Framed<TcpStream, LengthDelimitedCodec>);
 
-    impl Follower {
+    impl FakeFollower {
         async fn accept(listener: &TcpListener) -> Self {
             let (mut stream, _) = listener.accept().await.unwrap();
             stream.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
             let mut frames = Framed::new(stream, wire::codec());
             let hello = frames.next().await.unwrap().unwrap();
-            let hello = wire::decode::<Hello>(hello).unwrap().1.unwrap();
+            let hello = wire::decode::<HandshakeRequest>(hello).unwrap().1.unwrap();
             let card = PeerIdentity { member: hello.to, ..hello.card };
-            let welcome = HelloResponse::Agreed { version: CURRENT_VERSION, card };
-            frames.send(wire::encode(0, &welcome, CURRENT_VERSION).unwrap()).await.unwrap();
+            let response = HandshakeResponse::Agreed { version: CURRENT_VERSION, card };
+            frames.send(wire::encode(0, &response, CURRENT_VERSION).unwrap()).await.unwrap();
             Self(frames)
         }
 
@@ -524,13 +525,13 @@ mod tests {
             }
         }
 
-        async fn agree(&mut self, number: u64) {
+        async fn acknowledge(&mut self, number: u64) {
             let answer = PeerResponse::Append(AppendEntriesResponse::Success);
             self.0.send(wire::encode(number, &answer, CURRENT_VERSION).unwrap()).await.unwrap();
         }
     }
 
-    fn link(directory: &std::path::Path, listener: &TcpListener) -> PeerClient {
+    fn test_client(directory: &std::path::Path, listener: &TcpListener) -> PeerClient {
         let metrics = RaftLayerMetrics::new().unwrap();
         let snapshots = SnapshotDir::open(directory.to_path_buf()).unwrap();
         let state =
@@ -545,17 +546,17 @@ mod tests {
             Arc::new(RaftStatistics::new(metrics)),
             state,
             announced_purge,
-            &tuning(),
+            &test_raft_settings(),
         );
         let url = format!("http://{}", listener.local_addr().unwrap());
         peers.build_client(2, &Peer { name: String::new(), peer_urls: vec![url] }, TrafficClass::Log)
     }
 
     #[tokio::test]
-    async fn an_append_to_a_near_member_goes_out_only_when_the_one_before_is_answered() {
+    async fn appends_to_a_low_latency_peer_are_not_pipelined() {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let mut link = link(directory.path(), &listener);
+        let mut link = test_client(directory.path(), &listener);
         let last = Some(RaftLogId::new(CommittedLeader::new(1), 7));
         let request = || AppendEntriesRequest {
             vote: RaftVote::new_committed(1, 1),
@@ -567,7 +568,7 @@ mod tests {
         let counted = succeeded.clone();
         let input = stream::iter([request(), request()]).inspect(move |_| *counted.lock().unwrap() += 1);
         let streaming = link.stream_append(input, RPCOption::new(Duration::from_secs(9)));
-        let (answers, mut follower) = tokio::join!(streaming, Follower::accept(&listener));
+        let (answers, mut follower) = tokio::join!(streaming, FakeFollower::accept(&listener));
         let mut answers = answers.unwrap();
 
         // openraft may poll the stream any number of times.
@@ -582,12 +583,12 @@ mod tests {
         }
         assert_eq!(*succeeded.lock().unwrap(), 1);
 
-        follower.agree(first).await;
+        follower.acknowledge(first).await;
         answers.next().await.unwrap().unwrap().unwrap();
         let (second, second_answer) = tokio::join!(
             async {
                 let second = follower.request().await;
-                follower.agree(second).await;
+                follower.acknowledge(second).await;
                 second
             },
             answers.next()
@@ -601,9 +602,9 @@ mod tests {
     async fn an_overdue_reply_is_followed_by_a_ping_so_that_tcp_notices_a_loss() {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let link = link(directory.path(), &listener);
+        let link = test_client(directory.path(), &listener);
         let second_request = async {
-            let mut follower = Follower::accept(&listener).await;
+            let mut follower = FakeFollower::accept(&listener).await;
             follower.next().await;
             follower.next().await.1
         };
@@ -617,8 +618,8 @@ mod tests {
     async fn a_conflict_proves_lost_entries_only_if_its_request_was_sent_after_the_acknowledgement() {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let link = link(directory.path(), &listener);
-        let (connection, mut follower) = tokio::join!(link.connection(), Follower::accept(&listener));
+        let link = test_client(directory.path(), &listener);
+        let (connection, mut follower) = tokio::join!(link.connection(), FakeFollower::accept(&listener));
         let connection = connection.unwrap();
         let request = AppendEntriesRequest {
             vote: RaftVote::new_committed(1, 1),

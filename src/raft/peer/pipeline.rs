@@ -5,17 +5,17 @@ use std::task::Poll;
 
 use futures_util::{Stream, StreamExt, stream};
 
-/// Maximum number of requests in flight.
-const MAX_OPEN_REQUESTS: usize = 512;
+const MAX_IN_FLIGHT_REQUESTS: usize = 512;
 
 /// Total size of the requests in flight at which sending pauses.
-const MAX_OPEN_BYTES: usize = 8 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
 
-/// Pipelines `requests` and yields their replies in order. Polling `requests` must send one request and yield its size
-/// in bytes and a future for its reply. While `is_enabled` returns false, only one request is in flight at a time.
+/// Keeps several requests in flight and yields their replies in order. While `is_enabled` returns false, only one
+/// request is in flight at a time.
 ///
-/// Only the oldest reply future is polled, so its timeout starts after all earlier requests have completed.
-pub fn pipelined<F: Future>(
+/// Each item of `requests` stands for a request that was just sent: its size in bytes and a future for its reply. Only
+/// the oldest future is polled, so a request's timeout starts after all earlier requests have completed.
+pub fn pipeline_requests<F: Future>(
     requests: impl Stream<Item = (usize, F)>,
     is_enabled: impl Fn() -> bool,
 ) -> impl Stream<Item = F::Output> {
@@ -23,7 +23,7 @@ pub fn pipelined<F: Future>(
     let (mut open, mut open_bytes) = (VecDeque::new(), 0);
     stream::poll_fn(move |context| {
         while (open.is_empty()
-            || open.len() < MAX_OPEN_REQUESTS && open_bytes < MAX_OPEN_BYTES && is_enabled())
+            || open.len() < MAX_IN_FLIGHT_REQUESTS && open_bytes < MAX_IN_FLIGHT_BYTES && is_enabled())
             && let Poll::Ready(Some((bytes, reply))) = requests.poll_next_unpin(context)
         {
             open_bytes += bytes;
@@ -54,15 +54,15 @@ mod tests {
             sent.set(sent.get() + 1);
             (bytes, std::future::pending::<()>())
         });
-        assert!(Box::pin(pipelined(requests, || is_enabled)).next().now_or_never().is_none());
+        assert!(Box::pin(pipeline_requests(requests, || is_enabled)).next().now_or_never().is_none());
         sent.get()
     }
 
     #[test]
     fn open_requests_are_limited_in_number_and_bytes() {
         assert_eq!(sent_without_reply(1, false), 1);
-        assert_eq!(sent_without_reply(1, true), MAX_OPEN_REQUESTS);
-        assert_eq!(sent_without_reply(MAX_OPEN_BYTES / 4, true), 4);
-        assert_eq!(sent_without_reply(MAX_OPEN_BYTES * 2, true), 1);
+        assert_eq!(sent_without_reply(1, true), MAX_IN_FLIGHT_REQUESTS);
+        assert_eq!(sent_without_reply(MAX_IN_FLIGHT_BYTES / 4, true), 4);
+        assert_eq!(sent_without_reply(MAX_IN_FLIGHT_BYTES * 2, true), 1);
     }
 }

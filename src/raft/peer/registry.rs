@@ -36,8 +36,8 @@ pub struct PeerRegistry {
 }
 
 impl PeerRegistry {
-    /// Creates the registry for the local member `identity`, loading the peers' start epochs from `store`.
-    /// `data_dir_ids` gives the peers' data directory ids until `state` has caught up and contains them.
+    /// Creates the registry for the local member `identity`, and loads the latest known start of each peer from `store`.
+    /// Peers are checked against `data_dir_ids` until the replicated `state` contains their data directory ids.
     pub fn open(
         identity: PeerIdentity,
         data_dir_ids: BTreeMap<u64, u64>,
@@ -64,11 +64,12 @@ impl PeerRegistry {
     }
 
     /// Whether the peer is new to this member or has restarted since it was last accepted.
-    pub async fn is_new_epoch(&self, other: &PeerIdentity) -> bool {
+    pub async fn is_new_or_restarted(&self, other: &PeerIdentity) -> bool {
         self.start_epochs.lock().await.get(&other.member).is_none_or(|recorded| *recorded < other.run)
     }
 
-    /// Checks a peer's identity and durably records its start epoch. Rejects the peer with `Blank` if that write fails.
+    /// Checks a peer's identity, and saves the number (epoch) of the peer's current start to disk. If saving fails, the
+    /// peer is rejected with `RejectionReason::Blank`.
     pub async fn accept_peer(&self, other: &PeerIdentity) -> Result<(), RejectionReason> {
         let mut start_epochs = self.start_epochs.lock().await;
         let recorded = start_epochs.get(&other.member).copied().unwrap_or_default();
@@ -84,8 +85,8 @@ impl PeerRegistry {
             (is_removed, KnownPeer { data_dir_id, start_epochs, has_lost_entries: lost })
         };
         if is_removed && other.cluster == self.identity.cluster {
-            // After `--force-new-cluster` the excluded members may still form a working cluster, so do not tell them
-            // `Removed`.
+            // Members excluded by `--force-new-cluster` may still form a working cluster of their own. Report
+            // `LeftBehind` to them, because `Removed` would stop them immediately.
             let same = other.incarnation == self.identity.incarnation;
             return Err(if same { RejectionReason::Removed } else { RejectionReason::LeftBehind });
         }
@@ -116,8 +117,8 @@ impl PeerRegistry {
         self.log_rejection(rejection.by, rejection.refusal, message);
     }
 
-    /// Records that member `by` accepts this member, which clears its earlier rejection. An `OtherMember` rejection is
-    /// kept.
+    /// Records that peer `by` accepts this member, and forgets any earlier rejection by that peer. A rejection for
+    /// running at another member's address (`OtherMember`) is kept.
     pub fn record_acceptance(&self, by: u64) {
         let mut rejections = lock(&self.recent_rejections);
         if rejections
@@ -218,7 +219,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_run_that_cannot_be_noted_leaves_the_one_that_was_noted_before() {
+    async fn failed_save_keeps_the_previous_start_epoch() {
         let mut start_epochs = BTreeMap::from([(2, 7)]);
         let identity =
             |member, start_epoch| PeerIdentity { member, run: start_epoch, ..PeerIdentity::default() };

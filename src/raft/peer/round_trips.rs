@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Minimum round-trip time at which requests are pipelined. On faster links, waiting for each reply costs little and
 /// produces larger batches.
-pub const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
+pub const MIN_RTT_FOR_PIPELINING: Duration = Duration::from_millis(5);
 
 /// Number of recent pings used to compute a member's median round-trip time.
 const MAX_SAMPLES: usize = 5;
@@ -17,7 +17,7 @@ pub type PingResult = Result<Duration, ErrorKind>;
 
 /// Ping results by member. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct RoundTrips(Arc<Mutex<PingTable>>);
+pub struct RoundTripTimes(Arc<Mutex<PingTable>>);
 
 #[derive(Debug, Default)]
 struct PingTable {
@@ -33,7 +33,7 @@ struct PingHistory {
     latest_error: Option<ErrorKind>,
 }
 
-impl RoundTrips {
+impl RoundTripTimes {
     /// Forgets members that have left, and notes which ones vote.
     pub fn set_members(&self, members: &BTreeSet<u64>, voters: BTreeSet<u64>) {
         let mut table = self.lock();
@@ -60,11 +60,11 @@ impl RoundTrips {
     }
 
     /// Returns the median round-trip time to member `id`, or zero if the member has never replied.
-    pub fn to_member(&self, id: u64) -> Duration {
+    pub fn member_rtt(&self, id: u64) -> Duration {
         self.lock().members.get(&id).map(|history| history.median).unwrap_or_default()
     }
 
-    pub fn to_farthest_voter(&self) -> Duration {
+    pub fn max_voter_rtt(&self) -> Duration {
         let table = self.lock();
         let voters = table.voters.iter().filter_map(|id| table.members.get(id));
         voters.map(|history| history.median).max().unwrap_or_default()
@@ -81,17 +81,17 @@ mod tests {
 
     #[test]
     fn one_delayed_reply_a_learner_and_a_removed_member_do_not_extend_timeouts() {
-        let (round_trips, ms) = (RoundTrips::default(), Duration::from_millis);
+        let (round_trips, ms) = (RoundTripTimes::default(), Duration::from_millis);
         round_trips.set_members(&[7, 8].into(), [7].into());
         round_trips.record(8, Ok(ms(900)));
         for sample in [100, 3000] {
             round_trips.record(7, Ok(ms(sample)));
         }
-        assert_eq!(round_trips.to_farthest_voter(), ms(100));
+        assert_eq!(round_trips.max_voter_rtt(), ms(100));
         round_trips.record(7, Err(ErrorKind::TimedOut));
         assert_eq!(round_trips.ping_result(7), Some(Err(ErrorKind::TimedOut)));
-        assert_eq!(round_trips.to_farthest_voter(), ms(100));
+        assert_eq!(round_trips.max_voter_rtt(), ms(100));
         round_trips.set_members(&[8].into(), BTreeSet::new());
-        assert_eq!((round_trips.ping_result(7), round_trips.to_farthest_voter()), (None, Duration::ZERO));
+        assert_eq!((round_trips.ping_result(7), round_trips.max_voter_rtt()), (None, Duration::ZERO));
     }
 }

@@ -14,17 +14,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::append_entries;
-use super::append_entries::AppendOrder;
+use super::append_entries::AppendOrderLock;
 use super::connection_limits::{PeerLimitError, PeerPermit};
 use super::dial::CONNECT_TIMEOUT;
-use super::handshake::{self, HandshakeError, Hello, HelloResponse};
+use super::handshake::{self, HandshakeError, HandshakeRequest, HandshakeResponse};
 use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
-use super::listener::{HELLO_TIMEOUT, PeerListener};
+use super::listener::{HANDSHAKE_STEP_TIMEOUT, PeerListener};
 use super::snapshot_receiver::{PartialSnapshot, SnapshotReceiver};
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
 use crate::format::{MIN_VERSION, Version};
-use crate::raft::leader::election::{VoteRound, handle_vote_request};
+use crate::raft::leader::election::{VoteRequestKind, handle_vote_request};
 use crate::raft::membership::peer_query;
 use crate::raft::node::RaftNode;
 use crate::raft::state::machine::SnapshotFile;
@@ -34,12 +34,13 @@ use crate::trust::{MaybeTlsStream, ReadHalf, WriteHalf};
 use openraft::alias::SnapshotOf;
 
 /// Maximum concurrent requests per connection.
-const MAX_OPEN_REQUESTS: usize = 1024;
+const MAX_IN_FLIGHT_REQUESTS: usize = 1024;
 
 /// Total size of unfinished requests at which the server stops reading from a connection.
-const MAX_OPEN_BYTES: usize = 16 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 
-/// Time limit for checking whether a second node runs at a restarted peer's address.
+/// Timeout for probing a restarted peer's registered address. The probe detects two nodes that run from copies of the
+/// same data directory.
 const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum lifetime of a connection that has not identified as a member.
@@ -141,19 +142,21 @@ async fn handle_connection(
 }
 
 /// Reads the peer's handshake request. Returns `None` if the peer closes the connection first.
-async fn read_hello(source: &mut PeerFrameReader) -> io::Result<Option<Hello>> {
-    let Some(frame) = tokio::time::timeout(HELLO_TIMEOUT, source.next()).await? else { return Ok(None) };
-    wire::decode::<Hello>(frame?)?.1.map(Some).map_err(io::Error::other)
+async fn read_handshake_request(source: &mut PeerFrameReader) -> io::Result<Option<HandshakeRequest>> {
+    let Some(frame) = tokio::time::timeout(HANDSHAKE_STEP_TIMEOUT, source.next()).await? else {
+        return Ok(None);
+    };
+    wire::decode::<HandshakeRequest>(frame?)?.1.map(Some).map_err(io::Error::other)
 }
 
 /// Handles a connection with a revoked certificate. If the peer was removed from the cluster, it is told so and stops
 /// retrying. Any other peer gets no response.
 async fn notify_if_removed(node: &RaftNode, stream: MaybeTlsStream) -> io::Result<()> {
     let (read, write) = stream.into_split();
-    let hello = read_hello(&mut FramedRead::new(read, wire::handshake_codec())).await?;
+    let hello = read_handshake_request(&mut FramedRead::new(read, wire::handshake_codec())).await?;
     let Some(hello) = hello else { return Ok(()) };
     if !hello.is_anonymous() && node.is_fully_removed(hello.card.member) {
-        let response = HelloResponse::Unwelcome(build_rejection(node, RejectionReason::Removed));
+        let response = HandshakeResponse::Unwelcome(build_rejection(node, RejectionReason::Removed));
         FramedWrite::new(write, wire::codec()).send(wire::encode(0, &response, MIN_VERSION)?).await?;
     }
     Ok(())
@@ -168,8 +171,8 @@ async fn handshake_and_serve(
     let (read, write) = stream.into_split();
     let mut source = FramedRead::new(read, wire::handshake_codec());
     let mut sink = FramedWrite::new(write, wire::codec());
-    let Some(hello) = read_hello(&mut source).await? else { return Ok(()) };
-    let (hello_response, version) = respond_to_hello(node, &hello, address, permit).await;
+    let Some(hello) = read_handshake_request(&mut source).await? else { return Ok(()) };
+    let (hello_response, version) = respond_to_handshake(node, &hello, address, permit).await;
     sink.send(wire::encode(0, &hello_response, MIN_VERSION)?).await?;
     let version = version?;
     if hello.is_anonymous() {
@@ -182,7 +185,7 @@ async fn handshake_and_serve(
 
 async fn serve_requests(
     node: &Arc<RaftNode>,
-    hello: &Hello,
+    hello: &HandshakeRequest,
     version: Version,
     mut source: PeerFrameReader,
     mut sink: PeerFrameWriter,
@@ -191,12 +194,12 @@ async fn serve_requests(
     let (transfers, directory) = (node.connections.transfers.clone(), node.state().snapshot_dir().clone());
     let mut incoming = SnapshotReceiver::new(transfers, hello.card.member, directory);
     // Futures are first polled in push order, which keeps concurrent appends ordered.
-    let order = AppendOrder::default();
+    let order = AppendOrderLock::default();
     let mut open = FuturesUnordered::new();
     let mut open_bytes = 0;
     loop {
         tokio::select! {
-            frame = source.next(), if open.len() < MAX_OPEN_REQUESTS && open_bytes < MAX_OPEN_BYTES => {
+            frame = source.next(), if open.len() < MAX_IN_FLIGHT_REQUESTS && open_bytes < MAX_IN_FLIGHT_BYTES => {
                 let Some(frame) = frame else { return Ok(()) };
                 let frame = frame?;
                 let bytes = frame.len();
@@ -252,16 +255,19 @@ async fn serve_requests(
 }
 
 /// Returns the handshake response, and the negotiated version if the peer is accepted.
-async fn respond_to_hello(
+async fn respond_to_handshake(
     node: &RaftNode,
-    hello: &Hello,
+    hello: &HandshakeRequest,
     address: IpAddr,
     permit: &mut PeerPermit,
-) -> (HelloResponse, io::Result<Version>) {
+) -> (HandshakeResponse, io::Result<Version>) {
     let from = hello.card.member;
-    if let Err(refusal) = check_caller(node, hello).await {
+    if let Err(refusal) = check_peer_identity(node, hello).await {
         log_refusal(node, address, Some(from), &refusal);
-        return (HelloResponse::Unwelcome(build_rejection(node, refusal)), Err(io::Error::other(refusal)));
+        return (
+            HandshakeResponse::Unwelcome(build_rejection(node, refusal)),
+            Err(io::Error::other(refusal)),
+        );
     }
     let assign_permit = |version| {
         if !hello.is_anonymous() {
@@ -272,26 +278,27 @@ async fn respond_to_hello(
         Ok(version)
     };
     match handshake::negotiate_version(hello, node.state().cluster_version()).and_then(assign_permit) {
-        Ok(version) => {
-            (HelloResponse::Agreed { version, card: node.peers.registry().identity().clone() }, Ok(version))
-        }
+        Ok(version) => (
+            HandshakeResponse::Agreed { version, card: node.peers.registry().identity().clone() },
+            Ok(version),
+        ),
         Err(refused) => {
             let HandshakeError { why: reason, needed } = refused.clone();
             log_refusal(node, address, Some(from), &reason);
-            (HelloResponse::Refused { why: reason, needed }, Err(refused.into()))
+            (HandshakeResponse::Refused { why: reason, needed }, Err(refused.into()))
         }
     }
 }
 
-async fn check_caller(node: &RaftNode, hello: &Hello) -> Result<(), RejectionReason> {
+async fn check_peer_identity(node: &RaftNode, hello: &HandshakeRequest) -> Result<(), RejectionReason> {
     if hello.is_anonymous() {
         return Ok(());
     }
-    let (registry, Hello { card: identity, to, .. }) = (node.peers.registry(), hello);
+    let (registry, HandshakeRequest { card: identity, to, .. }) = (node.peers.registry(), hello);
     if *to == node.identity.member {
         // Look for a duplicate once after each start of the peer. Without this check, a node running from a copied data
         // directory would be accepted, and the real member would then be rejected as stale.
-        if registry.is_new_epoch(identity).await && is_duplicate(node, identity).await {
+        if registry.is_new_or_restarted(identity).await && is_duplicate(node, identity).await {
             return Err(RejectionReason::Twice);
         }
         return registry.accept_peer(identity).await;
@@ -303,12 +310,13 @@ async fn check_caller(node: &RaftNode, hello: &Hello) -> Result<(), RejectionRea
         return Err(RejectionReason::OtherFounding(registry.identity().incarnation));
     }
     let refusal = RejectionReason::OtherMember(*to);
-    // Ignore stale views: the caller may expect a removed member that this one replaced, or the local member list may
-    // predate this member.
+    // Record the address mismatch only if both members are in the local member list. Otherwise one side is just out of
+    // date: the caller may expect a removed member, or the local list may not include this member yet.
     let is_listed = |id: u64| node.state().read().keyspace.member_list().get(id).is_some();
     let both_listed = is_listed(node.identity.member) && is_listed(*to);
     if both_listed && identity.cluster == registry.identity().cluster {
-        // A member of this cluster, possibly this one, expects a different member at this address.
+        // The caller expects a different member at this node's address, so record that as a rejection of this node. The
+        // caller can be this node itself.
         registry.record_rejection(PeerRejection { refusal, by: identity.member, leading: false });
     }
     Err(refusal)
@@ -318,7 +326,7 @@ async fn check_caller(node: &RaftNode, hello: &Hello) -> Result<(), RejectionRea
 async fn is_duplicate(node: &RaftNode, caller: &PeerIdentity) -> bool {
     let Some(peer) = node.members().remove(&caller.member) else { return false };
     let responder = tokio::time::timeout(
-        node.timeouts().extend(DUPLICATE_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
+        node.timeouts().add_latency(DUPLICATE_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
         peer_query::fetch_peer_identity(node.peers.dialer(), &peer.peer_urls),
     )
     .await;
@@ -331,13 +339,17 @@ async fn is_duplicate(node: &RaftNode, caller: &PeerIdentity) -> bool {
 
 fn build_rejection(node: &RaftNode, refusal: RejectionReason) -> PeerRejection {
     let me = node.identity.member;
-    let leading = node.is_leader() && node.acting_leader() == Some(me);
+    let leading = node.is_leader() && node.healthy_leader() == Some(me);
     PeerRejection { refusal, by: me, leading }
 }
 
 /// Returns a refusal if the request is not allowed. Anonymous peers may send only bootstrap and join requests. Members
 /// that were removed or lost entries may send none.
-fn refusal_response(node: &RaftNode, hello: &Hello, request: &PeerRequest) -> Option<PeerResponse> {
+fn refusal_response(
+    node: &RaftNode,
+    hello: &HandshakeRequest,
+    request: &PeerRequest,
+) -> Option<PeerResponse> {
     if hello.is_anonymous() {
         let allowed = matches!(
             request,
@@ -356,14 +368,16 @@ fn refusal_response(node: &RaftNode, hello: &Hello, request: &PeerRequest) -> Op
         .then(|| PeerResponse::Dismissed(build_rejection(node, RejectionReason::LostEntries)))
 }
 
-async fn handle_request(node: &RaftNode, order: &AppendOrder, request: PeerRequest) -> PeerResponse {
+async fn handle_request(node: &RaftNode, order: &AppendOrderLock, request: PeerRequest) -> PeerResponse {
     let failed = |error: &dyn std::fmt::Display| PeerResponse::Failed(error.to_string());
     match request {
-        PeerRequest::Append { clock, entries } => append_entries::handle(node, order, clock, entries).await,
-        PeerRequest::Vote(request) => handle_vote_request(node, VoteRound::Vote, request)
+        PeerRequest::Append { clock, entries } => {
+            append_entries::handle_append_entries(node, order, clock, entries).await
+        }
+        PeerRequest::Vote(request) => handle_vote_request(node, VoteRequestKind::Vote, request)
             .await
             .map_or_else(|e| failed(&e), PeerResponse::Vote),
-        PeerRequest::PreVote(request) => handle_vote_request(node, VoteRound::PreVote, request)
+        PeerRequest::PreVote(request) => handle_vote_request(node, VoteRequestKind::PreVote, request)
             .await
             .map_or_else(|e| failed(&e), PeerResponse::Vote),
         PeerRequest::Transfer(request) => match node.raft().handle_transfer_leader(request).await {
@@ -384,7 +398,7 @@ async fn handle_request(node: &RaftNode, order: &AppendOrder, request: PeerReque
             word: node.bootstrap_state(member, data_dir_id, &peer_urls),
         },
         PeerRequest::Enter { member, folder: data_dir_id, run: start_epoch, ticket: batch_id } => {
-            node.bind_data_dir(member, data_dir_id, start_epoch, batch_id).await
+            node.register_data_dir(member, data_dir_id, start_epoch, batch_id).await
         }
         PeerRequest::Belong => PeerResponse::Belongs,
         PeerRequest::Progress => node.progress_response(),
@@ -395,11 +409,12 @@ async fn handle_request(node: &RaftNode, order: &AppendOrder, request: PeerReque
     }
 }
 
-/// Verifies and installs a received snapshot, which renames its file. A snapshot that is corrupt, outdated or from a
-/// deposed leader is deleted when `part` is dropped.
+/// Verifies a received snapshot and installs it, which moves the file to its final name. If the snapshot is corrupt,
+/// outdated or from a deposed leader, the file is deleted when `part` is dropped.
 async fn install_snapshot(node: &RaftNode, vote: RaftVote, part: &PartialSnapshot) -> PeerResponse {
     let file = part.path().to_path_buf();
-    // Verify first: openraft stops the node if installation fails, and a sender's bad disk must not cause that.
+    // Verify the checksums before installing. Openraft stops this node if an installation fails, and a corrupt file from
+    // the sender must not have that effect.
     let received = file.clone();
     let checked = tokio::task::spawn_blocking(move || snapshot::verify_checksums(&received)).await;
     let meta = match checked.map_err(io::Error::other).and_then(|checked| checked) {
@@ -431,38 +446,38 @@ mod tests {
     use super::super::handshake::PREFACE;
     use super::super::identity::PeerIdentity;
     use super::*;
-    use crate::raft::node_test::{among, tuning};
+    use crate::raft::node_test::{start_first_member, test_raft_settings};
     use crate::raft::offline::data_dir::NoopObserver;
     use crate::raft::settings::RaftSettings;
     use crate::raft::types::{CommittedLeader, RaftEntry, RaftLogId};
 
     /// A node that serves its peer port until the test ends.
-    struct Served {
+    struct TestServer {
         node: Arc<RaftNode>,
         address: String,
         stop: CancellationToken,
         serving: tokio::task::JoinHandle<()>,
-        folder: tempfile::TempDir,
+        directory: tempfile::TempDir,
     }
 
-    impl Served {
+    impl TestServer {
         async fn start() -> Self {
-            Self::start_among(1, &tuning()).await
+            Self::start_among(1, &test_raft_settings()).await
         }
 
         async fn start_among(members: u64, tuning: &RaftSettings) -> Self {
             let directory = tempfile::tempdir().unwrap();
-            let node = among(members, directory.path(), Arc::new(NoopObserver), tuning).await;
+            let node = start_first_member(members, directory.path(), Arc::new(NoopObserver), tuning).await;
             let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let stop = CancellationToken::new();
             let serving =
                 tokio::spawn(serve(node.clone(), Arc::new(PeerListener::new(listener, None)), stop.clone()));
-            Self { node, address, stop, serving, folder: directory }
+            Self { node, address, stop, serving, directory }
         }
 
         /// Returns a channel to the node that identifies itself with `hello`.
-        fn channel(&self, hello: Hello) -> PeerChannel {
+        fn channel(&self, hello: HandshakeRequest) -> PeerChannel {
             PeerChannel::with_hello(
                 hello,
                 vec![self.address.clone()],
@@ -470,46 +485,49 @@ mod tests {
             )
         }
 
-        fn parts(&self) -> usize {
-            let files = std::fs::read_dir(self.folder.path().join("snapshots")).unwrap();
+        fn partial_files(&self) -> usize {
+            let files = std::fs::read_dir(self.directory.path().join("snapshots")).unwrap();
             files
                 .filter(|file| file.as_ref().unwrap().path().extension().is_some_and(|e| e == "part"))
                 .count()
         }
 
         async fn wait_for_parts(&self, count: usize) {
-            let until = std::time::Instant::now() + LIMIT;
-            while self.parts() != count {
-                assert!(std::time::Instant::now() < until, "{} files", self.parts());
+            let until = std::time::Instant::now() + TEST_TIMEOUT;
+            while self.partial_files() != count {
+                assert!(std::time::Instant::now() < until, "{} files", self.partial_files());
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
 
-        async fn end(self) {
+        async fn shutdown(self) {
             self.stop.cancel();
             self.serving.await.unwrap();
             self.node.stop().await;
         }
     }
 
-    const LIMIT: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-    fn member() -> Hello {
-        Hello::new(PeerIdentity { cluster: 1, member: 2, incarnation: 7, folder: 22, run: 1, previous: 0 }, 1)
+    fn member_hello() -> HandshakeRequest {
+        HandshakeRequest::new(
+            PeerIdentity { cluster: 1, member: 2, incarnation: 7, folder: 22, run: 1, previous: 0 },
+            1,
+        )
     }
 
-    /// Whether the peer closes the connection within `LIMIT`.
+    /// Whether the peer closes the connection within `TEST_TIMEOUT`.
     async fn is_closed(stream: &mut TcpStream) -> bool {
         let mut sink = tokio::io::sink();
         // A reset also counts as closed.
-        tokio::time::timeout(LIMIT, tokio::io::copy(stream, &mut sink)).await.is_ok()
+        tokio::time::timeout(TEST_TIMEOUT, tokio::io::copy(stream, &mut sink)).await.is_ok()
     }
 
     #[tokio::test]
-    async fn who_is_not_known_yet_sends_nothing_large() {
-        let served = Served::start().await;
+    async fn anonymous_peer_cannot_send_large_frames() {
+        let server = TestServer::start().await;
         // An oversized length is refused before a buffer is allocated.
-        let mut stream = TcpStream::connect(&served.address).await.unwrap();
+        let mut stream = TcpStream::connect(&server.address).await.unwrap();
         stream.write_all(PREFACE).await.unwrap();
         stream
             .write_all(&u32::try_from(wire::MAX_HANDSHAKE_FRAME_BYTES + 1).unwrap().to_be_bytes())
@@ -518,62 +536,62 @@ mod tests {
         assert!(is_closed(&mut stream).await);
         let large =
             || PeerRequest::Introduce { peer_urls: vec!["x".repeat(wire::MAX_HANDSHAKE_FRAME_BYTES)] };
-        assert!(served.channel(Hello::anonymous()).call(&large(), LIMIT).await.is_err());
-        let answer = served.channel(member()).call(&large(), LIMIT).await.unwrap();
-        assert!(matches!(answer, PeerResponse::Introduced(_)), "a member may");
-        served.end().await;
+        assert!(server.channel(HandshakeRequest::anonymous()).call(&large(), TEST_TIMEOUT).await.is_err());
+        let answer = server.channel(member_hello()).call(&large(), TEST_TIMEOUT).await.unwrap();
+        assert!(matches!(answer, PeerResponse::Introduced(_)), "a member may send large frames");
+        server.shutdown().await;
     }
 
     #[tokio::test]
-    async fn connections_that_say_nothing_do_not_keep_members_out() {
-        let served = Served::start().await;
+    async fn idle_connections_do_not_lock_out_members() {
+        let server = TestServer::start().await;
         let mut silent = Vec::new();
         for _ in 0..40 {
-            silent.push(TcpStream::connect(&served.address).await.unwrap());
+            silent.push(TcpStream::connect(&server.address).await.unwrap());
         }
         // Connections above the limit close immediately, the others after the handshake timeout.
         for stream in &mut silent {
             assert!(is_closed(stream).await);
         }
-        let answer = served.channel(member()).call(&PeerRequest::Belong, LIMIT).await.unwrap();
+        let answer = server.channel(member_hello()).call(&PeerRequest::Belong, TEST_TIMEOUT).await.unwrap();
         assert!(matches!(answer, PeerResponse::Belongs));
-        served.end().await;
+        server.shutdown().await;
     }
 
     #[tokio::test]
-    async fn whoever_looks_here_for_a_member_that_is_none_any_more_has_old_news() {
-        let served = Served::start().await;
-        let old = Hello { to: 77, ..member() };
-        assert!(served.channel(old).call(&PeerRequest::Belong, LIMIT).await.is_err());
-        assert!(served.node.peers.registry().recent_rejections().is_empty(), "it is where it should be");
-        served.end().await;
+    async fn call_for_a_former_member_is_not_counted_as_a_rejection() {
+        let server = TestServer::start().await;
+        let old = HandshakeRequest { to: 77, ..member_hello() };
+        assert!(server.channel(old).call(&PeerRequest::Belong, TEST_TIMEOUT).await.is_err());
+        assert!(server.node.peers.registry().recent_rejections().is_empty(), "the node records no rejection");
+        server.shutdown().await;
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_is_broken_off_leaves_no_file() {
-        let served = Served::start().await;
-        let piece = |id| PeerRequest::Chunk { id, offset: 0, data: Bytes::from_static(b"abc") };
-        let first = served.channel(member());
-        assert!(matches!(first.call(&piece(1), LIMIT).await.unwrap(), PeerResponse::Chunk));
-        served.wait_for_parts(1).await;
-        let second = served.channel(member());
-        assert!(matches!(second.call(&piece(2), LIMIT).await.unwrap(), PeerResponse::Chunk));
-        served.wait_for_parts(1).await;
+    async fn aborted_snapshot_transfer_leaves_no_file() {
+        let server = TestServer::start().await;
+        let chunk = |id| PeerRequest::Chunk { id, offset: 0, data: Bytes::from_static(b"abc") };
+        let first = server.channel(member_hello());
+        assert!(matches!(first.call(&chunk(1), TEST_TIMEOUT).await.unwrap(), PeerResponse::Chunk));
+        server.wait_for_parts(1).await;
+        let second = server.channel(member_hello());
+        assert!(matches!(second.call(&chunk(2), TEST_TIMEOUT).await.unwrap(), PeerResponse::Chunk));
+        server.wait_for_parts(1).await;
         let more = PeerRequest::Chunk { id: 1, offset: 3, data: Bytes::from_static(b"d") };
-        assert!(matches!(first.call(&more, LIMIT).await.unwrap(), PeerResponse::Failed(_)));
+        assert!(matches!(first.call(&more, TEST_TIMEOUT).await.unwrap(), PeerResponse::Failed(_)));
         drop((first, second));
-        served.wait_for_parts(0).await;
-        served.end().await;
+        server.wait_for_parts(0).await;
+        server.shutdown().await;
     }
 
     #[tokio::test]
     async fn no_connection_outlives_the_peer_port() {
-        let served = Served::start().await;
-        let channel = served.channel(member());
-        channel.call(&PeerRequest::Belong, LIMIT).await.unwrap();
-        let node = served.node.clone();
-        served.end().await;
-        assert_eq!(Arc::strong_count(&node), 1, "a connection has the node still");
+        let server = TestServer::start().await;
+        let channel = server.channel(member_hello());
+        channel.call(&PeerRequest::Belong, TEST_TIMEOUT).await.unwrap();
+        let node = server.node.clone();
+        server.shutdown().await;
+        assert_eq!(Arc::strong_count(&node), 1, "a connection still references the node");
     }
 
     /// Builds an AppendEntries from member 2 as leader of `term`.
@@ -592,21 +610,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_wait_in_their_order_while_the_log_has_no_room_and_heartbeats_do_not() {
+    async fn full_log_blocks_entries_in_order_but_not_heartbeats() {
         const TERM: u64 = 1000;
         // The node cannot win an election, and starts none once it follows member 2.
-        let served =
-            Served::start_among(2, &RaftSettings { election_timeout: LIMIT * 100, ..tuning() }).await;
-        let (entries, heartbeats) = (served.channel(member()), served.channel(member()));
-        let answer = heartbeats.call(&append(TERM, None, 0..0), LIMIT).await.unwrap();
+        let server = TestServer::start_among(
+            2,
+            &RaftSettings { election_timeout: TEST_TIMEOUT * 100, ..test_raft_settings() },
+        )
+        .await;
+        let (entries, heartbeats) = (server.channel(member_hello()), server.channel(member_hello()));
+        let answer = heartbeats.call(&append(TERM, None, 0..0), TEST_TIMEOUT).await.unwrap();
         assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
-        let last = served.node.log.last_id().unwrap().unwrap();
+        let last = server.node.log.last_id().unwrap().unwrap();
         let heartbeat = || append(TERM, Some(last), 0..0);
-        let room = served.node.log.disk_limit();
+        let disk_limit = server.node.log.disk_limit();
         // Exceeds any limit that compaction may set concurrently.
         let fill = || {
-            room.add(1 << 60);
-            room.set_limit(0);
+            disk_limit.add(1 << 60);
+            disk_limit.set_limit(0);
         };
         fill();
         let next = RaftLogId::new(CommittedLeader::new(TERM), last.index + 1);
@@ -616,35 +637,38 @@ mod tests {
         let second = connection.send(&behind).unwrap().1;
         let (mut first, mut second) = (Box::pin(first), Box::pin(second));
         for _ in 0..50 {
-            let answer = heartbeats.call(&heartbeat(), LIMIT).await.unwrap();
+            let answer = heartbeats.call(&heartbeat(), TEST_TIMEOUT).await.unwrap();
             assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
             assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
         }
-        assert_eq!(served.node.log.last_id().unwrap(), Some(last), "nothing is written meanwhile");
-        room.subtract(1 << 60);
-        room.set_limit(u64::MAX);
+        assert_eq!(server.node.log.last_id().unwrap(), Some(last), "nothing is written meanwhile");
+        disk_limit.subtract(1 << 60);
+        disk_limit.set_limit(u64::MAX);
         for answer in [first.await.unwrap(), second.await.unwrap()] {
             assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
         }
         // The sender gets an error before its own timeout.
         fill();
-        let answer = entries.call(&behind, LIMIT).await.unwrap();
+        let answer = entries.call(&behind, TEST_TIMEOUT).await.unwrap();
         assert!(
             matches!(&answer, PeerResponse::Failed(reason) if reason.contains("log is full")),
             "{answer:?}"
         );
-        served.end().await;
+        server.shutdown().await;
     }
 
     #[tokio::test]
     async fn a_burst_of_appends_reaches_raft_in_order() {
         const TERM: u64 = 1000;
-        let served =
-            Served::start_among(2, &RaftSettings { election_timeout: LIMIT * 100, ..tuning() }).await;
-        let channel = served.channel(member());
-        channel.call(&append(TERM, None, 0..0), LIMIT).await.unwrap();
+        let server = TestServer::start_among(
+            2,
+            &RaftSettings { election_timeout: TEST_TIMEOUT * 100, ..test_raft_settings() },
+        )
+        .await;
+        let channel = server.channel(member_hello());
+        channel.call(&append(TERM, None, 0..0), TEST_TIMEOUT).await.unwrap();
         let connection = channel.get_or_connect().await.unwrap();
-        let mut prev = served.node.log.last_id().unwrap().unwrap();
+        let mut prev = server.node.log.last_id().unwrap().unwrap();
         // Many times tokio's budget of 128 operations per poll.
         for _ in 0..5 {
             let send = |_| {
@@ -657,6 +681,6 @@ mod tests {
                 assert!(matches!(reply, PeerResponse::Append(AppendEntriesResponse::Success)), "{reply:?}");
             }
         }
-        served.end().await;
+        server.shutdown().await;
     }
 }

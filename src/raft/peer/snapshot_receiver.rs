@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     /// Waits until `directory` has `count` files, since deletion is asynchronous, and returns them.
-    async fn files(directory: &Path, count: usize) -> Vec<PathBuf> {
+    async fn wait_for_files(directory: &Path, count: usize) -> Vec<PathBuf> {
         let until = Instant::now() + Duration::from_secs(30);
         loop {
             let all: Vec<_> =
@@ -207,55 +207,55 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_nobody_will_complete_is_removed_at_once() {
+    async fn abandoned_transfer_files_are_deleted() {
         let root = tempfile::tempdir().unwrap();
         let transfers = IncomingTransfers::default();
         let mut first = receiver(&transfers, 1, root.path());
         let snapshot_dir = root.path().join("1");
         first.receive_chunk(5, 0, b"abc").await.unwrap();
-        files(&snapshot_dir, 1).await;
+        wait_for_files(&snapshot_dir, 1).await;
         // A new transfer on the same connection.
         first.receive_chunk(6, 0, b"abc").await.unwrap();
-        files(&snapshot_dir, 1).await;
+        wait_for_files(&snapshot_dir, 1).await;
         assert!(first.receive_chunk(5, 3, b"d").await.is_err());
-        files(&snapshot_dir, 0).await;
+        wait_for_files(&snapshot_dir, 0).await;
         // A new transfer on another connection.
         first.receive_chunk(7, 0, b"abc").await.unwrap();
         let mut second = SnapshotReceiver::new(transfers.clone(), 1, first.snapshot_dir.clone());
         second.receive_chunk(8, 0, b"abcd").await.unwrap();
-        files(&snapshot_dir, 1).await;
+        wait_for_files(&snapshot_dir, 1).await;
         assert!(first.receive_chunk(7, 3, b"d").await.is_err());
         let part = second.finish(8, 4).await.unwrap();
         assert_eq!(std::fs::read(part.path()).unwrap(), b"abcd");
         // A new transfer must not delete the file that is being installed.
         first.receive_chunk(10, 0, b"ab").await.unwrap();
-        files(&snapshot_dir, 2).await;
+        wait_for_files(&snapshot_dir, 2).await;
         assert_eq!(std::fs::read(part.path()).unwrap(), b"abcd");
         assert!(first.finish(10, 3).await.is_err());
-        files(&snapshot_dir, 1).await;
+        wait_for_files(&snapshot_dir, 1).await;
         // A file that was not installed is deleted on drop.
         drop(part);
-        files(&snapshot_dir, 0).await;
+        wait_for_files(&snapshot_dir, 0).await;
         // The connection closes.
         second.receive_chunk(9, 0, b"abc").await.unwrap();
-        files(&snapshot_dir, 1).await;
+        wait_for_files(&snapshot_dir, 1).await;
         drop(second);
-        files(&snapshot_dir, 0).await;
+        wait_for_files(&snapshot_dir, 0).await;
         assert!(transfers.0.lock().unwrap().members.is_empty());
     }
 
     #[tokio::test]
-    async fn pieces_follow_each_other_and_not_too_many_members_send() {
+    async fn chunks_must_be_sequential_and_transfers_are_limited() {
         let root = tempfile::tempdir().unwrap();
         let transfers = IncomingTransfers::default();
         let mut one = receiver(&transfers, 0, root.path());
         assert!(one.receive_chunk(1, 7, b"x").await.is_err(), "it never began");
         one.receive_chunk(1, 0, b"ab").await.unwrap();
         assert!(one.receive_chunk(1, 3, b"x").await.is_err(), "a piece is missing");
-        files(&root.path().join("0"), 0).await;
+        wait_for_files(&root.path().join("0"), 0).await;
         one.receive_chunk(2, 0, b"ab").await.unwrap();
         assert!(one.finish(2, 3).await.is_err(), "it is too short");
-        files(&root.path().join("0"), 0).await;
+        wait_for_files(&root.path().join("0"), 0).await;
 
         let mut all: Vec<SnapshotReceiver> =
             (0..MAX_TRANSFERS as u64).map(|member| receiver(&transfers, member, root.path())).collect();

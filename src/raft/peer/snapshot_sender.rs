@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
 use super::channel::{PeerConnection, transfer_time};
-use super::pipeline::pipelined;
+use super::pipeline::pipeline_requests;
 use super::wire::{CHUNK_BYTES, PeerRequest, PeerResponse, unexpected_response};
 use crate::raft::types::{RaftVote, TypeConfig};
 
@@ -40,7 +40,7 @@ pub async fn send_snapshot(
     });
     let limit = CHUNK_TIMEOUT + transfer_time(CHUNK_BYTES);
     let requests = sent_chunks.map(|reply| (CHUNK_BYTES, async move { timeout(limit, reply?).await? }));
-    let mut replies = pipelined(requests, || true).boxed();
+    let mut replies = pipeline_requests(requests, || true).boxed();
     while let Some(reply) = replies.next().await {
         match reply? {
             PeerResponse::Chunk => {}

@@ -227,7 +227,7 @@ mod tests {
     use crate::format::CURRENT_VERSION;
 
     #[test]
-    fn messages_survive_the_wire() {
+    fn messages_round_trip() {
         let batch_id = BatchId { node: 1, session: 2, seq: 3 };
         let request = PeerRequest::Propose { ticket: batch_id, commands: Bytes::from_static(b"abc") };
         let frame = encode(7, &request, CURRENT_VERSION).unwrap();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_frame_is_an_error_and_an_unknown_message_is_known_as_such() {
+    fn short_frames_and_unknown_messages_are_reported() {
         let read = |bytes: &[u8]| decode::<PeerRequest>(BytesMut::from(bytes));
         assert!(read(b"short").is_err());
         let (number, unknown) = read(b"\0\0\0\0\0\0\0\x09\xff\x01and more").unwrap();

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_priority_is_low_until_there_is_a_hurry_and_that_of_others_stays() {
+    fn work_runs_at_low_priority_until_urgent() {
         let before = priority();
         let is_urgent = AtomicBool::new(false);
         let mut seen = Vec::new();
@@ -118,15 +118,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_discarded_is_dropped_elsewhere() {
-        struct Told(mpsc::Sender<ThreadId>);
-        impl Drop for Told {
+    fn value_is_dropped_on_another_thread() {
+        struct DropReporter(mpsc::Sender<ThreadId>);
+        impl Drop for DropReporter {
             fn drop(&mut self) {
                 self.0.send(current().id()).unwrap();
             }
         }
         let (tell, told) = mpsc::channel();
-        drop_in_background(Told(tell));
+        drop_in_background(DropReporter(tell));
         assert_ne!(told.recv().unwrap(), current().id());
     }
 }

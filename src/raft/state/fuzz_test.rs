@@ -1,6 +1,6 @@
 //! Fuzz target for snapshots, which also arrive from peers; see [`crate::fuzzing`].
 
-use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, FileHeader, MIN_VERSION};
 use crate::fuzzing::pieces;
 use crate::keyspace::backup::frame::FrameHeader;
@@ -9,35 +9,38 @@ use crate::keyspace::{Command, HistoryLimits, Keyspace};
 use super::snapshot::read_all;
 
 /// History limits large enough for any input.
-const REMEMBERED: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 20 };
+const HISTORY_LIMITS: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 20 };
 
 /// Loads `input` as a snapshot file, or builds a file with valid checksums from its chunks: the header, then records.
 pub fn snapshot(input: &[u8]) {
-    let made = if input.starts_with(b"muster") { input.to_vec() } else { made_of(pieces(input)) };
-    let Ok((meta, mut keyspace)) = read_all(&mut made.as_slice(), REMEMBERED) else { return };
-    let written = format::encode(&meta).expect("what was read can be written");
-    assert_eq!(format::decode::<super::snapshot::SnapshotHeader>(&written).expect("and read"), meta);
+    let made = if input.starts_with(b"muster") { input.to_vec() } else { build_snapshot(pieces(input)) };
+    let Ok((meta, mut keyspace)) = read_all(&mut made.as_slice(), HISTORY_LIMITS) else { return };
+    let written = format::encode(&meta).expect("encode the decoded value");
+    assert_eq!(
+        format::decode::<super::snapshot::SnapshotHeader>(&written).expect("decode the encoded value"),
+        meta
+    );
     let records = |keyspace: &Keyspace| keyspace.snapshot().records().collect::<Vec<_>>();
-    let mut again = Keyspace::new(REMEMBERED);
+    let mut again = Keyspace::new(HISTORY_LIMITS);
     for record in records(&keyspace) {
-        again.load_record(record).expect("what was taken in once is taken in again");
+        again.load_record(record).expect("reload the record");
     }
     assert_eq!(records(&again), records(&keyspace));
     // A loaded keyspace must be able to apply further commands.
     let clock = keyspace.now().clock.saturating_add(60 * NANOS_PER_SECOND);
-    let _ = keyspace.apply(&Command::Expire, Stamp { clock, wall: 0 }, &mut Vec::new());
+    let _ = keyspace.apply(&Command::Expire, LogTimestamp { clock, wall: 0 }, &mut Vec::new());
 }
 
-fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+fn build_snapshot<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut file = FileHeader { kind: "snapshot", format_version: 2, version: MIN_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
-        file.extend(FrameHeader::encode(bytes).expect("it is short"));
+        file.extend(FrameHeader::encode(bytes).expect("the length fits"));
         file.extend(bytes);
     };
     frame(pieces.next().unwrap_or_default());
     let mut records = Vec::new();
     for piece in pieces {
-        records.extend(u32::try_from(piece.len()).expect("it is short").to_le_bytes());
+        records.extend(u32::try_from(piece.len()).expect("the length fits").to_le_bytes());
         records.extend(piece);
     }
     if !records.is_empty() {

@@ -14,10 +14,10 @@ use tokio::sync::watch;
 
 use super::background;
 use super::batch_dedup::BatchDeduplicator;
-use super::signals::StateSignals;
+use super::signals::StateChangeNotifier;
 use super::snapshot;
 use super::snapshot::{SnapshotDir, SnapshotHeader};
-use crate::clock::{ClusterClock, Stamp};
+use crate::clock::{ClusterClock, LogTimestamp};
 use crate::keyspace::auth::AuthState;
 use crate::keyspace::{
     AppliedChange, AppliedCommand, Command, CommandError, HistoryLimits, Keyspace, KeyspaceSnapshot, batch,
@@ -49,7 +49,7 @@ pub struct ReplicatedState {
 pub struct AppliedBatch {
     pub batch_id: BatchId,
     /// Time at which the leader proposed the batch.
-    pub at: Stamp,
+    pub at: LogTimestamp,
     pub log_id: RaftLogId,
     pub commands: Vec<Command>,
     /// One result per command, in order. Empty if the batch was a duplicate or came from a removed member.
@@ -57,8 +57,8 @@ pub struct AppliedBatch {
     pub changes: Vec<AppliedChange>,
     /// The new users and roles, if the batch changed them.
     pub auth: Option<Arc<AuthState>>,
-    /// If the batch restored a backup, the number of `changes` before the restore. The restore itself produces no
-    /// events.
+    /// Position in `changes` at which a backup restore replaced the keyspace; `None` if the batch contains no restore.
+    /// The restore itself produces no events.
     pub replaced_after: Option<usize>,
 }
 
@@ -72,16 +72,16 @@ pub trait ApplyObserver: Send + Sync + 'static {
 
 /// The node's state machine. Clones share it.
 #[derive(Clone)]
-pub struct StateMachine(Arc<Inner>);
+pub struct StateMachine(Arc<StateMachineInner>);
 
-struct Inner {
+struct StateMachineInner {
     replica: RwLock<ReplicatedState>,
     snapshot_dir: SnapshotDir,
     history: HistoryLimits,
     metrics: Arc<RaftLayerMetrics>,
     observer: Arc<dyn ApplyObserver>,
     applied: watch::Sender<u64>,
-    signals: StateSignals,
+    signals: StateChangeNotifier,
     clock: Mutex<ClusterClock>,
     panic_signal: PanicSignal,
     versions: ClusterVersion,
@@ -106,7 +106,7 @@ impl StateMachine {
         Self::load(snapshot_dir.newest_path()?, snapshot_dir, history, observer, metrics)
     }
 
-    /// Loads the snapshot at `path`, or an empty state, without writing to `folder`.
+    /// Loads the snapshot at `path`, or an empty state if `path` is `None`. Writes nothing to disk.
     pub(in crate::raft) fn load(
         path: Option<std::path::PathBuf>,
         folder: SnapshotDir,
@@ -124,7 +124,7 @@ impl StateMachine {
         };
         let SnapshotHeader { last, membership, sessions } = meta;
         let reading = keyspace.now().clock;
-        let signals = StateSignals::new(keyspace.next_expiry());
+        let signals = StateChangeNotifier::new(keyspace.next_expiry());
         let versions = ClusterVersion::new(keyspace.version());
         let mut replica = ReplicatedState { keyspace, applied: last, membership, sessions };
         replica.seed_member_list();
@@ -132,7 +132,7 @@ impl StateMachine {
         let applied = watch::Sender::new(last.map_or(0, |id| id.index));
         let clock = Mutex::new(ClusterClock::new(reading, Instant::now()));
         let alarm = PanicSignal::default();
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(StateMachineInner {
             replica,
             snapshot_dir: folder,
             history,
@@ -157,7 +157,7 @@ impl StateMachine {
         self.0.applied.subscribe()
     }
 
-    pub fn signals(&self) -> &StateSignals {
+    pub fn signals(&self) -> &StateChangeNotifier {
         &self.0.signals
     }
 
@@ -171,11 +171,11 @@ impl StateMachine {
     }
 
     /// Adopts the cluster clock reading sent by the leader of `term`.
-    pub fn adopt_clock(&self, term: u64, reading: i64) {
-        self.clock().adopt(term, reading, Instant::now());
+    pub fn sync_clock_to_leader(&self, term: u64, reading: i64) {
+        self.clock().sync_to_leader(term, reading, Instant::now());
     }
 
-    fn observe_stamp(&self, stamp: i64) {
+    fn observe_entry_timestamp(&self, stamp: i64) {
         let mut clock = self.clock();
         if stamp > clock.reading() {
             clock.observe(stamp, Instant::now());
@@ -210,7 +210,7 @@ impl StateMachine {
         // Decode the whole batch before applying any command.
         let commands = batch::decode(&proposal.commands)
             .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("log entry {log_id}: {e}")))?;
-        self.observe_stamp(proposal.at.clock);
+        self.observe_entry_timestamp(proposal.at.clock);
         self.0.metrics.batch_commands.observe(commands.len() as f64);
         let mut changes = Vec::with_capacity(commands.len());
         let mut replica = self.write();
@@ -401,7 +401,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         drop(installing);
         observe_duration(&self.0.metrics.snapshot_install, started_at.elapsed());
         let SnapshotHeader { last, membership, sessions } = meta;
-        self.observe_stamp(keyspace.now().clock);
+        self.observe_entry_timestamp(keyspace.now().clock);
         let mut replica = ReplicatedState { keyspace, applied: last, membership, sessions };
         replica.seed_member_list();
         let (auth, index) = (replica.keyspace.auth().clone(), replica.keyspace.index());
@@ -438,7 +438,7 @@ mod tests {
     use crate::raft::types::CommittedLeader;
 
     #[tokio::test]
-    async fn a_snapshot_that_is_finished_after_a_newer_one_was_installed_leaves_that_alone() {
+    async fn late_snapshot_does_not_replace_a_newer_installed_one() {
         let root = tempfile::tempdir().unwrap();
         let snapshot_dir = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let memory = HistoryLimits::from(10);
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_entry_that_is_not_understood_stops_the_node_before_any_of_it_takes_effect() {
+    async fn undecodable_entry_fails_without_partial_effects() {
         let root = tempfile::tempdir().unwrap();
         let snapshot_dir = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let metrics = RaftLayerMetrics::new().unwrap();
@@ -477,7 +477,8 @@ mod tests {
         for (commands, reason) in [(unknown, "unknown kind 255"), (later, "needs Muster 9.9 or later")] {
             let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
             let batch_id = BatchId { node: 1, session: 1, seq: 1 };
-            let proposal = Proposal { at: Stamp::default(), ticket: batch_id, commands: commands.into() };
+            let proposal =
+                Proposal { at: LogTimestamp::default(), ticket: batch_id, commands: commands.into() };
             let entry = crate::raft::types::RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let applied = state.apply(futures_util::stream::iter([Ok((entry, None))])).await;
             let error = applied.unwrap_err().to_string();
@@ -497,23 +498,23 @@ mod tests {
                 .unwrap();
         for (stamp, wakes) in [(50, true), (50, false), (40, false)] {
             let expiry = state.signals().watch_next_expiry();
-            state.observe_stamp(stamp);
+            state.observe_entry_timestamp(stamp);
             assert_eq!(expiry.has_changed().unwrap(), wakes, "{stamp}");
         }
     }
 
     /// An observer that tries to take the state's write lock in every callback.
     #[derive(Default)]
-    struct Intruder(std::sync::OnceLock<StateMachine>, Mutex<Vec<bool>>);
+    struct LockProbe(std::sync::OnceLock<StateMachine>, Mutex<Vec<bool>>);
 
-    impl Intruder {
+    impl LockProbe {
         fn try_lock(&self) {
             let free = self.0.get().unwrap().0.replica.try_write().is_ok();
             self.1.lock().unwrap().push(free);
         }
     }
 
-    impl ApplyObserver for Intruder {
+    impl ApplyObserver for LockProbe {
         fn on_applied(&self, _: AppliedBatch) {
             self.try_lock();
         }
@@ -524,10 +525,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_observer_is_told_without_the_replicas_lock() {
+    async fn observer_is_called_without_the_state_lock() {
         let root = tempfile::tempdir().unwrap();
         let snapshot_dir = SnapshotDir::open(root.path().to_path_buf()).unwrap();
-        let observer = Arc::new(Intruder::default());
+        let observer = Arc::new(LockProbe::default());
         let metrics = RaftLayerMetrics::new().unwrap();
         let mut state =
             StateMachine::open(snapshot_dir.clone(), HistoryLimits::from(10), observer.clone(), metrics)
@@ -537,7 +538,8 @@ mod tests {
         let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
         let commands = batch::encode(&[Command::Expire], CURRENT_VERSION).unwrap().into();
         let batch_id = BatchId { node: 1, session: 1, seq: 1 };
-        let payload = EntryPayload::Normal(Proposal { at: Stamp::default(), ticket: batch_id, commands });
+        let payload =
+            EntryPayload::Normal(Proposal { at: LogTimestamp::default(), ticket: batch_id, commands });
         let entry = crate::raft::types::RaftEntry { log_id, payload };
         state.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
 

@@ -3,14 +3,14 @@
 use tokio::sync::watch;
 
 use crate::keyspace::{AppliedChange, Command, Key};
-use crate::model::certificate::{AUTHORITY, REVOCATIONS};
+use crate::model::certificate::{CA_RECORD_KEY, REVOCATIONS_DIR};
 
-pub struct StateSignals {
+pub struct StateChangeNotifier {
     cluster: watch::Sender<()>,
     next_expiry: watch::Sender<Option<i64>>,
 }
 
-impl StateSignals {
+impl StateChangeNotifier {
     pub(super) fn new(next_expiry: Option<i64>) -> Self {
         Self { cluster: watch::Sender::new(()), next_expiry: watch::Sender::new(next_expiry) }
     }
@@ -44,14 +44,14 @@ impl StateSignals {
 
     pub(super) fn notify_applied(&self, commands: &[Command], changes: &[AppliedChange]) {
         if !commands.iter().all(is_key_command)
-            || changes.iter().any(|change| affects_trust(change.event.key()))
+            || changes.iter().any(|change| affects_ca_or_revocations(change.event.key()))
         {
             self.notify_cluster_changed();
         }
     }
 }
 
-/// Whether the events of `command` describe its whole effect.
+/// Returns whether `command` changes only keys, so that its watch events describe its whole effect.
 fn is_key_command(command: &Command) -> bool {
     matches!(
         command,
@@ -67,8 +67,8 @@ fn is_key_command(command: &Command) -> bool {
 }
 
 /// Whether `key` may be the CA record, a revocation, or a directory that contains them.
-fn affects_trust(key: &Key) -> bool {
-    [AUTHORITY, REVOCATIONS]
+fn affects_ca_or_revocations(key: &Key) -> bool {
+    [CA_RECORD_KEY, REVOCATIONS_DIR]
         .map(str::as_bytes)
         .iter()
         .any(|path| key.is_below(path) || path.starts_with(key.as_bytes()))
@@ -77,15 +77,15 @@ fn affects_trust(key: &Key) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::keyspace::{Keyspace, WriteContent};
 
     #[test]
     fn only_changes_of_members_or_trust_wake_the_cluster_tasks() {
-        let (signals, mut keyspace) = (StateSignals::new(None), Keyspace::new(10));
+        let (signals, mut keyspace) = (StateChangeNotifier::new(None), Keyspace::new(10));
         let mut wakes = |command: Command| {
             let (cluster, mut changes) = (signals.watch_cluster(), Vec::new());
-            keyspace.apply(&command, Stamp::default(), &mut changes).unwrap();
+            keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
             signals.notify_applied(&[command], &changes);
             cluster.has_changed().unwrap()
         };
@@ -93,15 +93,15 @@ mod tests {
         let set = |path: &str| Command::Set { key: key(path), dir: false, content: WriteContent::default() };
         assert!(!wakes(set("/muster/machines/a")));
         assert!(!wakes(Command::Expire));
-        assert!(wakes(set(AUTHORITY)));
-        assert!(wakes(set(&format!("{REVOCATIONS}/a"))));
+        assert!(wakes(set(CA_RECORD_KEY)));
+        assert!(wakes(set(&format!("{REVOCATIONS_DIR}/a"))));
         assert!(wakes(Command::Delete { key: key("/muster"), dir: true, recursive: true }));
         assert!(wakes(Command::AddMember { id: 2, peer_urls: vec!["http://b:2380".into()], replica: false }));
     }
 
     #[test]
     fn only_an_earlier_expiry_wakes_the_expiry_task() {
-        let signals = StateSignals::new(None);
+        let signals = StateChangeNotifier::new(None);
         for (next, wakes) in [(Some(5), true), (Some(9), false), (Some(7), true), (None, false)] {
             let expiry = signals.watch_next_expiry();
             signals.set_next_expiry(next);

@@ -27,7 +27,7 @@ const FORMAT_VERSION: u16 = 2;
 const MAX_HEADER_BYTES: u64 = 64;
 
 /// Size at which the writer closes a frame.
-const FRAME_BYTES: usize = 1 << 20;
+const TARGET_FRAME_BYTES: usize = 1 << 20;
 
 /// Maximum size of a valid frame. The largest record holds two values of about 10 MiB.
 const MAX_FRAME_BYTES: usize = 64 << 20;
@@ -50,7 +50,7 @@ pub fn write(path: &Path, header: &SnapshotHeader, contents: &KeyspaceSnapshot) 
 }
 
 /// Writes the next frame of a snapshot. Returns `false` when none is left.
-pub type WriteStep<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
+pub type WriteNextFrameFn<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
 
 /// Like [`write()`], but lets the caller choose the thread and pace. `pace` receives a function that writes one frame,
 /// and must call that function until it returns `false`.
@@ -58,7 +58,7 @@ pub fn write_in_parts(
     path: &Path,
     header: &SnapshotHeader,
     contents: &KeyspaceSnapshot,
-    pace: impl FnOnce(&mut WriteStep) -> io::Result<()>,
+    pace: impl FnOnce(&mut WriteNextFrameFn) -> io::Result<()>,
 ) -> io::Result<()> {
     let unfinished = path.with_extension("part");
     let mut out = BufWriter::new(File::create(&unfinished)?);
@@ -71,14 +71,14 @@ pub fn write_in_parts(
         with_encoding_version(contents.version(), || format::encode(header).map_err(io::Error::other))?;
     write_frame(&mut out, &head)?;
     let mut records = contents.records();
-    let mut bytes = Vec::with_capacity(FRAME_BYTES * 2);
+    let mut bytes = Vec::with_capacity(TARGET_FRAME_BYTES * 2);
     let mut encode_frame = move || -> io::Result<Vec<u8>> {
-        while bytes.len() < FRAME_BYTES
+        while bytes.len() < TARGET_FRAME_BYTES
             && let Some(next) = records.next()
         {
             bytes = record::push(std::mem::take(&mut bytes), &next).map_err(io::Error::other)?;
         }
-        Ok(std::mem::replace(&mut bytes, Vec::with_capacity(FRAME_BYTES * 2)))
+        Ok(std::mem::replace(&mut bytes, Vec::with_capacity(TARGET_FRAME_BYTES * 2)))
     };
     let mut part = || {
         // The encoding version is thread-local, so set it in each step.
@@ -107,27 +107,26 @@ pub fn rename_durably(part: &Path, path: &Path) -> io::Result<()> {
 }
 
 pub fn load(path: &Path, history: impl Into<HistoryLimits>) -> io::Result<(SnapshotHeader, Keyspace)> {
-    let add_path = |e| with_path(path, e);
+    let add_path = |e| error_with_path(path, e);
     let mut input = BufReader::new(File::open(path).map_err(add_path)?);
     read_all(&mut input, history.into()).map_err(add_path)
 }
 
-/// Reads only the snapshot's header.
 pub fn read_header(path: &Path) -> io::Result<SnapshotHeader> {
-    let add_path = |e| with_path(path, e);
+    let add_path = |e| error_with_path(path, e);
     decode_header(&mut BufReader::new(File::open(path).map_err(add_path)?)).map_err(add_path)
 }
 
 /// Verifies all checksums and returns the header.
 pub fn verify_checksums(path: &Path) -> io::Result<SnapshotHeader> {
-    let add_path = |e| with_path(path, e);
+    let add_path = |e| error_with_path(path, e);
     let mut input = BufReader::new(File::open(path).map_err(add_path)?);
     let header = decode_header(&mut input).map_err(add_path)?;
     while !next_frame(&mut input).map_err(add_path)?.is_empty() {}
     Ok(header)
 }
 
-fn with_path(path: &Path, error: io::Error) -> io::Error {
+fn error_with_path(path: &Path, error: io::Error) -> io::Error {
     let file = path.display();
     let text = match error.kind() {
         io::ErrorKind::UnexpectedEof => format!("snapshot {file}: damaged: it is truncated"),
@@ -169,7 +168,7 @@ pub(super) fn read_all(
                 record,
                 KeyspaceRecord::Head { .. } | KeyspaceRecord::Node(_) | KeyspaceRecord::Auth(_)
             ) {
-                validator.accept(&record).map_err(corruption_error)?;
+                validator.validate_record(&record).map_err(corruption_error)?;
             }
             keyspace.load_record(record).map_err(corruption_error)?;
             rest = after;
@@ -269,7 +268,7 @@ impl SnapshotDir {
 
     /// Raises the data directory's version. Call this before storing a snapshot of `version`.
     pub fn record_version(&self, version: Version) -> io::Result<()> {
-        self.0.parent().map_or(Ok(()), |data_dir| data_version::raise(data_dir, version))
+        self.0.parent().map_or(Ok(()), |data_dir| data_version::raise_recorded_version(data_dir, version))
     }
 
     pub fn path(&self) -> &Path {
@@ -317,7 +316,7 @@ impl SnapshotDir {
     }
 
     /// Cancels transfers of all but the newest snapshot to free disk space. They restart with the newest one.
-    pub fn stop_sending_older(&self) {
+    pub fn cancel_outdated_transfers(&self) {
         let Ok(newest) = self.newest_path() else { return };
         for sent in self.transfers().iter().filter(|sent| Some(&sent.path) != newest.as_ref()) {
             tracing::warn!(file = %sent.path.display(), "aborting the transfer of an old snapshot to free disk space");
@@ -376,7 +375,7 @@ impl SnapshotDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::keyspace::{Command, Key, WriteContent};
     use crate::raft::types::Peer;
 
@@ -386,7 +385,7 @@ mod tests {
             let key = Key::parse(format!("/d/{n}").as_bytes()).unwrap();
             let content = WriteContent { value: vec![n; 100_000].into(), ..WriteContent::default() };
             keyspace
-                .apply(&Command::Set { key, dir: false, content }, Stamp::default(), &mut Vec::new())
+                .apply(&Command::Set { key, dir: false, content }, LogTimestamp::default(), &mut Vec::new())
                 .unwrap();
         }
         let header = SnapshotHeader {
@@ -398,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_back() {
+    fn snapshot_round_trips() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("1.snap");
         let (header, keyspace) = sample();
@@ -410,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_read_again_is_not_written() {
+    fn oversized_frame_is_not_written() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("1.snap");
         let (mut header, keyspace) = sample();
@@ -421,11 +420,11 @@ mod tests {
         header.membership = RaftMembership::new(None, membership);
         let error = write(&path, &header, &keyspace.snapshot()).unwrap_err().to_string();
         assert!(error.contains("too large"), "{error}");
-        assert!(load(&path, 100).is_ok(), "what was there stays");
+        assert!(load(&path, 100).is_ok(), "the previous snapshot is intact");
     }
 
     #[test]
-    fn any_flipped_bit_and_any_missing_tail_is_noticed_and_the_file_named() {
+    fn bit_flips_and_truncation_are_detected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("1.snap");
         let (header, keyspace) = sample();
@@ -458,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_sent_a_snapshot_does_not_wait_for_its_removal() {
+    fn ending_a_transfer_does_not_block_on_file_removal() {
         let root = tempfile::tempdir().unwrap();
         let directory = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let old = root.path().join("00000000000000000009.snap");

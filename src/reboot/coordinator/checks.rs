@@ -19,20 +19,24 @@ use crate::reboot::records::Indexed;
 use crate::reboot::semaphore::RebootSemaphore;
 use crate::systemd::transient::TransientOutcome;
 
-/// Recheck delay if the next allowed time is unknown.
+/// Delay before the reboot windows are checked again, if the next opening time is unknown.
 const DEFAULT_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// The records in which to look for a machine that has stopped the roll-out.
+/// Selects which reboot records to search for a machine that stayed unhealthy after its reboot. Such a machine blocks
+/// all other reboots in its group.
 #[derive(Clone, Copy)]
-pub(super) enum RolloutScan {
-    /// All of the group. Required before the drain and before the shutdown, because a stuck machine may have no slot.
+pub(super) enum RebootRecordScope {
+    /// Read the records of all machines in the group. This is required before draining and before shutting down, because
+    /// an unhealthy machine does not always hold the lock.
     AllMachines,
-    /// Those of the lock's holders and of a machine known to be stuck. Cheap enough for polling.
+    /// Read only the records of the lock holders and of a machine that is already known to be unhealthy. This is cheap
+    /// enough for polling.
     Holders,
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Checks pauses and windows. The inner error holds the reason and the delay until the next check.
+    /// Checks that reboots are not paused and that a reboot window is open. Otherwise returns `Ok(Err(_))` with the
+    /// reason and the delay until the next check.
     pub(super) async fn check_allowed(
         &self,
         reboot: &ActiveReboot,
@@ -52,7 +56,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let blackouts = &self.settings.blackout_dates;
         let today = blackouts.iter().find(|dates| dates.end_of_matching_day(now).is_some());
         let blackout = today.map(|dates| format!("today is a blackout date ({dates}); ")).unwrap_or_default();
-        match window::next_allowed(&self.settings.windows, blackouts, now) {
+        match window::next_allowed_time(&self.settings.windows, blackouts, now) {
             Some(opens) if opens == now => Ok(()),
             Some(opens) => {
                 let delay = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
@@ -78,25 +82,29 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Checks whether a machine that holds the lock must abort its reboot, and returns the corresponding event. The
-    /// causes are a lost lock, a withdrawn request, or a new blocker; a new blocker also releases the lock. Once the
-    /// shutdown may have begun, only a lost lock aborts the reboot.
+    /// Checks whether this machine must abort its reboot after taking the lock, and returns the event that describes the
+    /// cause.
+    ///
+    /// A reboot is aborted if the lock was lost, the request was withdrawn or a precondition no longer holds. In the
+    /// last case, this method also releases the lock. Once the shutdown may have begun, only a lost lock aborts the
+    /// reboot.
     pub(super) async fn abort_event(
         &self,
         reboot: &mut ActiveReboot,
-        scan: RolloutScan,
+        scan: RebootRecordScope,
     ) -> Result<Option<RebootEvent>, RebootError> {
         if self.needs_lock() && !self.lock.read().await?.semaphore.is_held_by(&self.id) {
             return Ok(Some(RebootEvent::LockLost));
         }
-        if reboot.is_shutdown_requested || !self.is_staying_up().await {
+        if reboot.is_shutdown_requested || !self.no_shutdown_pending().await {
             return Ok(None);
         }
         let (request, _) = self.records.read_request(&self.id).await?;
         if request.is_none() && self.active_trigger().await?.is_none() {
             return Ok(Some(RebootEvent::Withdrawn));
         }
-        // A `--now` request may have been cancelled while a trigger remains.
+        // Update the flag. If a `--now` request was cancelled and only a trigger remains, the reboot windows apply
+        // again.
         reboot.record.now = request.is_some_and(|(request, _)| request.now);
         let event = if self.check_allowed(reboot).await?.is_err() {
             RebootEvent::Closed
@@ -111,16 +119,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(Some(event))
     }
 
-    /// Returns a message if another machine has stopped the group's roll-out.
+    /// Returns a message if another machine blocks the group's reboots because it stayed unhealthy after its own reboot.
     pub(super) async fn check_rollout(
         &self,
         reboot: &mut ActiveReboot,
-        scan: RolloutScan,
+        scan: RebootRecordScope,
     ) -> Result<Option<String>, RebootError> {
         let semaphore = self.lock.read().await?.semaphore;
         let records = match scan {
-            RolloutScan::AllMachines => self.records.list_reboots().await?,
-            RolloutScan::Holders => {
+            RebootRecordScope::AllMachines => self.records.list_reboots().await?,
+            RebootRecordScope::Holders => {
                 let machines = semaphore.holders().chain(&reboot.stuck_machine).cloned().collect();
                 self.records.read_reboots(machines).await?
             }
@@ -130,8 +138,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(reason)
     }
 
-    /// Returns a message if a `muster run` command on this machine blocks the reboot. Only runs that use a budget or
-    /// `--max-away` do.
+    /// Returns a message if a `muster run` command on this machine blocks the reboot. Only commands started with
+    /// `--budget` or `--max-away` block reboots.
     pub(super) async fn blocking_run(&self) -> Result<Option<String>, RebootError> {
         let store_error = RebootError::store("list this machine's run assignments");
         let assignments = self.client.read_tree(&assignments_dir(&self.id)).await.map_err(store_error)?;
@@ -150,9 +158,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(None)
     }
 
-    /// Returns true if systemd confirms that no shutdown is in progress. A previous coordinator process may have
-    /// requested one.
-    pub(super) async fn is_staying_up(&self) -> bool {
+    /// Returns true if systemd confirms that no shutdown is in progress. systemd must be asked, because an earlier
+    /// rebootd process may have requested a shutdown.
+    pub(super) async fn no_shutdown_pending(&self) -> bool {
         self.host.system_state().await.is_ok_and(|state| state != "stopping")
     }
 
@@ -168,8 +176,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(RebootEvent::Inhibited)
     }
 
-    /// Releases the lock if this coordinator acquired it. If hooks must be undone first,
-    /// [`Self::undo_pre_hooks_if_aborted`] releases it later.
+    /// Releases the reboot lock if this coordinator acquired it. Does nothing if the pre-reboot hooks have started;
+    /// [`Self::undo_pre_hooks_if_aborted`] then releases the lock after it has run the post-reboot hooks.
     pub(super) async fn release_lock(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
         if reboot.record.took_lock && !reboot.record.pre_hooks_started {
             self.lock.release(&self.id).await?;
@@ -181,7 +189,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn back_off(&self, until: Instant) {
         let wait_until_withdrawn = async {
             loop {
-                // Sleeping first saves a short backoff from opening a watch, and paces retries after an error.
+                // Sleep first. A short backoff then ends without opening a watch, and errors cannot cause a busy loop.
                 tokio::time::sleep(self.settings.check_interval).await;
                 let Ok((request, index)) = self.records.read_request(&self.id).await else { continue };
                 if request.is_none() && matches!(self.active_trigger().await, Ok(None)) {
@@ -197,7 +205,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Waits until this machine's request changes after `index` or its triggers disappear.
+    /// Waits until this machine's reboot request changes after store index `index`, or until the local conditions that
+    /// triggered the reboot are gone.
     pub(super) async fn wait_for_request_change(&self, index: u64) {
         let request = self.records.group().request_key(&self.id);
         tokio::select! {
@@ -240,7 +249,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 }
 
-/// Returns a machine other than `id` that has stopped the group's roll-out, and a message about it.
+/// Finds a machine other than `id` that stayed unhealthy after its reboot and so blocks the group's reboots. Returns
+/// that machine and a message for operators.
 pub(super) fn rollout_blocker(
     records: &BTreeMap<MachineId, Indexed<RebootRecord>>,
     semaphore: &RebootSemaphore,

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::RolloutScan;
+use super::checks::RebootRecordScope;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::client::GetOptions;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::budget::{BudgetSlot, DisruptionCause};
 use crate::model::reboot::{RebootPhase, RebootRecord};
-use crate::model::unit::{AssignmentRecord, DesiredUnitState, ScheduleRecord};
+use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 use crate::model::{self, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
 use crate::schedule::budget;
 
-/// Delay before competing for the lock again after a budget had no free slot.
+/// Delay before trying to take the reboot lock again, after a disruption budget did not allow the reboot.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the `draining` phase. After a crash the whole phase is repeated.
     pub(super) async fn drain(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
-        if let Some(event) = self.abort_event(reboot, RolloutScan::AllMachines).await? {
+        if let Some(event) = self.abort_event(reboot, RebootRecordScope::AllMachines).await? {
             return Ok(event);
         }
         // Two machines may acquire slots at the same time although the store's quorum allows only one of them to reboot.
@@ -62,7 +62,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
             return self.yield_lock(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
         }
-        match self.abort_event(reboot, RolloutScan::Holders).await? {
+        match self.abort_event(reboot, RebootRecordScope::Holders).await? {
             Some(event) => Ok(event),
             None => {
                 // New requests or triggers may have appeared during the drain.
@@ -72,7 +72,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Notes the current request and triggers in the in-memory record. This reboot will satisfy them.
+    /// Copies the current reboot request and the active reboot triggers into the in-memory record, so that they count as
+    /// handled after this reboot.
     pub(super) async fn record_triggers(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let (request, _) = self.records.read_request(&self.id).await?;
         reboot.record.request_index = request.as_ref().map(|(_, index)| *index);
@@ -85,7 +86,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Waits up to `patience` for all movable units to run elsewhere. Returns an event if the reboot is aborted.
+    /// Waits until all movable units run on other machines, with `patience` as the timeout. Returns an event if the
+    /// reboot is aborted.
     async fn wait_for_evictions(
         &self,
         reboot: &mut ActiveReboot,
@@ -107,7 +109,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             self.set_waiting(reboot, &format!("waiting for units to move: {names}")).await?;
             if last_check.elapsed() >= self.settings.check_interval {
                 last_check = Instant::now();
-                if let Some(event) = self.abort_event(reboot, RolloutScan::Holders).await? {
+                if let Some(event) = self.abort_event(reboot, RebootRecordScope::Holders).await? {
                     return Ok(Some(event));
                 }
             }
@@ -117,7 +119,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Reserves budget slots for `subjects`. On failure, releases the lock and returns the abort event.
+    /// Reserves slots in the disruption budgets for `subjects`, which are unit names or a machine id. If that fails,
+    /// releases the reboot lock and returns the event that aborts the reboot.
     async fn reserve_budget(
         &self,
         reboot: &mut ActiveReboot,
@@ -151,7 +154,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(remaining.collect())
     }
 
-    /// Returns the local units that have yet to move. The engine evicts them when it sees the reboot record.
+    /// Returns the units that still have to move off this machine. The scheduler moves them when it sees this machine's
+    /// reboot record.
     async fn units_being_moved(&self) -> Result<BTreeSet<UnitName>, RebootError> {
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
         let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
@@ -167,15 +171,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(remaining)
     }
 
-    /// Returns whether a local unit is still expected to move: it is placed on a machine and is not a finished `oneshot`
-    /// service. Global units and units that fit nowhere else are not placed.
+    /// Returns whether the scheduler has chosen a machine for `unit`, in which case the drain waits for the unit to
+    /// move. Returns false for global units, for units that fit on no other machine and for finished `oneshot` services.
     async fn is_placed(&self, unit: &UnitName) -> Result<bool, RebootError> {
         let found = self.client.get(&model::placement_key(unit), &GetOptions::linearizable()).await;
         let found = match found {
             Err(error) if error.is_not_found() => return Ok(false),
             found => found.map_err(RebootError::store("read the unit's placement"))?,
         };
-        let placement: Option<ScheduleRecord> =
+        let placement: Option<PlacementRecord> =
             found.node.value.and_then(|text| serde_json::from_str(&text).ok());
         Ok(placement.is_some_and(|it| it.machine.is_some() && it.finished.is_none()))
     }
@@ -204,7 +208,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             self.set_waiting(reboot, &format!("waiting up to users_wait for users to log out: {users}"))
                 .await?;
-            if let Some(event) = self.abort_event(reboot, RolloutScan::Holders).await? {
+            if let Some(event) = self.abort_event(reboot, RebootRecordScope::Holders).await? {
                 return Ok(Some(event));
             }
             tokio::time::sleep(self.settings.check_interval).await;

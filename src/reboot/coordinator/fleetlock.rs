@@ -13,7 +13,7 @@ use crate::ids::MachineId;
 use crate::model::budget::BudgetSlot;
 use crate::model::machine::{MachineInfo, zincati_id};
 use crate::model::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_rebootd_info_key};
-use crate::model::{MACHINES, MachineKey, REBOOT, RecordTime, parse_machine_key};
+use crate::model::{MACHINES_DIR, MachineKey, REBOOT_DIR, RecordTime, parse_machine_key};
 use crate::reboot::fleetlock::{FleetLockClient, FleetLockError};
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;
@@ -31,7 +31,8 @@ const FLEETLOCK_REASON: &str = "requested through FleetLock";
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct MachineCache {
-    /// Maps machine ids and their Zincati ids to machine ids.
+    /// Maps each id that a FleetLock client may send to a machine id. A client sends either the machine id itself or the
+    /// id that Zincati derives from it.
     names: BTreeMap<MachineId, MachineId>,
     /// Info records of the present machines.
     pub infos: Vec<MachineInfo>,
@@ -69,10 +70,11 @@ impl Drop for PendingGrant {
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Grants a reboot. If the client is this machine, drains it first, which can take long.
+    /// Handles a FleetLock client's request for permission to reboot. If the client runs on this machine, first moves
+    /// the units away, which can take a long time.
     ///
     /// # Errors
-    /// No slot is free, reboots are not allowed now, or the store is unavailable.
+    /// The lock is taken, reboots are not allowed now, or the store is unavailable.
     pub async fn grant_reboot(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let outcome = self.try_grant(caller).await;
         if outcome.as_ref().is_err_and(|refusal| refusal.status.is_server_error()) {
@@ -110,7 +112,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Takes a slot for a remote client and checks every condition. The caller releases the slot after an error.
+    /// Takes a slot of the reboot lock for a FleetLock client on another machine, and checks all preconditions of the
+    /// reboot. If this fails, the caller must release the slot.
     async fn acquire_for_client(
         &self,
         caller: &FleetLockClient,
@@ -143,8 +146,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(files.values().next().and_then(|file| serde_json::from_str(&file.value).ok()))
     }
 
-    /// Fails unless a lock slot is available for `id`. To free one, it may release the slot of a machine that has been
-    /// absent for `lost_after`.
+    /// Checks that the reboot lock has a slot available for machine `id`. If the lock is full, tries to release the slot
+    /// of a holder that has been offline for the configured time `lost_after`.
     async fn require_free_slot(&self, lock: &RebootLock, id: &MachineId) -> Result<(), FleetLockError> {
         let semaphore = lock.read().await.map_err(FleetLockError::server_error)?.semaphore;
         let Err(full) = semaphore.clone().acquire(id) else { return Ok(()) };
@@ -155,10 +158,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Err(FleetLockError::locked(full.to_string()))
     }
 
-    /// Releases a client's slot. Keeps a slot that the machine's own coordinator holds.
+    /// Releases the reboot lock for a FleetLock client. Does not release a slot that the rebootd on the client's machine
+    /// acquired itself.
     ///
     /// # Errors
-    /// The store is unavailable, the group is unknown, or the machine's coordinator is using the client's slot.
+    /// The store is unavailable, the group is unknown, or that rebootd is using the client's slot for a reboot.
     pub async fn release_grant(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let lock = self.lock_for_client(caller).await?;
         let id = self.resolve_caller(caller, &lock).await?;
@@ -178,9 +182,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Cancels this machine's FleetLock reboot if it has not happened yet, and waits for the coordinator to react. The
-    /// slot is not released here: either the coordinator releases it, or it has no reboot record and belongs to an
-    /// operator.
+    /// Withdraws the reboot that a FleetLock client requested for this machine, and waits until the coordinator has
+    /// cancelled it. This method does not release the lock. The coordinator releases its own slot, and a slot that an
+    /// operator took must stay.
     async fn release_local_grant(&self) -> Result<(), FleetLockError> {
         let boot_id = self.host.boot_id().map_err(FleetLockError::server_error)?;
         withdraw_fleetlock_request(&self.records, &self.id).await.map_err(FleetLockError::server_error)?;
@@ -223,7 +227,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         cache.add(&self.id);
         let store_error = RebootError::store("list the machines");
         let (machines, reboots) =
-            tokio::try_join!(self.client.read_tree(MACHINES), self.client.read_tree(REBOOT))
+            tokio::try_join!(self.client.read_tree(MACHINES_DIR), self.client.read_tree(REBOOT_DIR))
                 .map_err(store_error)?;
         // Include machines that have a rebootd but no running agent.
         reboots.files.keys().filter_map(|key| parse_rebootd_info_key(key)).for_each(|id| cache.add(&id));
@@ -362,7 +366,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 }
 
-/// Deletes the machine's request if it came from FleetLock. Its coordinator then cleans up.
+/// Deletes the machine's reboot request if a FleetLock client made it. The machine's rebootd then cancels the reboot.
 pub(super) async fn withdraw_fleetlock_request(
     records: &RebootRecords,
     id: &MachineId,

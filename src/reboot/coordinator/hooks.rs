@@ -40,7 +40,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             let outcome = run.await;
             if let Some(trigger) = trigger {
-                // Retry in place. If the caller repeated the whole step, the trigger would already be gone.
+                // Retry here instead of returning the error. If the caller repeated the whole step, the hooks would
+                // already have removed the trigger.
                 while let Err(error) = self.request_if_trigger_removed(reboot, &trigger.name).await {
                     tracing::warn!(%error, "cannot keep the aborted reboot pending; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
@@ -52,7 +53,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Keeps an aborted reboot pending if `post-reboot.d` has removed its trigger, such as `/run/reboot-required`.
+    /// Writes a reboot request if the post-reboot hooks of an aborted reboot have removed its trigger, such as
+    /// `/run/reboot-required`. Otherwise the reboot would be forgotten.
     async fn request_if_trigger_removed(
         &self,
         reboot: &ActiveReboot,
@@ -76,11 +78,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Runs `post-reboot.d` if the reboot was aborted after `pre-reboot.d` had started. The slot is released only
-    /// afterwards, so that the next machine does not drain while this one is out of service.
+    /// Runs the `post-reboot.d` hooks if the reboot was aborted after the `pre-reboot.d` hooks had started. Releases the
+    /// reboot lock only afterwards, so that no other machine drains while this machine is out of service.
     ///
-    /// The abort is stored before this call, so a restarted rebootd cannot resume a reboot whose hooks are partly
-    /// undone.
+    /// The caller must store the abort first. Otherwise a restarted rebootd could resume the reboot after some hooks
+    /// were undone.
     pub(super) async fn undo_pre_hooks_if_aborted(
         &self,
         reboot: &mut ActiveReboot,
@@ -91,7 +93,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(());
         }
         // If the shutdown began before the slot was lost, the machine reboots anyway, so do not run the hooks now.
-        while !self.is_staying_up().await {
+        while !self.no_shutdown_pending().await {
             tokio::time::sleep(self.settings.check_interval).await;
         }
         // Clear `took_lock` if the slot is already gone. Otherwise a later hook failure would look as if an operator had
@@ -103,7 +105,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.run_post_hooks(reboot).await?;
         (reboot.record.pre_hooks_started, reboot.record.stuck) = (false, false);
         reboot.record.waits_for = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
-        // Retry in place, because the following phase may not release the slot.
+        // Retry here instead of returning the error, because the next phase does not always release the slot.
         while let Err(error) = self.abandon_lock(reboot).await {
             tracing::warn!(%error, "cannot release the reboot lock; retrying");
             tokio::time::sleep(self.settings.check_interval).await;

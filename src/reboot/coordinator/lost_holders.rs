@@ -25,7 +25,8 @@ pub(super) struct HolderAbsence {
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Releases the slot of one holder that has been absent for `lost_after`. Returns whether a slot was freed.
+    /// Releases the reboot lock for one holder that has been offline for the configured time `lost_after`. Returns
+    /// whether a slot was freed.
     pub(super) async fn release_lost_holder(&self, semaphore: &RebootSemaphore) -> Result<bool, RebootError> {
         let Some(patience) = self.settings.lost_after else { return Ok(false) };
         let mut gone = Vec::new();
@@ -53,7 +54,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(false)
     }
 
-    /// Restarts the `lost_after` timers after a store error: no machine can register while the store is unavailable.
+    /// Restarts the timers that measure how long each lock holder has been offline. Call this after a store error,
+    /// because even running machines cannot register during a store outage.
     pub(super) async fn reset_absences(&self) {
         self.absent_holders.lock().await.clear();
     }

@@ -28,7 +28,7 @@ use super::host::RebootHost;
 use super::lifecycle::{self, RebootEvent};
 use super::lock::RebootLock;
 use super::member_probe::probe_members;
-use super::queue::QueuePosition;
+use super::queue::RebootQueuePosition;
 use super::records::RebootRecords;
 use crate::claim;
 use crate::client::{Client, ClientError, KeyWatch, jitter};
@@ -84,11 +84,13 @@ struct ActiveReboot {
     backoff: Option<(Instant, String)>,
     /// The last write failed, so the stored record may be stale.
     needs_write: bool,
-    /// This process has requested the shutdown. Kept here so that it survives a step that fails and is retried.
+    /// Whether this process has already requested the shutdown. The flag is a field so that it keeps its value when a
+    /// failed phase is retried.
     is_shutdown_requested: bool,
-    /// Kept across phases, so that a pause or a closed window does not make every machine list the queue again.
-    queue: QueuePosition,
-    /// The machine that had stopped the roll-out at the last check, if any.
+    /// This machine's estimated position in the queue for the reboot lock. It is kept across phases, so that the
+    /// machines do not all read the whole queue again after a pause or a closed window.
+    queue: RebootQueuePosition,
+    /// The machine that blocked the group's reboots at the last check, because it stayed unhealthy after its own reboot.
     stuck_machine: Option<MachineId>,
 }
 
@@ -100,7 +102,7 @@ impl ActiveReboot {
             backoff: None,
             needs_write: false,
             is_shutdown_requested: false,
-            queue: QueuePosition::default(),
+            queue: RebootQueuePosition::default(),
             stuck_machine: None,
         }
     }
@@ -146,17 +148,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let (hostname, boot_id) = (self.host.hostname(), self.host.boot_id()?);
             let refusal =
                 RefusedMachineRecord { hostname, addresses, boot_id, since: RecordTime::new(wall_time()) };
-            claim::record_refusal(&self.client, &self.id, &refusal).await;
+            claim::record_duplicate_id(&self.client, &self.id, &refusal).await;
         }
         outcome
     }
 
-    /// Completes a reboot in progress in the machine's former group. Fails like [`run`](Self::run).
+    /// Completes a reboot that began before the machine was moved to another reboot group. Returns the same errors as
+    /// [`run`](Self::run).
     pub async fn finish(&self) -> Result<(), RebootError> {
         self.run_phase_loop(false).await
     }
 
-    /// Runs the phase loop. If `is_current_group` is false, returns once no reboot is in progress.
+    /// Runs the reboot state machine. `is_current_group` is false if the machine has left this coordinator's group; the
+    /// method then returns as soon as no reboot is in progress.
     async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         // The id may belong to another machine, or the presence from this machine's previous boot may not have expired.
@@ -361,7 +365,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.report_waiting(reboot, waits_for, false).await
     }
 
-    /// Like `set_waiting`, but marks the machine as ready: it waits only for the lock or for its FleetLock client.
+    /// Stores what the reboot is waiting for, and records that all checks have passed. The machine then waits only for
+    /// the lock or for its FleetLock client.
     async fn set_ready_waiting(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
         self.report_waiting(reboot, waits_for, true).await
     }
@@ -403,7 +408,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.wait_for_value(watch, |_| true).await;
     }
 
-    /// Like `wait_for_change`, but skips events unless their new value `is_relevant`.
+    /// Waits for a watch error, or for an event whose new value satisfies `is_relevant`.
     async fn wait_for_value(&self, mut watch: KeyWatch, is_relevant: impl Fn(&str) -> bool) {
         let mut outcome = watch.next().await;
         while outcome

@@ -26,14 +26,14 @@ impl From<String> for HealthProblem {
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Runs the `back` phase, which consists of the post-reboot hooks.
+    /// Runs the post-reboot hooks. This is the first phase after the machine has booted.
     pub(super) async fn after_boot(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
         self.run_post_hooks(reboot).await?;
         Ok(RebootEvent::Settled)
     }
 
-    /// Waits without a time limit until the machine is as healthy as before the reboot. An unhealthy machine keeps its
-    /// slot and stops the roll-out.
+    /// Waits without a time limit until the machine is as healthy as before the reboot. An unhealthy machine keeps the
+    /// reboot lock and blocks the other reboots in its group.
     pub(super) async fn wait_until_healthy(
         &self,
         reboot: &mut ActiveReboot,
@@ -95,7 +95,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Some(HealthProblem { reason, is_permanent: !health::is_transitional(&state) }));
         }
         let mut members = self.probe_members().await?;
-        // The local member's host name may not resolve yet.
+        // Also recognize the local member by the id recorded before the reboot, because its host name may not resolve
+        // yet.
         for member in &mut members {
             member.is_local |= reboot.record.member.as_ref() == Some(&member.id);
         }
@@ -132,7 +133,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             match state {
                 // The agent will never start a unit that it has refused.
                 Some(state) if state.refused => {}
-                // The system state check covers failed units, which may have failed before the reboot too.
+                // Do not wait for failed units, which may have failed before the reboot too. The check of systemd's
+                // system state covers them.
                 Some(state) if state.finished || matches!(state.active.as_str(), "active" | "failed") => {}
                 Some(state) => return Ok(Some(format!("{unit} is still {}", state.active))),
                 None => return Ok(Some(format!("{unit} has not started yet"))),
@@ -141,8 +143,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(None)
     }
 
-    /// Records the handled triggers, deletes the request, releases the lock and deletes the record. The record goes
-    /// last, so that an interrupted coordinator can complete the rest.
+    /// Finishes a reboot: records which triggers it has handled, deletes the request, releases the lock and deletes the
+    /// reboot record. The record is deleted last, so that a restarted coordinator can repeat the other steps.
     pub(super) async fn release_and_clean_up(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         self.verify_id_claim().await?;
         self.record_handled_triggers(reboot).await?;

@@ -14,9 +14,8 @@ use crate::reboot::lock::RebootLock;
 use crate::reboot::member_probe::members_at;
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Checks that the store keeps its quorum without this machine and the other rebooting machines. Machines in `Back`
-    /// or `Checking` always count as down. Machines in `Draining` or `Leaving` count as down if `counts_as_down` returns
-    /// true.
+    /// Checks that the store keeps its quorum if this machine reboots now. Machines that have rebooted but are not yet
+    /// healthy count as down. For machines that are draining or about to shut down, `counts_as_down` decides.
     pub(super) async fn check_quorum(
         &self,
         members: &[StoreMemberHealth],

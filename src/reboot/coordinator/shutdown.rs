@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::RolloutScan;
+use super::checks::RebootRecordScope;
 use super::fleetlock::withdraw_fleetlock_request;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::ids::MachineId;
@@ -32,7 +32,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Ok(event);
             }
             // For a FleetLock client this is the last check before the shutdown.
-            let scan = if reboot.record.fleetlock { RolloutScan::AllMachines } else { RolloutScan::Holders };
+            let scan = if reboot.record.fleetlock {
+                RebootRecordScope::AllMachines
+            } else {
+                RebootRecordScope::Holders
+            };
             if let Some(event) = self.abort_event(reboot, scan).await? {
                 return Ok(event);
             }
@@ -44,7 +48,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     self.write_record(reboot).await?;
                 }
                 if let Some(inhibitor) = self.describe_inhibitors().await?
-                    && self.is_staying_up().await
+                    && self.no_shutdown_pending().await
                 {
                     return self.yield_lock(reboot, inhibitor, self.settings.check_interval).await;
                 }
@@ -58,7 +62,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let members = self.probe_members().await?;
             // Two machines must not both shut down on the assumption that the other stays up. Each writes its record
             // before checking, so the second machine sees the first and waits.
-            let came_first = |_: &MachineId, other: &RebootRecord, index| leaves_first(other, index, reboot);
+            let came_first =
+                |_: &MachineId, other: &RebootRecord, index| shuts_down_first(other, index, reboot);
             if let Err(blocker) = self.check_quorum(&members, came_first).await? {
                 self.set_waiting(reboot, &blocker).await?;
                 tokio::time::sleep(self.settings.check_interval).await;
@@ -71,15 +76,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             self.verify_id_claim().await?;
             // Check once more: probing the members takes time, and a shutdown cannot be undone.
-            if let Some(event) = self.abort_event(reboot, RolloutScan::AllMachines).await? {
+            if let Some(event) = self.abort_event(reboot, RebootRecordScope::AllMachines).await? {
                 return Ok(event);
             }
             tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
             if let Err(refusal) = self.request_shutdown(method, reboot).await {
                 // The reply may have been lost because the shutdown already stopped D-Bus.
                 tokio::time::sleep(self.settings.check_interval).await;
-                if self.is_staying_up().await {
-                    // Inhibitors are polled before the lock is taken again, so they need no backoff.
+                if self.no_shutdown_pending().await {
+                    // If an inhibitor blocked the shutdown, a short delay is enough, because inhibitors are checked
+                    // before the lock is taken again.
                     let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
                     let delay = if is_inhibited { self.settings.check_interval } else { BLOCKED_RETRY_DELAY };
                     return self.yield_lock(reboot, refusal, delay).await;
@@ -107,7 +113,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Ok(Some(RebootEvent::LockLost));
             }
             let (request, index) = self.records.read_request(&self.id).await?;
-            if self.is_staying_up().await {
+            if self.no_shutdown_pending().await {
                 if request.map(|(_, index)| index) != reboot.record.request_index {
                     (reboot.record.ready, reboot.record.waits_for) = (false, None);
                     return Ok(None);
@@ -132,18 +138,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
         &self,
         reboot: &mut ActiveReboot,
     ) -> Result<Result<RebootMethod, &'static str>, RebootError> {
-        // An explicit request does not state what changed, so assume everything.
+        // An explicit request does not say what was updated, so assume that a full reboot is needed.
         let scope = match reboot.record.request_index {
             Some(_) => RebootScope::All,
             None => {
                 self.current_triggers().await.iter().map(|trigger| trigger.scope).max().unwrap_or_default()
             }
         };
-        let (method, why) = match method::choose(self.settings.method, scope, self.host.capabilities().await)
-        {
-            Ok(chosen) => chosen,
-            Err(why) => return Ok(Err(why)),
-        };
+        let (method, why) =
+            match method::choose_reboot_method(self.settings.method, scope, self.host.capabilities().await) {
+                Ok(chosen) => chosen,
+                Err(why) => return Ok(Err(why)),
+            };
         if reboot.record.method != Some(method) || reboot.record.userspace.is_none() || reboot.needs_write {
             tracing::info!(%method, reason = why, "selected the reboot method");
             reboot.record.method = Some(method);
@@ -167,10 +173,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
 /// Returns whether another machine has priority to shut down before this one. `other` is its reboot record, and
 /// `other_index` is that record's modified index.
-fn leaves_first(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
+fn shuts_down_first(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
     let is_earlier = match (other.leaving_index, own.record.leaving_index) {
         (Some(other), Some(own)) => other < own,
-        // An older version compares modified indexes, and both sides must agree on the order.
+        // If a machine runs an older version, compare the modified indexes as that version does. Both machines must
+        // agree on the order.
         _ => other_index < own.index,
     };
     other.phase == RebootPhase::Leaving && (is_earlier || other.fleetlock && other.ready)
@@ -197,8 +204,8 @@ mod tests {
             (leaving(None, 7), leaving(Some(5), 9)),
             (leaving(Some(5), 6), leaving(None, 7)),
         ] {
-            assert!(leaves_first(&first.record, first.index, &second));
-            assert!(!leaves_first(&second.record, second.index, &first));
+            assert!(shuts_down_first(&first.record, first.index, &second));
+            assert!(!shuts_down_first(&second.record, second.index, &first));
         }
     }
 }

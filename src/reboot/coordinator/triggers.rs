@@ -16,12 +16,12 @@ use crate::model::{RecordTime, unitfile};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::method::{self, RebootScope};
-use crate::reboot::trigger_policy::{TriggerDecision, evaluate};
+use crate::reboot::trigger_policy::{TriggerDecision, decide_on_trigger};
 use crate::systemd::transient::TransientOutcome;
 
-/// Bytes read from a sentinel file.
+/// Maximum number of bytes that are read from a sentinel file such as `/run/reboot-required`.
 const MAX_CONTENT_BYTES: u64 = 64 * 1024;
-/// Characters of a sentinel file quoted in the reboot reason.
+/// Maximum number of characters from a sentinel file that are quoted in the reason for a reboot.
 const MAX_REASON_CHARS: usize = 120;
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 /// Suffix of the file next to the sentinel in which Debian lists the packages that need the reboot.
@@ -42,7 +42,8 @@ pub(super) struct RebootTrigger {
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Returns all current triggers, including those that the policy ignores.
+    /// Returns all local conditions that currently call for a reboot, including those that are already handled or
+    /// rate-limited.
     pub(super) async fn current_triggers(&self) -> Vec<RebootTrigger> {
         if self.settings.strategy == RebootStrategy::Off {
             return Vec::new();
@@ -167,7 +168,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         trigger: &RebootTrigger,
     ) -> Result<TriggerDecision, RebootError> {
         let recent = last.map_or(0, |last| recent_reboots(last).count());
-        Ok(evaluate(last, &trigger.fingerprint, &self.host.boot_id()?, self.started_at.elapsed(), recent))
+        Ok(decide_on_trigger(
+            last,
+            &trigger.fingerprint,
+            &self.host.boot_id()?,
+            self.started_at.elapsed(),
+            recent,
+        ))
     }
 
     /// Waits for a trigger that should cause a reboot. While waiting, records why any other triggers are ignored.
@@ -230,8 +237,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Records this reboot and the triggers that survived it. A trigger that appeared or changed after the shutdown
-    /// causes another reboot.
+    /// Records this reboot and the triggers that are unchanged since the shutdown, so that they do not cause another
+    /// reboot. A trigger that is new or has changed still causes one.
     pub(super) async fn record_handled_triggers(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
         if reboot.record.signs.is_empty() {
             return Ok(());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::{RolloutScan, rollout_blocker};
+use super::checks::{RebootRecordScope, rollout_blocker};
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
@@ -17,26 +17,32 @@ use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
 use crate::reboot::lock::LockSnapshot;
 use crate::reboot::method::{self, RebootScope};
-use crate::reboot::queue::{QueueKey, QueueState};
+use crate::reboot::queue::{QueueKey, RebootQueueState};
 use crate::reboot::semaphore::SemaphoreError;
 
 /// Longest wait on a watch before rereading the state, as a safety net.
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(60);
-/// Like `MAX_WATCH_WAIT`, for machines that are paused or outside their window.
+/// Maximum time to wait for a watch event while reboots are paused or the reboot window is closed. The state is then
+/// read again.
 const MAX_SUSPENDED_WAIT: Duration = Duration::from_secs(10 * 60);
-/// Interval for checking the window and, at the front of the queue, absent holders. They produce no watch events.
+/// Interval for polling conditions that produce no watch events: the reboot window, and lock holders that have gone
+/// offline. Only machines near the front of the queue check the holders this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Machines further back check for absent holders only once in this many polls of the lock.
+/// Number of polls of the reboot lock between two checks for offline lock holders. It applies to machines that are not
+/// near the front of the queue.
 const POLLS_PER_HOLDER_CHECK: u32 = 10;
-/// Number of predecessors found to have left the queue after which a machine lists the queue again.
+/// Maximum number of records that are read one by one to find a machine that waits ahead in the reboot queue. If all of
+/// those machines have left the queue, the whole queue is read again.
 const MAX_PREDECESSOR_READS: usize = 32;
-/// Stored reason of a machine that waits for its turn. It names no machine, so it stays true as the queue advances.
+/// Status text that a machine stores while it waits in the reboot queue. The text names no other machine, so it needs no
+/// update when the queue advances.
 const QUEUED_REASON: &str = "queued behind machines that have waited longer";
 
-/// The machine ahead whose record is watched.
-struct Predecessor {
+/// A machine that is ahead of this machine in the reboot queue. This machine watches its record to notice when the queue
+/// advances.
+struct QueuePredecessor {
     key: QueueKey,
-    state: QueueState,
+    state: RebootQueueState,
 }
 
 /// Why the reboot is blocked, and the delay until the next check.
@@ -67,7 +73,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.advance_phase(ActiveReboot::new(record, 0), RebootEvent::Requested).await
     }
 
-    /// Waits for a request or trigger. The index is `None` for a trigger.
+    /// Waits for a reboot request or a local trigger. Returns the request and its store index. The index is `None` if a
+    /// local trigger caused the reboot.
     async fn next_request(&self) -> Result<(RebootRequest, Option<u64>), RebootError> {
         loop {
             let (request, index) = self.records.read_request(&self.id).await?;
@@ -102,9 +109,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             self.set_waiting(reboot, &reason).await?;
             self.track_lost_holders().await?;
-            if self.needs_lock() && !reboot.queue.is_listed() {
-                // List now, or all machines would do so at the moment when the window opens.
-                self.list_queue(reboot, &[QueueState::Queued, QueueState::Suspended]).await?;
+            if self.needs_lock() && !reboot.queue.is_loaded() {
+                // Read the queue now. Otherwise all machines would read it at the same moment, when the window opens.
+                self.list_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Suspended]).await?;
             }
             let max_wait = self.settings.lost_after.map_or(MAX_SUSPENDED_WAIT, |lost_after| {
                 (lost_after / POLLS_PER_HOLDER_CHECK).clamp(MAX_WATCH_WAIT, MAX_SUSPENDED_WAIT)
@@ -141,7 +148,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             self.back_off(until).await;
         }
         reboot.queue.reset_reservation();
-        // This lists the group's machines, so leave it to the front of the queue once the position is known.
+        // Applying a percentage limit reads all machines of the group, so skip it while this machine is known to be far
+        // back in the queue.
         let mut is_percentage_applied = false;
         loop {
             if !is_percentage_applied && reboot.queue.is_near_front() {
@@ -157,7 +165,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.abandon_lock(reboot).await?;
                 return Ok(RebootEvent::Closed);
             }
-            if self.needs_lock() && self.wait_unless_next(reboot, index).await? {
+            if self.needs_lock() && self.wait_in_queue(reboot, index).await? {
                 continue;
             }
             if let Err((blocker, delay)) = self.check_before_lock(reboot).await? {
@@ -167,7 +175,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.back_off(Instant::now() + delay.max(reboot.queue.poll_interval())).await;
                 continue;
             }
-            let Some(snapshot) = self.confirm_turn(reboot).await? else { continue };
+            let Some(snapshot) = self.confirm_next_in_queue(reboot).await? else { continue };
             // An operator or another program may have acquired the slot for this machine.
             if !self.needs_lock() || !reboot.record.took_lock && snapshot.semaphore.is_held_by(&self.id) {
                 return Ok(RebootEvent::Granted);
@@ -196,30 +204,37 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(snapshot)
     }
 
-    async fn list_queue(&self, reboot: &mut ActiveReboot, states: &[QueueState]) -> Result<(), RebootError> {
+    async fn list_queue(
+        &self,
+        reboot: &mut ActiveReboot,
+        states: &[RebootQueueState],
+    ) -> Result<(), RebootError> {
         let records = self.records.list_reboots().await?;
         reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), states);
         Ok(())
     }
 
-    /// Checks against all records that it is this machine's turn and that the roll-out has not stopped. Returns the lock
-    /// if so.
-    async fn confirm_turn(&self, reboot: &mut ActiveReboot) -> Result<Option<LockSnapshot>, RebootError> {
+    /// Reads all reboot records to confirm that this machine is next in the queue, and that no unhealthy machine blocks
+    /// the group. If so, returns the current state of the lock.
+    async fn confirm_next_in_queue(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<Option<LockSnapshot>, RebootError> {
         // The slot may have been taken during slow checks.
         if self.needs_lock() && self.lock.read().await?.semaphore.acquire(&self.id).is_err() {
             return Ok(None);
         }
         let records = self.records.list_reboots().await?;
-        reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), &[QueueState::Queued]);
+        reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), &[RebootQueueState::Queued]);
         let snapshot = self.observe_lock(reboot).await?;
         if let Some((machine, _)) = rollout_blocker(&records, &snapshot.semaphore, &self.id) {
-            // The next `check_before_lock` reports it.
+            // Remember the unhealthy machine, so that the next `check_before_lock` reports it.
             reboot.stuck_machine = Some(machine);
             return Ok(None);
         }
         if !self.needs_lock()
             || snapshot.semaphore.is_held_by(&self.id)
-            || reboot.queue.is_turn(self.started_at.elapsed())
+            || reboot.queue.may_acquire(self.started_at.elapsed())
         {
             return Ok(Some(snapshot));
         }
@@ -227,38 +242,46 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(None)
     }
 
-    /// Finds a machine ahead that still waits for the lock, and drops those that do not from the queue position.
-    async fn find_predecessor(&self, reboot: &mut ActiveReboot) -> Result<Option<Predecessor>, RebootError> {
+    /// Finds a machine that is ahead in the reboot queue and still waits for the lock. Machines that turn out to have
+    /// left the queue are removed from the local copy of the queue.
+    async fn find_predecessor(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<Option<QueuePredecessor>, RebootError> {
         for _ in 0..MAX_PREDECESSOR_READS {
             let Some(key) = reboot.queue.predecessor() else { return Ok(None) };
             let record = self.records.read_reboots(vec![key.1.clone()]).await?.into_values().next();
             let record = record.filter(|(record, _)| record.since == key.0);
-            match record.map_or(QueueState::Left, |(record, _)| QueueState::of(&record)) {
-                state @ (QueueState::Queued | QueueState::Blocked) => {
-                    return Ok(Some(Predecessor { key, state }));
+            match record.map_or(RebootQueueState::Left, |(record, _)| RebootQueueState::from_record(&record))
+            {
+                state @ (RebootQueueState::Queued | RebootQueueState::Blocked) => {
+                    return Ok(Some(QueuePredecessor { key, state }));
                 }
-                QueueState::Rebooting => reboot.queue.advance_past(key, self.started_at.elapsed()),
-                QueueState::Suspended | QueueState::Left => reboot.queue.remove(&key),
+                RebootQueueState::Rebooting => reboot.queue.advance_past(key, self.started_at.elapsed()),
+                RebootQueueState::Suspended | RebootQueueState::Left => reboot.queue.remove(&key),
             }
         }
-        self.list_queue(reboot, &[QueueState::Queued]).await?;
-        Ok(reboot.queue.predecessor().map(|key| Predecessor { key, state: QueueState::Queued }))
+        self.list_queue(reboot, &[RebootQueueState::Queued]).await?;
+        Ok(reboot.queue.predecessor().map(|key| QueuePredecessor { key, state: RebootQueueState::Queued }))
     }
 
-    /// Returns false at once if this machine should try to take a slot. Otherwise waits until something may have changed
-    /// after the store index `index`, and returns true.
-    async fn wait_unless_next(&self, reboot: &mut ActiveReboot, index: u64) -> Result<bool, RebootError> {
-        if !reboot.queue.is_listed() {
-            self.list_queue(reboot, &[QueueState::Queued, QueueState::Blocked]).await?;
+    /// Waits in the reboot queue until something may have changed after store index `index`, and then returns true.
+    /// Returns false without waiting if this machine should try to take the lock now.
+    async fn wait_in_queue(&self, reboot: &mut ActiveReboot, index: u64) -> Result<bool, RebootError> {
+        if !reboot.queue.is_loaded() {
+            self.list_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Blocked]).await?;
         }
         let mut snapshot = self.observe_lock(reboot).await?;
         let predecessor = self.find_predecessor(reboot).await?;
         let should_try = |reboot: &ActiveReboot, snapshot: &LockSnapshot| {
-            // What blocks the predecessor often blocks this machine too, and the checks cost less than a listing.
-            let needs_checks = QueueState::of(&reboot.record) == QueueState::Blocked
-                || predecessor.as_ref().is_some_and(|predecessor| predecessor.state == QueueState::Blocked);
+            // If a check blocks the predecessor, it probably blocks this machine too. Run the checks, which cost less
+            // than reading the whole queue.
+            let needs_checks = RebootQueueState::from_record(&reboot.record) == RebootQueueState::Blocked
+                || predecessor
+                    .as_ref()
+                    .is_some_and(|predecessor| predecessor.state == RebootQueueState::Blocked);
             snapshot.semaphore.is_held_by(&self.id)
-                || reboot.queue.is_turn(self.started_at.elapsed())
+                || reboot.queue.may_acquire(self.started_at.elapsed())
                 || reboot.queue.has_free_slot() && needs_checks
         };
         if should_try(reboot, &snapshot) {
@@ -294,38 +317,39 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(true)
     }
 
-    /// Marks this machine as ready. Only the front of the queue stores who holds the lock; for the other machines,
-    /// `RebootGroupStatus` works it out.
+    /// Records that this machine waits only for the reboot lock. Only machines near the front of the queue name the lock
+    /// holders in their status text. For the other machines, `RebootGroupStatus` computes that text on demand.
     async fn report_queued(
         &self,
         reboot: &mut ActiveReboot,
         snapshot: &LockSnapshot,
     ) -> Result<(), RebootError> {
-        let proof_at = reboot.queue.liveness_proof_at(reboot.index);
+        let proof_at = reboot.queue.keepalive_due_at(reboot.index);
         reboot.needs_write |= proof_at.is_some_and(|at| at <= self.started_at.elapsed());
         match snapshot.semaphore.clone().acquire(&self.id) {
             Err(full) if reboot.queue.is_near_front() => {
                 self.set_ready_waiting(reboot, &full.to_string()).await
             }
-            // A hand-over is normally too short to be worth a write.
+            // A slot is free, and another machine will normally take it soon. Do not write a status for that short time.
             Ok(_) if reboot.record.ready && !reboot.needs_write => Ok(()),
             _ => self.set_ready_waiting(reboot, QUEUED_REASON).await,
         }
     }
 
     /// Waits until the predecessor's queue state changes after `index`. Never returns without a predecessor.
-    async fn wait_for_predecessor(&self, predecessor: Option<&Predecessor>, index: u64) {
-        let Some(Predecessor { key: (_, id), state }) = predecessor else {
+    async fn wait_for_predecessor(&self, predecessor: Option<&QueuePredecessor>, index: u64) {
+        let Some(QueuePredecessor { key: (_, id), state }) = predecessor else {
             return std::future::pending().await;
         };
         let watch = self.client.watch(&self.records.group().record_key(id), false, Some(index));
-        let has_changed =
-            |value: &str| !serde_json::from_str(value).is_ok_and(|record| QueueState::of(&record) == *state);
+        let has_changed = |value: &str| {
+            !serde_json::from_str(value).is_ok_and(|record| RebootQueueState::from_record(&record) == *state)
+        };
         self.wait_for_value(watch, has_changed).await;
     }
 
-    /// Checks for absent lock holders if all slots are taken. Called outside the reboot window, so that their
-    /// `lost_after` timers keep running.
+    /// Checks for offline lock holders if the reboot lock is full. It is called while the reboot window is closed, so
+    /// that the time for which a holder has been offline is still measured.
     async fn track_lost_holders(&self) -> Result<(), RebootError> {
         if self.needs_lock() && self.settings.lost_after.is_some() {
             let semaphore = self.lock.read().await?.semaphore;
@@ -336,8 +360,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Releases the slot if this coordinator acquired it, and clears `took_lock`. The slot may be held even while the
-    /// stored phase is still a waiting phase.
+    /// Releases the reboot lock if this coordinator acquired it, and clears `took_lock`. This is also needed in the
+    /// waiting phases, because the lock is acquired before the next phase is stored.
     pub(super) async fn abandon_lock(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         self.release_lock(reboot).await?;
         reboot.record.took_lock = false;
@@ -365,12 +389,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Err((inhibitor, retry_delay)));
         }
         // Do not drain if the configured method is unavailable.
-        if let Err(reason) =
-            method::choose(self.settings.method, RebootScope::All, self.host.capabilities().await)
-        {
+        if let Err(reason) = method::choose_reboot_method(
+            self.settings.method,
+            RebootScope::All,
+            self.host.capabilities().await,
+        ) {
             return Ok(Err((reason.into(), retry_delay)));
         }
-        if let Some(stopped) = self.check_rollout(reboot, RolloutScan::Holders).await? {
+        if let Some(stopped) = self.check_rollout(reboot, RebootRecordScope::Holders).await? {
             return Ok(Err((stopped, retry_delay)));
         }
         if let Some(command) = self.blocking_run().await? {
@@ -385,7 +411,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(self.check_blockers(&reboot.record.reason).await.map_err(|reason| (reason, BLOCKED_RETRY_DELAY)))
     }
 
-    /// Waits until the lock, last read at `index`, should be read again.
+    /// Waits until the reboot lock may have changed. `index` is the store index at which the lock was last read.
     async fn wait_for_lock_change(&self, reboot: &ActiveReboot, index: u64) {
         let queue = &reboot.queue;
         let is_watching = queue.is_near_front() || queue.has_free_slot();
@@ -396,7 +422,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         } else {
             MAX_WATCH_WAIT
         };
-        let deadlines = queue.turn_at().into_iter().chain(queue.liveness_proof_at(reboot.index));
+        let deadlines = queue.may_acquire_at().into_iter().chain(queue.keepalive_due_at(reboot.index));
         let wake_at = deadlines.fold(self.started_at.elapsed() + max_wait, Duration::min);
         tokio::select! {
             () = self.wait_for_change(self.client.watch(self.lock.key(), false, Some(index))), if is_watching => {}

@@ -1,4 +1,4 @@
-//! Numbers the registered machines and finds them by name or metadata.
+//! Assigns an index to each registered machine, and looks up machines by name or metadata.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ pub struct MachineIndex<'a> {
     pub states: Vec<&'a MachineState>,
     pub all: MachineSet,
     /// Machines that accept new units.
-    pub open: MachineSet,
+    pub schedulable: MachineSet,
     /// Machines that accept no new units, by reason.
-    pub closed: BTreeMap<UnmetConstraint, MachineSet>,
+    pub unschedulable: BTreeMap<UnmetConstraint, MachineSet>,
     by_metadata: BTreeMap<&'a str, MetadataValues<'a>>,
     by_host_label: BTreeMap<String, Vec<usize>>,
 }
 
-/// The machines that have one metadata key.
+/// For one metadata key, the machines that have the key, grouped by its value.
 #[derive(Default)]
 struct MetadataValues<'a> {
     any: MachineSet,
@@ -36,9 +36,9 @@ impl<'a> MachineIndex<'a> {
             index.ids.push(id);
             index.states.push(machine);
             index.all.insert(number);
-            match constraints::closed_reason(machine) {
-                Some(reason) => index.closed.entry(reason).or_default().insert(number),
-                None => index.open.insert(number),
+            match constraints::unschedulable_reason(machine) {
+                Some(reason) => index.unschedulable.entry(reason).or_default().insert(number),
+                None => index.schedulable.insert(number),
             }
             for (key, value) in &machine.metadata {
                 let values = index.by_metadata.entry(key).or_default();
@@ -50,17 +50,17 @@ impl<'a> MachineIndex<'a> {
         index
     }
 
-    pub fn number(&self, id: &MachineId) -> Option<usize> {
+    pub fn index_of(&self, id: &MachineId) -> Option<usize> {
         self.ids.binary_search(&id).ok()
     }
 
     /// Returns the registered machines among `ids`.
     pub fn set_of<'b>(&self, ids: impl IntoIterator<Item = &'b MachineId>) -> MachineSet {
-        ids.into_iter().filter_map(|id| self.number(id)).collect()
+        ids.into_iter().filter_map(|id| self.index_of(id)).collect()
     }
 
     /// Returns the machines that match `MachineID=name`.
-    pub fn named(&self, name: &str) -> MachineSet {
+    pub fn matching_name(&self, name: &str) -> MachineSet {
         let start = self.ids.partition_point(|id| id.as_str() < name);
         let by_id = (start..self.ids.len()).take_while(|number| self.ids[*number].as_str().starts_with(name));
         let by_host = self.by_host_label.get(&host_label(name)).into_iter().flatten().copied();
@@ -79,7 +79,8 @@ impl<'a> MachineIndex<'a> {
         machines
     }
 
-    /// Returns the machines that share `machine`'s value for `key`. Machines without the key form one group.
+    /// Returns the machines that have the same value as `machine` for the metadata key `key`. If `machine` lacks the
+    /// key, returns all machines that lack it.
     pub fn spread_group(&self, key: &str, machine: usize) -> MachineSet {
         match (self.states[machine].metadata.get(key), self.by_metadata.get(key)) {
             (Some(value), _) => self.with_metadata(key, [value]),
@@ -89,7 +90,8 @@ impl<'a> MachineIndex<'a> {
     }
 }
 
-/// Returns the part that a host name shares with all its spellings that [`lookup::match_rank`] accepts.
+/// Returns the first label of a host name in lower case, such as `m1` for `M1.example.org`. All forms of a name that
+/// [`lookup::match_rank`] accepts have the same first label.
 fn host_label(name: &str) -> String {
     name.split(['.', '/']).next().unwrap_or_default().to_ascii_lowercase()
 }
@@ -107,10 +109,10 @@ mod tests {
         let index = MachineIndex::new(&machines);
         for name in ["abcdef0123", "abcdef01", "WEB", "web.example", "web.example.org", "web.example.org/ab"]
         {
-            assert_eq!(index.named(name).iter().collect::<Vec<_>>(), [1], "{name}");
+            assert_eq!(index.matching_name(name).iter().collect::<Vec<_>>(), [1], "{name}");
         }
         for name in ["", "a", "web.other", "db/ab"] {
-            assert!(index.named(name).is_empty(), "{name}");
+            assert!(index.matching_name(name).is_empty(), "{name}");
         }
     }
 }

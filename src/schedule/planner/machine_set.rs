@@ -4,8 +4,8 @@ const WORD_BITS: usize = u64::BITS as usize;
 
 static NO_MACHINES: MachineSet = MachineSet(Vec::new());
 
-/// Bit set of machine numbers. Missing words count as zero. The derived comparisons are only for cache keys: they
-/// distinguish equal sets with different numbers of words.
+/// A set of machines, stored as a bit set of their indexes. Bits beyond the end of the vector count as zero. Use the
+/// derived comparisons only for cache keys, because equal sets compare as different if their vectors differ in length.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MachineSet(Vec<u64>);
 
@@ -82,7 +82,8 @@ pub enum CountChange {
     Decrement,
 }
 
-/// One counter per machine. Element `n` is the set of machines whose counter exceeds `n`.
+/// One counter per machine, stored as bit sets so that machines can be filtered by count quickly. Element `n` is the set
+/// of machines whose counter is greater than `n`.
 #[derive(Clone, Debug, Default)]
 pub struct MachineCounts(Vec<MachineSet>);
 
@@ -101,7 +102,8 @@ impl MachineCounts {
         self.0.len()
     }
 
-    /// Changes the counters of `machines`, which must all be equal.
+    /// Increments or decrements the counter of each machine in `machines`. All of these counters must have the same
+    /// value before the call.
     pub fn update(&mut self, machines: &MachineSet, change: CountChange) {
         let Some(count) = machines.first().map(|machine| self.get(machine)) else { return };
         match change {

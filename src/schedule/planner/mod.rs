@@ -18,6 +18,6 @@ mod state;
 mod work_test;
 
 pub(super) use ranking::MachineChoice;
-pub(super) use reasons::ReasonCache;
+pub(super) use reasons::UnplacedReasonCache;
 pub(super) use rules::UnplacedUnits;
 pub(super) use state::Planner;

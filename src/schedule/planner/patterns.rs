@@ -10,26 +10,28 @@ use crate::model::options::UnitPatterns;
 /// Characters that may have a special meaning in a pattern.
 const METACHARACTERS: [char; 6] = ['*', '?', '[', ']', '\\', '/'];
 
-/// The numbers of the patterns that concern one unit.
+/// The `Conflicts=` or `Replaces=` patterns that one unit declares, and the patterns that match its name. Patterns are
+/// identified by index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PatternLinks {
+pub struct UnitPatternIds {
     pub declared: Vec<usize>,
     /// Patterns that match the unit's name, in ascending order.
     matching: Vec<usize>,
 }
 
-/// The relation "a pattern of one unit names another unit", and the machines on which both sides are placed.
+/// Index of all `Conflicts=` patterns or all `Replaces=` patterns. For each pattern, it records which units declare it,
+/// which units match it, and on which machines those units are placed.
 pub struct PatternIndex {
-    /// Indexed by unit number.
-    pub links: Vec<PatternLinks>,
-    /// For each pattern, the placed units that declare it.
+    /// For each unit index, the patterns that the unit declares or matches.
+    pub links: Vec<UnitPatternIds>,
+    /// For each pattern, the number of units on each machine that declare the pattern.
     declaring: Vec<MachineCounts>,
-    /// For each pattern, the placed units that it matches.
+    /// For each pattern, the number of units on each machine whose name matches the pattern.
     matched: Vec<MachineCounts>,
 }
 
 impl PatternIndex {
-    /// `patterns` yields the patterns of each unit, in the order of `names`.
+    /// Builds the index for the units in `names`. `patterns` yields the patterns of each unit, in the same order.
     pub fn new<'a>(names: &[&UnitName], patterns: impl Iterator<Item = &'a Vec<String>>) -> Self {
         let mut declared_by: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
         for (unit, texts) in patterns.enumerate() {
@@ -38,7 +40,7 @@ impl PatternIndex {
         let reverse = |text: &str| text.chars().rev().collect::<String>();
         let forwards = LazyCell::new(|| SortedNames::new(names, str::to_string));
         let backwards = LazyCell::new(|| SortedNames::new(names, reverse));
-        let mut links = vec![PatternLinks::default(); names.len()];
+        let mut links = vec![UnitPatternIds::default(); names.len()];
         for (number, (text, units)) in declared_by.iter().enumerate() {
             units.iter().for_each(|unit| links[*unit].declared.push(number));
             // Only names with the pattern's literal prefix and suffix can match. Search the shorter list.
@@ -57,27 +59,28 @@ impl PatternIndex {
     }
 
     /// Returns whether a pattern of `unit` matches `other`.
-    pub fn names(&self, unit: usize, other: usize) -> bool {
+    pub fn has_pattern_matching(&self, unit: usize, other: usize) -> bool {
         self.links[unit]
             .declared
             .iter()
             .any(|pattern| self.links[other].matching.binary_search(pattern).is_ok())
     }
 
-    /// Records that `unit` is added to or removed from the single machine in `machine`.
+    /// Updates the counts after `unit` was added to or removed from a machine. The set `machine` must contain exactly
+    /// that machine.
     pub fn update(&mut self, unit: usize, machine: &MachineSet, change: CountChange) {
-        let PatternLinks { declared, matching } = &self.links[unit];
+        let UnitPatternIds { declared, matching } = &self.links[unit];
         declared.iter().for_each(|pattern| self.declaring[*pattern].update(machine, change));
         matching.iter().for_each(|pattern| self.matched[*pattern].update(machine, change));
     }
 
-    /// Returns the machines with a unit whose patterns match `unit`.
-    pub fn machines_naming(&self, unit: usize) -> MachineSet {
+    /// Returns the machines on which some placed unit declares a pattern that matches `unit`.
+    pub fn machines_with_pattern_for(&self, unit: usize) -> MachineSet {
         occupied_machines(&self.declaring, &self.links[unit].matching)
     }
 
-    /// Returns the machines with a unit that the patterns of `unit` match.
-    pub fn machines_named_by(&self, unit: usize) -> MachineSet {
+    /// Returns the machines on which some placed unit matches a pattern that `unit` declares.
+    pub fn machines_with_match_for(&self, unit: usize) -> MachineSet {
         occupied_machines(&self.matched, &self.links[unit].declared)
     }
 }
@@ -88,7 +91,8 @@ fn occupied_machines(counts: &[MachineCounts], patterns: &[usize]) -> MachineSet
     machines
 }
 
-/// Unit numbers, sorted by a key derived from the unit's name.
+/// Sorted list for prefix searches over unit names. Each entry has a search key, which is the name or the reversed name,
+/// and the unit's index.
 struct SortedNames(Vec<(String, usize)>);
 
 impl SortedNames {
@@ -126,7 +130,11 @@ mod tests {
             let texts = vec![text.to_string()];
             let index = PatternIndex::new(&names.each_ref(), [&texts].into_iter());
             for (unit, name) in names.iter().enumerate() {
-                assert_eq!(index.names(0, unit), UnitPatterns::new(&texts).matches(name), "{text} {name}");
+                assert_eq!(
+                    index.has_pattern_matching(0, unit),
+                    UnitPatterns::new(&texts).matches(name),
+                    "{text} {name}"
+                );
             }
         }
     }

@@ -9,22 +9,28 @@ pub struct MachineChoice {
     pub machine: usize,
     /// The unit is not running on this machine yet.
     pub moves: bool,
-    /// For each `Spread=` key, the number of instances of the same template on machines that share this machine's value.
+    /// For each `Spread=` key, the number of the template's instances in this machine's group. For example, with
+    /// `Spread=rack` it counts the instances in the same rack.
     pub spread_counts: Vec<usize>,
-    /// The machine's unit count plus the affinity penalty.
+    /// Number of units on the machine, adjusted by the weights of the unit's `Prefer=` and `Avoid=` rules.
     pub load: i64,
 }
 
 impl Planner<'_> {
-    /// Returns the machines that have refused or failed the unit's current request.
+    /// Returns the machines on which the unit has failed or was refused since the last user request for it.
     pub fn failed_machines(&self, unit: usize) -> MachineSet {
         let name = self.units[unit].name;
         let listed = self.cluster.schedule.get(name).into_iter().flat_map(|record| &record.failures.on);
         self.machines.set_of(listed.filter(|id| self.cluster.has_failed_on(name, id)))
     }
 
-    /// Returns the best of `candidates`. The criteria are, in order: already runs the unit, is not in `failed`, has the
-    /// lowest spread counts, the lowest load, the lowest id.
+    /// Chooses the best machine for a unit from `candidates`. In order of priority, prefers a machine that:
+    ///
+    /// 1. already runs the unit,
+    /// 2. is not in `failed`,
+    /// 3. spreads the instances best according to `Spread=`,
+    /// 4. has the lowest load,
+    /// 5. has the lowest id.
     pub fn best_machine(
         &self,
         unit: usize,
@@ -48,8 +54,8 @@ impl Planner<'_> {
         Some(MachineChoice { machine, moves: !running.contains(machine), spread_counts, load })
     }
 
-    /// Returns the least loaded of `targets` to which `unit` could move. The machine must satisfy the unit's spread and
-    /// affinity preferences at least as well as its current machine, `from`.
+    /// Returns the least loaded machine in `targets` to which `unit` can move from its current machine `from`. The new
+    /// machine must be at least as good as `from` under the unit's `Spread=`, `Prefer=` and `Avoid=` options.
     pub fn rebalance_target(&mut self, unit: usize, from: usize, targets: &MachineSet) -> Option<usize> {
         self.remove_unit(unit);
         let affinity = &self.units[unit].record.options.taste;

@@ -1,25 +1,30 @@
-//! Explains why units fit on no machine, once for all units that face the same obstacles.
+//! Explains why a unit cannot be placed on any machine. Units that are excluded for the same reasons share one cached
+//! explanation.
 
 use std::collections::BTreeMap;
 
 use super::machine_set::MachineSet;
-use super::patterns::PatternLinks;
-use super::rules::{PlacementKind, Rule, RuleOutcome};
+use super::patterns::UnitPatternIds;
+use super::rules::{PlacementKind, PlacementRule, RuleOutcome};
 use super::state::Planner;
-use crate::schedule::explain::Obstacles;
+use crate::schedule::explain::UnmetConstraintSummary;
 
-/// A unit's links for `Conflicts=` and `Replaces=`. They determine which other units a reason names.
-type UnitLinks<'a> = [&'a PatternLinks; 2];
+/// The `Conflicts=` and `Replaces=` patterns that a unit declares or matches. They are part of the cache key, because
+/// they determine which other units an explanation mentions.
+type PatternCacheKey<'a> = [&'a UnitPatternIds; 2];
 
-/// Cache of explanations. It borrows the planner, because any placement would invalidate it.
-pub struct ReasonCache<'a> {
+/// Cache of the messages that explain why units cannot be placed. It borrows the planner, so that placements cannot
+/// change while the cache exists.
+pub struct UnplacedReasonCache<'a> {
     planner: &'a Planner<'a>,
-    reasons: BTreeMap<(UnitLinks<'a>, RuleOutcome<'a>), String>,
-    /// Results for the rules that name a different unit on each machine.
-    blocking_units: BTreeMap<(UnitLinks<'a>, Rule<'a>, MachineSet), Obstacles<'a>>,
+    reasons: BTreeMap<(PatternCacheKey<'a>, RuleOutcome<'a>), String>,
+    /// Cached explanations for `Conflicts=` and `Replaces=`. They are expensive, because the blocking unit must be
+    /// looked up for each machine.
+    blocking_units:
+        BTreeMap<(PatternCacheKey<'a>, PlacementRule<'a>, MachineSet), UnmetConstraintSummary<'a>>,
 }
 
-impl<'a> ReasonCache<'a> {
+impl<'a> UnplacedReasonCache<'a> {
     pub fn new(planner: &'a Planner<'a>) -> Self {
         Self { planner, reasons: BTreeMap::new(), blocking_units: BTreeMap::new() }
     }
@@ -29,20 +34,21 @@ impl<'a> ReasonCache<'a> {
         let links = [&planner.conflicts.links[unit], &planner.replaces.links[unit]];
         let outcome = planner.apply_rules(unit, &index.all, PlacementKind::New);
         self.reasons.entry((links, outcome)).or_insert_with_key(|(_, outcome)| {
-            let mut obstacles = Obstacles::default();
+            let mut obstacles = UnmetConstraintSummary::default();
             let state = |machine: usize| index.states[machine];
             for (rule, machines) in &outcome.excluded {
                 let mut refusals = machines.iter().filter_map(|machine| {
                     Some((state(machine), planner.unmet_constraint(unit, *rule, machine)?))
                 });
-                if matches!(rule, Rule::Conflicts | Rule::Replaces) {
+                if matches!(rule, PlacementRule::Conflicts | PlacementRule::Replaces) {
                     let cached = self.blocking_units.entry((links, *rule, machines.clone()));
-                    obstacles.merge(cached.or_insert_with(|| Obstacles::from_machines(refusals)));
+                    obstacles
+                        .merge(cached.or_insert_with(|| UnmetConstraintSummary::from_machines(refusals)));
                 } else if let Some((_, unmet)) = refusals.next() {
                     obstacles.add(unmet, machines.iter().map(state), machines.len());
                 }
             }
-            for (unmet, closed) in &index.closed {
+            for (unmet, closed) in &index.unschedulable {
                 let machines = closed.intersection(&outcome.allowed);
                 obstacles.add(unmet.clone(), machines.iter().map(state), machines.len());
             }

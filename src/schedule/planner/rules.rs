@@ -9,12 +9,12 @@ use crate::model::unit::DesiredUnitState;
 use crate::schedule::constraints::{self, UnmetConstraint};
 use crate::schedule::{explain, finished};
 
-/// Numbers of the units that need a machine, each with the reason for leaving its previous one.
+/// The units that need a machine, by unit index. If a unit had to leave its previous machine, the value is the reason.
 pub type UnplacedUnits = BTreeMap<usize, Option<String>>;
 
 /// A unit option that can exclude machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rule<'a> {
+pub(super) enum PlacementRule<'a> {
     MachineId(&'a str),
     Metadata(&'a str, &'a [String]),
     Conflicts,
@@ -27,12 +27,12 @@ pub(super) enum Rule<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RuleOutcome<'a> {
     pub allowed: MachineSet,
-    /// The other machines, each under the first rule that excludes it.
-    pub excluded: Vec<(Rule<'a>, MachineSet)>,
+    /// The machines that cannot run the unit, grouped by the first rule that excludes them.
+    pub excluded: Vec<(PlacementRule<'a>, MachineSet)>,
 }
 
 impl<'a> RuleOutcome<'a> {
-    fn exclude(&mut self, rule: Rule<'a>, machines: &MachineSet) {
+    fn exclude(&mut self, rule: PlacementRule<'a>, machines: &MachineSet) {
         let excluded = self.allowed.intersection(machines);
         if !excluded.is_empty() {
             self.allowed.remove_all(&excluded);
@@ -40,7 +40,7 @@ impl<'a> RuleOutcome<'a> {
         }
     }
 
-    fn require(&mut self, rule: Rule<'a>, machines: &MachineSet) {
+    fn require(&mut self, rule: PlacementRule<'a>, machines: &MachineSet) {
         self.exclude(rule, &self.allowed.difference(machines));
     }
 }
@@ -48,18 +48,20 @@ impl<'a> RuleOutcome<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlacementKind {
     New,
-    /// A stored placement, checked before the global units are added.
+    /// The unit is already placed, and the planner checks whether it may stay. Global units have not been added to the
+    /// plan at this point.
     Existing,
 }
 
 #[cfg(test)]
 thread_local! {
-    /// Number of times that rules were applied to a set of machines or explained for one machine.
+    /// Number of placement rule evaluations on this thread. Tests use it to measure the planner's work.
     pub(super) static EVALUATIONS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 impl<'a> Planner<'a> {
-    /// Keeps the valid placements, oldest first. Returns the units that need a machine.
+    /// Copies the stored placements that are still valid into the plan. Older placements are checked first, so they win
+    /// conflicts. Returns the units that need a machine.
     pub fn keep_valid_placements(&mut self) -> UnplacedUnits {
         let cluster = self.cluster;
         let (mut placed, mut unplaced) = (Vec::new(), UnplacedUnits::new());
@@ -83,7 +85,7 @@ impl<'a> Planner<'a> {
             if let Some(cause) = self.reason_to_leave(unit, id).filter(may_move) {
                 unplaced.insert(unit, Some(cause));
             } else if let Some(machine) = self.units[unit].machines.first() {
-                self.add_resident(unit, machine);
+                self.add_unit_to_machine(unit, machine);
             }
         }
         unplaced.keys().for_each(|unit| self.remove_unit(*unit));
@@ -107,17 +109,18 @@ impl<'a> Planner<'a> {
         Some(explain::eviction_message(machine, &unmet))
     }
 
-    /// Adds the global units to the machines that [`constraints::global_units_on`] chooses for them.
-    pub fn add_globals(&mut self) {
+    /// Adds each global unit to every machine that can run it, by the same rules as [`constraints::global_units_on`].
+    pub fn add_global_units(&mut self) {
         for unit in self.global_units() {
             let machines = self.apply_common_rules(unit, &self.machines.all).allowed;
-            machines.iter().for_each(|machine| self.add_resident(unit, machine));
+            machines.iter().for_each(|machine| self.add_unit_to_machine(unit, machine));
             self.units[unit].machines = machines;
         }
     }
 
-    /// Evicts units whose `MachineOf=` names a global unit that cannot run on their machine.
-    pub fn evict_without_globals(&mut self) -> UnplacedUnits {
+    /// Removes a unit from its machine if the unit requires a global unit (`MachineOf=`) that cannot run there. Returns
+    /// the removed units.
+    pub fn evict_if_global_unit_missing(&mut self) -> UnplacedUnits {
         let evicted = self.units.iter().enumerate().filter_map(|(unit, planned)| {
             let machine = planned.placed_on.and(planned.machines.first())?;
             let is_missing = |name: &&UnitName| {
@@ -125,7 +128,7 @@ impl<'a> Planner<'a> {
             };
             let missing = planned.record.options.machine_of.iter().find(is_missing)?;
             self.unit_named(missing).filter(|target| target.record.options.global)?;
-            let unmet = self.unmet_constraint(unit, Rule::MachineOf(missing), machine)?;
+            let unmet = self.unmet_constraint(unit, PlacementRule::MachineOf(missing), machine)?;
             Some((unit, Some(explain::eviction_message(self.machines.states[machine], &unmet))))
         });
         let evicted: UnplacedUnits = evicted.collect();
@@ -135,29 +138,29 @@ impl<'a> Planner<'a> {
 
     /// Returns the machines on which an unplaced unit can be placed.
     pub fn eligible_machines(&self, unit: usize) -> MachineSet {
-        self.apply_rules(unit, &self.machines.open, PlacementKind::New).allowed
+        self.apply_rules(unit, &self.machines.schedulable, PlacementKind::New).allowed
     }
 
-    /// Applies the rules that also hold for global units.
+    /// Filters `machines` by the placement rules that apply to both global and ordinary units.
     fn apply_common_rules(&self, unit: usize, machines: &MachineSet) -> RuleOutcome<'a> {
         #[cfg(test)]
         EVALUATIONS.set(EVALUATIONS.get() + 1);
         let options = &self.units[unit].record.options;
         let mut outcome = RuleOutcome { allowed: machines.clone(), excluded: Vec::new() };
         if let Some(name) = &options.machine_id {
-            outcome.require(Rule::MachineId(name), &self.machines.named(name));
+            outcome.require(PlacementRule::MachineId(name), &self.machines.matching_name(name));
         }
         for (key, values) in &options.machine_metadata {
-            outcome.require(Rule::Metadata(key, values), &self.machines.with_metadata(key, values));
+            outcome.require(PlacementRule::Metadata(key, values), &self.machines.with_metadata(key, values));
         }
-        let mut conflicting = self.conflicts.machines_naming(unit);
-        conflicting.insert_all(&self.conflicts.machines_named_by(unit));
-        outcome.exclude(Rule::Conflicts, &conflicting);
+        let mut conflicting = self.conflicts.machines_with_pattern_for(unit);
+        conflicting.insert_all(&self.conflicts.machines_with_match_for(unit));
+        outcome.exclude(PlacementRule::Conflicts, &conflicting);
         outcome
     }
 
-    /// Applies all rules of a unit, ignoring cordons and drains. The unit must not be in `residents`, or it could
-    /// conflict with itself.
+    /// Filters `machines` by all placement rules of `unit`. Does not check whether machines are cordoned or drained. The
+    /// unit must not be counted on any machine yet, or it could conflict with itself.
     pub(super) fn apply_rules(
         &self,
         unit: usize,
@@ -167,70 +170,75 @@ impl<'a> Planner<'a> {
         let options = &self.units[unit].record.options;
         let mut outcome = self.apply_common_rules(unit, machines);
         match (options.taste.max_per_machine, self.instance_counts(unit)) {
-            (Some(0), _) => outcome.exclude(Rule::MaxPerMachine(0), machines),
+            (Some(0), _) => outcome.exclude(PlacementRule::MaxPerMachine(0), machines),
             (Some(limit), Some(instances)) => {
-                // Instances without a limit do not evict one that has a limit.
+                // For an existing placement, count only instances that have `MaxPerMachine=`. Other instances must not
+                // cause an eviction.
                 let counts = if kind == PlacementKind::New { &instances.all } else { &instances.limited };
-                outcome.exclude(Rule::MaxPerMachine(limit), counts.above(limit as usize - 1));
+                outcome.exclude(PlacementRule::MaxPerMachine(limit), counts.above(limit as usize - 1));
             }
             _ => {}
         }
         for name in &options.machine_of {
             match self.unit_named(name) {
-                // `evict_without_globals` checks this later.
+                // Global units are not in the plan yet, so `evict_if_global_unit_missing` checks this rule later.
                 Some(target) if target.record.options.global && kind == PlacementKind::Existing => break,
-                Some(target) => outcome.require(Rule::MachineOf(name), &target.machines),
-                None => outcome.exclude(Rule::MachineOf(name), machines),
+                Some(target) => outcome.require(PlacementRule::MachineOf(name), &target.machines),
+                None => outcome.exclude(PlacementRule::MachineOf(name), machines),
             }
         }
-        let mut replaced = self.replaces.machines_naming(unit).intersection(&outcome.allowed);
-        // A machine needs an individual check only if the replacement may be mutual.
-        let mutual = replaced.intersection(&self.replaces.machines_named_by(unit));
+        let mut replaced = self.replaces.machines_with_pattern_for(unit).intersection(&outcome.allowed);
+        // Two units that replace each other may share a machine. Check the machines where that is possible one by one.
+        let mutual = replaced.intersection(&self.replaces.machines_with_match_for(unit));
         replaced.remove_all(
             &mutual.iter().filter(|machine| self.replacing_unit(unit, *machine).is_none()).collect(),
         );
-        outcome.exclude(Rule::Replaces, &replaced);
+        outcome.exclude(PlacementRule::Replaces, &replaced);
         outcome
     }
 
-    /// Returns the first unit on the machine that replaces `unit`. Mutual `Replaces=` has no effect.
+    /// Returns the first unit on the machine whose `Replaces=` matches `unit`. Two units that name each other in
+    /// `Replaces=` are ignored.
     fn replacing_unit(&self, unit: usize, machine: usize) -> Option<usize> {
-        let replaces =
-            |other: &usize| self.replaces.names(*other, unit) && !self.replaces.names(unit, *other);
+        let replaces = |other: &usize| {
+            self.replaces.has_pattern_matching(*other, unit)
+                && !self.replaces.has_pattern_matching(unit, *other)
+        };
         self.replacing[machine].iter().copied().find(replaces)
     }
 
     pub fn are_in_conflict(&self, unit: usize, other: usize) -> bool {
-        self.conflicts.names(unit, other) || self.conflicts.names(other, unit)
+        self.conflicts.has_pattern_matching(unit, other) || self.conflicts.has_pattern_matching(other, unit)
     }
 
     /// Describes why `rule` has excluded `machine`.
     pub(super) fn unmet_constraint(
         &self,
         unit: usize,
-        rule: Rule<'_>,
+        rule: PlacementRule<'_>,
         machine: usize,
     ) -> Option<UnmetConstraint> {
         #[cfg(test)]
         EVALUATIONS.set(EVALUATIONS.get() + 1);
         Some(match rule {
-            Rule::MachineId(name) => UnmetConstraint::OtherMachine { wanted: name.into() },
-            Rule::Metadata(key, values) => constraints::missing_metadata(key, values),
-            Rule::Conflicts => {
-                let other =
-                    self.residents[machine].iter().find(|other| self.are_in_conflict(unit, **other))?;
+            PlacementRule::MachineId(name) => UnmetConstraint::OtherMachine { wanted: name.into() },
+            PlacementRule::Metadata(key, values) => constraints::missing_metadata(key, values),
+            PlacementRule::Conflicts => {
+                let other = self.units_by_machine[machine]
+                    .iter()
+                    .find(|other| self.are_in_conflict(unit, **other))?;
                 let other = &self.units[*other];
                 let stopped = other.record.desired == DesiredUnitState::Loaded;
                 UnmetConstraint::Conflict { with: other.name.clone(), stopped }
             }
-            Rule::MaxPerMachine(limit) => UnmetConstraint::InstanceLimit { limit },
-            Rule::MachineOf(name) => {
+            PlacementRule::MaxPerMachine(limit) => UnmetConstraint::InstanceLimit { limit },
+            PlacementRule::MachineOf(name) => {
                 let target = self.unit_named(name);
                 let placed =
                     target.is_some_and(|target| target.placed_on.is_some() || !target.machines.is_empty());
                 UnmetConstraint::MissingUnit { unit: name.clone(), placed }
             }
-            Rule::Replaces => UnmetConstraint::ReplacedBy {
+            PlacementRule::Replaces => UnmetConstraint::ReplacedBy {
                 unit: self.units[self.replacing_unit(unit, machine)?].name.clone(),
             },
         })

@@ -9,16 +9,17 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::unit::UnitRecord;
 use crate::schedule::cluster::ClusterState;
 
-/// Tentative placements while a plan is computed. Methods take units and machines by number.
+/// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
+/// in sorted order.
 pub struct Planner<'a> {
     pub cluster: &'a ClusterState,
     pub machines: MachineIndex<'a>,
-    /// The wanted units, sorted by name. A unit's number is its position.
+    /// The units to schedule, sorted by name. Other fields and methods refer to a unit by its index in this list.
     pub units: Vec<PlannedUnit<'a>>,
     /// Number of units on each machine.
     pub loads: MachineCounts,
     /// The units on each machine.
-    pub(super) residents: Vec<BTreeSet<usize>>,
+    pub(super) units_by_machine: Vec<BTreeSet<usize>>,
     /// The units with `Replaces=` on each machine.
     pub(super) replacing: Vec<BTreeSet<usize>>,
     pub(super) conflicts: PatternIndex,
@@ -29,21 +30,22 @@ pub struct Planner<'a> {
 pub struct PlannedUnit<'a> {
     pub name: &'a UnitName,
     pub record: &'a UnitRecord,
-    /// The machine of a non-global unit. It may be unregistered.
+    /// The machine on which the unit is placed, which may be offline. It is `None` for global and unplaced units.
     pub placed_on: Option<&'a MachineId>,
-    /// The registered machines that have the unit; at most one unless it is global.
+    /// The online machines on which the unit is placed. Only a global unit can have more than one.
     pub machines: MachineSet,
     /// Position in `Planner::templates`, if the unit is an instance.
     template: Option<usize>,
 }
 
-/// Counts of one template's non-global instances.
+/// Number of instances of one template on each machine. Global instances are not counted.
 #[derive(Default)]
 pub(super) struct InstanceCounts<'a> {
     pub all: MachineCounts,
-    /// Instances with `MaxPerMachine=`.
+    /// Number of instances on each machine that set `MaxPerMachine=`.
     pub limited: MachineCounts,
-    /// For each `Spread=` key, the instances on all machines that share a machine's value.
+    /// For each `Spread=` key, the number of instances in each machine's group. For example, with `Spread=rack` a
+    /// machine's counter covers its whole rack.
     pub spread: BTreeMap<&'a str, MachineCounts>,
 }
 
@@ -75,7 +77,7 @@ impl<'a> Planner<'a> {
             cluster,
             machines: MachineIndex::new(&cluster.machines),
             loads: MachineCounts::default(),
-            residents: vec![BTreeSet::new(); cluster.machines.len()],
+            units_by_machine: vec![BTreeSet::new(); cluster.machines.len()],
             replacing: vec![BTreeSet::new(); cluster.machines.len()],
             conflicts: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.conflicts)),
             replaces: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.replaces)),
@@ -84,13 +86,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns a unit's number, or `None` if the unit is not wanted.
-    pub fn unit_number(&self, name: &UnitName) -> Option<usize> {
+    /// Returns the index of a unit in `units`, or `None` if the unit is not being scheduled.
+    pub fn unit_index(&self, name: &UnitName) -> Option<usize> {
         self.units.binary_search_by_key(&name, |unit| unit.name).ok()
     }
 
     pub fn unit_named(&self, name: &UnitName) -> Option<&PlannedUnit<'a>> {
-        self.unit_number(name).map(|unit| &self.units[unit])
+        self.unit_index(name).map(|unit| &self.units[unit])
     }
 
     pub fn global_units(&self) -> Vec<usize> {
@@ -105,15 +107,16 @@ impl<'a> Planner<'a> {
     pub fn place_on(&mut self, unit: usize, id: &'a MachineId) {
         self.record_placement(unit, id);
         if let Some(machine) = self.units[unit].machines.first() {
-            self.add_resident(unit, machine);
+            self.add_unit_to_machine(unit, machine);
         }
     }
 
-    /// Records a placement for `MachineOf=` and `Replaces=`, but not yet for conflicts or load.
+    /// Records that `unit` is placed on machine `id`, so that `MachineOf=` and `Replaces=` rules see it. The unit counts
+    /// toward `Conflicts=` and the machine's load only after [`Self::add_unit_to_machine`].
     pub(super) fn record_placement(&mut self, unit: usize, id: &'a MachineId) {
         let planned = &mut self.units[unit];
         planned.placed_on = Some(id);
-        let Some(machine) = self.machines.number(id) else { return };
+        let Some(machine) = self.machines.index_of(id) else { return };
         planned.machines.insert(machine);
         if !planned.record.options.replaces.is_empty() {
             self.replacing[machine].insert(unit);
@@ -121,8 +124,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    pub(super) fn add_resident(&mut self, unit: usize, machine: usize) {
-        self.residents[machine].insert(unit);
+    pub(super) fn add_unit_to_machine(&mut self, unit: usize, machine: usize) {
+        self.units_by_machine[machine].insert(unit);
         self.update_counts(unit, machine, CountChange::Increment);
     }
 
@@ -134,7 +137,7 @@ impl<'a> Planner<'a> {
         if self.replacing[machine].remove(&unit) {
             self.replaces.update(unit, &machines, CountChange::Decrement);
         }
-        if self.residents[machine].remove(&unit) {
+        if self.units_by_machine[machine].remove(&unit) {
             self.update_counts(unit, machine, CountChange::Decrement);
         }
     }

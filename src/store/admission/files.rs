@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use super::AdmissionError;
-use crate::model::certificate::{AUTHORITY, AuthorityRecord};
+use crate::model::certificate::{AuthorityRecord, CA_RECORD_KEY};
 use crate::store::{Consistency, Store};
 use crate::trust::authority::{CertificateAuthority, PrivateKey};
 
@@ -34,13 +34,13 @@ impl Store {
 
     /// Returns the trusted CA certificates in PEM, the signing CA first. The read is linearizable.
     pub async fn trusted_certificates(&self) -> Result<String, AdmissionError> {
-        self.wait_for(Consistency::Linearizable).await?;
+        self.wait_for_consistency(Consistency::Linearizable).await?;
         self.local_ca_certificates().await
     }
 
     /// Like [`Store::trusted_certificates`], but reads the local state.
     async fn local_ca_certificates(&self) -> Result<String, AdmissionError> {
-        match self.read_record::<AuthorityRecord>(AUTHORITY)? {
+        match self.read_record::<AuthorityRecord>(CA_RECORD_KEY)? {
             Some(record) => Ok(record.value.certificates),
             // The CA is not recorded yet, or is external.
             None => read_pem(self.authority.cert_file.clone()).await,

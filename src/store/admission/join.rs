@@ -11,12 +11,12 @@ use super::records::{MAX_CAS_ATTEMPTS, StoredRecord};
 use crate::clock::wall_time;
 use crate::ids::{AdmissionId, MachineId};
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CertificateRequests, HeldAuthorities, IssuedKeys,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CertificateRequests, HolderCaState, IssuedKeys,
     JoinRequest, JoinResponse, RevocationRecord, StoreCertificates,
 };
 use crate::model::duplicate_id::{PresenceOwner, presence_owner};
 use crate::model::machine::MachineInfo;
-use crate::model::store_nodes::{STORE_NODES, StoreNodeEntry, StoreNodeExists, StoreNodes};
+use crate::model::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodeExists, StoreNodes};
 use crate::model::token::{self, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TokenUse};
 use crate::model::{self, RecordTime};
 use crate::store::{Consistency, Store};
@@ -30,7 +30,7 @@ const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 /// certificates are backdated.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
-/// Placeholder boot id that differs from every real one.
+/// Placeholder for the kernel boot id of a joining machine. It never equals a real boot id.
 const NO_BOOT_ID: &str = "";
 
 struct JoinSigningRequests {
@@ -45,7 +45,7 @@ impl Store {
     /// # Errors
     /// See [`AdmissionError`]. A wrong secret fails after a delay of one second.
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinResponse, AdmissionError> {
-        self.wait_for(Consistency::Linearizable).await?;
+        self.wait_for_consistency(Consistency::Linearizable).await?;
         let Some(key) = JoinSecret::from_base32(&request.secret).map(|secret| token::key(&secret.hash()))
         else {
             return self.reject_unknown_token().await;
@@ -57,7 +57,7 @@ impl Store {
         let now = wall_time();
         let signing_requests =
             JoinSigningRequests::read(&request.requests).map_err(AdmissionError::Request)?;
-        check_clock(request.time, now)?;
+        check_clock_skew(request.time, now)?;
         let key_hash = signing_requests.machine.key_id();
         if !token.value.has_admitted(&request.machine, &key_hash) {
             self.require_unused_id(&request.machine)?;
@@ -105,21 +105,22 @@ impl Store {
             };
             let is_expired = record.seconds_left().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
             let admission = record.value.admit(token_use.clone(), is_expired)?;
-            // An id other than the one just generated means that this is a retry, which needs no write.
+            // `admit` returns the previously recorded id if this machine has already used the token. Such a retry needs
+            // no write.
             let is_retry = admission != token_use.admission;
             if is_retry || self.replace_record(key, &record).await? {
                 return Ok((admission, record.value));
             }
-            self.wait_for(Consistency::Linearizable).await?;
+            self.wait_for_consistency(Consistency::Linearizable).await?;
         }
         Err(AdmissionError::Contended)
     }
 
-    /// Fails if a machine that may be alive already has this id. The boot id is ignored, because any machine can read
-    /// and copy it. Only a machine's key pair proves its identity.
+    /// Fails if a registered machine already has this machine id. A matching boot id is not accepted as proof that it is
+    /// the same machine, because any machine can read and copy boot ids. Only the key pair proves a machine's identity.
     fn require_unused_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
         let info: Option<StoredRecord<MachineInfo>> = self.read_record(&model::machine_info_key(id))?;
-        // The machine record expires with its directory, which holds the TTL.
+        // Treat the machine record as having a TTL, because the TTL is set on its parent directory.
         match presence_owner(info.map(|record| record.value), true, NO_BOOT_ID) {
             PresenceOwner::Unowned | PresenceOwner::ThisBoot => Ok(()),
             PresenceOwner::OtherBoot(other) => {
@@ -128,8 +129,8 @@ impl Store {
         }
     }
 
-    /// Decides whether the machine runs a store node. If so, returns the number of other store nodes. Safe against
-    /// concurrent joins.
+    /// Decides whether a joining machine will run a store node. Returns the number of other store nodes if it will, and
+    /// `None` otherwise. The decision is recorded by compare-and-swap, so concurrent joins are safe.
     async fn assign_store_node(
         &self,
         request: &JoinRequest,
@@ -138,10 +139,10 @@ impl Store {
     ) -> Result<Option<usize>, AdmissionError> {
         let entry = StoreNodeEntry { admission: admission.clone(), peer_url: request.peer_url.clone() };
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let revoked = self.records_below::<RevocationRecord>(certificate::REVOCATIONS);
+            let revoked = self.records_below::<RevocationRecord>(certificate::REVOCATIONS_DIR);
             let revoked =
                 revoked.iter().filter_map(|(key, _)| certificate::parse_admission_key(key)).collect();
-            let stored = self.read_record::<StoreNodes>(STORE_NODES)?;
+            let stored = self.read_record::<StoreNodes>(STORE_NODES_KEY)?;
             let mut nodes = stored.as_ref().map(|record| record.value.clone()).unwrap_or_default();
             let others = nodes.assign_node(role, &request.machine, entry.clone(), &revoked);
             let others = others
@@ -149,14 +150,14 @@ impl Store {
             let written = match stored {
                 Some(record) if record.value == nodes => true,
                 Some(record) => {
-                    self.replace_record(STORE_NODES, &StoredRecord { value: nodes, ..record }).await?
+                    self.replace_record(STORE_NODES_KEY, &StoredRecord { value: nodes, ..record }).await?
                 }
-                None => self.create_record(STORE_NODES, &nodes).await?,
+                None => self.create_record(STORE_NODES_KEY, &nodes).await?,
             };
             if written {
                 return Ok(others);
             }
-            self.wait_for(Consistency::Linearizable).await?;
+            self.wait_for_consistency(Consistency::Linearizable).await?;
         }
         Err(AdmissionError::Contended)
     }
@@ -224,7 +225,7 @@ impl Store {
             since: RecordTime::new(now),
             until: RecordTime::new(now + CERTIFICATE_LIFETIME),
             // The machine's agent reports which CAs it uses once it has started.
-            holds: HeldAuthorities::default(),
+            holds: HolderCaState::default(),
         };
         self.write_record(&certificate::admission_record_key(admission), &record, ADMISSION_TTL_SECONDS)
             .await?;
@@ -242,7 +243,7 @@ impl JoinSigningRequests {
     }
 }
 
-fn check_clock(theirs: RecordTime, now: Timestamp) -> Result<(), AdmissionError> {
+fn check_clock_skew(theirs: RecordTime, now: Timestamp) -> Result<(), AdmissionError> {
     let ours = RecordTime::new(now);
     let skew = theirs.seconds_until(now).max(ours.seconds_until(theirs.into()));
     if skew > MAX_CLOCK_SKEW.as_secs() { Err(AdmissionError::ClockSkew { theirs, ours }) } else { Ok(()) }

@@ -96,7 +96,7 @@ impl Store {
             if self.replace_record(key, &record).await? {
                 return Ok(());
             }
-            self.wait_for(Consistency::Linearizable).await?;
+            self.wait_for_consistency(Consistency::Linearizable).await?;
         }
         Err(AdmissionError::Contended)
     }

@@ -1,12 +1,14 @@
-//! Renews and revokes certificates at their holder's request. The client certificate identifies the holder by its common
-//! name and its admission id, which all certificates from one join share.
+//! Renews and revokes certificates at their holder's request.
+//!
+//! The holder is identified by two fields of the client certificate: the common name and the admission id. The admission
+//! id is assigned when a machine joins, and is the same in all of that machine's certificates.
 
 use super::AdmissionError;
 use crate::clock::wall_time;
 use crate::ids::AdmissionId;
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AUTHORITY, AdmissionRecord, AuthorityRecord, HeldAuthorities, RenewRequest,
-    RenewResponse, RevocationRecord,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState,
+    RenewRequest, RenewResponse, RevocationRecord,
 };
 use crate::model::{RecordTime, builtin_roles};
 use crate::store::{Consistency, Store};
@@ -21,8 +23,8 @@ impl Store {
         presented: &Certificate,
         renewal: &RenewRequest,
     ) -> Result<RenewResponse, AdmissionError> {
-        self.wait_for(Consistency::Linearizable).await?;
-        let (name, admission) = self.verify_issued(presented)?;
+        self.wait_for_consistency(Consistency::Linearizable).await?;
+        let (name, admission) = self.verify_issued_by_cluster(presented)?;
         if self.read_record::<RevocationRecord>(&certificate::revocation_key(&admission))?.is_some() {
             return Err(AdmissionError::Revoked);
         }
@@ -62,10 +64,10 @@ impl Store {
     pub async fn record_ca_status(
         &self,
         presented: &Certificate,
-        reported: &HeldAuthorities,
+        reported: &HolderCaState,
     ) -> Result<(), AdmissionError> {
-        self.wait_for(Consistency::Linearizable).await?;
-        let (name, admission) = self.verify_issued(presented)?;
+        self.wait_for_consistency(Consistency::Linearizable).await?;
+        let (name, admission) = self.verify_issued_by_cluster(presented)?;
         require_unexpired(presented)?;
         self.require_user(name)?;
         self.ensure_admission_record(name, &admission, "").await?;
@@ -77,10 +79,11 @@ impl Store {
         self.update_record(&certificate::admission_record_key(&admission), None, update).await
     }
 
-    /// Revokes the client certificate `presented` and all others that stem from the same join. Called when a machine leaves.
+    /// Revokes the client certificate `presented`, together with all other certificates issued to the machine since it
+    /// joined. Called when a machine leaves the cluster.
     pub async fn revoke_own_certificates(&self, presented: &Certificate) -> Result<(), AdmissionError> {
-        self.wait_for(Consistency::Linearizable).await?;
-        let (name, admission) = self.verify_issued(presented)?;
+        self.wait_for_consistency(Consistency::Linearizable).await?;
+        let (name, admission) = self.verify_issued_by_cluster(presented)?;
         require_unexpired(presented)?;
         let holder = self.read_record::<AdmissionRecord>(&certificate::admission_record_key(&admission))?;
         let (names, hostname) = match holder {
@@ -129,33 +132,37 @@ impl Store {
             hostname: hostname.into(),
             since: RecordTime::new(now),
             until: RecordTime::new(now + CERTIFICATE_LIFETIME),
-            holds: HeldAuthorities::default(),
+            holds: HolderCaState::default(),
         };
         Ok(self.write_record(&key, &holder, ADMISSION_TTL_SECONDS).await?)
     }
 
     /// Verifies that this cluster issued `presented` and returns its common name.
-    pub async fn issued_name<'a>(&self, presented: &'a Certificate) -> Result<&'a str, AdmissionError> {
-        self.wait_for(Consistency::Linearizable).await?;
-        self.verify_issued(presented).map(|(name, _)| name)
+    pub async fn verified_common_name<'a>(
+        &self,
+        presented: &'a Certificate,
+    ) -> Result<&'a str, AdmissionError> {
+        self.wait_for_consistency(Consistency::Linearizable).await?;
+        self.verify_issued_by_cluster(presented).map(|(name, _)| name)
     }
 
     pub(super) fn cluster_id_hex(&self) -> String {
         format!("{:x}", self.node().identity().cluster)
     }
 
-    /// Verifies that this cluster issued `presented` and returns its common name and admission id.
+    /// Verifies that this cluster issued `presented`. Returns its common name and the id that it shares with its
+    /// renewals.
     ///
-    /// A holder without recorded public keys is normally accepted. During a CA rotation such a holder is rejected,
-    /// because the old CA key may have leaked.
+    /// The certificate's public key must be among the keys recorded for its holder. If no keys are recorded, the
+    /// certificate is accepted, except during a CA rotation, when the old CA key may have leaked.
     ///
     /// # Errors
     /// `ForeignCa` if another CA signed the certificate; `NotIssuedHere` if its public key is not on record.
-    fn verify_issued<'a>(
+    fn verify_issued_by_cluster<'a>(
         &self,
         presented: &'a Certificate,
     ) -> Result<(&'a str, AdmissionId), AdmissionError> {
-        let trusted = self.read_record::<AuthorityRecord>(AUTHORITY)?.map(|record| record.value);
+        let trusted = self.read_record::<AuthorityRecord>(CA_RECORD_KEY)?.map(|record| record.value);
         let authorities = trusted
             .as_ref()
             .map(|trusted| TrustedAuthorities::from_pem(&trusted.certificates))

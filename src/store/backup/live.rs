@@ -121,7 +121,7 @@ impl LiveBackup {
                 send_chunk(sender, (chunk, false), &mut stall_timeout).await?;
             }
         }
-        send_chunk(sender, (writer.end()?, true), &mut stall_timeout).await
+        send_chunk(sender, (writer.finish()?, true), &mut stall_timeout).await
     }
 }
 
@@ -145,7 +145,7 @@ impl Store {
     /// Takes a snapshot that includes every write acknowledged before the call.
     pub async fn start_backup(&self) -> Result<LiveBackup, LiveBackupError> {
         let slot = self.backup_permits.clone().try_acquire_owned().map_err(|_| LiveBackupError::Busy)?;
-        self.wait_for(Consistency::Linearizable).await?;
+        self.wait_for_consistency(Consistency::Linearizable).await?;
         let identity = self.node.identity();
         let (snapshot, clock) = {
             let replica = self.node.state().read();

@@ -50,7 +50,8 @@ pub enum JoinError {
 pub fn initial_member_config(settings: &StoreSettings, dialer: &Dialer) -> BootstrapConfig {
     let mut members = BTreeMap::new();
     for (name, peer_urls) in &settings.initial_cluster {
-        // Names generated for SRV records differ between nodes, but all nodes must bootstrap the same cluster.
+        // Leave the names empty with SRV discovery. Each node generates different names for its peers, but all nodes
+        // must start with an identical membership.
         let name =
             if matches!(settings.bootstrap, BootstrapMethod::Srv(_)) { String::new() } else { name.clone() };
         let peer = Peer { name, peer_urls: peer_urls.clone() };

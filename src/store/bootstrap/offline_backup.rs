@@ -20,7 +20,6 @@ pub enum OfflineBackupError {
     /// The file is damaged or is not a backup.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// Reading the backup file failed.
     #[error("cannot read the backup: {0}")]
     Read(io::Error),
     #[error("cannot read the data directory {folder}: {cause}")]
@@ -80,14 +79,14 @@ pub fn backup_data_dir<E: From<OfflineBackupError>>(
             on_chunk(&chunk)?;
         }
     }
-    on_chunk(&writer.end().map_err(OfflineBackupError::from)?)
+    on_chunk(&writer.finish().map_err(OfflineBackupError::from)?)
 }
 
-/// Creates the data directory of one initial member of a new cluster from a backup. `summary` is the summary from an
-/// earlier pass over the file.
+/// Creates the data directory for one initial member of a new cluster from a backup. `summary` comes from an earlier
+/// read of the same file.
 ///
-/// All members must use the same backup. Its checksum is part of their ids, so they reject members of the original
-/// cluster and members restored from other backups.
+/// All members must use the same backup, because their ids are derived from its checksum. They therefore reject members
+/// of the original cluster and members restored from other backups.
 pub fn restore_data_dir(
     settings: &StoreSettings,
     summary: &BackupSummary,

@@ -11,7 +11,7 @@ use crate::keyspace::{Command, CompareCondition};
 use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
 use crate::store::{ProposalResult, Store, StoreError};
 
-/// Error for a human user whose change cannot be audited.
+/// Error message for a write that is rejected because the audit log queue is full.
 const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
 
 /// Audit entry of a request in progress. It is logged on drop, so cancelled requests are logged too.
@@ -66,7 +66,7 @@ impl<'a> PendingAuditEntry<'a> {
     }
 
     /// Logs the entry with the result of the write.
-    pub fn end(mut self, result: &Result<ProposalResult, StoreError>) {
+    pub fn log_result(mut self, result: &Result<ProposalResult, StoreError>) {
         match result {
             Ok(result) => self.set_outcome(AuditOutcome::Done, result.index),
             Err(StoreError::Refused(refusal)) => self.set_outcome(AuditOutcome::Refused, refusal.index),
@@ -90,10 +90,10 @@ impl Drop for PendingAuditEntry<'_> {
     }
 }
 
-/// Returns the unverified user name and whether it names a human user. Use only for handlers that verify the credentials
-/// before they wait for the body.
+/// Returns the user name that the request claims, and whether that name belongs to a human user. The name is not
+/// verified, so the handler must check the credentials before it waits for the request body.
 fn claimed_user(head: RequestHead<'_>) -> (Option<String>, bool) {
-    let user = authorization::claimed_name(head);
+    let user = authorization::unverified_user_name(head);
     let is_human = is_human_user(user.as_deref());
     (user, is_human)
 }
@@ -123,7 +123,7 @@ pub async fn log_denied(api: &HandlerContext, head: RequestHead<'_>) {
         return;
     }
     // Do not wait for queue space: the user is unverified, and nothing changed.
-    let user = authorization::claimed_name(head);
+    let user = authorization::unverified_user_name(head);
     if let Ok(Some(mut entry)) = PendingAuditEntry::begin(api, head, (user, false), "write", "").await {
         entry.set_outcome(AuditOutcome::Denied, 0);
     }
@@ -157,7 +157,7 @@ async fn run_audited_as(
 ) -> Response {
     let action = action_name(head.path);
     let is_read = matches!(*head.method, Method::GET | Method::HEAD | Method::OPTIONS);
-    // Every machine reports its certificates periodically.
+    // Every machine sends this request periodically, so it is audited only if TTL refreshes are audited too.
     let is_routine = head.path == b"/muster/v1/certificates";
     // Audit these reads too: a backup holds all data, and the CA key allows any impersonation.
     let reads_secrets = matches!(action, "backup" | "authority's key");
@@ -216,21 +216,21 @@ mod tests {
     use crate::keyspace::{Key, WriteContent};
 
     #[test]
-    fn changes_are_called_as_in_events_and_conditions_by_their_names_alone() {
+    fn command_description_has_action_and_condition_but_no_values() {
         let key = || Key::parse(b"/a").unwrap();
         let content = |refresh| WriteContent { value: b"secret".to_vec().into(), ttl: None, refresh };
         let compare = CompareCondition { value: Some(b"secret".to_vec().into()), index: None };
-        let told = |command: &Command| describe_command(command);
-        assert_eq!(told(&Command::Set { key: key(), dir: false, content: content(false) }), ("set", ""));
+        let describe = |command: &Command| describe_command(command);
+        assert_eq!(describe(&Command::Set { key: key(), dir: false, content: content(false) }), ("set", ""));
         let swap = Command::CompareAndSwap { key: key(), compare, content: content(true) };
-        assert_eq!(told(&swap), ("compareAndSwap", "prevValue"));
+        assert_eq!(describe(&swap), ("compareAndSwap", "prevValue"));
         assert!(swap.refreshed_key().is_some());
         let whole = Command::Delete { key: key(), dir: false, recursive: true };
-        assert_eq!(told(&whole), ("delete", "recursive"));
+        assert_eq!(describe(&whole), ("delete", "recursive"));
     }
 
     #[test]
-    fn pages_are_told_apart() {
+    fn paths_map_to_action_names() {
         assert_eq!(action_name(b"/v2/auth/users/ann"), "user");
         assert_eq!(action_name(b"/muster/v1/restore/7/commit"), "restore");
         assert_eq!(action_name(b"/muster/v1/join"), "page");

@@ -13,7 +13,7 @@ use warp::reply::Response;
 
 use super::HandlerContext;
 use super::head::RequestHead;
-use super::origin::ClientOrigin;
+use super::origin::ClientConnectionInfo;
 use super::response::{KeysApiError, message_response};
 use crate::clock;
 use crate::keyspace::OperationCount;
@@ -33,7 +33,8 @@ pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result
     authorize_root(api, head, RequiredAccess::Root).await
 }
 
-/// Like [`require_root`], for endpoints that etcd lacks or does not protect. Adds no lookups to the store statistics.
+/// Requires the root role, for endpoints that etcd does not have or does not protect. Unlike [`require_root`], it does
+/// not count its user and role lookups in the store statistics.
 pub async fn require_operator(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Operator).await
 }
@@ -62,24 +63,24 @@ pub async fn authorize_key(
     Authorization::new(&api.store, head, required).authorize().await.map_err(KeysApiError::from)
 }
 
-/// Authorizes a key write before its parameters are read. Call [`EarlyAuthorization::complete`] once they are known.
+/// Authorizes a key write before its parameters are read. Call [`ProvisionalAuthorization::complete`] once they are known.
 /// Fails with etcd error 110.
-pub async fn authorize_early(
+pub async fn authorize_before_body(
     api: &HandlerContext,
     head: RequestHead<'_>,
-) -> Result<EarlyAuthorization, KeysApiError> {
+) -> Result<ProvisionalAuthorization, KeysApiError> {
     let required = RequiredAccess::Key { path: head.path.to_vec(), recursive: false, write: true };
     let mut authorization = Authorization::new(&api.store, head, required);
     if authorization.check_access().await.0 {
-        return Ok(EarlyAuthorization(authorization));
+        return Ok(ProvisionalAuthorization(authorization));
     }
-    authorization.authorize().await.map(EarlyAuthorization).map_err(KeysApiError::from)
+    authorization.authorize().await.map(ProvisionalAuthorization).map_err(KeysApiError::from)
 }
 
 /// Provisional authorization of a write whose parameters are not known yet.
-pub struct EarlyAuthorization(Authorization);
+pub struct ProvisionalAuthorization(Authorization);
 
-impl EarlyAuthorization {
+impl ProvisionalAuthorization {
     /// Authorizes the write with its actual parameters. Fails with etcd error 110.
     pub async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
         let Self(mut authorization) = self;
@@ -170,10 +171,10 @@ impl Authorization {
         if allowed {
             return Ok(self);
         }
-        let barrier = self.store.wait_for(Consistency::Linearizable);
-        // Without a quorum, the local state decides.
-        let _ =
-            tokio::time::timeout(self.store.node().timeouts().extend(AUTH_REFRESH_TIMEOUT), barrier).await;
+        let barrier = self.store.wait_for_consistency(Consistency::Linearizable);
+        // If no quorum responds in time, decide with the locally known users and roles.
+        let _ = tokio::time::timeout(self.store.node().timeouts().add_latency(AUTH_REFRESH_TIMEOUT), barrier)
+            .await;
         if self.auth.has_changed().unwrap_or(false) && self.check_access().await.0 {
             Ok(self)
         } else {
@@ -261,7 +262,7 @@ impl Authorization {
 }
 
 /// Returns the user name that a request claims, without verifying it.
-pub fn claimed_name(head: RequestHead<'_>) -> Option<String> {
+pub fn unverified_user_name(head: RequestHead<'_>) -> Option<String> {
     if let Some(name) = on_behalf_of(head.headers) {
         return Some(name);
     }
@@ -278,7 +279,7 @@ fn on_behalf_of(headers: &HeaderMap) -> Option<String> {
 
 /// Parses the `Authorization` header like Go's `Request.BasicAuth`. If it is missing or empty, uses the client
 /// certificate. Unlike in etcd, only the leaf certificate counts.
-fn parse_credentials(headers: &HeaderMap, origin: &ClientOrigin) -> RequestCredentials {
+fn parse_credentials(headers: &HeaderMap, origin: &ClientConnectionInfo) -> RequestCredentials {
     let value = headers.get(AUTHORIZATION).map(|value| value.as_bytes()).unwrap_or_default();
     if value.is_empty() {
         let name = origin.certificate.as_ref().and_then(|certificate| certificate.common_name.clone());
@@ -297,8 +298,8 @@ fn parse_credentials(headers: &HeaderMap, origin: &ClientOrigin) -> RequestCrede
 mod tests {
     use super::*;
 
-    fn origin() -> ClientOrigin {
-        ClientOrigin {
+    fn origin() -> ClientConnectionInfo {
+        ClientConnectionInfo {
             address: ([127, 0, 0, 1], 1).into(),
             uses_tls: false,
             certificate: None,
@@ -306,7 +307,7 @@ mod tests {
         }
     }
 
-    fn of(value: &str) -> RequestCredentials {
+    fn parse_header(value: &str) -> RequestCredentials {
         let mut headers = HeaderMap::new();
         headers.insert(AUTHORIZATION, value.parse().unwrap());
         parse_credentials(&headers, &origin())
@@ -315,20 +316,20 @@ mod tests {
     #[test]
     fn credentials_are_read_as_in_go() {
         assert!(matches!(parse_credentials(&HeaderMap::new(), &origin()), RequestCredentials::Guest));
-        assert!(matches!(of(""), RequestCredentials::Guest));
+        assert!(matches!(parse_header(""), RequestCredentials::Guest));
         for (value, name, password) in [
             ("Basic YTpi", "a", "b"),
             ("basic YTpiOmM=", "a", "b:c"),
             ("BASIC Og==", "", ""),
             ("Basic OjF=", "", "1"),
         ] {
-            let RequestCredentials::Basic(n, p) = of(value) else { panic!("{value} is good") };
+            let RequestCredentials::Basic(n, p) = parse_header(value) else { panic!("{value} is good") };
             assert_eq!((&n[..], &p[..]), (name.as_bytes(), password.as_bytes()), "{value}");
         }
         for value in
             ["Basic", "Basic ", "Basic YQ==", "Basic YTpiOmM", "Basic  YTpi", "Bearer YTpi", "Basic !!!!"]
         {
-            assert!(matches!(of(value), RequestCredentials::Malformed), "{value}");
+            assert!(matches!(parse_header(value), RequestCredentials::Malformed), "{value}");
         }
     }
 }

@@ -30,7 +30,7 @@ const MAX_DRAINED_BYTES: usize = 256 << 10;
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory first reserved for a large body. The reservation doubles as data arrives.
-const INITIAL_PERMIT_BYTES: usize = 64 << 10;
+const INITIAL_RESERVATION_BYTES: usize = 64 << 10;
 
 /// A request body as a stream of chunks.
 pub trait BodyStream: Stream<Item = Result<Self::Piece, Self::Fault>> + Send {
@@ -194,10 +194,11 @@ async fn read_or_drain<'a, D>(
     result
 }
 
-/// Buffers a body. Reserves memory as data arrives, so an announced but unsent body blocks no other request.
+/// Reads a request body into memory. Memory is reserved only as data arrives, so a client cannot block others by
+/// announcing a large body and not sending it.
 ///
-/// Only the first reservation waits. Later ones fail at once, because two requests that wait while holding memory could
-/// deadlock.
+/// If memory is short, the first reservation waits, but later reservations fail immediately. Two requests that waited
+/// while holding memory could deadlock.
 async fn read_to_buffer<'a, D>(
     body: &mut (impl BodyStream + Unpin),
     limit: usize,
@@ -216,16 +217,17 @@ async fn read_to_buffer<'a, D>(
         if let Some((length, limits)) = budget
             && size > SMALL_BODY_BYTES.max(reserved)
         {
-            let capacity = INITIAL_PERMIT_BYTES.max(2 * reserved).min(length).max(size);
+            let capacity = INITIAL_RESERVATION_BYTES.max(2 * reserved).min(length).max(size);
             match &mut buffered.permit {
                 Some(budget) => {
-                    budget.merge(limits.try_acquire_body(capacity - reserved).ok_or(BodyError::Busy)?)
+                    budget.merge(limits.try_reserve_body_memory(capacity - reserved).ok_or(BodyError::Busy)?)
                 }
                 None => {
                     if let Some(authorize) = authorize.take() {
                         authorize().await.map_err(BodyOrAccessError::Denied)?;
                     }
-                    buffered.permit = Some(limits.acquire_body(capacity).await.ok_or(BodyError::Busy)?);
+                    buffered.permit =
+                        Some(limits.reserve_body_memory(capacity).await.ok_or(BodyError::Busy)?);
                 }
             }
             reserved = capacity;
@@ -252,7 +254,8 @@ pub struct TimedBody<'a, S> {
 /// Enforces the minimum transfer rate of a body.
 struct StallTimer {
     budget: StallTimeout,
-    /// Start and timer of the current wait. Created on demand, because most bodies need no wait.
+    /// Start time and timeout timer of the current wait for body data. The timer is created on demand, because most
+    /// bodies arrive without a wait.
     timer: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 

@@ -1,12 +1,12 @@
 use super::*;
 use futures_util::FutureExt;
 
-fn of(pieces: usize, bytes: usize) -> impl BodyStream + Unpin {
+fn chunked_body(pieces: usize, bytes: usize) -> impl BodyStream + Unpin {
     stream::iter((0..pieces).map(move |_| Ok::<_, Infallible>(Bytes::from(vec![0; bytes]))))
 }
 
 /// Returns a body that yields `bytes` bytes and then stalls forever.
-fn begun(bytes: usize) -> impl BodyStream + Unpin {
+fn stalled_body(bytes: usize) -> impl BodyStream + Unpin {
     stream::iter([Ok::<_, Infallible>(Bytes::from(vec![0; bytes]))]).chain(stream::pending())
 }
 
@@ -14,8 +14,8 @@ fn limits() -> ClientLimits {
     ClientLimits::new(1000, 1).unwrap()
 }
 
-async fn left_open(pieces: usize, expect: bool, read_all: bool) -> bool {
-    let mut body = std::pin::pin!(of(pieces, 1 << 10));
+async fn is_kept_alive(pieces: usize, expect: bool, read_all: bool) -> bool {
+    let mut body = std::pin::pin!(chunked_body(pieces, 1 << 10));
     let mut body = TimedBody::new(body.as_mut());
     if read_all {
         read(&mut body, &HeaderMap::new(), &limits()).await.unwrap();
@@ -25,34 +25,34 @@ async fn left_open(pieces: usize, expect: bool, read_all: bool) -> bool {
 }
 
 #[tokio::test]
-async fn a_connection_goes_on_behind_a_body_that_was_read_or_is_small() {
-    assert!(left_open(0, false, false).await);
-    assert!(left_open(200, false, false).await);
-    assert!(left_open(1000, true, true).await);
-    assert!(!left_open(300, false, false).await, "too much to read for nothing");
-    assert!(!left_open(1, true, false).await, "the client does not send it unless it is asked");
+async fn connection_is_reused_after_a_consumed_or_small_body() {
+    assert!(is_kept_alive(0, false, false).await);
+    assert!(is_kept_alive(200, false, false).await);
+    assert!(is_kept_alive(1000, true, true).await);
+    assert!(!is_kept_alive(300, false, false).await, "too large to drain");
+    assert!(!is_kept_alive(1, true, false).await, "the client does not send it unless it is asked");
 }
 
 #[tokio::test]
-async fn what_is_announced_and_does_not_come_takes_no_room() {
+async fn body_budget_is_charged_only_for_received_bytes() {
     let (limits, headers) = (limits(), HeaderMap::new());
     let mut slow: Vec<_> = (0..100)
-        .map(|_| Box::pin(read_limited(begun(100 << 10), MAX_BODY_BYTES, &headers, &limits)))
+        .map(|_| Box::pin(read_limited(stalled_body(100 << 10), MAX_BODY_BYTES, &headers, &limits)))
         .collect();
     for body in &mut slow {
         assert!(body.now_or_never().is_none());
     }
-    let large = read_limited(of(160, 64 << 10), MAX_BODY_BYTES, &headers, &limits).now_or_never();
-    assert_eq!(large.expect("nobody is waited for").expect("there is room").bytes.len(), MAX_BODY_BYTES);
+    let large = read_limited(chunked_body(160, 64 << 10), MAX_BODY_BYTES, &headers, &limits).now_or_never();
+    assert_eq!(large.expect("the read does not block").expect("there is room").bytes.len(), MAX_BODY_BYTES);
 }
 
 #[tokio::test]
-async fn who_holds_room_is_told_that_there_is_no_more_and_who_holds_none_waits() {
+async fn exhausted_budget_fails_partial_bodies_and_queues_new_ones() {
     let (limits, headers) = (limits(), HeaderMap::new());
-    let whole = || read_limited(of(160, 64 << 10), MAX_BODY_BYTES, &headers, &limits);
+    let whole = || read_limited(chunked_body(160, 64 << 10), MAX_BODY_BYTES, &headers, &limits);
     let mut held = Vec::new();
     let refused = loop {
-        match whole().now_or_never().expect("it has its first room at once") {
+        match whole().now_or_never().expect("the first permit is available") {
             Ok(body) => held.push(body),
             Err(broken) => break broken,
         }
@@ -60,18 +60,19 @@ async fn who_holds_room_is_told_that_there_is_no_more_and_who_holds_none_waits()
     assert_eq!((refused, held.len()), (BodyError::Busy, 6));
     // Use up the remaining budget with smaller bodies.
     let mut small = Vec::new();
-    while let Some(body) = read_limited(of(1, 17 << 10), 17 << 10, &headers, &limits).now_or_never() {
+    while let Some(body) = read_limited(chunked_body(1, 17 << 10), 17 << 10, &headers, &limits).now_or_never()
+    {
         small.push(body.expect("it fits"));
     }
-    let mut waits = Box::pin(read_limited(of(1, 17 << 10), 17 << 10, &headers, &limits));
+    let mut waits = Box::pin(read_limited(chunked_body(1, 17 << 10), 17 << 10, &headers, &limits));
     assert!((&mut waits).now_or_never().is_none());
     held.pop();
     assert!(waits.await.is_ok());
 }
 
 #[tokio::test]
-async fn a_body_that_takes_too_long_is_told_apart_from_one_that_breaks_off() {
-    let mut body = std::pin::pin!(begun(100));
+async fn timeout_and_truncation_give_distinct_errors() {
+    let mut body = std::pin::pin!(stalled_body(100));
     let watch = StallTimer { budget: StallTimeout::new(Duration::ZERO), timer: None };
     let impatient = TimedBody { stream: body.as_mut(), begun: false, ended: false, stall_timer: watch };
     let late = read(impatient, &HeaderMap::new(), &limits()).await.unwrap_err();

@@ -10,19 +10,19 @@ use warp::http::{HeaderMap, Method, Uri};
 use super::authorization;
 use super::go_compat::form::{RequestForm, has_form_body};
 use super::go_compat::{json, path};
-use super::handlers::auth::input::{self, RoleInput, UserInput};
+use super::handlers::auth::input::{self, RoleRequestBody, UserRequestBody};
 use super::handlers::params::KeyRequestParams;
 use super::handlers::{keys, members};
 use super::head::RequestHead;
-use super::origin::ClientOrigin;
+use super::origin::ClientConnectionInfo;
 use super::response::KeysApiError;
 use super::router::canonical_uri;
-use super::server::target::TargetRewriter;
+use super::server::target::RequestTargetRewriter;
 use crate::format::CURRENT_VERSION;
 use crate::keyspace::{Key, batch};
 
-static ORIGIN: LazyLock<Arc<ClientOrigin>> = LazyLock::new(|| {
-    Arc::new(ClientOrigin {
+static ORIGIN: LazyLock<Arc<ClientConnectionInfo>> = LazyLock::new(|| {
+    Arc::new(ClientConnectionInfo {
         address: SocketAddr::from((Ipv4Addr::LOCALHOST, 2379)),
         certificate: None,
         uses_tls: false,
@@ -33,27 +33,27 @@ static ORIGIN: LazyLock<Arc<ClientOrigin>> = LazyLock::new(|| {
 /// Fuzzes the parsing of a raw HTTP request, with a stand-in for hyper's parser.
 pub fn request(input: &[u8]) {
     assert_eq!(
-        sifted(input, 3),
-        sifted(input, input.len().max(1)),
-        "it matters in which pieces a request comes"
+        rewrite_targets(input, 3),
+        rewrite_targets(input, input.len().max(1)),
+        "the result depends on the chunk size"
     );
-    let Some(ParsedRequest { method, uri, headers, body }) = read(input) else { return };
+    let Some(ParsedRequest { method, uri, headers, body }) = parse_request(input) else { return };
     let query = uri.query().unwrap_or_default();
     let Some(path) = path::percent_decode(uri.path().as_bytes()) else { return };
     let path = match path::require_canonical(path, query, &method) {
         Ok(path) => path,
         Err(redirect) => {
             let location = redirect.headers().get(LOCATION).expect("a redirect leads somewhere");
-            let there = Uri::try_from(location.as_bytes()).expect("a location is one");
-            let there = path::percent_decode(there.path().as_bytes()).expect("it was encoded");
-            assert!(path::require_canonical(there, query, &method).is_ok(), "{location:?} leads on");
+            let target = Uri::try_from(location.as_bytes()).expect("the location is a valid URI");
+            let target = path::percent_decode(target.path().as_bytes()).expect("it was encoded");
+            assert!(path::require_canonical(target, query, &method).is_ok(), "{location:?} redirects again");
             return;
         }
     };
     let head = RequestHead { method: &method, path: &path, query, headers: &headers, origin: &ORIGIN };
-    authorization::claimed_name(head);
+    authorization::unverified_user_name(head);
     if let Some(below) = head.strip_prefix(b"/v2/keys") {
-        if let Err(error) = of_key(below, body) {
+        if let Err(error) = parse_key_request(below, body) {
             let whole = error.lazy_json().0.into_bytes();
             let is_json = serde_json::from_slice::<IgnoredAny>(&whole).is_ok();
             assert!(is_json, "{}", String::from_utf8_lossy(&whole));
@@ -65,14 +65,15 @@ pub fn request(input: &[u8]) {
         let is_json = serde_json::from_slice::<IgnoredAny>(body).is_ok();
         assert_eq!(json::parse(body).is_ok(), is_json, "{}", String::from_utf8_lossy(body));
     } else if head.strip_prefix(b"/v2/auth").is_some() {
-        let _ = (input::parse::<UserInput>(body).is_ok(), input::parse::<RoleInput>(body).is_ok());
+        let _ =
+            (input::parse::<UserRequestBody>(body).is_ok(), input::parse::<RoleRequestBody>(body).is_ok());
     } else if let Some(uri) = canonical_uri(&uri, &path) {
         assert_eq!(path::percent_decode(uri.path().as_bytes()).as_ref(), Some(&path));
     }
 }
 
 /// Parses a request as the keys handler does and encodes its command for the log.
-fn of_key(head: RequestHead<'_>, body: &[u8]) -> Result<(), KeysApiError> {
+fn parse_key_request(head: RequestHead<'_>, body: &[u8]) -> Result<(), KeysApiError> {
     let (form, checked) = has_form_body(head.method, head.headers);
     checked?;
     let form = RequestForm::parse(form.then_some(body), head.query)?;
@@ -82,14 +83,14 @@ fn of_key(head: RequestHead<'_>, body: &[u8]) -> Result<(), KeysApiError> {
     if matches!(*head.method, Method::PUT | Method::POST | Method::DELETE) {
         let commands = [keys::build_command(head.method, key, params)];
         let written = batch::encode(&commands, CURRENT_VERSION).expect("a command can be written");
-        assert_eq!(batch::decode(&written).expect("and read"), commands);
+        assert_eq!(batch::decode(&written).expect("decode the encoded value"), commands);
     }
     Ok(())
 }
 
 /// Returns the bytes that hyper receives if the input arrives `step` bytes at a time. Assumes empty bodies.
-fn sifted(input: &[u8], step: usize) -> Vec<u8> {
-    let (mut targets, mut out) = (TargetRewriter::default(), Vec::new());
+fn rewrite_targets(input: &[u8], step: usize) -> Vec<u8> {
+    let (mut targets, mut out) = (RequestTargetRewriter::default(), Vec::new());
     for mut part in input.chunks(step) {
         while !part.is_empty() {
             let taken = targets.rewrite(part, || Some(Some(0)));
@@ -109,10 +110,10 @@ struct ParsedRequest<'a> {
 }
 
 /// Approximates hyper's request parser.
-fn read(input: &[u8]) -> Option<ParsedRequest<'_>> {
+fn parse_request(input: &[u8]) -> Option<ParsedRequest<'_>> {
     let end = input.windows(2).position(|pair| pair == b"\n\n")?;
     let (head, body) = input.split_at(end + 2);
-    let head = sifted(head, head.len());
+    let head = rewrite_targets(head, head.len());
     let mut lines = head.trim_ascii_end().split(|byte| *byte == b'\n');
     let mut words = lines.next()?.split(|byte| *byte == b' ');
     let method = Method::from_bytes(words.next()?).ok()?;

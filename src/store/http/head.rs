@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use warp::http::{HeaderMap, Method};
 
-use super::origin::ClientOrigin;
+use super::origin::ClientConnectionInfo;
 
-/// A request without its body.
 #[derive(Clone, Copy)]
 pub struct RequestHead<'a> {
     pub method: &'a Method,
@@ -15,7 +14,7 @@ pub struct RequestHead<'a> {
     /// Query string, still percent-encoded.
     pub query: &'a str,
     pub headers: &'a HeaderMap,
-    pub origin: &'a Arc<ClientOrigin>,
+    pub origin: &'a Arc<ClientConnectionInfo>,
 }
 
 impl RequestHead<'_> {
@@ -33,7 +32,7 @@ mod tests {
     #[test]
     fn prefixes_end_at_a_slash() {
         let headers = HeaderMap::new();
-        let origin = Arc::new(ClientOrigin {
+        let origin = Arc::new(ClientConnectionInfo {
             address: ([127, 0, 0, 1], 1).into(),
             uses_tls: false,
             certificate: None,

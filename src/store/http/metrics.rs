@@ -7,7 +7,7 @@ use std::time::Duration;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use warp::http::{Method, StatusCode};
 
-use crate::raft::metrics::{duration_options, new_counter, observe_duration, register_metric};
+use crate::raft::metrics::{duration_histogram_options, new_counter, observe_duration, register_metric};
 
 /// Value of the `route` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,12 +29,12 @@ pub enum RouteLabel {
     Other,
 }
 
-const ROUTES: [&str; 8] = ["keys", "watch", "members", "stats", "auth", "health", "admin", "other"];
-const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "other"];
-const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+const ROUTE_LABELS: [&str; 8] = ["keys", "watch", "members", "stats", "auth", "health", "admin", "other"];
+const METHOD_LABELS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "other"];
+const STATUS_CLASS_LABELS: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 /// Request counters by method and status class.
-type CounterGrid = [[OnceLock<IntCounter>; CLASSES.len()]; METHODS.len()];
+type CountersByMethodAndStatus = [[OnceLock<IntCounter>; STATUS_CLASS_LABELS.len()]; METHOD_LABELS.len()];
 
 impl RouteLabel {
     /// Classifies a raw request path.
@@ -57,8 +57,8 @@ impl RouteLabel {
 #[derive(Debug)]
 pub struct HttpMetrics {
     requests: IntCounterVec,
-    grid: [CounterGrid; ROUTES.len()],
-    durations: [Histogram; ROUTES.len()],
+    grid: [CountersByMethodAndStatus; ROUTE_LABELS.len()],
+    durations: [Histogram; ROUTE_LABELS.len()],
     /// Connections that were refused because there were too many.
     pub refused: IntCounter,
     /// Connections that failed the TLS handshake or used the wrong scheme.
@@ -80,7 +80,7 @@ impl HttpMetrics {
             "HTTP requests served. Watches are counted when accepted.",
         );
         let requests = register_metric(r, IntCounterVec::new(opts, &["route", "method", "status"])?)?;
-        let opts = duration_options(
+        let opts = duration_histogram_options(
             "muster_http_request_duration_seconds",
             "Time from receiving the request headers until the response is ready, excluding watches.",
             14,
@@ -89,7 +89,7 @@ impl HttpMetrics {
         Ok(Self {
             requests,
             grid: array::from_fn(|_| array::from_fn(|_| array::from_fn(|_| OnceLock::new()))),
-            durations: ROUTES.map(|route| durations.with_label_values(&[route])),
+            durations: ROUTE_LABELS.map(|route| durations.with_label_values(&[route])),
             refused: new_counter(
                 r,
                 "muster_http_connections_refused_total",
@@ -129,9 +129,11 @@ impl HttpMetrics {
     }
 
     pub fn record_response(&self, route: RouteLabel, method: &Method, status: StatusCode, elapsed: Duration) {
-        let method_index = METHODS.iter().position(|m| *m == method.as_str()).unwrap_or(METHODS.len() - 1);
-        let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len()) - 1;
-        let labels = || [ROUTES[route as usize], METHODS[method_index], CLASSES[class]];
+        let method_index =
+            METHOD_LABELS.iter().position(|m| *m == method.as_str()).unwrap_or(METHOD_LABELS.len() - 1);
+        let class = usize::from(status.as_u16() / 100).clamp(1, STATUS_CLASS_LABELS.len()) - 1;
+        let labels =
+            || [ROUTE_LABELS[route as usize], METHOD_LABELS[method_index], STATUS_CLASS_LABELS[class]];
         self.grid[route as usize][method_index][class]
             .get_or_init(|| self.requests.with_label_values(&labels()))
             .inc();
@@ -146,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_belong_to_few_routes() {
+    fn paths_map_to_route_labels() {
         for (path, route) in [
             ("/v2/keys", RouteLabel::Keys),
             ("/v2/keys/a/b", RouteLabel::Keys),
@@ -163,25 +165,25 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_counted_by_route_method_and_class() {
+    fn responses_are_counted_by_route_method_and_status_class() {
         let registry = Registry::new();
-        let figures = HttpMetrics::new(&registry).unwrap();
-        figures.record_response(
+        let metrics = HttpMetrics::new(&registry).unwrap();
+        metrics.record_response(
             RouteLabel::Keys,
             &Method::PUT,
             StatusCode::CREATED,
             Duration::from_millis(2),
         );
-        figures.record_response(RouteLabel::Keys, &Method::PUT, StatusCode::OK, Duration::from_millis(2));
-        figures.record_response(
+        metrics.record_response(RouteLabel::Keys, &Method::PUT, StatusCode::OK, Duration::from_millis(2));
+        metrics.record_response(
             RouteLabel::Watch,
             &Method::from_bytes(b"FOO").unwrap(),
             StatusCode::OK,
             Duration::ZERO,
         );
-        let counted = |labels: &[&str]| figures.requests.with_label_values(labels).get();
+        let counted = |labels: &[&str]| metrics.requests.with_label_values(labels).get();
         assert_eq!(counted(&["keys", "PUT", "2xx"]), 2);
         assert_eq!(counted(&["watch", "other", "2xx"]), 1);
-        assert_eq!(figures.durations[RouteLabel::Keys as usize].get_sample_count(), 2);
+        assert_eq!(metrics.durations[RouteLabel::Keys as usize].get_sample_count(), 2);
     }
 }

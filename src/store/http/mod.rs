@@ -31,7 +31,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use handlers::info::{ETCD_CAPABILITIES, ETCD_SERVER as ETCD_VERSION};
+pub use handlers::info::{ETCD_CAPABILITY_VERSION, ETCD_SERVER_VERSION as ETCD_VERSION};
 pub use metrics::HttpMetrics;
 
 use super::Store;

@@ -1,4 +1,4 @@
-//! Address, TLS identity and refresh timing of a client connection.
+//! Information about one client connection: its address, its TLS certificate and the time of its last TTL refresh.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -7,32 +7,33 @@ use std::time::{Duration, Instant};
 use crate::trust::Certificate;
 
 #[derive(Debug)]
-pub struct ClientOrigin {
+pub struct ClientConnectionInfo {
     pub address: SocketAddr,
     pub uses_tls: bool,
     /// Client certificate, if the listener maps certificates to users.
     pub certificate: Option<Arc<Certificate>>,
-    pub last_refresh: LastRefresh,
+    pub last_refresh: LastTtlRefreshTime,
 }
 
 /// Time at which the connection's latest TTL refresh was answered.
 #[derive(Debug, Default)]
-pub struct LastRefresh(Mutex<Option<Instant>>);
+pub struct LastTtlRefreshTime(Mutex<Option<Instant>>);
 
-impl LastRefresh {
+impl LastTtlRefreshTime {
     pub fn record(&self) {
         *self.0.lock().expect("last refresh lock poisoned") = Some(Instant::now());
     }
 
-    /// Returns zero before the first refresh, because the client may be opening one connection after another.
+    /// Returns the time since this connection's last TTL refresh. Returns zero if there was none, so that the first
+    /// refresh is never delayed: a busy client may open a new connection for each refresh.
     pub fn elapsed(&self) -> Duration {
         self.0.lock().expect("last refresh lock poisoned").map_or(Duration::ZERO, |at| at.elapsed())
     }
 }
 
-impl ClientOrigin {
+impl ClientConnectionInfo {
     /// Whether the connection is safe from eavesdropping: it uses TLS or loopback.
-    pub fn is_private(&self) -> bool {
+    pub fn is_tls_or_loopback(&self) -> bool {
         self.uses_tls || self.address.ip().to_canonical().is_loopback()
     }
 }
@@ -42,8 +43,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_tls_only_this_machine_speaks_in_private() {
-        let origin = |address: &str, secure| ClientOrigin {
+    fn only_tls_and_loopback_connections_are_private() {
+        let origin = |address: &str, secure| ClientConnectionInfo {
             address: address.parse().unwrap(),
             uses_tls: secure,
             certificate: None,
@@ -57,7 +58,7 @@ mod tests {
             ("[fd00::1]:1", false, false),
             ("10.0.0.1:1", true, true),
         ] {
-            assert_eq!(origin(address, secure).is_private(), private, "{address}, TLS {secure}");
+            assert_eq!(origin(address, secure).is_tls_or_loopback(), private, "{address}, TLS {secure}");
         }
     }
 }

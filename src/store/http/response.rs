@@ -188,14 +188,12 @@ pub fn message_response(status: StatusCode, text: &[u8]) -> Response {
     json(status, body.into())
 }
 
-/// Builds a successful `/v2/keys` response.
 pub fn keys_response(status: StatusCode, body: Bytes, cluster: u64, indexes: IndexHeaders) -> Response {
     let mut response = base_response(status, body);
     set_keys_headers(response.headers_mut(), cluster, indexes);
     response
 }
 
-/// Sets the headers of a successful `/v2/keys` response.
 pub fn set_keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHeaders) {
     headers.insert(CONTENT_TYPE, JSON.clone());
     set_cluster_header(headers, cluster);

@@ -22,7 +22,7 @@ use super::go_compat::form::has_form_body;
 use super::go_compat::path;
 use super::handlers::keys;
 use super::head::RequestHead;
-use super::origin::ClientOrigin;
+use super::origin::ClientConnectionInfo;
 use super::response::{not_found, with_cors};
 use super::routes::routes;
 use crate::store::Store;
@@ -56,11 +56,11 @@ impl Router {
         &self.api.store
     }
 
-    pub async fn handle(&self, request: Request<Incoming>, origin: &Arc<ClientOrigin>) -> Response {
+    pub async fn handle(&self, request: Request<Incoming>, origin: &Arc<ClientConnectionInfo>) -> Response {
         let (parts, body) = request.into_parts();
         // `CONNECT host:port` has no path.
         let raw = parts.uri.path_and_query().map_or("/", |_| parts.uri.path());
-        // `OPTIONS *` is answered by Go's server itself.
+        // `OPTIONS *` is a special case, because Go's HTTP server answers it without calling etcd's handlers.
         let is_asterisk_form = raw == "*";
         let Some(path) = path::percent_decode(raw.as_bytes()) else { return path::invalid_escape_response() };
         let path = if parts.method == Method::OPTIONS {
@@ -112,7 +112,7 @@ impl Router {
         mut parts: Parts,
         path: &[u8],
         body: Incoming,
-        origin: &Arc<ClientOrigin>,
+        origin: &Arc<ClientConnectionInfo>,
     ) -> Response {
         parts.extensions.insert(origin.clone());
         let body = SharedBody::new(body);
@@ -145,8 +145,8 @@ pub(super) fn canonical_uri(uri: &Uri, path: &[u8]) -> Option<Uri> {
     uri.query().map_or(path.clone(), |query| format!("{path}?{query}")).parse().ok()
 }
 
-/// Whether any handler reads the body of a `method` request. If not, the body is discarded before the handler runs: the
-/// response may reserve shared memory, which must not be held while waiting for a slow client.
+/// Returns whether requests with this method can have a body that a handler reads. Other bodies are discarded before the
+/// handler runs, so that a response never holds shared memory while a slow client is still sending.
 fn may_read_body(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::DELETE)
 }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_are_given_paths_without_needless_escapes() {
+    fn canonical_uri_drops_unnecessary_escapes() {
         let plain =
             |uri: &str, path: &[u8]| canonical_uri(&uri.parse().unwrap(), path).map(|uri| uri.to_string());
         assert_eq!(plain("/version?a=%62", b"/version").unwrap(), "/version?a=%62");

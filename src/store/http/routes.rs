@@ -16,7 +16,7 @@ use super::handlers::{
     admin, admission, auth, backup, bulk_writes, discovery, info, members, rights, statistics,
 };
 use super::head::RequestHead;
-use super::origin::ClientOrigin;
+use super::origin::ClientConnectionInfo;
 use super::response::{method_not_allowed, not_found};
 use super::{HandlerContext, audit, authorization, v3};
 
@@ -34,7 +34,7 @@ pub fn routes(
         .unify()
         .or(log_level_route(api))
         .unify()
-        .or(new_registry_route(api))
+        .or(discovery_url_route(api))
         .unify()
         .or(bulk_write_route(api))
         .unify();
@@ -80,7 +80,7 @@ async fn handle_members(request: &RoutedRequest, body: impl BodyStream) -> Respo
 }
 
 fn v3_gateway_routes() -> RouteFilter {
-    let handler = |path: FullPath, origin: Arc<ClientOrigin>| {
+    let handler = |path: FullPath, origin: Arc<ClientConnectionInfo>| {
         let is_gateway = v3::is_gateway_path(path.as_str().as_bytes());
         ready(is_gateway.then(|| v3::reject_gateway_request(origin.address)).ok_or_else(warp::reject))
     };
@@ -130,7 +130,7 @@ fn log_level_route(api: &Arc<HandlerContext>) -> RouteFilter {
     let set = async |request: RoutedRequest, body| {
         let handler = async {
             match authorization::require_operator(&request.api, request.head()).await {
-                Ok(()) => admin::set_level(body).await,
+                Ok(()) => admin::set_log_level(body).await,
                 Err(denied) => denied,
             }
         };
@@ -140,8 +140,9 @@ fn log_level_route(api: &Arc<HandlerContext>) -> RouteFilter {
     warp::path!("config" / "local" / "log").and(handler.or(reject_method("PUT")).unify()).boxed()
 }
 
-fn new_registry_route(api: &Arc<HandlerContext>) -> RouteFilter {
-    let handler = async |request: RoutedRequest| discovery::new_registry(&request.api, request.head()).await;
+fn discovery_url_route(api: &Arc<HandlerContext>) -> RouteFilter {
+    let handler =
+        async |request: RoutedRequest| discovery::create_discovery_url(&request.api, request.head()).await;
     warp::path!("new").and(routed_request(api)).then(handler).boxed()
 }
 
@@ -159,7 +160,7 @@ fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
         warp::path("muster").and(warp::path("v1")).and(routed_request(api)).and(warp::body::stream());
     let handler = handler.then(async |request: RoutedRequest, body| {
         let (api, head) = (&request.api, request.head());
-        let handler = handle_muster(&request, body);
+        let handler = handle_extension_api(&request, body);
         match head.strip_prefix(b"/muster/v1").is_some_and(|head| admission::is_public(head.path)) {
             true => audit::run_audited_public(api, head, handler).await,
             false => audit::run_audited(api, head, handler).await,
@@ -168,7 +169,7 @@ fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
     handler.boxed()
 }
 
-async fn handle_muster(request: &RoutedRequest, body: impl BodyStream) -> Response {
+async fn handle_extension_api(request: &RoutedRequest, body: impl BodyStream) -> Response {
     let (api, head) = (&request.api, request.head());
     let Some(head) = head.strip_prefix(b"/muster/v1") else { return not_found() };
     if admission::handles_path(head.path) {
@@ -183,7 +184,7 @@ async fn handle_muster(request: &RoutedRequest, body: impl BodyStream) -> Respon
         return denied;
     }
     if matches!(head.path, b"/leader" | b"/version") || head.path.starts_with(b"/members") {
-        members::handle_muster(&api.store, head).await
+        members::handle_extension_api(&api.store, head).await
     } else {
         backup::handle(api, head, body).await
     }
@@ -196,7 +197,7 @@ struct RoutedRequest {
     path: Vec<u8>,
     query: String,
     headers: HeaderMap,
-    origin: Arc<ClientOrigin>,
+    origin: Arc<ClientConnectionInfo>,
 }
 
 impl RoutedRequest {
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_page_is_its_path_exactly_and_says_by_which_methods_it_is_read() {
+    async fn route_matches_the_exact_path_and_lists_allowed_methods() {
         assert_eq!(answer("GET", "/a/b").await, (StatusCode::OK, None));
         assert_eq!(answer("GET", "/a/b?x=/").await, (StatusCode::OK, None));
         assert_eq!(answer("GET", "http://host/a/b").await, (StatusCode::OK, None));

@@ -1,7 +1,7 @@
-//! Tells clients of etcd's v3 API, and the log, that this API is not served.
+//! Rejects requests to etcd's v3 API with a clear error, and logs them.
 //!
-//! A gRPC client retries a failed connection until its deadline, but reports the status of a failed call at once. So
-//! this module speaks just enough HTTP/2 (RFC 9113) to fail every call with `UNIMPLEMENTED`.
+//! A gRPC client retries a failed connection until its deadline, but reports a failed call immediately. This module
+//! therefore implements just enough HTTP/2 (RFC 9113) to fail every call with `UNIMPLEMENTED`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +16,7 @@ use super::response::with_content_type;
 use crate::repeats::LogThrottle;
 use crate::trust;
 
-const NOT_SERVED: &str =
+const V3_UNSUPPORTED_MESSAGE: &str =
     "Muster does not serve the etcd v3 API; use the v2 API (for etcdctl, set ETCDCTL_API=2)";
 
 /// First bytes that an HTTP/2 client sends.
@@ -42,10 +42,10 @@ const HTTP_1_1_REQUIRED: u32 = 13;
 /// The content type of gRPC in both encodings of HPACK: plain, and Huffman code (RFC 7541, appendix B).
 const GRPC_CONTENT_TYPES: [&[u8]; 2] = [b"application/grpc", b"\x1d\x75\xd0\x62\x0d\x26\x3d\x4c\x4d\x65\x64"];
 
-static LOGGED_CLIENTS: LogThrottle<(IpAddr, &str)> = LogThrottle::new();
+static V3_CLIENT_LOG_THROTTLE: LogThrottle<(IpAddr, &str)> = LogThrottle::new();
 
 fn log_v3_client(peer: SocketAddr, protocol: &'static str) {
-    if let Some(suppressed) = LOGGED_CLIENTS.should_log(&(peer.ip(), protocol)) {
+    if let Some(suppressed) = V3_CLIENT_LOG_THROTTLE.should_log(&(peer.ip(), protocol)) {
         tracing::warn!(%peer, protocol, suppressed, "the etcd v3 API is not served; configure the client for the v2 API");
     }
 }
@@ -59,7 +59,7 @@ pub fn is_gateway_path(path: &[u8]) -> bool {
 /// such as APISIX detect a missing gateway.
 pub fn reject_gateway_request(peer: SocketAddr) -> Response {
     log_v3_client(peer, "JSON gateway");
-    let body = Bytes::from(format!("404 page not found\n{NOT_SERVED}\n"));
+    let body = Bytes::from(format!("404 page not found\n{V3_UNSUPPORTED_MESSAGE}\n"));
     with_content_type(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", body)
 }
 
@@ -67,7 +67,7 @@ pub fn reject_gateway_request(peer: SocketAddr) -> Response {
 pub async fn reject_grpc(mut stream: impl AsyncRead + AsyncWrite + Unpin, received: &[u8], peer: SocketAddr) {
     log_v3_client(peer, "gRPC (HTTP/2)");
     let (input, output) = tokio::io::split(&mut stream);
-    match tokio::time::timeout(CONNECTION_TIMEOUT, fail_calls(received.chain(input), output)).await {
+    match tokio::time::timeout(CONNECTION_TIMEOUT, reject_grpc_calls(received.chain(input), output)).await {
         Ok(Ok(code)) => {
             let payload = [0, code].map(u32::to_be_bytes).concat();
             trust::send_and_close(stream, &encode_frame(GOAWAY, 0, 0, &payload)).await;
@@ -78,13 +78,14 @@ pub async fn reject_grpc(mut stream: impl AsyncRead + AsyncWrite + Unpin, receiv
 }
 
 /// Answers every gRPC call with `UNIMPLEMENTED`. Returns the HTTP/2 error code with which to close the connection.
-async fn fail_calls(
+async fn reject_grpc_calls(
     mut input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<u32> {
     input.read_exact(&mut [0; HTTP2_PREFACE.len()]).await?;
     output.write_all(&encode_frame(SETTINGS, 0, 0, &[])).await?;
-    // Only the first call spells out the content type; later calls refer to it by index.
+    // Remember whether the client uses gRPC. With HPACK compression, only the first call contains the content type as
+    // text.
     let mut is_grpc = false;
     loop {
         output.flush().await?;
@@ -121,14 +122,15 @@ async fn fail_calls(
     }
 }
 
-/// Encodes each field as a literal without indexing (RFC 7541, section 6.2.2).
+/// Returns the HPACK header block of a gRPC `UNIMPLEMENTED` response. Each field is a literal without indexing (RFC
+/// 7541, section 6.2.2).
 fn unimplemented_headers() -> Vec<u8> {
-    const { assert!(NOT_SERVED.len() < 127, "the length must fit into one byte") };
+    const { assert!(V3_UNSUPPORTED_MESSAGE.len() < 127, "the length must fit into one byte") };
     let fields = [
         (":status", "200"),
         ("content-type", "application/grpc"),
         ("grpc-status", "12"),
-        ("grpc-message", NOT_SERVED),
+        ("grpc-message", V3_UNSUPPORTED_MESSAGE),
     ];
     let mut block = Vec::new();
     for (name, value) in fields {
@@ -151,7 +153,7 @@ mod tests {
 
     async fn exchange(frames: &[Vec<u8>]) -> (Option<u32>, Vec<u8>) {
         let (input, mut output) = ([HTTP2_PREFACE, &frames.concat()].concat(), Vec::new());
-        (fail_calls(&input[..], &mut output).await.ok(), output)
+        (reject_grpc_calls(&input[..], &mut output).await.ok(), output)
     }
 
     #[tokio::test]

@@ -47,7 +47,8 @@ impl Store {
         for _ in 0..MAX_ATTEMPTS {
             let id = added_member_id(&peer_urls, wall_nanos());
             match self.propose(Command::AddMember { id, peer_urls: peer_urls.clone(), replica }).await {
-                // The id is or was in use. The next attempt hashes a later time.
+                // The generated id belongs to a current or removed member. Retry: ids are derived from the time, so the
+                // next id will differ.
                 Err(error) if is_member_error(&error, &[MemberError::IdExists, MemberError::Removed]) => {
                     continue;
                 }
@@ -79,16 +80,16 @@ impl Store {
 
     /// Removes a member permanently and waits until it has left the Raft configuration.
     ///
-    /// `force` allows a removal that would lose the quorum. The call then does not wait, and the member keeps its vote
-    /// until the others have a quorum without it.
+    /// With `force`, the removal is accepted even if the remaining running voters lack a quorum. In that case the call
+    /// returns immediately, and the member keeps voting until the others can form a quorum.
     ///
     /// # Errors
     /// `Refused` if the member does not exist or is the last voter. `FailedPrecondition` if the quorum would be lost.
     pub async fn remove_member(&self, id: u64, force: bool) -> Result<(), StoreError> {
         for _ in 0..MAX_ATTEMPTS {
-            self.wait_for(Consistency::Linearizable).await?;
+            self.wait_for_consistency(Consistency::Linearizable).await?;
             let list_version = self.node.state().read().keyspace.member_list().version();
-            let quorum_loss = self.quorum_loss_without(id).await?;
+            let quorum_loss = self.check_quorum_after_removal(id).await?;
             if let Some(reason) = quorum_loss.clone().filter(|_| !force) {
                 return Err(StoreError::FailedPrecondition(reason));
             }
@@ -105,11 +106,13 @@ impl Store {
         Err(StoreError::TimedOut)
     }
 
-    /// Returns an explanation if the running voters would lack a quorum without `id`. Fails if no running voter would
-    /// remain.
-    async fn quorum_loss_without(&self, id: u64) -> Result<Option<String>, StoreError> {
-        let progress =
-            self.node.member_progress(Instant::now() + self.node.timeouts().extend(PROGRESS_TIMEOUT)).await?;
+    /// Checks whether removing member `id` would lose the quorum. Returns a message for the operator if it would, and
+    /// `None` if the removal is safe. Fails if no running voter would remain.
+    async fn check_quorum_after_removal(&self, id: u64) -> Result<Option<String>, StoreError> {
+        let progress = self
+            .node
+            .member_progress(Instant::now() + self.node.timeouts().add_latency(PROGRESS_TIMEOUT))
+            .await?;
         let mut voters = progress.voters();
         {
             let replica = self.node.state().read();
@@ -120,10 +123,13 @@ impl Store {
         if !voters.remove(&id) {
             return Ok(None);
         }
-        let recently_active: BTreeSet<u64> = voters.intersection(&progress.responding()).copied().collect();
+        let recently_active: BTreeSet<u64> =
+            voters.intersection(&progress.responding_members()).copied().collect();
         // Ping the voters, because a configuration change without a quorum blocks all writes until it is aborted.
-        let alive =
-            self.node.responding_members(&recently_active, self.node.timeouts().extend(PING_TIMEOUT)).await;
+        let alive = self
+            .node
+            .responding_members(&recently_active, self.node.timeouts().add_latency(PING_TIMEOUT))
+            .await;
         if has_quorum(&voters, &alive) {
             return Ok(None);
         }
@@ -155,13 +161,13 @@ impl Store {
     /// Returns the status of every member and the cluster version. If no leader responds in time, roles come from the
     /// local state.
     pub async fn member_statuses(&self) -> MemberStatuses {
-        let deadline = Instant::now() + self.node.timeouts().extend(PROGRESS_TIMEOUT);
+        let deadline = Instant::now() + self.node.timeouts().add_latency(PROGRESS_TIMEOUT);
         // Read the list linearizably if there is a quorum, because joining nodes rely on it.
         let (leader_report, _) =
             tokio::join!(self.node.member_progress(deadline), self.node.read_barrier(deadline));
         let leader_report = leader_report.ok();
         if let Some(progress) = &leader_report {
-            self.node.retry_failed_pings(&progress.responding()).await;
+            self.node.retry_failed_pings(&progress.responding_members()).await;
         }
         let leader = leader_report.as_ref().map(|progress| format!("{:x}", progress.leader));
         let progress_of = |id: &str| {

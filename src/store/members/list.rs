@@ -34,7 +34,7 @@ fn id_from_hash(hash: Sha1) -> u64 {
 }
 
 /// Whether there are members and each has published its client URLs.
-pub fn all_published(members: &[MemberInfo]) -> bool {
+pub fn all_have_client_urls(members: &[MemberInfo]) -> bool {
     !members.is_empty() && members.iter().all(|member| !member.client_urls.is_empty())
 }
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_those_of_etcd() {
+    fn ids_match_etcd() {
         // Ids that etcd 3.4 prints with its default settings.
         let id = member_id(&["http://localhost:2380".into()], "etcd-cluster");
         assert_eq!(format!("{id:x}"), "8e9e05c52164694d");
@@ -78,6 +78,6 @@ mod tests {
             client_urls,
             is_learner: false,
         });
-        assert_eq!([0, 1, 2].map(|count| all_published(&members[..count])), [false, true, false]);
+        assert_eq!([0, 1, 2].map(|count| all_have_client_urls(&members[..count])), [false, true, false]);
     }
 }

@@ -17,11 +17,12 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
     let mut cluster = store.node().state().signals().watch_cluster();
     while stop.run_until_cancelled(tokio::time::sleep(CHECK_DELAY)).await.is_some() {
         #[cfg(debug_assertions)]
-        if !propose_test_remark(&store).await {
+        if !propose_upgrade_test_command(&store).await {
             continue;
         }
         let next = store.node().state().read().keyspace.next_version();
-        // Leave versions that this process does not support to a newer leader.
+        // Propose only a version that this process supports. A leader that runs a newer Muster will propose a higher
+        // version.
         let Some(version) = next.filter(|version| *version <= max_supported_version()) else {
             stop.run_until_cancelled(cluster.changed()).await;
             continue;
@@ -39,7 +40,7 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
 /// Proposes the dummy command with which upgrade tests simulate a newer Muster, once the cluster has reached that
 /// version. Returns `false` if the proposal failed.
 #[cfg(debug_assertions)]
-async fn propose_test_remark(store: &Store) -> bool {
+async fn propose_upgrade_test_command(store: &Store) -> bool {
     let id = store.node().identity().member;
     let has_remark = {
         let replica = store.node().state().read();

@@ -17,7 +17,6 @@ pub struct StoreMetrics {
     pub gauges: StoreGauges,
     /// Checks of this node's health.
     pub health: OutcomeCounters,
-    /// Pending writes.
     pub proposals_pending: IntGauge,
     /// Writes that failed for lack of a leader or quorum, or because of overload.
     pub proposals_failed: IntCounter,
@@ -26,18 +25,18 @@ pub struct StoreMetrics {
     /// Non-recursive reads.
     pub gets: OutcomeCounters,
     pub recursive_gets: OutcomeCounters,
-    /// Expired keys.
     pub expires: IntCounter,
     pub watch_requests: IntCounter,
     /// Watches that were not accepted because there were too many.
     pub watches_refused: IntCounter,
     /// Events delivered to watchers directly, not from the history.
     pub events_sent: IntCounter,
-    /// Overflows of the fan-out queue, after which watchers continued from the history.
+    /// Number of times the queue of undelivered watch events overflowed. Watchers then read the missed events from the
+    /// history.
     pub fanout_overflows: IntCounter,
     /// Watches closed because the client stopped reading.
     pub watches_stalled: IntCounter,
-    /// Watches closed because their next events had left the history.
+    /// Number of watches that were closed because events they still needed had been dropped from the history.
     pub watches_cleared: IntCounter,
     writes: [OutcomeCounters; WRITE_ACTIONS.len()],
 }

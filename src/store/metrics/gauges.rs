@@ -126,7 +126,7 @@ impl StoreGauges {
 
     fn update_raft(&self, store: &Store) -> std::io::Result<()> {
         let status = store.node().status();
-        set_gauge(&self.has_leader, u64::from(store.node().acting_leader().is_some()));
+        set_gauge(&self.has_leader, u64::from(store.node().healthy_leader().is_some()));
         set_gauge(&self.is_leader, u64::from(status.is_leader));
         set_gauge(&self.is_learner, u64::from(status.is_learner));
         set_gauge(&self.committed, status.committed);

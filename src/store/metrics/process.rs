@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_counted_from_the_last_bracket() {
+    fn stat_fields_start_after_the_last_parenthesis() {
         let text =
             "7 (a) (b c) S 1 7 7 0 -1 4194560 100 0 0 0 31 11 0 0 20 0 5 0 4711 8192000 321 1844 1 1\n";
         let stat =
@@ -126,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn the_boot_is_found_among_other_lines() {
+    fn boot_time_is_parsed() {
         assert_eq!(boot_time("cpu 1 2\nbtime 1700000000\nprocesses 5\n").unwrap(), 1_700_000_000);
         assert!(boot_time("cpu 1 2\n").is_err());
     }
 
     #[test]
-    fn a_living_process_has_plausible_figures_and_its_time_never_goes_back() {
+    fn process_metrics_are_plausible() {
         let process = ProcessMetrics::new(&Registry::new()).unwrap();
         process.update().unwrap();
         let before = process.cpu.lock().unwrap().get();

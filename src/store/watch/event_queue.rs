@@ -20,19 +20,19 @@ pub const MAX_QUEUED_BYTES: usize = 16 << 20;
 pub struct QueuedEvent {
     /// Store index of the event.
     pub index: u64,
-    pub line: EventText,
+    pub line: EventJson,
 }
 
 /// An event as a line of JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum EventText {
+pub enum EventJson {
     /// Encoded once and shared by all receiving watchers.
     Encoded(Bytes),
     /// A large event from the history. It is encoded while it is sent, to avoid one copy per watcher.
     Lazy(Arc<KeyspaceEvent>),
 }
 
-impl EventText {
+impl EventJson {
     /// Returns the approximate size in bytes.
     pub fn size(&self) -> usize {
         match self {
@@ -69,8 +69,10 @@ impl EventQueue {
         self.0.lock().expect("event queue lock poisoned")
     }
 
-    /// Queues an event, and ends the queue if it is the `is_last`. On overflow, ends the queue with `ContinueFromHistory`
-    /// instead. Returns the task to wake and whether the queue is still open.
+    /// Queues an event. If `is_last` is set, the queue is closed afterwards. If the queue is full, the event is dropped
+    /// and the queue is closed with `ContinueFromHistory`.
+    ///
+    /// Returns the task to wake and whether the queue is still open.
     pub fn push(&self, event: &QueuedEvent, is_last: bool) -> (Option<Waker>, bool) {
         let mut state = self.state();
         if state.end.is_some() {
@@ -133,40 +135,41 @@ impl EventQueue {
 mod tests {
     use super::*;
 
-    fn told(index: u64, bytes: usize) -> QueuedEvent {
-        QueuedEvent { index, line: EventText::Encoded(vec![b'x'; bytes].into()) }
+    fn queued_event(index: u64, bytes: usize) -> QueuedEvent {
+        QueuedEvent { index, line: EventJson::Encoded(vec![b'x'; bytes].into()) }
     }
 
     #[tokio::test]
-    async fn a_reader_that_is_far_behind_gets_what_waits_and_then_where_to_go_on() {
-        let mailbox = EventQueue::default();
-        let kept =
-            (0..=MAX_QUEUED_EVENTS as u64).filter(|index| mailbox.push(&told(*index, 10), false).1).count();
+    async fn overflow_delivers_queued_events_then_a_resume_index() {
+        let queue = EventQueue::default();
+        let kept = (0..=MAX_QUEUED_EVENTS as u64)
+            .filter(|index| queue.push(&queued_event(*index, 10), false).1)
+            .count();
         assert_eq!(kept, MAX_QUEUED_EVENTS);
         for index in 0..MAX_QUEUED_EVENTS as u64 {
-            assert_eq!(mailbox.next().await.map(|told| told.index), Ok(index));
+            assert_eq!(queue.next().await.map(|event| event.index), Ok(index));
         }
         assert_eq!(
-            mailbox.next().await,
+            queue.next().await,
             Err(WatchEndReason::ContinueFromHistory(MAX_QUEUED_EVENTS as u64 - 1))
         );
     }
 
     #[tokio::test]
-    async fn bytes_count_as_well_but_one_event_is_always_taken() {
-        let mailbox = EventQueue::default();
-        assert!(mailbox.push(&told(1, MAX_QUEUED_BYTES + 1), false).1);
-        assert!(!mailbox.push(&told(2, 1), false).1);
-        assert!(!mailbox.push(&told(3, 1), false).1, "nothing comes behind a gap");
-        assert_eq!(mailbox.next().await.map(|told| told.index), Ok(1));
-        assert_eq!(mailbox.next().await, Err(WatchEndReason::ContinueFromHistory(1)));
+    async fn byte_limit_always_admits_one_event() {
+        let queue = EventQueue::default();
+        assert!(queue.push(&queued_event(1, MAX_QUEUED_BYTES + 1), false).1);
+        assert!(!queue.push(&queued_event(2, 1), false).1);
+        assert!(!queue.push(&queued_event(3, 1), false).1, "nothing comes behind a gap");
+        assert_eq!(queue.next().await.map(|event| event.index), Ok(1));
+        assert_eq!(queue.next().await, Err(WatchEndReason::ContinueFromHistory(1)));
     }
 
     #[tokio::test]
-    async fn the_last_event_ends_it() {
-        let mailbox = EventQueue::default();
-        mailbox.push(&told(1, 1), true);
-        assert_eq!(mailbox.next().await.map(|told| told.index), Ok(1));
-        assert_eq!(mailbox.next().await, Err(WatchEndReason::Done));
+    async fn last_event_ends_the_watch() {
+        let queue = EventQueue::default();
+        queue.push(&queued_event(1, 1), true);
+        assert_eq!(queue.next().await.map(|event| event.index), Ok(1));
+        assert_eq!(queue.next().await, Err(WatchEndReason::Done));
     }
 }

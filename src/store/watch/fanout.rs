@@ -11,13 +11,13 @@ use crate::store::metrics::counters::StoreMetrics;
 /// Approximate limit on queued events. An empty queue accepts a batch of any size.
 const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
-/// Largest event batch that the calling thread frees itself when there are no watchers. Larger batches are freed on the
-/// fan-out thread.
+/// If there are no watchers, event batches up to this size are dropped on the calling thread. Larger batches are slow to
+/// free, so they are dropped on the fan-out thread.
 const MAX_INLINE_DROP_BYTES: u64 = 64 << 10;
 
 /// Handle to the fan-out thread. Accepts events in apply order and never waits for watchers.
 #[derive(Debug)]
-pub struct Fanout {
+pub struct WatchEventFanout {
     hub: Arc<WatcherHub>,
     queue: Arc<FanoutQueue>,
 }
@@ -26,7 +26,8 @@ pub struct Fanout {
 #[derive(Debug)]
 pub struct EventBatch {
     pub changes: Vec<AppliedChange>,
-    /// Number of events that precede a restore in this batch; `None` if it has no restore.
+    /// Position among the events at which a backup restore replaced the keyspace; `None` if the batch contains no
+    /// restore.
     pub replaced_after: Option<usize>,
 }
 
@@ -113,7 +114,7 @@ impl FanoutQueue {
     }
 }
 
-impl Fanout {
+impl WatchEventFanout {
     /// Starts the thread, which exits when the handle is dropped.
     pub fn start(hub: Arc<WatcherHub>, metrics: Arc<StoreMetrics>) -> std::io::Result<Self> {
         let queue = Arc::new(FanoutQueue::default());
@@ -125,7 +126,6 @@ impl Fanout {
         Ok(Self { hub, queue })
     }
 
-    /// Queues events for delivery.
     pub fn send(&self, batch: EventBatch) {
         if batch.is_empty() {
             return;
@@ -163,7 +163,7 @@ impl Drop for FanoutPanicGuard<'_> {
     }
 }
 
-impl Drop for Fanout {
+impl Drop for WatchEventFanout {
     fn drop(&mut self) {
         // If the lock is poisoned the node is stopping; avoid a double panic.
         let Ok(mut state) = self.queue.state.lock() else { return };
@@ -194,7 +194,7 @@ mod tests {
     use prometheus::Registry;
 
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::keyspace::{Command, Key, Keyspace, WriteContent};
     use crate::store::{Subscription, WatchEndReason, WatchMode, WatchRequest};
 
@@ -223,7 +223,7 @@ mod tests {
             let content = WriteContent { value: value.into(), ..WriteContent::default() };
             let command = Command::Set { key: Key::parse(b"/d/x").unwrap(), dir: false, content };
             let mut changes = Vec::new();
-            self.keyspace.apply(&command, Stamp::default(), &mut changes).unwrap();
+            self.keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
             let batch = EventBatch { changes, replaced_after: None };
             let batch_bytes = batch.approx_bytes();
             (batch, batch_bytes)
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_does_not_fit_is_left_out_and_watchers_find_it_in_the_history() {
+    async fn overflowed_events_are_delivered_from_history() {
         let mut f = Fixture::new();
         let mut watch = f.watch();
         for n in 0..40 {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gap_in_which_everything_was_replaced_ends_the_watches() {
+    async fn restore_during_an_overflow_closes_watches() {
         let mut f = Fixture::new();
         let mut watch = f.watch();
         for replaced_after in [None, None, Some(1)] {
@@ -286,9 +286,9 @@ mod tests {
     }
 
     #[test]
-    fn handing_over_does_not_wait_for_those_who_are_told() {
+    fn send_does_not_block_on_delivery() {
         let mut f = Fixture::new();
-        let fanout = Fanout::start(f.hub.clone(), f.metrics.clone()).unwrap();
+        let fanout = WatchEventFanout::start(f.hub.clone(), f.metrics.clone()).unwrap();
         let _watch = f.watch();
         // Block the fan-out thread.
         let hub = f.hub.clone();

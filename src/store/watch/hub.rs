@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
-use super::event_queue::{EventQueue, EventText, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
+use super::event_queue::{EventJson, EventQueue, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
 use crate::keyspace::{AppliedChange, CommandError, History, KeyspaceEvent};
 
-/// Limit on the total size of the values that a watcher fetches from the history at a time. It is small because each
-/// watcher holds its own encoded copy. A larger event is queued alone and encoded while it is sent.
+/// Maximum total size of the values that one watcher reads from the event history at a time. The limit is small because
+/// each watcher encodes its own copy. An event that exceeds the limit is queued alone and encoded while it is sent.
 const MAX_HISTORY_CHUNK_BYTES: usize = 64 << 10;
 
 /// Determines when a watch ends.
@@ -59,8 +59,8 @@ pub struct Subscription {
     /// Lowest index not yet delivered.
     next: u64,
     stage: SubscriptionStage,
-    /// Whether this watch counts toward the node's watch limit. A watch that was answered from the history at once does
-    /// not.
+    /// Whether this watch counts toward the node's limit on open watches. It is `false` if the watch was answered
+    /// immediately from the event history.
     counts_toward_limit: bool,
 }
 
@@ -99,23 +99,26 @@ impl Subscription {
         self.stage == SubscriptionStage::Behind && self.queue.is_empty()
     }
 
-    /// Whether the watch's next index lies in the range that this node skipped by installing a snapshot.
+    /// Returns whether this node skipped the watch's next event by installing a Raft snapshot instead of applying the
+    /// log.
     pub fn skipped_by_snapshot(&self) -> bool {
         let [after, until] =
             [&self.hub.snapshot_gap_start, &self.hub.snapshot_gap_end].map(|at| at.load(Ordering::Relaxed));
         self.next > after && self.next <= until
     }
 
-    /// Returns the index up to which all matching events have been taken, or `None` if more are pending.
+    /// Returns the store index up to which this watch has received all its events. Returns `None` if events are still
+    /// waiting to be read.
     pub fn idle_index(&self) -> Option<u64> {
-        // Events are published under this lock, so none is counted but not yet queued.
+        // Hold the lock under which events are published. Otherwise `published_index` could include an event that is not
+        // in the queue yet.
         let _state = self.hub.state();
         let is_idle = matches!(self.stage, SubscriptionStage::Live(_)) && self.queue.is_idle();
         is_idle.then(|| self.hub.published_index.load(Ordering::Relaxed).max(self.next - 1))
     }
 
     /// Whether the event just taken completes the watch.
-    pub fn is_satisfied(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         match self.mode {
             WatchMode::One => true,
             WatchMode::Burst => self.queue.is_empty(),
@@ -162,8 +165,8 @@ pub struct WatcherHub {
     limit: u64,
     /// Store index of the last published event.
     published_index: AtomicU64,
-    /// Index of the last event published before the latest Raft snapshot was installed. The snapshot skipped the later
-    /// events, up to and including `snapshot_gap_end`.
+    /// Start (exclusive) of the range of store indexes that this node skipped when it last installed a Raft snapshot.
+    /// `snapshot_gap_end` is the inclusive end.
     snapshot_gap_start: AtomicU64,
     snapshot_gap_end: AtomicU64,
 }
@@ -202,7 +205,7 @@ impl<'a> EventDelivery<'a> {
 }
 
 fn encode_event(event: &KeyspaceEvent) -> QueuedEvent {
-    QueuedEvent { index: event.index, line: EventText::Encoded(event.to_json_line().into()) }
+    QueuedEvent { index: event.index, line: EventJson::Encoded(event.to_json_line().into()) }
 }
 
 impl HubState {
@@ -236,7 +239,8 @@ impl HubState {
         let path = key.as_bytes();
         self.notify(path, delivery, |_| true);
         if !key.is_root() {
-            // Search only once, because a key can have thousands of components.
+            // Find the last hidden component once instead of once per ancestor, because a key can have thousands of
+            // components.
             let hidden = path.windows(2).rposition(|pair| pair == b"/_");
             for ancestor in std::iter::once(&b""[..]).chain(key.ancestors()) {
                 if hidden.is_none_or(|at| at < ancestor.len()) {
@@ -268,14 +272,15 @@ impl WatcherHub {
         self.state.lock().expect("hub lock poisoned")
     }
 
-    /// Returns the number of registered watchers.
     pub fn watcher_count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Starts a watch. It counts toward the limit until dropped, unless the history satisfies it immediately.
+    /// Starts a watch. The watch counts toward the limit on open watches until it is dropped, unless it is answered
+    /// immediately from the event history.
     ///
-    /// `read` locks the state machine; `view` gets the history and store index from the guard.
+    /// `read` must lock the state machine and return the guard. `view` must return the history and the store index from
+    /// that guard.
     pub fn subscribe<R>(
         self: &Arc<Self>,
         request: WatchRequest,
@@ -328,7 +333,8 @@ impl WatcherHub {
             if *next > index {
                 break (state, replica);
             }
-            // Scan only the events applied since the last pass. The next pass queues any match outside the locks.
+            // Check whether a matching event was applied since the history was last read. If so, the next loop iteration
+            // queues it without holding the locks.
             let found = history.next_event(path, *recursive, *next, index);
             if found.map_err(|error| CommandError { error, index })?.is_none() {
                 subscription.next = index + 1;
@@ -375,7 +381,7 @@ impl WatcherHub {
                 return Ok(());
             }
             let queued = match event.value_bytes() > MAX_HISTORY_CHUNK_BYTES {
-                true => QueuedEvent { index: event.index, line: EventText::Lazy(event.clone()) },
+                true => QueuedEvent { index: event.index, line: EventJson::Lazy(event.clone()) },
                 false => encode_event(&event),
             };
             let is_last = subscription.mode == WatchMode::One;
@@ -419,13 +425,13 @@ impl WatcherHub {
 
     /// Ends all watches after a restore. Clients that resume get a "history cleared" error and must read again.
     pub fn close_all(&self) {
-        self.end_all(WatchEndReason::Closed, self.state());
+        self.end_all_watches(WatchEndReason::Closed, self.state());
     }
 
     /// Makes all watchers continue from the history after events were skipped.
     pub fn resume_after_overflow(&self) {
         let state = self.state();
-        self.end_all(
+        self.end_all_watches(
             WatchEndReason::ContinueFromHistory(self.published_index.load(Ordering::Relaxed)),
             state,
         );
@@ -437,11 +443,11 @@ impl WatcherHub {
         let last_published = self.published_index.fetch_max(index, Ordering::Relaxed);
         self.snapshot_gap_start.store(last_published, Ordering::Relaxed);
         self.snapshot_gap_end.store(index, Ordering::Relaxed);
-        self.end_all(WatchEndReason::ContinueFromHistory(last_published), state);
+        self.end_all_watches(WatchEndReason::ContinueFromHistory(last_published), state);
     }
 
     /// Unregisters all watchers and ends their queues with `end`.
-    fn end_all(&self, end: WatchEndReason, mut state: MutexGuard<'_, HubState>) {
+    fn end_all_watches(&self, end: WatchEndReason, mut state: MutexGuard<'_, HubState>) {
         let mut wake = Vec::new();
         for watcher in state.watchers.drain().flat_map(|(_, watchers)| watchers.into_values()) {
             wake.extend(watcher.queue.end(end));
@@ -465,7 +471,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::clock::Stamp;
+    use crate::clock::LogTimestamp;
     use crate::keyspace::{Command, Key, Keyspace, WriteContent};
 
     struct Fixture {
@@ -480,7 +486,7 @@ mod tests {
 
         fn apply(&mut self, command: Command) {
             let mut changes = Vec::new();
-            self.keyspace.apply(&command, Stamp::default(), &mut changes).unwrap();
+            self.keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
             self.hub.publish(&changes);
         }
 
@@ -514,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_hears_its_key_and_when_recursive_what_is_below_and_not_hidden() {
+    fn only_recursive_watches_see_visible_descendants() {
         let mut f = Fixture::new();
         let mut plain = f.watch("/d", false, true, None);
         let mut deep = f.watch("/d", true, true, None);
@@ -528,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_directory_tells_watchers_of_what_was_in_it_and_nobody_else() {
+    fn directory_removal_notifies_watchers_of_existing_descendants() {
         let mut f = Fixture::new();
         f.set("/d/a");
         let mut inside = f.watch("/d/a", false, false, None);
@@ -539,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_in_the_past_is_answered_from_history_and_a_stream_goes_on() {
+    fn past_index_is_served_from_history_then_live() {
         let mut f = Fixture::new();
         for path in ["/a", "/b", "/a"] {
             f.set(path);
@@ -557,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_in_the_future_skips_what_comes_before() {
+    fn future_index_skips_earlier_events() {
         let mut f = Fixture::new();
         let mut later = f.watch("/a", false, false, Some(3));
         for _ in 0..4 {
@@ -567,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_falls_behind_goes_on_from_the_history_and_dropped_watchers_are_forgotten() {
+    fn slow_watcher_resumes_from_history_and_dropped_one_is_removed() {
         let mut f = Fixture::new();
         let mut slow = f.watch("/a", false, true, None);
         let other = f.watch("/a", false, true, None);
@@ -588,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_past_is_told_in_pieces_without_a_gap() {
+    fn long_history_is_replayed_without_gaps() {
         let mut f = Fixture::new();
         for _ in 0..MAX_QUEUED_EVENTS * 5 / 2 {
             f.set("/a");
@@ -606,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn a_past_of_large_values_is_told_one_by_one_and_small_ones_behind_them_are_not_lost() {
+    fn history_replay_is_chunked_by_size() {
         let mut f = Fixture::new();
         let mut put = |bytes: usize| {
             let content = WriteContent { value: vec![b'x'; bytes].into(), ..WriteContent::default() };
@@ -628,7 +634,7 @@ mod tests {
                 bytes += queued.line.size();
                 events += 1;
                 let is_small = queued.line.size() < MAX_HISTORY_CHUNK_BYTES + 1000;
-                assert!(is_small || matches!(queued.line, EventText::Lazy(_)), "it is in memory once");
+                assert!(is_small || matches!(queued.line, EventJson::Lazy(_)), "it is in memory once");
             }
             if events == 0 {
                 break;
@@ -644,7 +650,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_has_its_place_while_it_is_told_of_the_past_and_until_it_is_dropped() {
+    fn watch_holds_its_slot_until_dropped() {
         let mut f = Fixture::new();
         f.hub = Arc::new(WatcherHub::new(2));
         f.set("/a");
@@ -659,7 +665,7 @@ mod tests {
         assert_eq!(
             indexes(&mut f.watch("/a", false, false, Some(1))),
             [1],
-            "what the past answers needs no place"
+            "a watch served from history needs no slot"
         );
         assert_eq!(indexes(&mut once), [2]);
         drop(once);
@@ -670,13 +676,13 @@ mod tests {
             f.hub.subscribe(cleared, || &empty, |empty| (empty, 900)),
             Err(SubscribeError::Cleared(_))
         ));
-        assert!(again().is_ok(), "one that was refused has no place");
+        assert!(again().is_ok(), "a rejected watch holds no slot");
         drop(behind);
         assert_eq!(f.hub.watches.load(Ordering::Relaxed), 0);
     }
 
     #[test]
-    fn so_many_watchers_and_no_more() {
+    fn watcher_count_is_limited() {
         let f = Fixture::new();
         let watches: Vec<Subscription> = (0..100).map(|_| f.watch("/a", false, false, None)).collect();
         let request =
@@ -688,7 +694,7 @@ mod tests {
     }
 
     #[test]
-    fn when_all_are_closed_each_gets_what_came_before_and_then_the_end() {
+    fn close_all_delivers_queued_events_first() {
         let mut f = Fixture::new();
         let mut stream = f.watch("/a", false, true, None);
         let mut idle = f.watch("/b", false, false, None);
@@ -703,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_replaced_state_watchers_go_on_from_the_history() {
+    fn watchers_resume_from_history_after_a_snapshot() {
         let mut f = Fixture::new();
         f.keyspace = Keyspace::new(5);
         f.set("/b");
@@ -717,7 +723,7 @@ mod tests {
         let key = Key::parse(b"/a").unwrap();
         let set = Command::Set { key, dir: false, content: WriteContent::default() };
         let mut late = Vec::new();
-        f.keyspace.apply(&set, Stamp::default(), &mut late).unwrap();
+        f.keyspace.apply(&set, LogTimestamp::default(), &mut late).unwrap();
         f.hub.resume_after_snapshot(f.keyspace.index());
         f.hub.publish(&late);
         assert_eq!(take(&mut stream), Some(Err(WatchEndReason::ContinueFromHistory(9))));
@@ -732,7 +738,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_that_misses_something_because_its_node_was_away_is_not_called_slow() {
+    fn gap_from_a_snapshot_is_distinguished_from_a_slow_watcher() {
         let mut f = Fixture::new();
         f.keyspace = Keyspace::new(5);
         f.set("/a");
@@ -747,13 +753,13 @@ mod tests {
         let key = Key::parse(b"/a").unwrap();
         let set = Command::Set { key, dir: false, content: WriteContent::default() };
         for _ in 0..9 {
-            f.keyspace.apply(&set, Stamp::default(), &mut Vec::new()).unwrap();
+            f.keyspace.apply(&set, LogTimestamp::default(), &mut Vec::new()).unwrap();
         }
         f.hub.resume_after_snapshot(f.keyspace.index());
         assert_eq!(take(&mut good), Some(Err(WatchEndReason::ContinueFromHistory(4))));
         assert!(good.skipped_by_snapshot());
         assert_eq!(take(&mut slow), Some(Ok(2)));
-        assert!(!slow.skipped_by_snapshot(), "it had not even heard what it could");
+        assert!(!slow.skipped_by_snapshot(), "the watcher still has queued events");
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::systemd::boot_id;
 const MAX_ENTRY_BYTES: u64 = 1 << 20;
 
 /// Fields included in JSON entries.
-const FIELDS: &str =
+const OUTPUT_FIELDS: &str =
     "MESSAGE,PRIORITY,SYSLOG_IDENTIFIER,SYSLOG_PID,_PID,_SYSTEMD_UNIT,UNIT,OBJECT_SYSTEMD_UNIT,_BOOT_ID";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,7 +65,6 @@ pub struct JournalEntries {
     lines: BufReader<ChildStdout>,
     /// The bytes of the next entry read so far.
     partial_entry: Vec<u8>,
-    /// The cursor of the last entry that was read.
     last_cursor: Option<String>,
     /// Cursor of an entry to omit, because the caller received it in an earlier query.
     skip: Option<String>,
@@ -94,9 +93,10 @@ impl JournalQuery {
         command.arg(format!("--output={output_mode}"));
         if output_mode == "json" {
             // Without `--all`, JSON omits long messages. In other formats it would pass terminal control sequences.
-            command.args(["--all".to_string(), format!("--output-fields={FIELDS}")]);
+            command.args(["--all".to_string(), format!("--output-fields={OUTPUT_FIELDS}")]);
         }
-        // Before systemd 254, --after-cursor skips the first matching entry even if the cursor is another unit's.
+        // Use `--cursor` and skip that entry here. Before systemd 254, `--after-cursor` drops the first matching entry
+        // even if the cursor belongs to another unit's entry.
         let skip = self.after.clone().filter(|_| output_mode == "json" && self.lines.is_none());
         let option = if skip.is_some() { "--cursor" } else { "--after-cursor" };
         command.args(self.after.as_ref().map(|cursor| format!("{option}={cursor}")));
@@ -146,8 +146,9 @@ impl JournalQuery {
         options
     }
 
-    /// Returns whether a one-time read yields the newest entries first. With a pattern or time range, `--lines` selects
-    /// the last matches only under `--reverse`.
+    /// Returns whether journalctl must run with `--reverse`, which yields the newest entries first. This is needed if
+    /// `--lines` is combined with a pattern or time range, because journalctl would otherwise not select the latest
+    /// matches.
     pub fn is_reversed(&self) -> bool {
         self.lines.is_some() && (self.grep.is_some() || self.since.is_some() || self.until.is_some())
     }
@@ -192,7 +193,6 @@ impl JournalEntries {
         self.lines.buffer().contains(&b'\n')
     }
 
-    /// The cursor of the last entry that was read.
     pub fn last_cursor(&self) -> Option<&String> {
         self.last_cursor.as_ref()
     }
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_becomes_options_of_journalctl() {
+    fn query_maps_to_journalctl_arguments() {
         let query = JournalQuery {
             units: vec!["a.service".parse().unwrap(), "b@1.service".parse().unwrap()],
             lines: Some(5),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_that_nobody_wants_ends_where_the_next_begins() {
+    async fn skip_line_stops_at_the_next_line() {
         let mut lines = BufReader::with_capacity(4, &b"a long line\nthe next\n"[..]);
         skip_line(&mut lines).await.unwrap();
         let mut next = String::new();

@@ -50,7 +50,8 @@ async fn read_unit_tail(unit: &UnitName) -> Vec<String> {
     read_tail(&["--unit", unit.as_str()]).await
 }
 
-/// Returns the last lines of this boot that the journalctl arguments `such` select.
+/// Returns the last journal lines of the current boot. The parameter `such` holds the journalctl arguments that filter
+/// them.
 async fn read_tail(such: &[&str]) -> Vec<String> {
     // Pass the boot id explicitly: in a container, a sandboxed service sees a different one than systemd.
     let boot = boot_id().unwrap_or_default().replace('-', "");
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_cut_short_and_steer_no_terminal() {
+    fn lines_are_truncated_and_stripped_of_control_characters() {
         let long = "x".repeat(1000);
         assert_eq!(
             sanitize_lines(&format!("a\u{1b}[2Jb\n{long}\n")),

@@ -1,8 +1,9 @@
 //! Reduces the latency of `journalctl --follow`.
 //!
 //! journald writes entries at once, but notifies readers only every 250 ms (`POST_CHANGE_TIMER_INTERVAL_USEC` in
-//! `journald-server.c`). journalctl also wakes on any change in its directory. Followers therefore read a directory with
-//! links to the journals and a file that is touched repeatedly.
+//! `journald-server.c`). However, journalctl also checks for entries whenever any file in its journal directory changes.
+//! This module therefore gives journalctl a directory with links to the journals, and repeatedly touches a file in that
+//! directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -27,11 +28,12 @@ pub(super) struct JournalWaker {
     _task: AbortOnDropHandle<()>,
 }
 
-/// Prepares a directory for `journalctl --follow`. Returns it with the waker, which all journalctl processes share.
+/// Prepares the directory from which `journalctl --follow` reads with low latency. Returns the directory and a shared
+/// handle that keeps waking the journalctl processes.
 ///
 /// # Errors
-/// The directory cannot be created, or no journal exists. journalctl can still follow the journal directly, at a higher
-/// latency.
+/// The directory cannot be created, or no journal exists. journalctl can then still follow the journal directly, at a
+/// higher latency.
 pub(super) fn prepare_follow(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
     static BELL: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
     let directory = Path::new(FOLLOW_DIR);

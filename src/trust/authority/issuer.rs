@@ -68,7 +68,6 @@ impl CertificateAuthority {
         Ok(Self { issuer, pem, certificate, validity })
     }
 
-    /// Returns the CA certificate as PEM.
     pub fn pem(&self) -> &str {
         &self.pem
     }

@@ -37,7 +37,7 @@ pub enum CertificateSubject {
         /// The node's IP addresses. Loopback is always added.
         addresses: Vec<IpAddr>,
     },
-    /// The `root` user, for commands that root runs on a store member.
+    /// The store's `root` user. This certificate is used for commands that the Unix root user runs on a store member.
     Root,
     User(String),
 }

@@ -19,13 +19,13 @@ fn machine() -> MachineId {
     "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap()
 }
 
-fn store(hostname: &str, addresses: &[&str]) -> CertificateSubject {
+fn store_subject(hostname: &str, addresses: &[&str]) -> CertificateSubject {
     let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
     CertificateSubject::Store { id: machine(), hostname: hostname.into(), addresses }
 }
 
 /// Returns the common name, admission id, alternative names, `notBefore` and `notAfter`.
-fn facts(pem: &str) -> (String, String, Vec<String>, i64, i64) {
+fn certificate_fields(pem: &str) -> (String, String, Vec<String>, i64, i64) {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let (_, certificate) = X509Certificate::from_der(&der).unwrap();
     let subject = certificate.subject();
@@ -45,44 +45,64 @@ fn facts(pem: &str) -> (String, String, Vec<String>, i64, i64) {
     (name, unit.unwrap_or_default(), names, validity.not_before.timestamp(), validity.not_after.timestamp())
 }
 
-fn signed(authority: &CertificateAuthority, subject: &CertificateSubject, asked: &[IpAddr]) -> String {
+fn issue_certificate(
+    authority: &CertificateAuthority,
+    subject: &CertificateSubject,
+    requested: &[IpAddr],
+) -> String {
     let request =
-        SigningRequest::from_pem(&PrivateKey::generate().unwrap().signing_request(asked).unwrap()).unwrap();
+        SigningRequest::from_pem(&PrivateKey::generate().unwrap().signing_request(requested).unwrap())
+            .unwrap();
     authority.sign(&request, subject, &AdmissionId::new(0xabc), at(NOON)).unwrap()
 }
 
 #[test]
-fn a_certificate_has_the_names_that_the_signer_decides() {
+fn ca_decides_the_certificate_names() {
     let authority = CertificateAuthority::create(at(NOON)).unwrap();
-    let asked = ["10.0.0.9".parse().unwrap()];
-    let (name, admission, names, from, until) =
-        facts(&signed(&authority, &CertificateSubject::Machine(machine()), &asked));
+    let requested = ["10.0.0.9".parse().unwrap()];
+    let (name, admission, names, from, until) = certificate_fields(&issue_certificate(
+        &authority,
+        &CertificateSubject::Machine(machine()),
+        &requested,
+    ));
     assert_eq!(name, format!("machine:{}", machine()));
     assert_eq!(admission, "0000000000000abc");
     assert_eq!(names, [format!("{}.machine.muster.internal", machine())]);
     assert_eq!(from, (at(NOON) - 5.minutes()).as_second());
     assert_eq!(until, (at(NOON) + (30 * 24).hours()).as_second());
 
-    let subject = store("m1", &["10.0.0.1", "fd00::1", "127.0.0.1", "::"]);
-    let (name, _, names, ..) = facts(&signed(&authority, &subject, &asked));
+    let subject = store_subject("m1", &["10.0.0.1", "fd00::1", "127.0.0.1", "::"]);
+    let (name, _, names, ..) = certificate_fields(&issue_certificate(&authority, &subject, &requested));
     assert_eq!(name, format!("store:{}", machine()));
     assert_eq!(names, [STORE_DNS_NAME, "localhost", "m1", "127.0.0.1", "::1", "10.0.0.1", "fd00::1"]);
 
-    assert_eq!(facts(&signed(&authority, &CertificateSubject::Root, &asked)).2, [""; 0]);
-    assert_eq!(facts(&signed(&authority, &CertificateSubject::user("ada").unwrap(), &asked)).0, "ada");
+    assert_eq!(
+        certificate_fields(&issue_certificate(&authority, &CertificateSubject::Root, &requested)).2,
+        [""; 0]
+    );
+    assert_eq!(
+        certificate_fields(&issue_certificate(
+            &authority,
+            &CertificateSubject::user("ada").unwrap(),
+            &requested
+        ))
+        .0,
+        "ada"
+    );
 }
 
 #[test]
-fn a_host_name_that_no_certificate_may_have_is_left_out() {
+fn invalid_hostname_is_omitted() {
     let authority = CertificateAuthority::create(at(NOON)).unwrap();
     for hostname in ["", "a b", "-a", "a..b", "1.2.3.4", "ä", &"a".repeat(64), "localhost"] {
-        let (_, _, names, ..) = facts(&signed(&authority, &store(hostname, &[]), &[]));
+        let (_, _, names, ..) =
+            certificate_fields(&issue_certificate(&authority, &store_subject(hostname, &[]), &[]));
         assert_eq!(names, [STORE_DNS_NAME, "localhost", "127.0.0.1", "::1"], "{hostname}");
     }
 }
 
 #[test]
-fn the_first_authority_signs_and_its_key_is_found_among_several() {
+fn first_ca_in_the_bundle_signs_with_its_matching_key() {
     let (old, new) =
         (CertificateAuthority::create(at(NOON)).unwrap(), CertificateAuthority::create(at(NOON)).unwrap());
     let keys = PrivateKey::all_from_pem(&format!("{}{}", old.key_pem(), new.key_pem())).unwrap();
@@ -93,7 +113,7 @@ fn the_first_authority_signs_and_its_key_is_found_among_several() {
         assert_eq!((read.fingerprint(), read.pem()), (first.fingerprint(), first.pem()));
         let known = match_keys(&both, &keys[..1]).unwrap();
         assert_eq!(known.iter().filter(|(_, key)| key.is_some()).count(), 1);
-        let leaf = signed(first, &CertificateSubject::Root, &[]);
+        let leaf = issue_certificate(first, &CertificateSubject::Root, &[]);
         assert_eq!(issuer_fingerprint(&leaf, &both), Some(first.fingerprint()));
         assert_eq!(issuer_fingerprint(&leaf, second.pem()), None);
     }
@@ -103,40 +123,40 @@ fn the_first_authority_signs_and_its_key_is_found_among_several() {
 }
 
 #[test]
-fn certificates_are_known_by_the_authorities_that_were_replaced() {
+fn certificates_from_previous_and_removed_cas_are_recognized() {
     let (old, new) =
         (CertificateAuthority::create(at(NOON)).unwrap(), CertificateAuthority::create(at(NOON)).unwrap());
-    let lineage = |authorities: &[&CertificateAuthority]| {
+    let trusted = |authorities: &[&CertificateAuthority]| {
         TrustedAuthorities::from_pem(&authorities.iter().map(|authority| authority.pem()).collect::<String>())
     };
-    let shown = Certificate::from_pem(&signed(&old, &CertificateSubject::Root, &[])).unwrap();
-    for (lineage, replaced, forgotten) in [
-        (lineage(&[&old, &new]), false, false),
-        (lineage(&[&new, &old]), true, false),
-        (lineage(&[&new]), true, true),
-        (lineage(&[]), false, false),
+    let presented = Certificate::from_pem(&issue_certificate(&old, &CertificateSubject::Root, &[])).unwrap();
+    for (trusted, replaced, forgotten) in [
+        (trusted(&[&old, &new]), false, false),
+        (trusted(&[&new, &old]), true, false),
+        (trusted(&[&new]), true, true),
+        (trusted(&[]), false, false),
     ] {
-        let found = (lineage.is_from_previous_ca(&shown), lineage.is_from_removed_ca(&shown));
-        assert_eq!(found, (replaced, forgotten), "{lineage:?}");
+        let found = (trusted.is_from_previous_ca(&presented), trusted.is_from_removed_ca(&presented));
+        assert_eq!(found, (replaced, forgotten), "{trusted:?}");
     }
-    let foreign = Certificate { issuer: Some("somebody".into()), ..shown };
-    assert!(!lineage(&[&new]).is_from_removed_ca(&foreign), "an operator may trust others as well");
+    let foreign = Certificate { issuer: Some("somebody".into()), ..presented };
+    assert!(!trusted(&[&new]).is_from_removed_ca(&foreign), "an operator may trust others as well");
 }
 
 #[test]
-fn nothing_outlives_the_authority_or_is_signed_when_it_is_not_valid() {
+fn certificates_are_limited_to_the_ca_validity_period() {
     let authority = CertificateAuthority::create(at(NOON)).unwrap();
     let request =
         SigningRequest::from_pem(&PrivateKey::generate().unwrap().signing_request(&[]).unwrap()).unwrap();
     let sign = |now| authority.sign(&request, &CertificateSubject::Root, &AdmissionId::new(1), now);
     let late = authority.not_after() - 24.hours();
-    assert_eq!(facts(&sign(late).unwrap()).4, authority.not_after().as_second());
+    assert_eq!(certificate_fields(&sign(late).unwrap()).4, authority.not_after().as_second());
     assert!(matches!(sign(authority.not_after()), Err(AuthorityError::Invalid { .. })));
     assert!(matches!(sign(at("2026-01-01T00:00:00Z")), Err(AuthorityError::Invalid { .. })));
 }
 
 #[test]
-fn a_renewal_has_the_same_key_and_another_number() {
+fn renewal_with_the_same_key_gets_a_new_serial() {
     let authority = CertificateAuthority::create(at(NOON)).unwrap();
     let key = PrivateKey::from_pem(&PrivateKey::generate().unwrap().to_pem()).unwrap();
     let numbers: Vec<Vec<u8>> = (0..2)
@@ -154,7 +174,7 @@ fn a_renewal_has_the_same_key_and_another_number() {
 }
 
 #[test]
-fn names_that_would_be_somebody_elses_are_refused() {
+fn reserved_and_invalid_names_are_rejected() {
     let long = "a".repeat(65);
     for name in ["", "root", "machine:x", "store:x", "a b", "a/b", "a\n", &long] {
         assert!(matches!(CertificateSubject::user(name), Err(AuthorityError::Name { .. })), "{name}");
@@ -167,10 +187,10 @@ fn names_that_would_be_somebody_elses_are_refused() {
 }
 
 #[test]
-fn a_name_in_a_certificate_leads_back_to_whom_it_is_for() {
+fn subject_round_trips_through_the_common_name() {
     for subject in [
         CertificateSubject::Machine(machine()),
-        store("m1", &["10.0.0.1"]),
+        store_subject("m1", &["10.0.0.1"]),
         CertificateSubject::Root,
         CertificateSubject::User("a".into()),
     ] {
@@ -184,7 +204,7 @@ fn a_name_in_a_certificate_leads_back_to_whom_it_is_for() {
 }
 
 #[test]
-fn requests_that_are_none_are_refused() {
+fn invalid_signing_requests_are_rejected() {
     let good = PrivateKey::generate().unwrap().signing_request(&[]).unwrap();
     let changed = good.replacen("MI", "MJ", 1);
     for text in ["", "x", &changed, &format!("{good}{}", " ".repeat(9000))] {

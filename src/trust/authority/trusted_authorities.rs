@@ -29,8 +29,8 @@ impl TrustedAuthorities {
         self.0.is_empty()
     }
 
-    /// Whether `certificate` names one of these CAs as its issuer. A listener may trust other CAs as well. Always true
-    /// if the list is empty.
+    /// Returns whether the issuer of `certificate` is one of the cluster's CAs, rather than another CA that the listener
+    /// trusts. Always returns `true` if the cluster has no CA of its own.
     pub fn may_have_issued(&self, certificate: &Certificate) -> bool {
         self.0.is_empty() || certificate.issuer.as_ref().is_some_and(|issuer| self.0.contains(issuer))
     }

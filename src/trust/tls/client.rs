@@ -15,7 +15,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use super::files::{self, FileStamps};
+use super::files::{self, FileMetadataSnapshot};
 use super::material::{TlsMaterial, TlsPaths};
 use super::verify::{self, ServerVerifier};
 use super::{MaybeTlsStream, provider};
@@ -46,7 +46,7 @@ struct LoadedClientFiles {
     material: TlsMaterial,
     /// Earliest expiry of a trusted CA, in Unix seconds.
     earliest_expiry: Option<i64>,
-    stamps: FileStamps,
+    stamps: FileMetadataSnapshot,
 }
 
 impl TlsClient {
@@ -124,7 +124,7 @@ impl ClientCertificates {
 
     fn reload_if_changed(&self) -> Result<LoadedClientFiles, TrustError> {
         let _reloading = self.reloading.lock().expect("certificate reload lock poisoned");
-        let stamps = FileStamps::from_paths(self.watched_files());
+        let stamps = FileMetadataSnapshot::from_paths(self.watched_files());
         let now = clock::wall_time().as_second();
         let current = self.cached_files();
         if let Some(cached) = &current
@@ -146,7 +146,7 @@ impl ClientCertificates {
     /// added to the returned list.
     fn load(
         &self,
-        stamps: FileStamps,
+        stamps: FileMetadataSnapshot,
         now: i64,
         previous: Option<&TlsMaterial>,
     ) -> Result<(LoadedClientFiles, Vec<TrustError>), TrustError> {

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reason_is_found_below_other_errors() {
+    fn tls_error_is_found_in_the_source_chain() {
         #[derive(Debug, thiserror::Error)]
         #[error("a request failed")]
         struct Outer(#[source] io::Error);

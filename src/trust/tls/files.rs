@@ -21,9 +21,9 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// Inode, size and modification time of each watched file; `None` for a missing file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FileStamps(Vec<Option<(u64, u64, i64, i64)>>);
+pub struct FileMetadataSnapshot(Vec<Option<(u64, u64, i64, i64)>>);
 
-impl FileStamps {
+impl FileMetadataSnapshot {
     pub fn from_paths<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
         let stamp = |path: &PathBuf| {
             let data = fs::metadata(path).ok()?;

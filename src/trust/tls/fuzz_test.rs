@@ -14,35 +14,35 @@ use super::revocation::RevocationLists;
 use super::verify::client_verifier;
 use crate::config::{CertificateSource, ClientCertAuth, KeyPairFiles, ListenerTls, MinTlsVersion};
 use crate::trust::authority::CertificateSubject;
-use crate::trust::fuzz_test::{AUTHORITY, NOW, Signer, sealed};
+use crate::trust::fuzz_test::{AUTHORITY, NOW, Signer, with_signature};
 use crate::trust::{Certificate, pem};
 
 /// A well-formed but invalid signature.
-const UNSIGNED: &[u8] = &[0x30, 6, 2, 1, 1, 2, 1, 1];
+const INVALID_SIGNATURE: &[u8] = &[0x30, 6, 2, 1, 1, 2, 1, 1];
 
 /// Signs `input`, a DER certificate body, with the trusted CA and verifies it as a client certificate.
 pub fn certificate(input: &[u8]) {
     thread_local! {
-        static LISTENER: (Signer, Arc<dyn ClientCertVerifier>) = (Signer::of_authority(), listener());
+        static LISTENER: (Signer, Arc<dyn ClientCertVerifier>) = (Signer::from_test_ca(), test_verifier());
     }
-    let Ok(read) = Certificate::from_der(&sealed(input, UNSIGNED)) else { return };
+    let Ok(read) = Certificate::from_der(&with_signature(input, INVALID_SIGNATURE)) else { return };
     let _ = (read.is_for_host("m1.example.org"), read.is_expired(NOW));
     if let Some(name) = &read.common_name
         && let Ok(subject) = CertificateSubject::from_common_name(name, "m1".into(), read.addresses.clone())
         && let Ok(renewed) = subject.common_name()
     {
-        assert_eq!(&renewed, name, "a renewal would make somebody else of its owner");
+        assert_eq!(&renewed, name, "renewal would change the subject");
     }
     LISTENER.with(|(signer, listener)| {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(NOW.unsigned_abs()));
         let verified = listener.verify_client_cert(&signer.sign(input).into(), &[], now);
         assert!(verified.is_err() || read.not_before <= NOW && NOW <= read.not_after, "it is not valid now");
-        let forged = listener.verify_client_cert(&sealed(input, UNSIGNED).into(), &[], now);
-        assert!(forged.is_err(), "nobody has signed it");
+        let forged = listener.verify_client_cert(&with_signature(input, INVALID_SIGNATURE).into(), &[], now);
+        assert!(forged.is_err(), "an invalid signature was accepted");
     });
 }
 
-fn listener() -> Arc<dyn ClientCertVerifier> {
+fn test_verifier() -> Arc<dyn ClientCertVerifier> {
     let file = std::env::temp_dir().join(format!("muster-fuzz-{}.pem", std::process::id()));
     std::fs::write(&file, AUTHORITY).expect("a file");
     let tls = ListenerTls {
@@ -61,7 +61,7 @@ fn listener() -> Arc<dyn ClientCertVerifier> {
     let places =
         TlsPaths { identity: None, verifies_peer: true, trusted_ca_file: Some(&file), crl_file: None };
     let (material, _) = TlsMaterial::read(places, NOW, None).expect("a certificate");
-    let listener = client_verifier(&tls, &provider(), &material).expect("it is set up well");
+    let listener = client_verifier(&tls, &provider(), &material).expect("build the verifier");
     std::fs::remove_file(&file).expect("it was there");
     listener
 }
@@ -70,9 +70,9 @@ fn listener() -> Arc<dyn ClientCertVerifier> {
 pub fn revocation_list(input: &[u8]) {
     thread_local! {
         static SIGNER: (Signer, Vec<CertificateDer<'static>>) =
-            (Signer::of_authority(), pem::parse_certificates(AUTHORITY).expect("a certificate"));
+            (Signer::from_test_ca(), pem::parse_certificates(AUTHORITY).expect("a certificate"));
     }
-    let unsigned = sealed(input, UNSIGNED);
+    let unsigned = with_signature(input, INVALID_SIGNATURE);
     let Ok((_, list)) = CertificateRevocationList::from_der(&unsigned) else { return };
     SIGNER.with(|(signer, authorities)| {
         let Ok(revocations) = RevocationLists::from_der(&[signer.sign(input).into()], authorities) else {
@@ -87,6 +87,6 @@ pub fn revocation_list(input: &[u8]) {
         let expected = if listed { Err(CertificateError::Revoked) } else { Ok(()) };
         assert_eq!(revocations.check_not_revoked(&authorities[0], &[]), expected);
         let forged = RevocationLists::from_der(&[unsigned.clone().into()], authorities);
-        assert!(forged.is_err(), "nobody has signed it");
+        assert!(forged.is_err(), "an invalid signature was accepted");
     });
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-/// Maximum concurrent handshakes per listener.
 const MAX_HANDSHAKES: usize = 1024;
 
 /// Maximum concurrent handshakes from one IP address, so that one client cannot exhaust the listener's limit.
@@ -51,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_leaves_room_for_others_and_what_has_ended_does_not_count() {
+    fn handshakes_are_limited_per_address_and_in_total() {
         let (all, address) = (HandshakeLimiter::default(), |last| IpAddr::from([10, 0, 0, last]));
         let mut open: Vec<HandshakePermit> =
             (0..MAX_HANDSHAKES_PER_ADDRESS).map(|_| all.try_acquire(address(1)).unwrap()).collect();

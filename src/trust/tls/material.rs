@@ -41,9 +41,11 @@ impl TlsMaterial {
     ) -> Result<(Self, Vec<TrustError>), TrustError> {
         let mut errors = Vec::new();
         let identity = paths.identity.map(files::load_key_pair).transpose();
-        let identity = or_previous(identity, previous.map(|previous| &previous.identity), &mut errors)?;
+        let identity =
+            fall_back_to_previous(identity, previous.map(|previous| &previous.identity), &mut errors)?;
         let trusted = paths.verifies_peer.then(|| load_roots(paths.trusted_ca_file, now)).transpose();
-        let trusted = or_previous(trusted, previous.map(|previous| &previous.trusted), &mut errors)?;
+        let trusted =
+            fall_back_to_previous(trusted, previous.map(|previous| &previous.trusted), &mut errors)?;
         let authorities = trusted.as_ref().map(|trusted| trusted.certificates.as_slice()).unwrap_or_default();
         let crl_file = paths.crl_file.filter(|_| paths.verifies_peer);
         let revocations = crl_file
@@ -51,12 +53,12 @@ impl TlsMaterial {
             .transpose()
             .map(Option::unwrap_or_default);
         let revocations =
-            or_previous(revocations, previous.map(|previous| &previous.revocations), &mut errors)?;
+            fall_back_to_previous(revocations, previous.map(|previous| &previous.revocations), &mut errors)?;
         Ok((Self { identity, trusted, revocations }, errors))
     }
 }
 
-fn or_previous<T: Clone>(
+fn fall_back_to_previous<T: Clone>(
     read: Result<T, TrustError>,
     previous: Option<&T>,
     errors: &mut Vec<TrustError>,

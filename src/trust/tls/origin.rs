@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_names_that_lead_there_are_good() {
+    fn address_matches_by_ip_or_resolved_name() {
         let is = |names: &[&str], addresses: &[&str]| {
             let certificate = Certificate {
                 common_name: None,

@@ -8,7 +8,7 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 #[cfg(feature = "aws-lc")]
 pub use tokio_rustls::rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc"))]
-pub use tokio_rustls::rustls::crypto::ring as library;
+pub use tokio_rustls::rustls::crypto::ring_partition as library;
 use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
 
 use crate::config::MinTlsVersion;
@@ -19,8 +19,9 @@ pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     let quickest_first = || {
         let mut provider = library::default_provider();
-        let rank = |suite: &SupportedCipherSuite| SUITES.iter().position(|(_, id)| *id == suite.suite());
-        provider.cipher_suites.sort_by_key(|suite| rank(suite).unwrap_or(SUITES.len()));
+        let rank =
+            |suite: &SupportedCipherSuite| CIPHER_SUITES.iter().position(|(_, id)| *id == suite.suite());
+        provider.cipher_suites.sort_by_key(|suite| rank(suite).unwrap_or(CIPHER_SUITES.len()));
         Arc::new(provider)
     };
     PROVIDER.get_or_init(quickest_first).clone()
@@ -49,19 +50,21 @@ pub fn with_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> 
 
 fn find_cipher_suite(name: &str) -> Result<SupportedCipherSuite, TrustError> {
     let all = &provider().cipher_suites;
-    let known = SUITES.iter().find(|(known, ..)| *known == name);
+    let known = CIPHER_SUITES.iter().find(|(known, ..)| *known == name);
     // Go also accepts the ChaCha20 names without the hash suffix.
     let known = known.or_else(|| {
         let chacha = name.strip_suffix("_CHACHA20_POLY1305")?;
-        SUITES.iter().find(|(known, ..)| known.strip_suffix("_CHACHA20_POLY1305_SHA256") == Some(chacha))
+        CIPHER_SUITES
+            .iter()
+            .find(|(known, ..)| known.strip_suffix("_CHACHA20_POLY1305_SHA256") == Some(chacha))
     });
     let suite = known.and_then(|(_, id)| all.iter().find(|suite| suite.suite() == *id));
-    let known = || SUITES.iter().map(|(name, _)| *name).collect();
+    let known = || CIPHER_SUITES.iter().map(|(name, _)| *name).collect();
     suite.copied().ok_or_else(|| TrustError::UnknownCipherSuite { name: name.into(), known: known() })
 }
 
 /// Suites by their IANA names, in the order in which they are offered.
-const SUITES: [(&str, rustls::CipherSuite); 9] = {
+const CIPHER_SUITES: [(&str, rustls::CipherSuite); 9] = {
     use tokio_rustls::rustls::CipherSuite as C;
     [
         ("TLS_AES_128_GCM_SHA256", C::TLS13_AES_128_GCM_SHA256),
@@ -90,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suites_go_by_their_names_and_those_of_1_3_stay() {
+    fn suite_selection_by_name_keeps_tls_1_3() {
         let named = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
             with_suites(&names).map(|provider| provider.cipher_suites.len())
@@ -104,7 +107,7 @@ mod tests {
             error.contains("CBC") && error.contains("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"),
             "{error}"
         );
-        for (name, _) in SUITES {
+        for (name, _) in CIPHER_SUITES {
             assert!(find_cipher_suite(name).is_ok(), "{name}");
         }
     }

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_made_once_and_again_when_it_has_ended() {
+    fn certificate_is_reused_until_it_expires() {
         let directory = tempfile::tempdir().unwrap();
         let inside = directory.path().join("fixtures/client");
         let hosts = ["127.0.0.1".to_string(), "localhost".into()];

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::{TlsAcceptor, TlsStream};
 
 use super::close::send_and_close;
-use super::files::FileStamps;
+use super::files::FileMetadataSnapshot;
 use super::handshakes::HandshakeLimiter;
 use super::material::{TlsMaterial, TlsPaths};
 use super::provider::library::Ticketer;
@@ -48,7 +48,7 @@ struct TlsServerState {
 struct LoadedServerFiles {
     loaded: ServerTlsConfig,
     /// Metadata of the TLS files at the last load attempt, successful or not. Used to detect changes.
-    stamps: FileStamps,
+    stamps: FileMetadataSnapshot,
 }
 
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ impl ValidityPeriod {
 impl TlsServer {
     /// Loads the TLS files. `hosts` is used only for a self-signed certificate.
     pub fn new(tls: ListenerTls, listener: ListenerKind, hosts: Vec<String>) -> Result<Self, TrustError> {
-        let stamps = FileStamps::from_paths(watched_files(&tls));
+        let stamps = FileMetadataSnapshot::from_paths(watched_files(&tls));
         let (loaded, _) = load_server_config(&tls, listener, &hosts, None)?;
         let current = Mutex::new(LoadedServerFiles { loaded, stamps });
         Ok(Self(Arc::new(TlsServerState {
@@ -94,7 +94,6 @@ impl TlsServer {
         })))
     }
 
-    /// Returns the validity period of the current server certificate.
     pub fn validity_period(&self) -> ValidityPeriod {
         self.0.current.lock().expect("certificates lock poisoned").loaded.lifetime
     }
@@ -193,7 +192,7 @@ impl TlsServer {
 impl TlsServerState {
     /// Returns the current configuration, or the last usable one if reloading fails.
     fn reload_if_changed(&self) -> Arc<ServerConfig> {
-        let stamps = FileStamps::from_paths(watched_files(&self.tls));
+        let stamps = FileMetadataSnapshot::from_paths(watched_files(&self.tls));
         let now = clock::wall_time().as_second();
         let mut current = self.current.lock().expect("certificates lock poisoned");
         let has_expired = current.loaded.earliest_expiry.is_some_and(|until| until < now);

@@ -9,19 +9,19 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::config::{
-    AllowedName, CertificateSource, ClientCertAuth, ClientTls, KeyPairFiles, ListenerKind, ListenerTls,
-    MinTlsVersion,
+    AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, KeyPairFiles, ListenerKind,
+    ListenerTls, MinTlsVersion,
 };
 
 #[path = "../../../tests/common/certs.rs"]
 mod certs;
-use certs::{Authority, Odd, Pair};
+use certs::{Authority, CertFiles, CertOverrides};
 
-fn files(pair: &Pair) -> KeyPairFiles {
+fn files(pair: &CertFiles) -> KeyPairFiles {
     KeyPairFiles { cert: pair.cert.clone(), key: pair.key.clone() }
 }
 
-fn listener(pair: &Pair, ca: Option<&PathBuf>) -> ListenerTls {
+fn listener(pair: &CertFiles, ca: Option<&PathBuf>) -> ListenerTls {
     ListenerTls {
         identity: CertificateSource::Files(files(pair)),
         trusted_ca_file: ca.cloned(),
@@ -37,95 +37,110 @@ fn listener(pair: &Pair, ca: Option<&PathBuf>) -> ListenerTls {
     }
 }
 
-fn caller(ca: &std::path::Path, pair: Option<&Pair>) -> ClientTls {
+fn client_tls(ca: &std::path::Path, pair: Option<&CertFiles>) -> ClientTls {
     ClientTls { trusted_ca_file: Some(ca.into()), identity: pair.map(files), ..ClientTls::default() }
 }
 
 /// Runs a handshake, exchanges one byte each way, and returns the server's and the client's result.
-async fn meet(
+async fn handshake(
     server: &TlsServer,
     client: &TlsClient,
     host: &str,
 ) -> (Result<Option<String>, String>, Result<(), String>) {
     let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = tcp.local_addr().unwrap();
-    let words = |error: std::io::Error| describe_tls_error(&error).unwrap_or_else(|| error.to_string());
-    let called = async {
+    let describe = |error: std::io::Error| describe_tls_error(&error).unwrap_or_else(|| error.to_string());
+    let server_side = async {
         let (stream, from) = tcp.accept().await.unwrap();
-        let mut stream = server.accept(stream, from.ip()).await.map_err(words)?;
-        stream.read_exact(&mut [0]).await.map_err(words)?;
-        stream.write_all(b"x").await.map_err(words)?;
-        stream.flush().await.map_err(words)?;
-        Ok(stream.certificate().and_then(|shown| shown.common_name.clone()))
+        let mut stream = server.accept(stream, from.ip()).await.map_err(describe)?;
+        stream.read_exact(&mut [0]).await.map_err(describe)?;
+        stream.write_all(b"x").await.map_err(describe)?;
+        stream.flush().await.map_err(describe)?;
+        Ok(stream.certificate().and_then(|presented| presented.common_name.clone()))
     };
-    let calling = async {
+    let client_side = async {
         let stream = TcpStream::connect(address).await.unwrap();
-        let mut stream = client.connect(stream, host).await.map_err(words)?;
-        stream.write_all(b"x").await.map_err(words)?;
-        stream.flush().await.map_err(words)?;
-        stream.read_exact(&mut [0]).await.map_err(words)?;
+        let mut stream = client.connect(stream, host).await.map_err(describe)?;
+        stream.write_all(b"x").await.map_err(describe)?;
+        stream.flush().await.map_err(describe)?;
+        stream.read_exact(&mut [0]).await.map_err(describe)?;
         Ok(())
     };
-    tokio::join!(called, calling)
+    tokio::join!(server_side, client_side)
 }
 
-struct Scene {
-    folder: tempfile::TempDir,
-    ours: Authority,
-    theirs: Authority,
+struct Fixture {
+    directory: tempfile::TempDir,
+    trusted_ca: Authority,
+    foreign_ca: Authority,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let [ours, theirs] = ["ours", "theirs"].map(|name| Authority::new(directory.path(), name));
-        Self { folder: directory, ours, theirs }
+        Self { directory, trusted_ca: ours, foreign_ca: theirs }
     }
 
     fn server(&self, change: impl FnOnce(&mut ListenerTls)) -> TlsServer {
-        let mut tls = listener(&self.ours.issue("store", &["127.0.0.1", "localhost"]), Some(&self.ours.file));
+        let mut tls = listener(
+            &self.trusted_ca.issue("store", &["127.0.0.1", "localhost"]),
+            Some(&self.trusted_ca.file),
+        );
         change(&mut tls);
         TlsServer::new(tls, ListenerKind::Clients, Vec::new()).unwrap()
     }
 
-    fn client(&self, pair: Option<&Pair>) -> TlsClient {
-        TlsClient::new(&caller(&self.ours.file, pair)).unwrap()
+    fn client(&self, pair: Option<&CertFiles>) -> TlsClient {
+        TlsClient::new(&client_tls(&self.trusted_ca.file, pair)).unwrap()
     }
 }
 
 #[tokio::test]
-async fn who_shows_a_good_certificate_is_let_in_and_others_hear_why_not() {
-    let scene = Scene::new();
-    let server = scene.server(|_| {});
-    let alice = scene.ours.issue("alice", &[]);
+async fn client_certificates_are_accepted_or_rejected_with_a_reason() {
+    let fixture = Fixture::new();
+    let server = fixture.server(|_| {});
+    let alice = fixture.trusted_ca.issue("alice", &[]);
     assert_eq!(
-        meet(&server, &scene.client(Some(&alice)), "127.0.0.1").await,
+        handshake(&server, &fixture.client(Some(&alice)), "127.0.0.1").await,
         (Ok(Some("alice".into())), Ok(()))
     );
-    let expired = scene.ours.issue_odd("old", &[], Odd { ends: Some(-60), ..Odd::default() });
-    let early = scene.ours.issue_odd("new", &[], Odd { begins: Some(600), ..Odd::default() });
-    let of_server = Odd { usage: Some(rcgen::ExtendedKeyUsagePurpose::ServerAuth), ..Odd::default() };
-    let of_server = scene.ours.issue_odd("server", &[], of_server);
-    let strange = scene.theirs.issue("eve", &[]);
-    for (pair, here, there) in [
+    let expired = fixture.trusted_ca.issue_with(
+        "old",
+        &[],
+        CertOverrides { not_after: Some(-60), ..CertOverrides::default() },
+    );
+    let early = fixture.trusted_ca.issue_with(
+        "new",
+        &[],
+        CertOverrides { not_before: Some(600), ..CertOverrides::default() },
+    );
+    let of_server =
+        CertOverrides { usage: Some(rcgen::ExtendedKeyUsagePurpose::ServerAuth), ..CertOverrides::default() };
+    let of_server = fixture.trusted_ca.issue_with("server", &[], of_server);
+    let foreign = fixture.foreign_ca.issue("eve", &[]);
+    for (pair, server_error, client_error) in [
         (None, "the peer presented none", "requires a client certificate, but none was presented"),
         (Some(&expired), "has expired", "expired or not yet valid"),
         (Some(&early), "not valid yet", "expired or not yet valid"),
         (Some(&of_server), "not valid for this purpose", "rejected our certificate"),
-        (Some(&strange), "not signed by a trusted CA", "does not trust the CA that signed our certificate"),
+        (Some(&foreign), "not signed by a trusted CA", "does not trust the CA that signed our certificate"),
     ] {
-        let (called, calling) = meet(&server, &scene.client(pair), "127.0.0.1").await;
-        let (called, calling) = (called.unwrap_err(), calling.unwrap_err());
-        assert!(called.contains(here) && calling.ends_with(there), "{pair:?}: {called}; {calling}");
+        let (server_side, client_side) = handshake(&server, &fixture.client(pair), "127.0.0.1").await;
+        let (server_side, client_side) = (server_side.unwrap_err(), client_side.unwrap_err());
+        assert!(
+            server_side.contains(server_error) && client_side.ends_with(client_error),
+            "{pair:?}: {server_side}; {client_side}"
+        );
     }
 }
 
 /// In TLS 1.3 a client learns of its rejection only on its first read.
 #[tokio::test]
-async fn who_is_refused_reads_why_although_a_request_is_on_its_way() {
-    let scene = Scene::new();
-    let server = scene.server(|_| {});
-    let client = scene.client(Some(&scene.theirs.issue("eve", &[])));
+async fn rejected_client_receives_the_alert_while_sending() {
+    let fixture = Fixture::new();
+    let server = fixture.server(|_| {});
+    let client = fixture.client(Some(&fixture.foreign_ca.issue("eve", &[])));
     let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = tcp.local_addr().unwrap();
     let refused = tokio::spawn(async move {
@@ -146,58 +161,69 @@ async fn who_is_refused_reads_why_although_a_request_is_on_its_way() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_authority_or_for_another_host_is_not_believed() {
-    let scene = Scene::new();
-    let server = scene.server(|tls| tls.auth = ClientCertAuth::Off);
-    assert_eq!(meet(&server, &scene.client(None), "localhost").await.1, Ok(()));
-    let error = meet(&server, &scene.client(None), "10.0.0.1").await.1.unwrap_err();
+async fn server_with_wrong_ca_or_host_is_rejected() {
+    let fixture = Fixture::new();
+    let server = fixture.server(|tls| tls.auth = ClientCertAuth::Off);
+    assert_eq!(handshake(&server, &fixture.client(None), "localhost").await.1, Ok(()));
+    let error = handshake(&server, &fixture.client(None), "10.0.0.1").await.1.unwrap_err();
     assert!(error.contains("for another host"), "{error}");
-    let stranger = TlsClient::new(&caller(&scene.theirs.file, None)).unwrap();
-    let error = meet(&server, &stranger, "localhost").await.1.unwrap_err();
+    let stranger = TlsClient::new(&client_tls(&fixture.foreign_ca.file, None)).unwrap();
+    let error = handshake(&server, &stranger, "localhost").await.1.unwrap_err();
     assert!(error.contains("not signed by a trusted CA"), "{error}");
     // `server_name` overrides the host.
-    let named = ClientTls { server_name: Some("localhost".into()), ..caller(&scene.ours.file, None) };
-    assert_eq!(meet(&server, &TlsClient::new(&named).unwrap(), "10.0.0.1").await.1, Ok(()));
+    let named =
+        ClientTls { server_name: Some("localhost".into()), ..client_tls(&fixture.trusted_ca.file, None) };
+    assert_eq!(handshake(&server, &TlsClient::new(&named).unwrap(), "10.0.0.1").await.1, Ok(()));
 }
 
 #[tokio::test]
-async fn certificates_are_optional_where_that_is_said_and_bad_ones_are_refused_all_the_same() {
-    let scene = Scene::new();
-    let server = scene.server(|tls| tls.auth = ClientCertAuth::Optional);
-    assert_eq!(meet(&server, &scene.client(None), "127.0.0.1").await, (Ok(None), Ok(())));
-    let strange = scene.theirs.issue("eve", &[]);
-    assert!(meet(&server, &scene.client(Some(&strange)), "127.0.0.1").await.0.is_err());
+async fn optional_client_auth_still_rejects_invalid_certificates() {
+    let fixture = Fixture::new();
+    let server = fixture.server(|tls| tls.auth = ClientCertAuth::Optional);
+    assert_eq!(handshake(&server, &fixture.client(None), "127.0.0.1").await, (Ok(None), Ok(())));
+    let foreign = fixture.foreign_ca.issue("eve", &[]);
+    assert!(handshake(&server, &fixture.client(Some(&foreign)), "127.0.0.1").await.0.is_err());
 }
 
 #[tokio::test]
-async fn names_and_revocation_lists_decide_as_well() {
-    let scene = Scene::new();
-    let good = scene.ours.issue_odd("alice", &["a.example"], Odd { serial: Some(7), ..Odd::default() });
-    let revoked = scene.ours.issue_odd("alice", &["a.example"], Odd { serial: Some(8), ..Odd::default() });
-    let list = scene.ours.revoke(&[8]);
-    let server = scene.server(|tls| tls.crl_file = Some(list));
-    assert!(meet(&server, &scene.client(Some(&good)), "127.0.0.1").await.0.is_ok());
-    let (called, calling) = meet(&server, &scene.client(Some(&revoked)), "127.0.0.1").await;
-    assert!(called.unwrap_err().contains("was revoked") && calling.unwrap_err().contains("as revoked"));
-    // A CRL from another CA does not cover these certificates.
-    let strange = scene.theirs.revoke(&[8]);
-    let server = scene.server(|tls| tls.crl_file = Some(strange));
+async fn allowed_names_and_crls_are_enforced() {
+    let fixture = Fixture::new();
+    let good = fixture.trusted_ca.issue_with(
+        "alice",
+        &["a.example"],
+        CertOverrides { serial: Some(7), ..CertOverrides::default() },
+    );
+    let revoked = fixture.trusted_ca.issue_with(
+        "alice",
+        &["a.example"],
+        CertOverrides { serial: Some(8), ..CertOverrides::default() },
+    );
+    let list = fixture.trusted_ca.revoke(&[8]);
+    let server = fixture.server(|tls| tls.crl_file = Some(list));
+    assert!(handshake(&server, &fixture.client(Some(&good)), "127.0.0.1").await.0.is_ok());
+    let (server_side, client_side) = handshake(&server, &fixture.client(Some(&revoked)), "127.0.0.1").await;
     assert!(
-        meet(&server, &scene.client(Some(&good)), "127.0.0.1")
+        server_side.unwrap_err().contains("was revoked") && client_side.unwrap_err().contains("as revoked")
+    );
+    // A CRL from another CA does not cover these certificates.
+    let foreign = fixture.foreign_ca.revoke(&[8]);
+    let server = fixture.server(|tls| tls.crl_file = Some(foreign));
+    assert!(
+        handshake(&server, &fixture.client(Some(&good)), "127.0.0.1")
             .await
             .0
             .unwrap_err()
             .contains("no revocation list")
     );
     for (allowed, is_good) in [
-        (AllowedName::CommonName("alice".into()), true),
-        (AllowedName::CommonName("bob".into()), false),
-        (AllowedName::Hostname("a.example".into()), true),
-        (AllowedName::Hostname("b.example".into()), false),
+        (AllowedCertificateName::CommonName("alice".into()), true),
+        (AllowedCertificateName::CommonName("bob".into()), false),
+        (AllowedCertificateName::Hostname("a.example".into()), true),
+        (AllowedCertificateName::Hostname("b.example".into()), false),
     ] {
-        let server = scene.server(|tls| tls.allowed = Some(allowed.clone()));
+        let server = fixture.server(|tls| tls.allowed = Some(allowed.clone()));
         assert_eq!(
-            meet(&server, &scene.client(Some(&good)), "127.0.0.1").await.0.is_ok(),
+            handshake(&server, &fixture.client(Some(&good)), "127.0.0.1").await.0.is_ok(),
             is_good,
             "{allowed:?}"
         );
@@ -205,69 +231,77 @@ async fn names_and_revocation_lists_decide_as_well() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_let_in_for_its_renewal_as_long_as_that_is_allowed() {
-    let scene = Scene::new();
+async fn expired_certificate_is_accepted_within_the_renewal_grace_period() {
+    let fixture = Fixture::new();
     let day = std::time::Duration::from_secs(86_400);
-    let server = scene.server(|tls| tls.renewal_grace = day);
+    let server = fixture.server(|tls| tls.renewal_grace = day);
     let ended = |ago: i64| {
-        scene.ours.issue_odd("m", &[], Odd { begins: Some(-ago - 9), ends: Some(-ago), ..Odd::default() })
+        fixture.trusted_ca.issue_with(
+            "m",
+            &[],
+            CertOverrides { not_before: Some(-ago - 9), not_after: Some(-ago), ..CertOverrides::default() },
+        )
     };
-    assert!(meet(&server, &scene.client(Some(&ended(3600))), "127.0.0.1").await.0.is_ok());
-    assert!(meet(&server, &scene.client(Some(&ended(90_000))), "127.0.0.1").await.0.is_err());
+    assert!(handshake(&server, &fixture.client(Some(&ended(3600))), "127.0.0.1").await.0.is_ok());
+    assert!(handshake(&server, &fixture.client(Some(&ended(90_000))), "127.0.0.1").await.0.is_err());
 }
 
 #[tokio::test]
-async fn new_files_count_from_the_next_handshake_on_and_broken_ones_do_not() {
-    let scene = Scene::new();
-    let shown = scene.ours.issue("first", &["127.0.0.1"]);
-    let server = TlsServer::new(listener(&shown, None), ListenerKind::Clients, Vec::new()).unwrap();
+async fn changed_certificate_files_are_reloaded_only_if_valid() {
+    let fixture = Fixture::new();
+    let presented = fixture.trusted_ca.issue("first", &["127.0.0.1"]);
+    let server = TlsServer::new(listener(&presented, None), ListenerKind::Clients, Vec::new()).unwrap();
     let name = async || {
         let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = tcp.local_addr().unwrap();
-        let called = async {
+        let server_side = async {
             let (stream, from) = tcp.accept().await.unwrap();
             server.accept(stream, from.ip()).await.map(drop)
         };
-        let client = scene.client(None);
-        let calling = async { client.connect(TcpStream::connect(address).await.unwrap(), "127.0.0.1").await };
-        let (called, calling) = tokio::join!(called, calling);
-        called.unwrap();
-        calling.unwrap().certificate().and_then(|shown| shown.common_name.clone()).unwrap()
+        let client = fixture.client(None);
+        let client_side =
+            async { client.connect(TcpStream::connect(address).await.unwrap(), "127.0.0.1").await };
+        let (server_side, client_side) = tokio::join!(server_side, client_side);
+        server_side.unwrap();
+        client_side.unwrap().certificate().and_then(|presented| presented.common_name.clone()).unwrap()
     };
     assert_eq!(name().await, "first");
-    fs::write(&shown.cert, "broken").unwrap();
+    fs::write(&presented.cert, "broken").unwrap();
     assert_eq!(name().await, "first");
-    let second = scene.ours.issue("second", &["127.0.0.1"]);
-    fs::copy(&second.cert, &shown.cert).unwrap();
-    assert_eq!(name().await, "first", "the key is another one's yet");
-    fs::copy(&second.key, &shown.key).unwrap();
+    let second = fixture.trusted_ca.issue("second", &["127.0.0.1"]);
+    fs::copy(&second.cert, &presented.cert).unwrap();
+    assert_eq!(name().await, "first", "the key does not match yet");
+    fs::copy(&second.key, &presented.key).unwrap();
     assert_eq!(name().await, "second");
 }
 
 #[tokio::test]
-async fn a_certificate_that_signs_itself_is_trusted_as_it_is() {
-    let scene = Scene::new();
+async fn self_signed_certificate_can_be_its_own_trust_anchor() {
+    let fixture = Fixture::new();
     let mut params = rcgen::CertificateParams::new(vec!["127.0.0.1".into()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.distinguished_name.push(rcgen::DnType::CommonName, "both");
     let key = rcgen::KeyPair::generate().unwrap();
-    let pair = Pair { cert: scene.folder.path().join("both.crt"), key: scene.folder.path().join("both.key") };
+    let pair = CertFiles {
+        cert: fixture.directory.path().join("both.crt"),
+        key: fixture.directory.path().join("both.key"),
+    };
     fs::write(&pair.cert, params.self_signed(&key).unwrap().pem()).unwrap();
     fs::write(&pair.key, key.serialize_pem()).unwrap();
     let server =
         TlsServer::new(listener(&pair, Some(&pair.cert)), ListenerKind::Clients, Vec::new()).unwrap();
-    let client = TlsClient::new(&caller(&pair.cert, Some(&pair))).unwrap();
-    assert_eq!(meet(&server, &client, "127.0.0.1").await, (Ok(Some("both".into())), Ok(())));
-    assert!(meet(&server, &client, "127.0.0.2").await.1.unwrap_err().contains("for another host"));
+    let client = TlsClient::new(&client_tls(&pair.cert, Some(&pair))).unwrap();
+    assert_eq!(handshake(&server, &client, "127.0.0.1").await, (Ok(Some("both".into())), Ok(())));
+    assert!(handshake(&server, &client, "127.0.0.2").await.1.unwrap_err().contains("for another host"));
 }
 
 /// Without these checks, the holder of a CA key could bypass its constraints by creating an intermediate CA.
 #[tokio::test]
-async fn an_authority_is_held_to_what_it_may_sign() {
+async fn ca_constraints_are_enforced() {
     use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer};
     use rcgen::{KeyPair, KeyUsagePurpose};
     type Change = fn(&mut CertificateParams);
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let named = |name: &str, hosts: &[&str], is_ca: IsCa| {
         let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
@@ -300,7 +334,7 @@ async fn an_authority_is_held_to_what_it_may_sign() {
     .enumerate()
     {
         let (root, key) = (authority("root", root), KeyPair::generate().unwrap());
-        let file = scene.folder.path().join("root.pem");
+        let file = fixture.directory.path().join("root.pem");
         fs::write(&file, root.self_signed(&key).unwrap().pem()).unwrap();
         let (mut signer, mut chain) = (Issuer::new(root, key), String::new());
         for (at, change) in below.iter().enumerate() {
@@ -310,88 +344,107 @@ async fn an_authority_is_held_to_what_it_may_sign() {
         }
         let key = KeyPair::generate().unwrap();
         let leaf = named("eve", &["127.0.0.1"], IsCa::NoCa).signed_by(&key, &signer).unwrap().pem();
-        let path = |name: &str| scene.folder.path().join(name);
-        let pair = Pair { cert: path("eve.crt"), key: path("eve.key") };
+        let path = |name: &str| fixture.directory.path().join(name);
+        let pair = CertFiles { cert: path("eve.crt"), key: path("eve.key") };
         fs::write(&pair.cert, leaf + &chain).unwrap();
         fs::write(&pair.key, key.serialize_pem()).unwrap();
-        let server = scene.server(|tls| tls.trusted_ca_file = Some(file.clone()));
-        assert_eq!(meet(&server, &scene.client(Some(&pair)), "127.0.0.1").await.0.is_ok(), callers, "{case}");
+        let server = fixture.server(|tls| tls.trusted_ca_file = Some(file.clone()));
+        assert_eq!(
+            handshake(&server, &fixture.client(Some(&pair)), "127.0.0.1").await.0.is_ok(),
+            callers,
+            "{case}"
+        );
         let server = TlsServer::new(listener(&pair, None), ListenerKind::Clients, Vec::new()).unwrap();
-        let client = TlsClient::new(&caller(&file, None)).unwrap();
-        assert_eq!(meet(&server, &client, "127.0.0.1").await.1.is_ok(), servers, "{case}");
+        let client = TlsClient::new(&client_tls(&file, None)).unwrap();
+        assert_eq!(handshake(&server, &client, "127.0.0.1").await.1.is_ok(), servers, "{case}");
     }
 }
 
 #[tokio::test]
-async fn a_certificate_is_revoked_although_the_next_one_of_the_listener_is_broken() {
-    let scene = Scene::new();
-    let alice = scene.ours.issue_odd("alice", &[], Odd { serial: Some(8), ..Odd::default() });
-    let shown = scene.ours.issue("store", &["127.0.0.1"]);
-    let list = scene.ours.revoke(&[7]);
-    let tls = ListenerTls { crl_file: Some(list.clone()), ..listener(&shown, Some(&scene.ours.file)) };
+async fn crl_is_reloaded_despite_a_broken_listener_certificate() {
+    let fixture = Fixture::new();
+    let alice = fixture.trusted_ca.issue_with(
+        "alice",
+        &[],
+        CertOverrides { serial: Some(8), ..CertOverrides::default() },
+    );
+    let presented = fixture.trusted_ca.issue("store", &["127.0.0.1"]);
+    let list = fixture.trusted_ca.revoke(&[7]);
+    let tls =
+        ListenerTls { crl_file: Some(list.clone()), ..listener(&presented, Some(&fixture.trusted_ca.file)) };
     let server = TlsServer::new(tls, ListenerKind::Clients, Vec::new()).unwrap();
-    let client = scene.client(Some(&alice));
-    assert!(meet(&server, &client, "127.0.0.1").await.0.is_ok());
-    fs::write(&shown.cert, "broken").unwrap();
-    assert!(meet(&server, &client, "127.0.0.1").await.0.is_ok());
-    fs::copy(scene.ours.revoke(&[7, 8]), &list).unwrap();
-    assert!(meet(&server, &client, "127.0.0.1").await.0.unwrap_err().contains("was revoked"));
+    let client = fixture.client(Some(&alice));
+    assert!(handshake(&server, &client, "127.0.0.1").await.0.is_ok());
+    fs::write(&presented.cert, "broken").unwrap();
+    assert!(handshake(&server, &client, "127.0.0.1").await.0.is_ok());
+    fs::copy(fixture.trusted_ca.revoke(&[7, 8]), &list).unwrap();
+    assert!(handshake(&server, &client, "127.0.0.1").await.0.unwrap_err().contains("was revoked"));
 }
 
 #[tokio::test]
-async fn a_member_calls_none_whose_name_it_would_not_let_in() {
-    let scene = Scene::new();
-    let server = scene.server(|tls| tls.auth = ClientCertAuth::Off);
+async fn allowed_name_also_applies_to_outgoing_connections() {
+    let fixture = Fixture::new();
+    let server = fixture.server(|tls| tls.auth = ClientCertAuth::Off);
     for (name, is_good) in [("store", true), ("other", false)] {
-        let allowed = Some(AllowedName::CommonName(name.into()));
+        let allowed = Some(AllowedCertificateName::CommonName(name.into()));
         let own = ListenerTls {
             allowed,
-            ..listener(&scene.ours.issue("store", &["127.0.0.1"]), Some(&scene.ours.file))
+            ..listener(&fixture.trusted_ca.issue("store", &["127.0.0.1"]), Some(&fixture.trusted_ca.file))
         };
         let client = TlsClient::new(&own.client_tls()).unwrap();
-        assert_eq!(meet(&server, &client, "127.0.0.1").await.1.is_ok(), is_good, "{name}");
+        assert_eq!(handshake(&server, &client, "127.0.0.1").await.1.is_ok(), is_good, "{name}");
     }
 }
 
 #[tokio::test]
-async fn of_two_common_names_the_last_one_counts() {
-    let scene = Scene::new();
-    let server = scene.server(|_| {});
-    let both = scene.ours.issue_odd("bob", &[], Odd { second_name: Some("alice"), ..Odd::default() });
-    assert_eq!(meet(&server, &scene.client(Some(&both)), "127.0.0.1").await.0, Ok(Some("alice".into())));
+async fn last_common_name_wins() {
+    let fixture = Fixture::new();
+    let server = fixture.server(|_| {});
+    let both = fixture.trusted_ca.issue_with(
+        "bob",
+        &[],
+        CertOverrides { second_name: Some("alice"), ..CertOverrides::default() },
+    );
+    assert_eq!(
+        handshake(&server, &fixture.client(Some(&both)), "127.0.0.1").await.0,
+        Ok(Some("alice".into()))
+    );
 }
 
 /// `openssl x509 -req` creates version 1 certificates unless extensions are given.
 #[tokio::test]
-async fn callers_may_show_certificates_of_version_1_and_servers_may_not() {
+async fn x509_v1_is_accepted_only_from_clients() {
     let data = |name: &str| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data/tls").join(name);
-    let pair = Pair { cert: data("version-1.pem"), key: data("version-1.key") };
-    let scene = Scene::new();
-    let server = scene.server(|tls| tls.trusted_ca_file = Some(data("ca.pem")));
-    let client = scene.client(Some(&pair));
-    assert_eq!(meet(&server, &client, "127.0.0.1").await, (Ok(Some("version-1".into())), Ok(())));
-    assert!(meet(&scene.server(|_| {}), &client, "127.0.0.1").await.0.is_err(), "of another authority");
+    let pair = CertFiles { cert: data("version-1.pem"), key: data("version-1.key") };
+    let fixture = Fixture::new();
+    let server = fixture.server(|tls| tls.trusted_ca_file = Some(data("ca.pem")));
+    let client = fixture.client(Some(&pair));
+    assert_eq!(handshake(&server, &client, "127.0.0.1").await, (Ok(Some("version-1".into())), Ok(())));
+    assert!(
+        handshake(&fixture.server(|_| {}), &client, "127.0.0.1").await.0.is_err(),
+        "of another authority"
+    );
     let server = TlsServer::new(listener(&pair, None), ListenerKind::Clients, Vec::new()).unwrap();
-    let client = TlsClient::new(&caller(&data("ca.pem"), None)).unwrap();
-    assert!(meet(&server, &client, "127.0.0.1").await.1.is_err());
+    let client = TlsClient::new(&client_tls(&data("ca.pem"), None)).unwrap();
+    assert!(handshake(&server, &client, "127.0.0.1").await.1.is_err());
 }
 
 #[tokio::test]
-async fn members_are_let_in_from_where_their_certificates_say() {
-    let scene = Scene::new();
-    let store = scene.ours.issue("store", &["127.0.0.1"]);
+async fn peer_address_must_match_its_certificate() {
+    let fixture = Fixture::new();
+    let store = fixture.trusted_ca.issue("store", &["127.0.0.1"]);
     for (hosts, is_good) in [(&["127.0.0.1"][..], true), (&["10.0.0.9"], false), (&[], true)] {
         let server =
-            TlsServer::new(listener(&store, Some(&scene.ours.file)), ListenerKind::Peers, Vec::new())
+            TlsServer::new(listener(&store, Some(&fixture.trusted_ca.file)), ListenerKind::Peers, Vec::new())
                 .unwrap();
-        let client = scene.client(Some(&scene.ours.issue("member", hosts)));
-        assert_eq!(meet(&server, &client, "127.0.0.1").await.0.is_ok(), is_good, "{hosts:?}");
+        let client = fixture.client(Some(&fixture.trusted_ca.issue("member", hosts)));
+        assert_eq!(handshake(&server, &client, "127.0.0.1").await.0.is_ok(), is_good, "{hosts:?}");
     }
 }
 
 #[tokio::test]
-async fn what_speaks_no_tls_is_known_as_such() {
-    let scene = Scene::new();
+async fn plaintext_peer_is_reported() {
+    let fixture = Fixture::new();
     let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = tcp.local_addr().unwrap();
     let plain = async {
@@ -399,14 +452,14 @@ async fn what_speaks_no_tls_is_known_as_such() {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
     };
-    let client = scene.client(None);
-    let calling = async {
+    let client = fixture.client(None);
+    let client_side = async {
         let error =
             client.connect(TcpStream::connect(address).await.unwrap(), "127.0.0.1").await.unwrap_err();
         describe_tls_error(&error).unwrap()
     };
-    assert_eq!(tokio::join!(plain, calling).1, "the peer does not use TLS");
-    let server = scene.server(|_| {});
+    assert_eq!(tokio::join!(plain, client_side).1, "the peer does not use TLS");
+    let server = fixture.server(|_| {});
     let (one, mut other) = tokio::join!(async { tcp.accept().await.unwrap().0 }, async {
         TcpStream::connect(address).await.unwrap()
     });
@@ -416,25 +469,25 @@ async fn what_speaks_no_tls_is_known_as_such() {
 }
 
 #[test]
-fn mistakes_in_files_are_named() {
-    let scene = Scene::new();
-    let (one, other) = (scene.ours.issue("one", &[]), scene.ours.issue("other", &[]));
+fn invalid_key_pair_files_give_specific_errors() {
+    let fixture = Fixture::new();
+    let (one, other) = (fixture.trusted_ca.issue("one", &[]), fixture.trusted_ca.issue("other", &[]));
     let path = |name: &str, text: &str| {
-        let path = scene.folder.path().join(name);
+        let path = fixture.directory.path().join(name);
         fs::write(&path, text).unwrap();
         path
     };
-    let refused = |pair: Pair| {
+    let refused = |pair: CertFiles| {
         TlsServer::new(listener(&pair, None), ListenerKind::Clients, Vec::new()).unwrap_err().to_string()
     };
-    let mixed = refused(Pair { cert: one.cert.clone(), key: other.key.clone() });
+    let mixed = refused(CertFiles { cert: one.cert.clone(), key: other.key.clone() });
     assert!(mixed.contains("does not match the certificate"), "{mixed}");
-    let missing = refused(Pair { cert: "/nowhere".into(), key: other.key.clone() });
+    let missing = refused(CertFiles { cert: "/nowhere".into(), key: other.key.clone() });
     assert!(missing.contains("/nowhere") && missing.contains("No such file"), "{missing}");
-    let empty = refused(Pair { cert: path("empty", ""), key: other.key.clone() });
+    let empty = refused(CertFiles { cert: path("empty", ""), key: other.key.clone() });
     assert!(empty.contains("contains no PEM certificate"), "{empty}");
     let secret =
-        refused(Pair { cert: one.cert, key: path("key", "-----BEGIN PRIVATE KEY-----\n!!271828\n") });
+        refused(CertFiles { cert: one.cert, key: path("key", "-----BEGIN PRIVATE KEY-----\n!!271828\n") });
     assert!(
         secret.contains("contains no unencrypted PEM private key") && !secret.contains("271828"),
         "{secret}"

@@ -19,7 +19,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 use super::chain::{self, KeyPurpose};
 use super::material::TlsMaterial;
 use super::revocation::RevocationLists;
-use crate::config::{AllowedName, ClientCertAuth, ClientTls, ListenerTls};
+use crate::config::{AllowedCertificateName, ClientCertAuth, ClientTls, ListenerTls};
 use crate::trust::{Certificate, TrustError};
 
 pub fn client_verifier(
@@ -33,7 +33,7 @@ pub fn client_verifier(
         builder = builder.allow_unauthenticated();
     }
     let chains = builder.build().map_err(|error| TrustError::Setup(error.to_string()))?;
-    let extra = ExtraChecks::new(material, KeyPurpose::ClientAuth, tls.allowed.clone());
+    let extra = ExtraCertificateChecks::new(material, KeyPurpose::ClientAuth, tls.allowed.clone());
     let algorithms = provider.signature_verification_algorithms;
     Ok(Arc::new(ClientVerifier { chains, extra, grace: tls.renewal_grace, algorithms }))
 }
@@ -54,24 +54,24 @@ pub fn server_verifier(
     let chains = chains.transpose().map_err(|error| TrustError::Setup(error.to_string()))?;
     Ok(ServerVerifier {
         chains,
-        extra: ExtraChecks::new(material, KeyPurpose::ServerAuth, tls.allowed.clone()),
+        extra: ExtraCertificateChecks::new(material, KeyPurpose::ServerAuth, tls.allowed.clone()),
         name,
     })
 }
 
 /// Checks beyond webpki's: CA constraints, CRLs and allowed names.
 #[derive(Debug)]
-struct ExtraChecks {
-    /// Certificates from the CA file. A peer may also present one of them directly, because a self-signed certificate
-    /// often serves as both CA and leaf.
+struct ExtraCertificateChecks {
+    /// Certificates from the trusted CA file. They are also accepted as a peer's own certificate, because a self-signed
+    /// certificate often serves as both CA and leaf.
     certificates: Vec<CertificateDer<'static>>,
     revocations: RevocationLists,
     purpose: KeyPurpose,
-    allowed: Option<AllowedName>,
+    allowed: Option<AllowedCertificateName>,
 }
 
-impl ExtraChecks {
-    fn new(material: &TlsMaterial, purpose: KeyPurpose, allowed: Option<AllowedName>) -> Self {
+impl ExtraCertificateChecks {
+    fn new(material: &TlsMaterial, purpose: KeyPurpose, allowed: Option<AllowedCertificateName>) -> Self {
         let certificates = material.trusted.as_ref().map(|trusted| trusted.certificates.clone());
         let revocations = material.revocations.clone();
         Self { certificates: certificates.unwrap_or_default(), revocations, purpose, allowed }
@@ -97,15 +97,16 @@ impl ExtraChecks {
     fn has_allowed_name(&self, leaf: &CertificateDer<'_>) -> bool {
         let Some(allowed) = &self.allowed else { return true };
         Certificate::from_der(leaf).is_ok_and(|leaf| match allowed {
-            AllowedName::CommonName(name) => leaf.common_name.as_ref() == Some(name),
-            AllowedName::Hostname(name) => match name.parse() {
+            AllowedCertificateName::CommonName(name) => leaf.common_name.as_ref() == Some(name),
+            AllowedCertificateName::Hostname(name) => match name.parse() {
                 Ok(address) => leaf.addresses.contains(&address),
                 Err(_) => leaf.is_for_host(name),
             },
         })
     }
 
-    /// Whether `leaf` is valid at `now` and is either in the CA file or an X.509 v1 certificate signed by a trusted CA.
+    /// Returns whether `leaf` can be trusted without webpki's chain validation. It must be valid at `now`. It must also
+    /// either be listed in the CA file, or be an X.509 v1 certificate signed by a trusted CA.
     fn is_directly_trusted(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let is_valid = |leaf: Certificate| leaf.not_before <= now && !leaf.is_expired(now);
@@ -118,7 +119,7 @@ impl ExtraChecks {
     /// Whether `leaf` is an X.509 v1 certificate signed by a trusted CA. OpenSSL creates these by default, and webpki
     /// rejects them.
     fn is_trusted_v1(&self, leaf: &CertificateDer<'_>) -> bool {
-        let Some(leaf) = parse_v1(leaf) else { return false };
+        let Some(leaf) = parse_x509_v1(leaf) else { return false };
         let authorities = self.certificates.iter().filter_map(|der| X509Certificate::from_der(der).ok());
         authorities.map(|(_, authority)| authority).any(|authority| {
             authority.subject().as_raw() == leaf.issuer().as_raw()
@@ -128,7 +129,7 @@ impl ExtraChecks {
 }
 
 /// Parses `der` if it is an X.509 v1 certificate. These have no extensions and work only as client certificates.
-fn parse_v1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+fn parse_x509_v1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     (certificate.version() == X509Version::V1).then_some(certificate)
 }
@@ -140,7 +141,7 @@ fn certificate_error(error: CertificateError) -> Error {
 #[derive(Debug)]
 struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
-    extra: ExtraChecks,
+    extra: ExtraCertificateChecks,
     grace: Duration,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -214,7 +215,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match parse_v1(cert) {
+        match parse_x509_v1(cert) {
             Some(cert) => {
                 let key = SubjectPublicKeyInfoDer::from(cert.public_key().raw);
                 rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms)
@@ -232,7 +233,7 @@ impl ClientCertVerifier for ClientVerifier {
 pub struct ServerVerifier {
     /// webpki's chain verifier; `None` if verification is disabled.
     chains: Option<Arc<WebPkiServerVerifier>>,
-    extra: ExtraChecks,
+    extra: ExtraCertificateChecks,
     name: Option<ServerName<'static>>,
 }
 

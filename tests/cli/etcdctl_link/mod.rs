@@ -1,8 +1,8 @@
-//! The link `etcdctl` and the commands that `muster kv` shares with it, beyond what etcdctl itself does.
+//! Tests of the `etcdctl` link and `muster kv` that do not compare with the real etcdctl.
 
-mod copies;
-mod dialogue;
+mod backup;
+mod connection;
 mod imports;
+mod password_prompt;
 mod signals;
-mod tool;
-mod ways;
+mod support;

@@ -1,8 +1,8 @@
 //! Keys and directories.
 
-use super::four::Four;
+use super::matrix::Matrix;
 
-/// Command line, standard input, exit status. `N` stands for the index at which the table begins.
+/// Command line, standard input, exit status.
 type Row = (&'static [&'static str], &'static str, i32);
 
 const WRITES: [Row; 60] = [
@@ -136,7 +136,7 @@ const DIRECTORIES: [Row; 65] = [
     (&["ls", "--sort", "--recursive"], "", 0),
 ];
 
-const MISTAKES: [Row; 21] = [
+const USAGE_ERRORS: [Row; 21] = [
     (&["get"], "", 1),
     (&["set"], "", 1),
     (&["set", "/k"], "", 1),
@@ -160,55 +160,55 @@ const MISTAKES: [Row; 21] = [
     (&["--no-sync", "get"], "", 1),
 ];
 
-fn table(four: &Four, rows: &[Row]) {
-    for (words, input, status) in rows {
-        four.run(words, input, *status);
+fn run_rows(matrix: &Matrix, rows: &[Row]) {
+    for (args, input, status) in rows {
+        matrix.run(args, input, *status);
     }
 }
 
 #[test]
 fn keys_are_written_and_read() {
-    let Some(four) = Four::start() else { return };
-    table(&four, &WRITES);
+    let Some(matrix) = Matrix::start() else { return };
+    run_rows(&matrix, &WRITES);
     for flags in [
         &["--no-sync"][..],
         &["--debug"],
         &["--timeout", "1m0.5s", "--total-timeout", "1m"],
         &["--no-sync=false"],
     ] {
-        four.run(&[flags, &["set", "/a", "flags"]].concat(), "", 0);
+        matrix.run(&[flags, &["set", "/a", "flags"]].concat(), "", 0);
     }
-    let urls: Vec<String> = four.pairs().into_iter().map(|pair| pair.url).collect();
-    for (pair, url) in four.pairs().iter().zip(urls) {
-        // Endpoints by each of their names, and a dead one among them.
+    let urls: Vec<String> = matrix.pairs().into_iter().map(|pair| pair.url).collect();
+    for (pair, url) in matrix.pairs().iter().zip(urls) {
+        // Try each alias of `--endpoints`, one of them with a dead endpoint in the list.
         let both = format!("http://127.0.0.1:1,{url}");
-        for words in [["--endpoints", &url], ["--endpoint", &url], ["--peers", &both], ["-C", &url]] {
-            let child = super::four::command(pair.program, "", &[&words[..], &["get", "/a"]].concat());
-            let ending = super::four::ending({ child }.spawn().expect("it runs"), "");
-            assert_eq!((ending.status, ending.stdout.as_str()), (0, "flags\n"), "{}: {words:?}", pair.name);
+        for args in [["--endpoints", &url], ["--endpoint", &url], ["--peers", &both], ["-C", &url]] {
+            let child = super::matrix::command(pair.program, "", &[&args[..], &["get", "/a"]].concat());
+            let result = super::matrix::wait_with_input({ child }.spawn().expect("spawn the command"), "");
+            assert_eq!((result.status, result.stdout.as_str()), (0, "flags\n"), "{}: {args:?}", pair.name);
         }
     }
 }
 
 #[test]
 fn directories_are_made_listed_and_removed() {
-    let Some(four) = Four::start() else { return };
-    table(&four, &DIRECTORIES);
+    let Some(matrix) = Matrix::start() else { return };
+    run_rows(&matrix, &DIRECTORIES);
 }
 
 #[test]
-fn missing_arguments_are_told_of_after_the_members_were_learnt() {
-    let Some(four) = Four::start() else { return };
-    table(&four, &MISTAKES);
+fn missing_arguments_fail_like_etcdctl() {
+    let Some(matrix) = Matrix::start() else { return };
+    run_rows(&matrix, &USAGE_ERRORS);
 }
 
 #[test]
-fn the_clusters_health_and_members_are_told() {
-    let Some(four) = Four::start() else { return };
-    let members = four.run(&["member", "list"], "", 0);
+fn cluster_health_and_member_list_match_etcdctl() {
+    let Some(matrix) = Matrix::start() else { return };
+    let members = matrix.run(&["member", "list"], "", 0);
     assert_eq!(members, "ID: name=NAME peerURLs=peerURLs clientURLs=clientURLs isLeader=true\n");
-    assert_eq!(four.run(&["-o", "json", "member", "list"], "", 0), members);
-    let health = four.run(&["cluster-health"], "", 0);
+    assert_eq!(matrix.run(&["-o", "json", "member", "list"], "", 0), members);
+    let health = matrix.run(&["cluster-health"], "", 0);
     assert_eq!(health, "member ID is healthy: got healthy result from clientURLs\ncluster is healthy\n");
-    four.run(&["-o", "json", "cluster-health", "ignored"], "", 0);
+    matrix.run(&["-o", "json", "cluster-health", "ignored"], "", 0);
 }

@@ -1,26 +1,26 @@
-//! Changes of members, and a cluster that is not whole, with clusters of three. The two programs take turns.
+//! Compares etcdctl and the link on membership changes and on a degraded three-member cluster.
 
 use std::path::Path;
 use std::time::Duration;
 
-use super::four::{Ending, Programs, command, ending, normal};
+use super::matrix::{CommandOutput, Programs, command, normalize, wait_with_input};
 use crate::common::etcd::Etcd;
+use crate::common::etcd_cluster::EtcdCluster;
 use crate::common::ports::free_ports;
 use crate::common::store::Cluster;
-use crate::common::trio::Trio;
 use crate::common::wait_for;
 
-/// etcd refuses changes until its members have been in touch for five seconds.
-const LIMIT: Duration = Duration::from_secs(60);
+/// etcd rejects membership changes until its members have been connected for five seconds.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn run(program: &Path, url: &str, words: &[&str]) -> Ending {
-    let ending = ending(command(program, url, words).spawn().expect("it runs"), "");
-    Ending { stdout: normal(url, ending.stdout), ..ending }
+fn run(program: &Path, url: &str, args: &[&str]) -> CommandOutput {
+    let result = wait_with_input(command(program, url, args).spawn().expect("spawn the command"), "");
+    CommandOutput { stdout: normalize(url, result.stdout), ..result }
 }
 
-/// What is compared: lines and lists in order.
-fn shown(ending: &Ending) -> (Vec<String>, i32) {
-    let mut lines: Vec<String> = ending
+/// Returns the output with its lines and member lists sorted, and the exit status.
+fn sorted_output(result: &CommandOutput) -> (Vec<String>, i32) {
+    let mut lines: Vec<String> = result
         .stdout
         .lines()
         .map(|line| match line.split_once("CLUSTER=\"") {
@@ -33,28 +33,28 @@ fn shown(ending: &Ending) -> (Vec<String>, i32) {
         })
         .collect();
     lines.sort();
-    (lines, ending.status)
+    (lines, result.status)
 }
 
-/// Adds a member, changes and removes it; what the program printed on the way.
-fn changes(program: &Path, url: &str, peers: [&str; 2]) -> Vec<(Vec<String>, i32)> {
+/// Adds, updates and removes a member. Returns the output of each step.
+fn run_member_changes(program: &Path, url: &str, peers: [&str; 2]) -> Vec<(Vec<String>, i32)> {
     let mut added = None;
-    wait_for("the cluster to take a member", LIMIT, || {
-        let ending = ending(
-            command(program, url, &["member", "add", "extra", peers[0]]).spawn().expect("it runs"),
+    wait_for("the cluster to take a member", TIMEOUT, || {
+        let result = wait_with_input(
+            command(program, url, &["member", "add", "extra", peers[0]]).spawn().expect("spawn the command"),
             "",
         );
-        let done = ending.status == 0;
-        added = Some(ending);
+        let done = result.status == 0;
+        added = Some(result);
         done
     });
     let added = added.expect("it was added");
     let id = added.stdout.split_once("with ID ").and_then(|(_, rest)| rest.split(' ').next()).expect("an id");
-    // Before what the others are called: the node that is asked for that may or may not have heard of this change.
-    let own =
+    // Mask the changed member first: the node that `normalize` queries may not have applied the change yet.
+    let mask =
         |text: &str| text.replace(id, "CHANGED").replace(peers[0], "peerURLs").replace(peers[1], "peerURLs");
-    let normal_added = Ending { stdout: normal(url, own(&added.stdout)), ..added.clone() };
-    let mut seen = vec![shown(&normal_added)];
+    let normal_added = CommandOutput { stdout: normalize(url, mask(&added.stdout)), ..added.clone() };
+    let mut seen = vec![sorted_output(&normal_added)];
     let rows: [&[&str]; 10] = [
         &["member", "list"],
         &["member", "add", "again", peers[0]],
@@ -67,15 +67,15 @@ fn changes(program: &Path, url: &str, peers: [&str; 2]) -> Vec<(Vec<String>, i32
         &["member", "remove", id],
         &["member", "remove", id],
     ];
-    for words in rows {
-        let ending = ending(command(program, url, words).spawn().expect("it runs"), "");
-        let stdout = normal(url, own(&ending.stdout));
-        let mut ending = Ending { stdout, ..ending };
-        // Names of members in lists are the server's own.
+    for args in rows {
+        let result = wait_with_input(command(program, url, args).spawn().expect("spawn the command"), "");
+        let stdout = normalize(url, mask(&result.stdout));
+        let mut result = CommandOutput { stdout, ..result };
+        // Mask the server-specific member names.
         for n in 0..3 {
-            ending.stdout = ending.stdout.replace(&format!("n{n}="), "NAME=");
+            result.stdout = result.stdout.replace(&format!("n{n}="), "NAME=");
         }
-        seen.push(shown(&ending));
+        seen.push(sorted_output(&result));
     }
     seen
 }
@@ -86,13 +86,16 @@ fn members_are_added_updated_and_removed() {
         return;
     }
     let Some(programs) = Programs::find() else { return };
-    let (trio, cluster) = (Trio::start(), Cluster::start(3, &[]));
+    let (etcd, cluster) = (EtcdCluster::start(), Cluster::start(3, &[]));
     let ports = free_ports(2);
     let peers = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
     let mut outcomes = Vec::new();
-    for url in [trio.url(0), cluster.nodes[0].url()] {
+    for url in [etcd.url(0), cluster.nodes[0].url()] {
         for (name, program) in programs.both() {
-            outcomes.push((format!("{name} with {url}"), changes(program, &url, [&peers[0], &peers[1]])));
+            outcomes.push((
+                format!("{name} with {url}"),
+                run_member_changes(program, &url, [&peers[0], &peers[1]]),
+            ));
         }
     }
     let (_, expected) = &outcomes[0];
@@ -102,42 +105,42 @@ fn members_are_added_updated_and_removed() {
     );
     for (name, outcome) in &outcomes[1..] {
         for (n, (ours, theirs)) in outcome.iter().zip(expected).enumerate() {
-            let words = |(lines, status): &(Vec<String>, i32)| {
+            let args = |(lines, status): &(Vec<String>, i32)| {
                 (
                     lines.join("\n").replace("n0=", "NAME=").replace("n1=", "NAME=").replace("n2=", "NAME="),
                     *status,
                 )
             };
-            assert_eq!(words(ours), words(theirs), "{name}: step {n}");
+            assert_eq!(args(ours), args(theirs), "{name}: step {n}");
         }
     }
 }
 
 #[test]
-fn a_cluster_without_one_of_its_members_is_degraded() {
+fn cluster_with_dead_member_is_degraded() {
     if !Etcd::is_installed() {
         return;
     }
     let Some(programs) = Programs::find() else { return };
-    let (mut trio, mut cluster) = (Trio::start(), Cluster::start(3, &[]));
-    trio.kill(2);
+    let (mut etcd, mut cluster) = (EtcdCluster::start(), Cluster::start(3, &[]));
+    etcd.kill(2);
     cluster.nodes[2].kill();
-    for url in [trio.url(0), cluster.nodes[0].url()] {
-        let mut endings = Vec::new();
+    for url in [etcd.url(0), cluster.nodes[0].url()] {
+        let mut results = Vec::new();
         for (_, program) in programs.both() {
             // A new leader may have to be found first.
             let mut seen = None;
-            wait_for("two members to be healthy", LIMIT, || {
-                let ending = run(program, &url, &["cluster-health"]);
-                let settled = ending.stdout.matches(" is healthy").count() == 2;
-                seen = Some(ending);
+            wait_for("two members to be healthy", TIMEOUT, || {
+                let result = run(program, &url, &["cluster-health"]);
+                let settled = result.stdout.matches(" is healthy").count() == 2;
+                seen = Some(result);
                 settled
             });
-            endings.push(seen.expect("the condition held"));
+            results.push(seen.expect("the condition held"));
         }
-        assert_eq!(endings[0].status, 5);
-        assert!(endings[0].stdout.ends_with("cluster is degraded\n"), "{:?}", endings[0]);
-        assert_eq!(endings[0].stdout, endings[1].stdout);
-        assert_eq!(endings[0].status, endings[1].status);
+        assert_eq!(results[0].status, 5);
+        assert!(results[0].stdout.ends_with("cluster is degraded\n"), "{:?}", results[0]);
+        assert_eq!(results[0].stdout, results[1].stdout);
+        assert_eq!(results[0].status, results[1].status);
     }
 }

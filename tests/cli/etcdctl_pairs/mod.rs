@@ -1,10 +1,10 @@
-//! Debian's etcdctl and the link of that name, each against a node of ours and against a real etcd: the same standard
-//! output and exit status from all four. Every pair has a server of its own, so that each starts from the same state.
+//! Runs Debian's etcdctl and Muster's link against both Muster and etcd. All four pairs must have the same standard
+//! output and exit status. Each pair has its own server, so that all start from the same state.
 
-mod alone;
-mod four;
+mod auth;
 mod keys;
+mod matrix;
 mod members;
-mod people;
+mod offline;
 mod srv;
 mod watches;

@@ -7,17 +7,17 @@ use std::time::Duration;
 use muster::agent;
 use muster::client::{Client, DeleteOptions, GetOptions, PutOptions};
 use muster::config::{AgentFragment, AgentSettings};
-use muster::model::ENGINE_LEASE;
+use muster::model::SCHEDULER_LEASE_KEY;
 use muster::model::machine::MachineInfo;
-use muster::model::unit::ScheduleRecord;
+use muster::model::unit::PlacementRecord;
 use muster::systemd::Systemd;
 use tokio_util::sync::CancellationToken;
 
 use crate::common::etcd::Etcd;
 use crate::common::machines::*;
-use crate::common::relay::{Act, Relay};
+use crate::common::relay::{Relay, RelayAction};
 
-const BEATING: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Muster]\nHeartbeat=yes\n";
+const HEARTBEAT_UNIT: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Muster]\nHeartbeat=yes\n";
 const BEAT_KEY: &str = "/muster/machines/m1/beats/a.service";
 const BUDGET_KEY: &str = "/muster/budgets/db";
 const BUDGET: &str = r#"{"units":["db@*"],"max_unavailable":1}"#;
@@ -29,7 +29,7 @@ async fn set(client: &Client, key: &str, value: &str) {
 async fn exists(client: &Client, key: &str) -> bool {
     match client.get(key, &GetOptions::linearizable()).await {
         Err(error) if error.is_not_found() => false,
-        answer => answer.map(|_| true).expect("a read"),
+        response => response.map(|_| true).expect("a read"),
     }
 }
 
@@ -46,8 +46,8 @@ async fn wait_for_state(client: &Client, unit: &str, active: &str) {
 /// Starts two units on `machine` in sequence, so that the scheduler has acted on all earlier writes.
 async fn wait_for_scheduler(client: &Client, machine: &Machine) {
     for unit in ["marker1.service", "marker2.service"] {
-        launch(client, unit, &format!("{PLAIN}[X-Fleet]\nMachineID={}\n", machine.name)).await;
-        until(unit, async || machine.active(unit)).await;
+        launch(client, unit, &format!("{PLAIN_UNIT}[X-Fleet]\nMachineID={}\n", machine.name)).await;
+        until(unit, async || machine.is_active(unit)).await;
     }
 }
 
@@ -57,7 +57,7 @@ async fn drain_databases(etcd: &Etcd, url: &str, budget: &str) -> [Machine; 2] {
     set(&client, BUDGET_KEY, budget).await;
     start_with_settings(&mut m1, url, "presence_ttl = '5s'");
     for unit in ["db@1.service", "db@2.service"] {
-        launch(&client, unit, PLAIN).await;
+        launch(&client, unit, PLAIN_UNIT).await;
         wait_for_state(&client, unit, "active").await;
     }
     start_with_settings(&mut m2, &etcd.url(), "engine = false");
@@ -73,7 +73,8 @@ fn start_with_settings(machine: &mut Machine, url: &str, overrides: &str) {
     settings.run_directory = machine.disk.path().join("run");
     settings.systemd_directory = machine.disk.path().join("systemd");
     settings.state_directory = machine.disk.path().join("state");
-    let info = serde_json::json!({ "id": machine.name, "hostname": machine.name, "boot_id": machine.boot });
+    let info =
+        serde_json::json!({ "id": machine.name, "hostname": machine.name, "boot_id": machine.boot_id });
     let info = serde_json::from_value(info).expect("a machine");
     let (client, systemd) = (client_with(url, Duration::from_secs(5)), Systemd::new(machine.systemd.clone()));
     let (metrics, stop) = (agent::AgentMetrics::new().expect("metrics"), CancellationToken::new());
@@ -87,37 +88,41 @@ fn failing_reads(etcd: &Etcd, dir: &str) -> (Relay, Arc<AtomicBool>) {
     let is_healed = Arc::new(AtomicBool::new(false));
     let (flag, prefix) = (is_healed.clone(), format!("GET /v2/keys{dir}"));
     let act = move |line: &str| {
-        if line.starts_with(&prefix) && !flag.load(SeqCst) { Act::HangUp } else { Act::Pass }
+        if line.starts_with(&prefix) && !flag.load(SeqCst) {
+            RelayAction::Disconnect
+        } else {
+            RelayAction::Forward
+        }
     };
     (Relay::start(&etcd.url(), act), is_healed)
 }
 
 #[test]
 fn a_drain_waits_until_the_budgets_are_loaded() {
-    in_a_cluster(async |etcd| {
+    with_etcd(async |etcd| {
         let (relay, is_healed) = failing_reads(&etcd, "/muster/budgets");
         let [_m1, m2] = drain_databases(&etcd, &relay.url, BUDGET).await;
         wait_for_scheduler(&client(&etcd), &m2).await;
-        assert!(!m2.active("db@1.service") && !m2.active("db@2.service"), "moved without a budget");
+        assert!(!m2.is_active("db@1.service") && !m2.is_active("db@2.service"), "moved without a budget");
         is_healed.store(true, SeqCst);
-        until("both moves", async || m2.active("db@1.service") && m2.active("db@2.service")).await;
+        until("both moves", async || m2.is_active("db@1.service") && m2.is_active("db@2.service")).await;
     });
 }
 
 #[test]
 fn a_drain_waits_while_a_budget_is_invalid() {
-    in_a_cluster(async |etcd| {
+    with_etcd(async |etcd| {
         let [_m1, m2] = drain_databases(&etcd, &etcd.url(), "{").await;
         wait_for_scheduler(&client(&etcd), &m2).await;
-        assert!(!m2.active("db@1.service") && !m2.active("db@2.service"), "moved without a budget");
+        assert!(!m2.is_active("db@1.service") && !m2.is_active("db@2.service"), "moved without a budget");
         set(&client(&etcd), BUDGET_KEY, BUDGET).await;
-        until("both moves", async || m2.active("db@1.service") && m2.active("db@2.service")).await;
+        until("both moves", async || m2.is_active("db@1.service") && m2.is_active("db@2.service")).await;
     });
 }
 
 #[test]
 fn the_slot_of_a_run_is_kept_until_the_runs_are_loaded() {
-    in_a_cluster(async |etcd| {
+    with_etcd(async |etcd| {
         let (relay, is_healed) = failing_reads(&etcd, "/muster/runs");
         let (client, mut machine) = (client(&etcd), Machine::new("m1"));
         let slot = r#"{"what":"m1","by":"run","machine":"m1","since":"2026-01-31T12:00:00Z","reason":""}"#;
@@ -149,9 +154,9 @@ impl Suspension {
                 shared.schedule_listings.fetch_add(1, SeqCst);
             }
             if line.starts_with("PUT /v2/keys/muster/budgets") && !shared.has_begun.swap(true, SeqCst) {
-                return Act::Delay(Duration::from_secs(3));
+                return RelayAction::Delay(Duration::from_secs(3));
             }
-            Act::Pass
+            RelayAction::Forward
         });
         (relay, suspension)
     }
@@ -159,45 +164,45 @@ impl Suspension {
 
 #[test]
 fn a_suspended_scheduler_does_not_overwrite_a_newer_placement() {
-    in_a_cluster(async |etcd| {
+    with_etcd(async |etcd| {
         let (client, (relay, suspension)) = (client(&etcd), Suspension::start(&etcd));
         let [_m1, m2] = drain_databases(&etcd, &relay.url, BUDGET).await;
         until("the plan", async || suspension.has_begun.load(SeqCst)).await;
-        let old = schedule(&client, "db@1.service").await.expect("a placement");
-        let newer = ScheduleRecord { machine: "m2".parse().ok(), generation: 9999, ..old };
+        let old = read_placement(&client, "db@1.service").await.expect("a placement");
+        let newer = PlacementRecord { machine: "m2".parse().ok(), generation: 9999, ..old };
         set(&client, "/muster/schedule/db@1.service", &serde_json::to_string(&newer).expect("JSON")).await;
-        until("the move", async || m2.active("db@1.service")).await;
-        assert_eq!(schedule(&client, "db@1.service").await.expect("a placement").generation, 9999);
+        until("the move", async || m2.is_active("db@1.service")).await;
+        assert_eq!(read_placement(&client, "db@1.service").await.expect("a placement").generation, 9999);
     });
 }
 
 #[test]
-fn a_scheduler_that_regains_its_lease_within_a_round_reloads_before_it_writes() {
-    in_a_cluster(async |etcd| {
+fn scheduler_reloads_after_regaining_lease_mid_round() {
+    with_etcd(async |etcd| {
         let (relay, suspension) = Suspension::start(&etcd);
         let [_m1, m2] = drain_databases(&etcd, &relay.url, BUDGET).await;
         until("the plan", async || suspension.has_begun.load(SeqCst)).await;
         let listings = suspension.schedule_listings.load(SeqCst);
-        client(&etcd).delete(ENGINE_LEASE, &DeleteOptions::default()).await.expect("a lease");
-        until("the move", async || m2.active("db@1.service")).await;
+        client(&etcd).delete(SCHEDULER_LEASE_KEY, &DeleteOptions::default()).await.expect("a lease");
+        until("the move", async || m2.is_active("db@1.service")).await;
         assert!(suspension.schedule_listings.load(SeqCst) > listings, "the old plan was written");
     });
 }
 
 #[test]
-fn an_expired_presence_is_no_proof_that_a_guarded_unit_has_stopped() {
-    in_a_cluster(async |etcd| {
+fn expired_presence_does_not_prove_guarded_unit_stopped() {
+    with_etcd(async |etcd| {
         // The scheduler's copy of the machines never changes.
         let relay = Relay::start(&etcd.url(), |line| {
             let is_watch = line.contains("/muster/machines?") && line.contains("wait=true");
-            if is_watch { Act::Delay(LIMIT) } else { Act::Pass }
+            if is_watch { RelayAction::Delay(WAIT_TIMEOUT) } else { RelayAction::Forward }
         });
         let (client, mut machine) = (client(&etcd), Machine::new("m1"));
         let (info_key, info) = ("/muster/machines/m2/info", r#"{"id":"m2","hostname":"m2","boot_id":"b"}"#);
         set(&client, info_key, info).await;
         machine.start_agent_at(&relay.url);
-        launch(&client, "first.service", PLAIN).await;
-        until("the scheduler", async || schedule(&client, "first.service").await.is_some()).await;
+        launch(&client, "first.service", PLAIN_UNIT).await;
+        until("the scheduler", async || read_placement(&client, "first.service").await.is_some()).await;
         client.delete(info_key, &DeleteOptions::default()).await.expect("a removal");
         let key = "/muster/assignments/m2/a.service";
         set(&client, key, r#"{"hash":"h","desired":"inactive","generation":1,"request":1,"stop_within":20}"#)
@@ -210,14 +215,14 @@ fn an_expired_presence_is_no_proof_that_a_guarded_unit_has_stopped() {
 }
 
 #[test]
-fn an_agent_whose_first_status_query_fails_keeps_its_units_and_heartbeats() {
-    in_a_cluster(async |etcd| {
+fn failed_first_status_query_keeps_units_and_heartbeats() {
+    with_etcd(async |etcd| {
         let (client, mut machine) = (client(&etcd), Machine::new("m1"));
         let (settings, keys) =
             ("beats = ['host.service']", [BEAT_KEY, "/muster/machines/m1/beats/host.service"]);
         machine.systemd.set_active_state(&name("host.service"), "active");
         start_with_settings(&mut machine, &etcd.url(), settings);
-        launch(&client, "a.service", BEATING).await;
+        launch(&client, "a.service", HEARTBEAT_UNIT).await;
         for key in keys {
             until(key, async || exists(&client, key).await).await;
         }
@@ -239,9 +244,9 @@ fn an_agent_whose_first_status_query_fails_keeps_its_units_and_heartbeats() {
 
 #[test]
 fn a_unit_whose_job_panics_is_retried() {
-    with_a_machine(async |_etcd, machine, client| {
+    with_machine(async |_etcd, machine, client| {
         machine.systemd.panic_once("start");
-        launch(&client, "a.service", PLAIN).await;
+        launch(&client, "a.service", PLAIN_UNIT).await;
         wait_for_state(&client, "a.service", "active").await;
         // The state of a failed unit is published only after the job that reads its journal.
         machine.systemd.panic_once("last_lines");
@@ -252,8 +257,8 @@ fn a_unit_whose_job_panics_is_retried() {
 
 #[test]
 fn a_unit_change_that_overflows_the_signal_queue_is_noticed() {
-    with_a_machine(async |_etcd, machine, client| {
-        launch(&client, "a.service", PLAIN).await;
+    with_machine(async |_etcd, machine, client| {
+        launch(&client, "a.service", PLAIN_UNIT).await;
         wait_for_state(&client, "a.service", "active").await;
         // Steady signals keep the driver in its pause between rounds, where the queue then overflows.
         let other = name("other.service");
@@ -270,16 +275,16 @@ fn a_unit_change_that_overflows_the_signal_queue_is_noticed() {
 
 #[test]
 fn a_blocked_read_of_a_heartbeat_file_does_not_block_the_agent() {
-    with_a_machine(async |_etcd, machine, client| {
+    with_machine(async |_etcd, machine, client| {
         until("the registration", async || is_registered(&client, "m1").await).await;
         let fifo = machine.disk.path().join("run/beats/a.service");
         assert!(std::process::Command::new("mkfifo").arg(&fifo).status().expect("mkfifo").success());
         let (release, released) = mpsc::channel();
         let writer = std::thread::spawn(move || {
             let _open = std::fs::File::create(fifo).expect("the FIFO");
-            released.recv_timeout(LIMIT / 2)
+            released.recv_timeout(WAIT_TIMEOUT / 2)
         });
-        launch(&client, "a.service", BEATING).await;
+        launch(&client, "a.service", HEARTBEAT_UNIT).await;
         wait_for_scheduler(&client, &machine).await;
         assert!(release.send(()).is_ok(), "the agent stood still until the read returned");
         until("the heartbeat", async || exists(&client, BEAT_KEY).await).await;
@@ -288,8 +293,8 @@ fn a_blocked_read_of_a_heartbeat_file_does_not_block_the_agent() {
 }
 
 #[test]
-fn presence_lease_and_heartbeats_work_with_default_settings_and_a_distant_store() {
-    in_a_cluster(async |etcd| {
+fn default_settings_tolerate_high_store_latency() {
+    with_etcd(async |etcd| {
         let (creations, lease_writes) = (Arc::new(AtomicUsize::new(0)), AtomicUsize::new(0));
         let counter = creations.clone();
         let relay = Relay::start(&etcd.url(), move |line| {
@@ -300,17 +305,20 @@ fn presence_lease_and_heartbeats_work_with_default_settings_and_a_distant_store(
             // One renewal is slower still, as after a lost packet.
             let is_slower = is_lease && lease_writes.fetch_add(1, SeqCst) == 2;
             match line.ends_with("HTTP/1.1") && !line.contains("wait=true") {
-                true => Act::Delay(Duration::from_millis(if is_slower { 2000 } else { 1500 })),
-                false => Act::Pass,
+                true => RelayAction::Delay(Duration::from_millis(if is_slower { 2000 } else { 1500 })),
+                false => RelayAction::Forward,
             }
         });
         let (client, mut machine) = (client(&etcd), Machine::new("m1"));
-        launch(&client, "a.service", BEATING).await;
+        launch(&client, "a.service", HEARTBEAT_UNIT).await;
         start_with_settings(&mut machine, &relay.url, "");
         until("the heartbeat", async || exists(&client, BEAT_KEY).await).await;
         machine.stop_agent().await.expect("a clean stop");
-        let found =
-            (creations.load(SeqCst), exists(&client, ENGINE_LEASE).await, is_registered(&client, "m1").await);
+        let found = (
+            creations.load(SeqCst),
+            exists(&client, SCHEDULER_LEASE_KEY).await,
+            is_registered(&client, "m1").await,
+        );
         assert_eq!(found, (2, false, false), "creations of presence and lease, lease held, agent running");
     });
 }

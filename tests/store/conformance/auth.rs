@@ -1,35 +1,34 @@
-//! Users, roles, the switch, and who may do what while it is on.
+//! Users, roles, enabling access control, and permission checks.
 
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::Pair;
+use super::ServerPair;
 use crate::common::http::Connection;
 use crate::common::store::Cluster;
 use crate::common::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The value of an Authorization header.
-fn basic(credentials: &str) -> String {
+fn basic_auth_header(credentials: &str) -> String {
     format!("Basic {}", STANDARD.encode(credentials))
 }
 
-impl Pair {
-    /// Sends requests one after the other with the credentials `user:password`; nobody's when empty.
+impl ServerPair {
+    /// Sends requests in order with the credentials `user:password`, or anonymously if they are empty.
     fn run_as(&mut self, credentials: &str, requests: &[&str]) -> &mut Self {
-        let value = basic(credentials);
+        let value = basic_auth_header(credentials);
         let header = [("Authorization", value.as_str())];
         for request in requests {
-            self.ask_as(if credentials.is_empty() { &[] } else { &header }, request);
+            self.request_with_headers(if credentials.is_empty() { &[] } else { &header }, request);
         }
         self
     }
 
-    /// Turns checks on, with root's password `r`.
-    fn guarded() -> Option<Self> {
+    /// Starts both servers with access control enabled and the root password `r`.
+    fn start_with_auth() -> Option<Self> {
         let mut pair = Self::start()?;
         pair.run(&[r#"PUT /v2/auth/users/root {"user":"root","password":"r"}"#, "PUT /v2/auth/enable"]);
         Some(pair)
@@ -37,8 +36,8 @@ impl Pair {
 }
 
 #[test]
-fn users_are_made_changed_and_removed() {
-    let Some(mut pair) = Pair::start() else { return };
+fn users_are_created_updated_and_deleted() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&[
         "GET /v2/auth/users",
         "GET /v2/auth/users/",
@@ -87,8 +86,8 @@ fn users_are_made_changed_and_removed() {
 }
 
 #[test]
-fn roles_are_made_changed_and_removed() {
-    let Some(mut pair) = Pair::start() else { return };
+fn roles_are_created_updated_and_deleted() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&[
         "GET /v2/auth/roles",
         "GET /v2/auth/roles/",
@@ -133,8 +132,8 @@ fn roles_are_made_changed_and_removed() {
 }
 
 #[test]
-fn bodies_are_json_whatever_they_are_called() {
-    let Some(mut pair) = Pair::start() else { return };
+fn bodies_are_parsed_as_json_regardless_of_content_type() {
+    let Some(mut pair) = ServerPair::start() else { return };
     for body in [
         "",
         "{",
@@ -178,8 +177,8 @@ fn bodies_are_json_whatever_they_are_called() {
 }
 
 #[test]
-fn pages_methods_and_paths() {
-    let Some(mut pair) = Pair::start() else { return };
+fn auth_routes_and_methods_match_etcd() {
+    let Some(mut pair) = ServerPair::start() else { return };
     for path in [
         "users",
         "users/",
@@ -207,16 +206,16 @@ fn pages_methods_and_paths() {
         "users?recursive=x",
     ] {
         for method in ["GET", "HEAD", "POST", "PATCH", "OPTIONS", "DELETE", "PUT"] {
-            pair.ask(&format!("{method} /v2/auth/{path}"));
+            pair.request(&format!("{method} /v2/auth/{path}"));
         }
-        pair.ask("GET ~/");
+        pair.request("GET ~/");
     }
     pair.finish();
 }
 
 #[test]
-fn the_switch_needs_root_and_makes_the_guest() {
-    let Some(mut pair) = Pair::start() else { return };
+fn enabling_auth_requires_root_user_and_creates_guest_role() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&[
         "GET /v2/auth/enable",
         "PUT /v2/auth/enable",
@@ -252,8 +251,8 @@ fn the_switch_needs_root_and_makes_the_guest() {
 }
 
 #[test]
-fn what_only_root_may_and_what_stays_open() {
-    let Some(mut pair) = Pair::guarded() else { return };
+fn root_only_and_public_routes_match_etcd() {
+    let Some(mut pair) = ServerPair::start_with_auth() else { return };
     pair.run_as(
         "root:r",
         &[
@@ -292,8 +291,8 @@ fn what_only_root_may_and_what_stays_open() {
 }
 
 #[test]
-fn credentials_of_every_shape() {
-    let Some(mut pair) = Pair::guarded() else { return };
+fn authorization_header_parsing_matches_etcd() {
+    let Some(mut pair) = ServerPair::start_with_auth() else { return };
     pair.run_as(
         "root:r",
         &[
@@ -303,7 +302,7 @@ fn credentials_of_every_shape() {
             r#"PUT /v2/auth/roles/guest {"role":"guest","revoke":{"kv":{"write":["/*"]}}}"#,
         ],
     );
-    let good = basic("u:p:q ä\0");
+    let good = basic_auth_header("u:p:q ä\0");
     let values = [
         "",
         " ",
@@ -328,18 +327,18 @@ fn credentials_of_every_shape() {
     ];
     for value in values {
         for request in ["PUT ~/a value=1", "GET ~/a", "GET ~", "GET ~/a?ttl=x", "GET /v2/auth/roles"] {
-            pair.ask_as(&[("Authorization", value)], request);
+            pair.request_with_headers(&[("Authorization", value)], request);
         }
     }
     let two = [("Authorization", good.as_str()), ("Authorization", "nonsense")];
-    pair.ask_as(&two, "PUT ~/a value=2");
-    pair.ask_as(&[two[1], two[0]], "PUT ~/a value=3");
+    pair.request_with_headers(&two, "PUT ~/a value=2");
+    pair.request_with_headers(&[two[1], two[0]], "PUT ~/a value=3");
     pair.finish();
 }
 
 #[test]
-fn patterns_decide_on_keys() {
-    let Some(mut pair) = Pair::guarded() else { return };
+fn permission_patterns_control_key_access() {
+    let Some(mut pair) = ServerPair::start_with_auth() else { return };
     pair.run_as("root:r", &[
         r#"PUT /v2/auth/roles/guest {"role":"guest","revoke":{"kv":{"read":["/*"],"write":["/*"]}}}"#,
         r#"PUT /v2/auth/roles/guest {"role":"guest","grant":{"kv":{"read":["/open","/x/*"],"write":["/open/*"]}}}"#,
@@ -355,7 +354,7 @@ fn patterns_decide_on_keys() {
             "", "/", "/x", "/x/", "/x/a", "/x/a/", "/x%2Fa", "/exact", "/exact/", "/open", "/d", "/d/",
             "/w/x",
         ] {
-            // etcd hashes the password for each request, so there are few with one.
+            // etcd hashes the password on every request, so keep authenticated requests few.
             pair.run_as(credentials, &[&format!("GET ~{path}"), &format!("GET ~{path}?recursive=true")]);
             if credentials.is_empty() {
                 pair.run(&[&format!("HEAD ~{path}"), &format!("GET ~{path}?recursive=true&quorum=true")]);
@@ -385,23 +384,23 @@ fn patterns_decide_on_keys() {
     pair.finish();
 }
 
-/// A watch on one server that has been accepted.
+/// Opens a watch on one server and asserts that it is accepted.
 fn watch(url: &str, credentials: &str, target: &str) -> Connection {
-    let mut connection = Connection::open(url).expect("a connection");
+    let mut connection = Connection::open(url).expect("set up the connection");
     let authorization = if credentials.is_empty() {
         String::new()
     } else {
-        format!("Authorization: {}\r\n", basic(credentials))
+        format!("Authorization: {}\r\n", basic_auth_header(credentials))
     };
     let request = format!("GET /v2/keys{target} HTTP/1.1\r\nHost: h\r\n{authorization}\r\n");
-    connection.send_raw(request.as_bytes()).expect("sent");
+    connection.send_raw(request.as_bytes()).expect("send the request");
     assert_eq!(connection.read_head().expect("headers at once").status, 200);
     connection
 }
 
 #[test]
 fn watches_are_checked_when_they_begin() {
-    let Some(mut pair) = Pair::guarded() else { return };
+    let Some(mut pair) = ServerPair::start_with_auth() else { return };
     pair.run_as(
         "root:r",
         &[
@@ -429,19 +428,19 @@ fn an_open_watch_ends_when_it_is_no_longer_allowed() {
         let mut words = request.splitn(3, ' ');
         let (method, path) = (words.next().expect("a method"), words.next().expect("a path"));
         let body = words.next().unwrap_or_default();
-        let mut connection = Connection::open(&node.url()).expect("a connection");
+        let mut connection = Connection::open(&node.url()).expect("set up the connection");
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: h\r\nAuthorization: {}\r\nContent-Length: {}\r\n\r\n{body}",
-            basic("root:r"),
+            basic_auth_header("root:r"),
             body.len()
         );
-        connection.send_raw(head.as_bytes()).expect("sent");
-        let head = connection.read_head().expect("an answer");
-        let answer = connection.read_body(method, head).expect("an answer");
+        connection.send_raw(head.as_bytes()).expect("send the request");
+        let head = connection.read_head().expect("receive a response");
+        let answer = connection.read_body(method, head).expect("receive a response");
         assert!(answer.status < 300, "{request}: {}", answer.text());
     };
     let ended = |connection: &mut Connection| {
-        connection.set_patience(LIMIT).expect("a connection");
+        connection.set_read_timeout(TIMEOUT).expect("set up the connection");
         connection.chunk().expect("the end of the answer").is_none()
     };
     root(r#"PUT /v2/auth/users/root {"user":"root","password":"r"}"#);
@@ -449,13 +448,13 @@ fn an_open_watch_ends_when_it_is_no_longer_allowed() {
     for user in ["a", "b", "c"] {
         root(&format!(r#"PUT /v2/auth/users/{user} {{"user":"{user}","password":"p","roles":["r"]}}"#));
     }
-    // Opened while nothing is checked, with a password that is wrong.
+    // The wrong password is accepted because access control is still disabled.
     let mut wrong = watch(&node.url(), "a:wrong", "/k?wait=true&stream=true");
     let mut guest = watch(&node.url(), "", "/k?wait=true&stream=true");
     root("PUT /v2/auth/enable");
     assert!(ended(&mut wrong));
-    let mut users =
-        ["a:p", "b:p", "c:p", "root:r"].map(|who| watch(&node.url(), who, "/k?wait=true&stream=true"));
+    let mut users = ["a:p", "b:p", "c:p", "root:r"]
+        .map(|credentials| watch(&node.url(), credentials, "/k?wait=true&stream=true"));
     root("PUT /v2/keys/k?value=1");
     for connection in users.iter_mut().chain([&mut guest]) {
         assert!(connection.chunk().expect("an event").is_some());
@@ -478,29 +477,29 @@ fn an_open_watch_ends_when_it_is_no_longer_allowed() {
     assert!(of_root.chunk().expect("an event").is_some());
 }
 
-/// One request to a node, with credentials or without.
-fn status(url: &str, credentials: &str, method: &str, target: &str, body: &str) -> u16 {
-    let mut connection = Connection::open(url).expect("a connection");
-    let authorization = format!("Authorization: {}\r\n", basic(credentials));
+/// Sends one request and returns its status code. Empty credentials make it anonymous.
+fn request_status(url: &str, credentials: &str, method: &str, target: &str, body: &str) -> u16 {
+    let mut connection = Connection::open(url).expect("set up the connection");
+    let authorization = format!("Authorization: {}\r\n", basic_auth_header(credentials));
     let authorization = if credentials.is_empty() { "" } else { &authorization };
     let request = format!(
         "{method} {target} HTTP/1.1\r\nHost: h\r\n{authorization}Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    connection.send_raw(request.as_bytes()).expect("sent");
-    connection.read_head().expect("an answer").status
+    connection.send_raw(request.as_bytes()).expect("send the request");
+    connection.read_head().expect("receive a response").status
 }
 
 #[test]
-fn users_of_one_node_are_users_of_all_and_outlive_restarts_and_snapshots() {
+fn users_are_replicated_and_survive_restarts_and_snapshots() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", "20"]);
     let url = |cluster: &Cluster, node: usize| cluster.nodes[node].url();
     let put = |cluster: &Cluster, node, who: &str, page: &str, body: &str| {
-        status(&url(cluster, node), who, "PUT", page, body)
+        request_status(&url(cluster, node), who, "PUT", page, body)
     };
     assert_eq!(put(&cluster, 0, "", "/v2/auth/users/root", r#"{"user":"root","password":"r"}"#), 201);
     assert_eq!(put(&cluster, 1, "", "/v2/auth/enable", ""), 200);
-    // The very next request on another node, with no pause in between.
+    // A new user must be valid on another node immediately.
     for round in 0..10 {
         let (made_on, used_on) = (round % 3, (round + 1) % 3);
         let user = format!("u{round}");
@@ -516,8 +515,8 @@ fn users_of_one_node_are_users_of_all_and_outlive_restarts_and_snapshots() {
     for n in 0..30 {
         assert!(put(&cluster, n % 3, "root:r", &format!("/v2/keys/n{n}?value=1"), "") < 300);
     }
-    let snapshots = cluster.folder().join("n0/snapshots");
-    wait_for("a snapshot", LIMIT, || std::fs::read_dir(&snapshots).is_ok_and(|files| files.count() > 0));
+    let snapshots = cluster.directory().join("n0/snapshots");
+    wait_for("a snapshot", TIMEOUT, || std::fs::read_dir(&snapshots).is_ok_and(|files| files.count() > 0));
     for node in &mut cluster.nodes {
         node.kill();
     }
@@ -530,32 +529,36 @@ fn users_of_one_node_are_users_of_all_and_outlive_restarts_and_snapshots() {
     for node in 0..3 {
         assert_eq!(put(&cluster, node, "u3:p", "/v2/keys/k?value=1", ""), 200);
         assert_eq!(put(&cluster, node, "u3:q", "/v2/keys/k?value=1", ""), 401);
-        assert_eq!(status(&url(&cluster, node), "", "GET", "/v2/auth/users", ""), 401);
+        assert_eq!(request_status(&url(&cluster, node), "", "GET", "/v2/auth/users", ""), 401);
     }
-    let log = std::fs::read_to_string(cluster.folder().join("n0.log")).expect("a log");
+    let log = std::fs::read_to_string(cluster.directory().join("n0.log")).expect("a log");
     assert!(!log.contains("$2b$"), "no hash in the log");
 }
 
 #[test]
-fn a_check_is_not_paid_for_with_every_request() {
-    let Some(mut pair) = Pair::guarded() else { return };
+fn password_checks_are_cached_until_the_password_changes() {
+    let Some(mut pair) = ServerPair::start_with_auth() else { return };
     let [ours, _] = pair.urls();
-    assert_eq!(status(&ours, "root:r", "PUT", "/v2/keys/a?value=1", ""), 201);
+    assert_eq!(request_status(&ours, "root:r", "PUT", "/v2/keys/a?value=1", ""), 201);
     let began = std::time::Instant::now();
     for _ in 0..200 {
-        assert_eq!(status(&ours, "root:r", "GET", "/v2/keys/a?quorum=false", ""), 200);
+        assert_eq!(request_status(&ours, "root:r", "GET", "/v2/keys/a?quorum=false", ""), 200);
     }
     assert!(began.elapsed() < Duration::from_secs(8), "200 checks took {:?}", began.elapsed());
     pair.run_as("root:r", &[r#"PUT /v2/auth/users/root {"user":"root","password":"new"}"#]);
-    assert_eq!(status(&ours, "root:r", "GET", "/v2/auth/users", ""), 401, "the old password counts no more");
-    assert_eq!(status(&ours, "root:new", "GET", "/v2/auth/users", ""), 200);
+    assert_eq!(
+        request_status(&ours, "root:r", "GET", "/v2/auth/users", ""),
+        401,
+        "the old password counts no more"
+    );
+    assert_eq!(request_status(&ours, "root:new", "GET", "/v2/auth/users", ""), 200);
     pair.finish();
 }
 
-/// Requests at which etcd's handler breaks off and the connection ends without an answer.
+/// etcd's handler aborts on these requests and closes the connection without a response.
 #[test]
-fn where_etcd_breaks_off_there_is_an_answer() {
-    let Some(mut pair) = Pair::start() else { return };
+fn requests_that_etcd_aborts_get_a_response() {
+    let Some(mut pair) = ServerPair::start() else { return };
     let [ours, theirs] = pair.urls();
     pair.run(&[
         r#"PUT /v2/auth/users/root {"user":"root","password":"r"}"#,
@@ -572,11 +575,13 @@ fn where_etcd_breaks_off_there_is_an_answer() {
         ("root:r", "/v2/auth/users/u", 404),
         ("root:r", "/v2/auth/users", 200),
     ] {
-        assert_eq!(status(&ours, credentials, "GET", target, ""), answer, "{credentials} {target}");
-        let mut connection = Connection::open(&theirs).expect("a connection");
-        let head =
-            format!("GET {target} HTTP/1.1\r\nHost: h\r\nAuthorization: {}\r\n\r\n", basic(credentials));
-        connection.send_raw(head.as_bytes()).expect("sent");
+        assert_eq!(request_status(&ours, credentials, "GET", target, ""), answer, "{credentials} {target}");
+        let mut connection = Connection::open(&theirs).expect("set up the connection");
+        let head = format!(
+            "GET {target} HTTP/1.1\r\nHost: h\r\nAuthorization: {}\r\n\r\n",
+            basic_auth_header(credentials)
+        );
+        connection.send_raw(head.as_bytes()).expect("send the request");
         assert!(connection.read_head().is_err(), "etcd answers {credentials} {target}");
     }
 }

@@ -1,25 +1,25 @@
-//! Lifetimes: what is accepted, what is shown, and what running out looks like.
+//! TTLs: accepted values, their representation, and expiry events.
 
 use std::time::Duration;
 
-use super::Pair;
+use super::ServerPair;
 use crate::common::http;
 use crate::common::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits until a key is gone on both.
-fn wait_until_gone(pair: &Pair, key: &str) {
+/// Waits until a key has expired on both servers.
+fn wait_until_gone(pair: &ServerPair, key: &str) {
     for url in pair.urls() {
-        wait_for(&format!("{key} to run out on {url}"), LIMIT, || {
+        wait_for(&format!("{key} to expire on {url}"), TIMEOUT, || {
             http::request(&url, "GET", &format!("/v2/keys{key}"), None).is_ok_and(|a| a.status == 404)
         });
     }
 }
 
 #[test]
-fn lifetimes_are_set_replaced_and_removed() {
-    let Some(mut pair) = Pair::start() else { return };
+fn ttls_are_set_replaced_and_removed() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&[
         "PUT ~/a?ttl=100 value=1",
         "GET ~/a",
@@ -52,8 +52,8 @@ fn lifetimes_are_set_replaced_and_removed() {
 }
 
 #[test]
-fn lifetimes_at_the_edges_of_their_range() {
-    let Some(mut pair) = Pair::start() else { return };
+fn ttl_boundary_values_match_etcd() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&[
         "PUT ~/long?ttl=7000000000 value=1",
         "GET ~/long",
@@ -64,23 +64,23 @@ fn lifetimes_at_the_edges_of_their_range() {
         "PUT ~/bad?ttl=18446744073709551616 value=1",
     ]);
     for ttl in ["0", "18446744073709551615", "9223372036854775807", "1"] {
-        pair.ask(&format!("PUT ~/edge?ttl={ttl} value=1"));
+        pair.request(&format!("PUT ~/edge?ttl={ttl} value=1"));
         wait_until_gone(&pair, "/edge");
-        pair.level();
+        pair.align_indexes();
     }
     pair.finish();
 }
 
 #[test]
-fn running_out_takes_one_index_and_is_one_event() {
-    let Some(mut pair) = Pair::start() else { return };
+fn expiry_takes_one_index_and_emits_one_event() {
+    let Some(mut pair) = ServerPair::start() else { return };
     let file = pair.watch("/file?wait=true");
     let above = pair.watch("/?wait=true&recursive=true&waitIndex={i+2}");
     pair.run(&["PUT ~/file?ttl=1 value=%3C1"]);
-    // What the first watch hears is the set.
-    pair.hear_last(file);
+    // The first watch receives the `set` event.
+    pair.last_event(file);
     wait_until_gone(&pair, "/file");
-    let event = pair.hear_last(above);
+    let event = pair.last_event(above);
     assert!(event.contains("\"action\":\"expire\""), "{event}");
     pair.run(&["GET ~/file", "PUT ~/dir?ttl=1&dir=true"]);
     let base = pair.index;
@@ -95,38 +95,38 @@ fn running_out_takes_one_index_and_is_one_event() {
     let root = watches.pop().expect("the last");
     let mut none = watches.pop().expect("the one before");
     for watch in watches {
-        let event = pair.hear_last(watch);
+        let event = pair.last_event(watch);
         assert!(event.contains("\"key\":\"/dir\",\"dir\":true"), "{event}");
     }
-    pair.hear_last(root);
+    pair.last_event(root);
     assert_eq!(none.is_silent(Duration::from_millis(200)), [true, true]);
     pair.run(&["GET ~/dir", "GET ~/?recursive=true&sorted=true"]);
     pair.finish();
 }
 
 #[test]
-fn several_keys_run_out_in_the_order_of_their_instants() {
-    let Some(mut pair) = Pair::start() else { return };
+fn keys_expire_in_deadline_order() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&["PUT ~/o/c?ttl=2 value=1", "PUT ~/o/a?ttl=1 value=1", "PUT ~/o/b?ttl=1 value=1"]);
     let from = pair.index + 1;
     wait_until_gone(&pair, "/o/c");
     for step in 0..3 {
         let watch = pair.watch(&format!("/o?wait=true&recursive=true&waitIndex={}", from + step));
-        pair.hear_last(watch);
+        pair.last_event(watch);
     }
     pair.run(&["PUT ~/o/d value=1"]).finish();
 }
 
 #[test]
-fn a_refresh_puts_running_out_off_and_nobody_hears_it() {
-    let Some(mut pair) = Pair::start() else { return };
+fn refresh_delays_expiry_without_notifying_watchers() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&["PUT ~/r?ttl=1 value=1"]);
     let watch = pair.watch("/r?wait=true");
     let past = pair.index + 1;
     pair.run(&["PUT ~/r?ttl=3&refresh=true", "PUT ~/r?ttl=3&refresh=true&prevExist=true"]);
-    let event = pair.hear_last(watch);
+    let event = pair.last_event(watch);
     assert!(event.contains("\"action\":\"expire\""), "{event}");
     let history = pair.watch(&format!("/r?wait=true&waitIndex={past}"));
-    pair.hear_last(history);
+    pair.last_event(history);
     pair.run(&["PUT ~/r value=2"]).finish();
 }

@@ -1,12 +1,12 @@
-//! Parameters: their types, their order, where they may stand, and what is wrong with them.
+//! Request parameters: types, precedence of body and query, and validation errors.
 
-use super::Pair;
+use super::ServerPair;
 
 const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");
 
 #[test]
 fn booleans_and_numbers_are_read_as_go_reads_them() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     let booleans = "1 t T TRUE true True 0 f F FALSE false False tRUE yes 2 + %20true true%20 -1 %00";
     for value in booleans.split(' ').chain([""]) {
         for name in [
@@ -20,17 +20,17 @@ fn booleans_and_numbers_are_read_as_go_reads_them() {
             "refresh",
             "wait",
         ] {
-            // Neither must turn into a watch or a write.
-            pair.ask(&format!("HEAD ~/none?{name}={value}"));
-            pair.ask(&format!("DELETE ~/none?{name}={value}&prevIndex=1"));
+            // These requests cannot start a watch or change a key.
+            pair.request(&format!("HEAD ~/none?{name}={value}"));
+            pair.request(&format!("DELETE ~/none?{name}={value}&prevIndex=1"));
         }
     }
     let numbers =
         "0 1 007 18446744073709551615 18446744073709551616 -1 +1 %2B1 1.5 0x10 1_0 1e3 5s %201 1%20 a %C2%B2";
     for value in numbers.split(' ').chain([""]) {
         for name in ["prevIndex", "waitIndex", "ttl"] {
-            pair.ask(&format!("GET ~/none?{name}={value}"));
-            pair.ask(&format!("DELETE ~/none?{name}={value}"));
+            pair.request(&format!("GET ~/none?{name}={value}"));
+            pair.request(&format!("DELETE ~/none?{name}={value}"));
         }
     }
     pair.run(&[
@@ -49,8 +49,8 @@ fn booleans_and_numbers_are_read_as_go_reads_them() {
 }
 
 #[test]
-fn the_first_failure_in_etcds_order_answers_on_every_method() {
-    let Some(mut pair) = Pair::start() else { return };
+fn parameters_are_validated_in_etcds_order_for_every_method() {
+    let Some(mut pair) = ServerPair::start() else { return };
     let wrong = [
         "x=%zz",
         "prevIndex=x",
@@ -72,15 +72,15 @@ fn the_first_failure_in_etcds_order_answers_on_every_method() {
     ];
     for method in ["GET", "HEAD", "PUT", "POST", "DELETE"] {
         for (place, one) in wrong.iter().enumerate() {
-            pair.ask(&format!("{method} ~/none?{one}"));
+            pair.request(&format!("{method} ~/none?{one}"));
             for other in &wrong[place + 1..] {
-                pair.ask(&format!("{method} ~/none?{other}&{one}"));
+                pair.request(&format!("{method} ~/none?{other}&{one}"));
             }
         }
         if method != "GET" {
-            pair.ask(&format!("{method} ~/none?wait=true"));
-            pair.ask(&format!("{method} ~/none?wait=true&prevValue="));
-            pair.ask(&format!("{method} ~/none?wait=true&stream=x"));
+            pair.request(&format!("{method} ~/none?wait=true"));
+            pair.request(&format!("{method} ~/none?wait=true&prevValue="));
+            pair.request(&format!("{method} ~/none?wait=true&stream=x"));
         }
     }
     pair.finish();
@@ -88,7 +88,7 @@ fn the_first_failure_in_etcds_order_answers_on_every_method() {
 
 #[test]
 fn the_body_comes_before_the_query_and_the_first_occurrence_wins() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&[
         "PUT ~/a?value=query value=body",
         "PUT ~/a?value=1&value=2",
@@ -131,7 +131,7 @@ fn the_body_comes_before_the_query_and_the_first_occurrence_wins() {
 
 #[test]
 fn only_a_form_body_of_put_and_post_is_read() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     let types = [
         "application/x-www-form-urlencoded",
         "application/x-www-form-urlencoded; charset=utf-8",
@@ -175,12 +175,12 @@ fn only_a_form_body_of_put_and_post_is_read() {
 }
 
 #[test]
-fn a_form_may_be_ten_mebibytes_and_not_one_byte_more() {
-    let Some(mut pair) = Pair::start() else { return };
+fn form_size_is_limited_to_ten_mebibytes() {
+    let Some(mut pair) = ServerPair::start() else { return };
     let mut form = b"value=".to_vec();
     form.resize(10 << 20, b'x');
     pair.exchange("PUT", "/v2/keys/large?noValueOnSuccess=true", &[FORM], Some(&form));
-    pair.ask("GET ~/large");
+    pair.request("GET ~/large");
     form.push(b'x');
     pair.exchange("PUT", "/v2/keys/large", &[FORM], Some(&form));
     pair.run(&["GET ~/large?quorum=true", "DELETE ~/large"]);

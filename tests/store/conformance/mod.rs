@@ -1,23 +1,23 @@
-//! The same requests to a node of ours and to Debian's etcd. Each topic is a table of requests; what differs on purpose
-//! stands in `known`, with the reason.
+//! Sends the same requests to a Muster node ("ours") and to Debian's etcd ("theirs") and compares the responses.
+//! `known_differences` lists the intentional differences.
 
 mod auth;
 mod compare;
 mod expiry;
 mod forms;
-mod known;
+mod identity;
+mod known_differences;
 mod members;
 mod mix;
-mod names;
 mod operations;
-mod pages;
 mod pair;
 mod paths;
 mod removals;
+mod routes;
 mod statistics;
 mod values;
 mod watches;
 mod wire;
 
 pub use compare::difference;
-pub use pair::Pair;
+pub use pair::ServerPair;

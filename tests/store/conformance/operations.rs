@@ -1,15 +1,15 @@
-//! Every operation on every kind of node, and what is refused.
+//! Every key operation on files and directories, including the error cases.
 
-use super::Pair;
+use super::ServerPair;
 
-fn check(requests: &[&str]) {
-    let Some(mut pair) = Pair::start() else { return };
+fn assert_matches_etcd(requests: &[&str]) {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(requests).finish();
 }
 
 #[test]
-fn set_writes_a_file_whatever_was_there() {
-    check(&[
+fn set_creates_or_replaces_a_file() {
+    assert_matches_etcd(&[
         "PUT ~/a value=1",
         "PUT ~/a value=2",
         "PUT ~/a",
@@ -38,8 +38,8 @@ fn set_writes_a_file_whatever_was_there() {
 }
 
 #[test]
-fn create_update_and_their_refusals() {
-    check(&[
+fn create_and_update_match_etcd() {
+    assert_matches_etcd(&[
         "PUT ~/a?prevExist=false value=1",
         "PUT ~/a?prevExist=false value=2",
         "PUT ~/d/e?prevExist=false dir=true&value=ignored",
@@ -67,7 +67,7 @@ fn create_update_and_their_refusals() {
 
 #[test]
 fn compare_and_swap_by_value_index_and_both() {
-    check(&[
+    assert_matches_etcd(&[
         "PUT ~/a value=1",
         "PUT ~/a?prevValue=1 value=2",
         "PUT ~/a?prevValue=1 value=3",
@@ -103,7 +103,7 @@ fn compare_and_swap_by_value_index_and_both() {
 
 #[test]
 fn create_in_order_names_keys_by_their_index() {
-    check(&[
+    assert_matches_etcd(&[
         "POST ~/q value=1",
         "POST ~/q value=2",
         "POST ~/q",
@@ -127,7 +127,7 @@ fn create_in_order_names_keys_by_their_index() {
 
 #[test]
 fn deleting_files_and_directories() {
-    check(&[
+    assert_matches_etcd(&[
         "PUT ~/a value=1",
         "DELETE ~/a",
         "DELETE ~/a",
@@ -161,7 +161,7 @@ fn deleting_files_and_directories() {
 
 #[test]
 fn compare_and_delete_by_value_index_and_both() {
-    check(&[
+    assert_matches_etcd(&[
         "PUT ~/a value=1",
         "DELETE ~/a?prevValue=2",
         "DELETE ~/a?prevIndex={i-1}",
@@ -190,7 +190,7 @@ fn compare_and_delete_by_value_index_and_both() {
 
 #[test]
 fn the_root_can_be_read_and_not_written() {
-    check(&[
+    assert_matches_etcd(&[
         "GET ~",
         "GET ~/",
         "GET ~?recursive=true",
@@ -221,8 +221,8 @@ fn the_root_can_be_read_and_not_written() {
 }
 
 #[test]
-fn listings_show_one_level_or_all_without_what_is_hidden() {
-    check(&[
+fn flat_and_recursive_listings_omit_hidden_keys() {
+    assert_matches_etcd(&[
         "PUT ~/d/b/x value=1",
         "PUT ~/d/b/y/z value=2",
         "PUT ~/d/a value=3",
@@ -270,7 +270,7 @@ fn listings_show_one_level_or_all_without_what_is_hidden() {
 
 #[test]
 fn hidden_directories_with_only_hidden_children_list_as_empty() {
-    check(&[
+    assert_matches_etcd(&[
         "PUT ~/o/_a/b value=1",
         "PUT ~/o/p/_b value=1",
         "GET ~/o?recursive=true",
@@ -284,8 +284,8 @@ fn hidden_directories_with_only_hidden_children_list_as_empty() {
 }
 
 #[test]
-fn refresh_keeps_the_value_and_sets_the_lifetime() {
-    check(&[
+fn refresh_keeps_the_value_and_sets_the_ttl() {
+    assert_matches_etcd(&[
         "PUT ~/a?ttl=500 value=1",
         "PUT ~/a refresh=true&ttl=1000",
         "GET ~/a",
@@ -324,7 +324,7 @@ fn refresh_keeps_the_value_and_sets_the_lifetime() {
 
 #[test]
 fn no_value_on_success_leaves_the_nodes_out() {
-    check(&[
+    assert_matches_etcd(&[
         "PUT ~/a?noValueOnSuccess=true value=1",
         "PUT ~/a?noValueOnSuccess=true value=2",
         "PUT ~/a?noValueOnSuccess=true&prevExist=true value=3",

@@ -1,73 +1,72 @@
-//! Both servers side by side, their indexes kept level so that answers can be compared as they are.
+//! Runs Muster and etcd side by side with equal indexes, so that their responses can be compared directly.
 
 use std::time::{Duration, Instant};
 
-use super::compare::{SLACK_SECONDS, body_difference, difference, difference_within, same_but_for_order};
-use super::known;
-use super::names::Names;
+use super::compare::{SLACK_SECONDS, body_difference, difference, difference_within, equal_ignoring_order};
+use super::identity::ServerIdentity;
+use super::known_differences;
 use crate::common::etcd::Etcd;
-use crate::common::http::{Answer, Connection};
+use crate::common::http::{Connection, RawResponse};
 use crate::common::store::Cluster;
 
-/// As many changes as etcd remembers, so that both forget the same.
+/// etcd's history size, so that both servers discard the same events.
 const HISTORY_EVENTS: &str = "1000";
 
-/// A node of ours and an etcd.
-pub struct Pair {
+/// A Muster node and an etcd node.
+pub struct ServerPair {
     cluster: Cluster,
     etcd: Etcd,
     ours: Connection,
     theirs: Connection,
-    /// The index of both.
+    /// The current index of both servers.
     pub index: u64,
-    names: [Names; 2],
-    /// How far times may be apart, in seconds: grows when the machine is slow.
+    identities: [ServerIdentity; 2],
+    /// Allowed time difference in seconds. It grows on a slow machine.
     slack: i64,
     differences: Vec<String>,
 }
 
-/// A request as bytes.
-pub struct Wire {
+pub struct EncodedRequest {
     pub method: String,
     /// The first line, the headers and the empty line.
     pub head: Vec<u8>,
     pub body: Vec<u8>,
-    /// The body is sent only when the server says so.
-    pub announced: bool,
+    /// Whether the body is sent only after `100 Continue`.
+    pub expect_continue: bool,
 }
 
-/// An answer, or how the connection broke instead.
-pub type Reply = Result<Answer, String>;
+/// A response or a connection error.
+pub type Reply = Result<RawResponse, String>;
 
-impl Pair {
-    /// Starts both and levels their indexes. `None` when no etcd is installed.
+impl ServerPair {
+    /// Starts both servers and aligns their indexes. Returns `None` if etcd is not installed.
     pub fn start() -> Option<Self> {
         let etcd = Etcd::start()?;
         let cluster = Cluster::start(1, &["--history-events", HISTORY_EVENTS]);
         let ours = Connection::open(&cluster.nodes[0].url()).expect("a connection to ours");
         let theirs = Connection::open(&etcd.url()).expect("a connection to etcd");
-        let names = [cluster.nodes[0].url(), etcd.url()].map(|url| Names::ask(&url));
+        let identities = [cluster.nodes[0].url(), etcd.url()].map(|url| ServerIdentity::fetch(&url));
         let differences = Vec::new();
         let mut pair =
-            Self { cluster, etcd, ours, theirs, index: 0, names, slack: SLACK_SECONDS, differences };
-        pair.level();
+            Self { cluster, etcd, ours, theirs, index: 0, identities, slack: SLACK_SECONDS, differences };
+        pair.align_indexes();
         Some(pair)
     }
 
-    /// Client URLs: ours, etcd's.
+    /// Returns the client URLs of Muster and etcd, in that order.
     pub fn urls(&self) -> [String; 2] {
         [self.cluster.nodes[0].url(), self.etcd.url()]
     }
 
-    /// What belongs to each: ours, etcd's.
-    pub fn names(&self) -> &[Names; 2] {
-        &self.names
+    /// Returns the identities of Muster and etcd, in that order.
+    pub fn identities(&self) -> &[ServerIdentity; 2] {
+        &self.identities
     }
 
-    /// Raises the lower index by harmless writes until both are the same.
-    pub fn level(&mut self) {
-        // One of the connections may be what broke.
-        let [ours, theirs] = self.urls().map(|url| Connection::open(&url).expect("a connection"));
+    /// Writes a hidden key on the server with the lower index until the indexes are equal.
+    pub fn align_indexes(&mut self) {
+        // Reconnect, because a connection may have broken.
+        let [ours, theirs] = self.urls().map(|url| Connection::open(&url).expect("set up the connection"));
         (self.ours, self.theirs) = (ours, theirs);
         loop {
             let ours = self.ours.request("GET", "/v2/keys/", None).expect("ours answers").index();
@@ -86,30 +85,30 @@ impl Pair {
     /// `/v2/keys`, `{i}`, `{i+N}` and `{i-N}` for the index so far.
     pub fn run(&mut self, requests: &[&str]) -> &mut Self {
         for request in requests {
-            self.ask(request);
+            self.request(request);
         }
         self
     }
 
-    /// A request with the index put in.
-    pub fn filled(&self, request: &str) -> String {
+    /// Replaces the index placeholders in a request.
+    pub fn fill_index(&self, request: &str) -> String {
         fill(request, self.index)
     }
 
-    /// Sends one request and gives back etcd's answer.
-    pub fn ask(&mut self, request: &str) -> Answer {
-        self.ask_as(&[], request)
+    /// Sends one request to both servers, compares the responses and returns etcd's.
+    pub fn request(&mut self, request: &str) -> RawResponse {
+        self.request_with_headers(&[], request)
     }
 
-    /// The same with further headers.
-    pub fn ask_as(&mut self, more: &[(&str, &str)], request: &str) -> Answer {
-        let request = self.filled(request);
+    /// Like `request`, with additional headers.
+    pub fn request_with_headers(&mut self, extra_headers: &[(&str, &str)], request: &str) -> RawResponse {
+        let request = self.fill_index(request);
         let mut words = request.splitn(3, ' ');
         let (method, target) = (words.next().expect("a method"), words.next().expect("a target"));
         let target = target.strip_prefix('~').map_or(target.to_string(), |rest| format!("/v2/keys{rest}"));
         let form = words.next();
         let kind = form.map(|_| ("Content-Type", "application/x-www-form-urlencoded"));
-        let headers: Vec<_> = kind.into_iter().chain(more.iter().copied()).collect();
+        let headers: Vec<_> = kind.into_iter().chain(extra_headers.iter().copied()).collect();
         self.exchange(method, &target, &headers, form.map(str::as_bytes))
     }
 
@@ -120,7 +119,7 @@ impl Pair {
         target: &str,
         headers: &[(&str, &str)],
         body: Option<&[u8]>,
-    ) -> Answer {
+    ) -> RawResponse {
         let mut bytes = format!("{method} {target} HTTP/1.1\r\nHost: h\r\n").into_bytes();
         for (name, value) in headers {
             bytes.extend(format!("{name}: {value}\r\n").bytes());
@@ -130,24 +129,23 @@ impl Pair {
         }
         bytes.extend(b"\r\n");
         bytes.extend(body.unwrap_or_default());
-        let what = format!("{method} {} {:?}", shorten(target.as_bytes()), body.map(shorten));
-        let [mut ours, theirs] = self.raw(method, &bytes);
-        if !target.contains("sorted=") && same_but_for_order(&ours.body, &theirs.body, self.slack) {
+        let description = format!("{method} {} {:?}", shorten(target.as_bytes()), body.map(shorten));
+        let [mut ours, theirs] = self.send_raw(method, &bytes);
+        if !target.contains("sorted=") && equal_ignoring_order(&ours.body, &theirs.body, self.slack) {
             ours.body.clone_from(&theirs.body);
         }
-        self.note(&what, &ours, &theirs);
+        self.compare(&description, &ours, &theirs);
         theirs
     }
 
-    /// Sends a request to both at once, each with its own bytes, and reads an answer from each. Connections that end
-    /// or break are opened anew.
-    pub fn trade(&mut self, wires: &[Wire; 2]) -> [Reply; 2] {
+    /// Sends each server its own encoded request and reads both responses. Reopens connections that close or break.
+    pub fn send_encoded(&mut self, wires: &[EncodedRequest; 2]) -> [Reply; 2] {
         let began = Instant::now();
         let urls = self.urls();
         let connections = [&mut self.ours, &mut self.theirs];
         for (connection, wire) in connections.into_iter().zip(wires) {
-            // A server that refuses may close before it has everything: what it said can still be read.
-            let _ = connection.send_raw(&wire.first());
+            // A server may reject the request and close early; its response is still readable.
+            let _ = connection.send_raw(&wire.initial_bytes());
         }
         let mut replies = Vec::new();
         for ((connection, wire), url) in [&mut self.ours, &mut self.theirs].into_iter().zip(wires).zip(urls) {
@@ -163,16 +161,16 @@ impl Pair {
         [replies.pop().expect("two replies"), theirs]
     }
 
-    /// What tells two replies apart, with what belongs to one server left aside. Takes the index from them.
-    pub fn judge(&mut self, replies: &[Reply; 2], sorted: bool) -> Option<String> {
+    /// Describes how two replies differ, ignoring server-specific values, and updates the current index.
+    pub fn compare_replies(&mut self, replies: &[Reply; 2], sorted: bool) -> Option<String> {
         let [ours, theirs] = replies;
         let (Ok(ours), Ok(theirs)) = (ours, theirs) else {
-            let same = ours.is_err() && theirs.is_err() || known::lost(ours, theirs);
+            let same = ours.is_err() && theirs.is_err() || known_differences::is_lost_rejection(ours, theirs);
             return (!same).then(|| "only one of the connections broke".to_string());
         };
-        let (mut ours, theirs) = (self.names[0].hide(ours), self.names[1].hide(theirs));
-        known::level(&mut ours, &theirs);
-        if !sorted && same_but_for_order(&ours.body, &theirs.body, self.slack) {
+        let (mut ours, theirs) = (self.identities[0].normalize(ours), self.identities[1].normalize(theirs));
+        known_differences::normalize(&mut ours, &theirs);
+        if !sorted && equal_ignoring_order(&ours.body, &theirs.body, self.slack) {
             ours.body.clone_from(&theirs.body);
         }
         if let Some(index) = theirs.header("X-Etcd-Index").and_then(|t| t.parse().ok()) {
@@ -181,15 +179,16 @@ impl Pair {
         difference_within(&ours, &theirs, self.slack)
     }
 
-    /// Sends bytes to both and reads an answer from each. Connections that end are opened anew.
-    pub fn raw(&mut self, method: &str, bytes: &[u8]) -> [Answer; 2] {
+    /// Sends the same bytes to both servers and reads their responses. Reopens closed connections.
+    pub fn send_raw(&mut self, method: &str, bytes: &[u8]) -> [RawResponse; 2] {
         let urls = self.urls();
         let mut answers = Vec::new();
         for (connection, url) in [&mut self.ours, &mut self.theirs].into_iter().zip(urls) {
-            let shown = shorten(bytes);
-            connection.send_raw(bytes).unwrap_or_else(|e| panic!("{url}: {shown}: {e}"));
-            let head = connection.read_head().unwrap_or_else(|e| panic!("{url}: {shown}: {e}"));
-            let answer = connection.read_body(method, head).unwrap_or_else(|e| panic!("{url}: {shown}: {e}"));
+            let request_text = shorten(bytes);
+            connection.send_raw(bytes).unwrap_or_else(|e| panic!("{url}: {request_text}: {e}"));
+            let head = connection.read_head().unwrap_or_else(|e| panic!("{url}: {request_text}: {e}"));
+            let answer =
+                connection.read_body(method, head).unwrap_or_else(|e| panic!("{url}: {request_text}: {e}"));
             if answer.header("connection") == Some("close") {
                 *connection = Connection::open(&url).expect("another connection");
             }
@@ -199,109 +198,110 @@ impl Pair {
         [answers.pop().expect("two answers"), theirs]
     }
 
-    /// Compares two answers to `what` and takes the index from them.
-    pub fn note(&mut self, what: &str, ours: &Answer, theirs: &Answer) {
-        if let Some(why) = difference_within(ours, theirs, self.slack) {
-            self.differ(what, &why, &shorten(&ours.body), &shorten(&theirs.body));
-            self.level();
+    /// Records any difference between two responses and updates the current index.
+    pub fn compare(&mut self, description: &str, ours: &RawResponse, theirs: &RawResponse) {
+        if let Some(reason) = difference_within(ours, theirs, self.slack) {
+            self.add_difference(description, &reason, &shorten(&ours.body), &shorten(&theirs.body));
+            self.align_indexes();
         } else if let Some(index) = theirs.header("X-Etcd-Index").and_then(|t| t.parse().ok()) {
             self.index = if index == 0 { self.index } else { index };
         }
     }
 
-    fn differ(&mut self, what: &str, why: &str, ours: &str, theirs: &str) {
-        self.differences.push(format!("{what}\n  {why}\n  ours   {ours}\n  etcd's {theirs}"));
+    fn add_difference(&mut self, description: &str, reason: &str, ours: &str, theirs: &str) {
+        self.differences.push(format!("{description}\n  {reason}\n  ours   {ours}\n  etcd's {theirs}"));
     }
 
-    /// Starts the same watch on both; the headers are there, and compared, before anything happens.
+    /// Opens the same watch on both servers and compares the response heads.
     pub fn watch(&mut self, target: &str) -> Watch {
         let target = fill(&format!("/v2/keys{target}"), self.index);
-        let [mut ours, mut theirs] = self.urls().map(|url| Connection::open(&url).expect("a connection"));
+        let [mut ours, mut theirs] =
+            self.urls().map(|url| Connection::open(&url).expect("set up the connection"));
         let head = |connection: &mut Connection| {
             connection.send("GET", &target, None).expect("a request");
             connection.read_head().unwrap_or_else(|e| panic!("no headers of {target}: {e}"))
         };
         let heads = [head(&mut ours), head(&mut theirs)];
-        if let Some(why) = difference(&heads[0], &heads[1]) {
-            self.differ(&format!("head of {target}"), &why, "", "");
+        if let Some(reason) = difference(&heads[0], &heads[1]) {
+            self.add_difference(&format!("head of {target}"), &reason, "", "");
         }
         Watch { target, ours, theirs }
     }
 
-    /// Compares the next event of a watch and gives back etcd's.
-    pub fn hear(&mut self, watch: &mut Watch) -> String {
+    /// Compares the next event of a watch and returns etcd's.
+    pub fn next_event(&mut self, watch: &mut Watch) -> String {
         let Watch { target, ours, theirs } = watch;
-        let read = |connection: &mut Connection, whose: &str| match connection.chunk() {
+        let read = |connection: &mut Connection, server: &str| match connection.chunk() {
             Ok(Some(chunk)) => chunk,
-            Ok(None) => format!("({whose} ended)").into_bytes(),
-            Err(error) => format!("({whose}: {error})").into_bytes(),
+            Ok(None) => format!("({server} ended)").into_bytes(),
+            Err(error) => format!("({server}: {error})").into_bytes(),
         };
         let (ours, theirs) = (read(ours, "ours"), read(theirs, "etcd"));
-        if let Some(why) = body_difference(&ours, &theirs) {
-            let what = format!("event of {target}");
-            self.differ(&what, &why, &shorten(&ours), &shorten(&theirs));
+        if let Some(reason) = body_difference(&ours, &theirs) {
+            let description = format!("event of {target}");
+            self.add_difference(&description, &reason, &shorten(&ours), &shorten(&theirs));
         }
         String::from_utf8_lossy(&theirs).into_owned()
     }
 
-    /// Hears the last event of a watch: then the answer ends and the connection can be used again.
-    pub fn hear_last(&mut self, mut watch: Watch) -> String {
-        let event = self.hear(&mut watch);
+    /// Compares the last event of a watch, then checks that the response ends and the connection is reusable.
+    pub fn last_event(&mut self, mut watch: Watch) -> String {
+        let event = self.next_event(&mut watch);
         let ends = |connection: &mut Connection| {
             let end = connection.chunk().is_ok_and(|chunk| chunk.is_none());
             end && connection.request("GET", "/version", None).is_ok_and(|answer| answer.status == 200)
         };
         let (ours, theirs) = (ends(&mut watch.ours), ends(&mut watch.theirs));
         if !ours || !theirs {
-            self.differ(&watch.target, "the answer ends", &ours.to_string(), &theirs.to_string());
+            self.add_difference(&watch.target, "the answer ends", &ours.to_string(), &theirs.to_string());
         }
         event
     }
 
-    /// How many differences there have been.
     pub fn differences(&self) -> usize {
         self.differences.len()
     }
 
-    /// Forgets all but the first `count` differences: the machine was too slow for what came behind to be compared.
-    pub fn forgive(&mut self, count: usize) {
+    /// Keeps only the first `count` differences and realigns the indexes. Used if the machine was too slow for a valid
+    /// comparison.
+    pub fn truncate_differences(&mut self, count: usize) {
         self.differences.truncate(count);
-        self.level();
+        self.align_indexes();
     }
 
-    /// Fails with everything that differed.
+    /// Ends the comparison.
     ///
     /// # Panics
-    /// When something did.
+    /// If any difference was recorded.
     pub fn finish(&mut self) {
         let count = self.differences.len();
         assert!(count == 0, "{count} differences:\n{}", std::mem::take(&mut self.differences).join("\n"));
     }
 }
 
-impl Wire {
-    /// What is sent before anything is heard.
-    fn first(&self) -> Vec<u8> {
-        if self.announced { self.head.clone() } else { [&self.head[..], &self.body].concat() }
+impl EncodedRequest {
+    /// Returns the bytes to send before the first response.
+    fn initial_bytes(&self) -> Vec<u8> {
+        if self.expect_continue { self.head.clone() } else { [&self.head[..], &self.body].concat() }
     }
 
-    /// Reads the answer; sends the body first when it was announced and the server wants it.
-    fn read(&self, connection: &mut Connection) -> std::io::Result<Answer> {
+    /// Reads the response, first sending the body if the server replies `100 Continue`.
+    fn read(&self, connection: &mut Connection) -> std::io::Result<RawResponse> {
         let mut head = connection.read_head()?;
-        let asked = head.status == 100;
-        if asked {
+        let got_continue = head.status == 100;
+        if got_continue {
             connection.send_raw(&self.body)?;
             head = connection.read_head()?;
         }
         let mut answer = connection.read_body(&self.method, head)?;
-        if asked {
+        if got_continue {
             answer.headers.push(("(the body was asked for)".into(), String::new()));
         }
         Ok(answer)
     }
 }
 
-/// The same watch on both.
+/// The same watch on both servers.
 pub struct Watch {
     target: String,
     ours: Connection,
@@ -309,16 +309,16 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Whether nothing comes, on ours and on etcd, within `patience`.
-    pub fn is_silent(&mut self, patience: Duration) -> [bool; 2] {
+    /// Returns, for Muster and etcd, whether no event arrives within the timeout.
+    pub fn is_silent(&mut self, timeout: Duration) -> [bool; 2] {
         [&mut self.ours, &mut self.theirs].map(|connection| {
-            connection.set_patience(patience).expect("a connection");
+            connection.set_read_timeout(timeout).expect("set up the connection");
             connection.chunk().is_err()
         })
     }
 }
 
-/// Puts the index in for `{i}`, `{i+N}` and `{i-N}`, and for `{o…}` the same in twenty digits.
+/// Replaces `{i}`, `{i+N}` and `{i-N}` with the index, and `{o…}` with the index padded to twenty digits.
 pub fn fill(text: &str, index: u64) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -339,7 +339,7 @@ pub fn shorten(bytes: &[u8]) -> String {
     if bytes.len() > 1500 { format!("{text}… ({} bytes)", bytes.len()) } else { text }
 }
 
-/// The first line and the headers of an answer, in the order of their names, without what belongs to one server.
+/// Returns the status line and sorted headers of a response, without the server-specific ones.
 pub fn status_lines(text: &str) -> Vec<String> {
     let own = ["date:", "content-length:", "x-raft-index:", "x-raft-term:", "x-etcd-cluster-id:"];
     let head = text.split("\r\n\r\n").next().unwrap_or_default();

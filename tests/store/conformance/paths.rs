@@ -1,10 +1,10 @@
-//! Paths that are not as they should be, and keys of any bytes.
+//! Non-canonical paths and keys with arbitrary bytes.
 
-use super::Pair;
+use super::ServerPair;
 
 #[test]
 fn paths_that_are_not_clean_are_redirected() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     let paths = [
         "/v2/keys//a",
         "/v2/keys/a//b",
@@ -46,7 +46,7 @@ fn paths_that_are_not_clean_are_redirected() {
 
 #[test]
 fn keys_may_hold_any_bytes() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     let names = [
         "a%20b",
         "a+b",
@@ -100,30 +100,30 @@ fn keys_may_hold_any_bytes() {
         "%5Fhidden",
     ];
     for name in names {
-        pair.ask(&format!("PUT ~/k/{name} value=1"));
-        pair.ask(&format!("GET ~/k/{name}"));
-        pair.ask(&format!("GET ~/k/{name}/below"));
-        pair.ask(&format!("GET ~/none/{name}"));
+        pair.request(&format!("PUT ~/k/{name} value=1"));
+        pair.request(&format!("GET ~/k/{name}"));
+        pair.request(&format!("GET ~/k/{name}/below"));
+        pair.request(&format!("GET ~/none/{name}"));
     }
-    pair.ask("GET ~/k?recursive=true&sorted=true");
+    pair.request("GET ~/k?recursive=true&sorted=true");
     for name in names {
-        pair.ask(&format!("DELETE ~/k/{name}?recursive=true"));
+        pair.request(&format!("DELETE ~/k/{name}?recursive=true"));
     }
-    pair.ask("GET ~/k");
+    pair.request("GET ~/k");
     pair.finish();
 }
 
 #[test]
 fn deep_and_long_keys() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     let deep = "/d".repeat(500);
     let long = "l".repeat(3000);
-    pair.ask(&format!("PUT ~{deep} value=1"));
-    pair.ask(&format!("GET ~{deep}"));
-    pair.ask("GET ~/d?recursive=true");
-    pair.ask("DELETE ~/d?recursive=true");
-    pair.ask(&format!("PUT ~/{long} value=1"));
-    pair.ask(&format!("GET ~/{long}"));
-    pair.ask(&format!("GET ~/{long}/x"));
+    pair.request(&format!("PUT ~{deep} value=1"));
+    pair.request(&format!("GET ~{deep}"));
+    pair.request("GET ~/d?recursive=true");
+    pair.request("DELETE ~/d?recursive=true");
+    pair.request(&format!("PUT ~/{long} value=1"));
+    pair.request(&format!("GET ~/{long}"));
+    pair.request(&format!("GET ~/{long}/x"));
     pair.finish();
 }

@@ -1,39 +1,38 @@
-//! `/v2/stats/store`: what each request counts as, oddities included.
+//! Compares how requests change the counters of `/v2/stats/store`, including etcd's quirks.
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::Pair;
+use super::ServerPair;
 use crate::common::etcd::Etcd;
 use crate::common::http;
 use crate::common::store::Cluster;
 use crate::common::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn page(url: &str) -> Value {
-    http::request(url, "GET", "/v2/stats/store", None).expect("an answer").json()
+fn store_stats(url: &str) -> Value {
+    http::request(url, "GET", "/v2/stats/store", None).expect("receive a response").json()
 }
 
-/// The counters of both at one time, ours first.
-pub struct Counted([Value; 2]);
+/// A snapshot of the counters of Muster and etcd, in that order.
+pub struct StoreCounters([Value; 2]);
 
-impl Counted {
-    /// What they are now.
-    pub fn now(pair: &Pair) -> Self {
-        Self(pair.urls().map(|url| page(&url)))
+impl StoreCounters {
+    pub fn now(pair: &ServerPair) -> Self {
+        Self(pair.urls().map(|url| store_stats(&url)))
     }
 
-    /// How far each counter has come since `before`. How many watchers wait is no count, and depends on when one looks.
+    /// Returns the non-zero counter changes since `before`, excluding the timing-dependent `watchers` gauge.
     pub fn since(&self, before: &Self) -> [Vec<(String, i64)>; 2] {
-        let mut steps = between(&self.0, &before.0);
+        let mut steps = counter_deltas(&self.0, &before.0);
         steps.iter_mut().for_each(|steps| steps.retain(|(name, step)| name != "watchers" && *step != 0));
         steps
     }
 }
 
-fn between(now: &[Value; 2], before: &[Value; 2]) -> [Vec<(String, i64)>; 2] {
+fn counter_deltas(now: &[Value; 2], before: &[Value; 2]) -> [Vec<(String, i64)>; 2] {
     [0, 1].map(|server| {
         let members = now[server].as_object().expect("an object");
         let step = |(name, value): (&String, &Value)| {
@@ -44,47 +43,47 @@ fn between(now: &[Value; 2], before: &[Value; 2]) -> [Vec<(String, i64)>; 2] {
     })
 }
 
-/// How far each counter of both has come since `before`, ours first.
-fn steps(pair: &Pair, before: &[Value; 2]) -> [Vec<(String, i64)>; 2] {
-    between(&pair.urls().map(|url| page(&url)), before)
+/// Returns the counter changes of Muster and etcd since `before`.
+fn deltas_since(pair: &ServerPair, before: &[Value; 2]) -> [Vec<(String, i64)>; 2] {
+    counter_deltas(&pair.urls().map(|url| store_stats(&url)), before)
 }
 
-/// Sends requests and compares what they count as after each.
-fn compare(pair: &mut Pair, requests: &[&str]) {
-    let start = pair.urls().map(|url| page(&url));
+/// Sends requests and compares the counters after each one.
+fn compare(pair: &mut ServerPair, requests: &[&str]) {
+    let start = pair.urls().map(|url| store_stats(&url));
     for request in requests {
-        pair.ask(request);
-        let [ours, theirs] = steps(pair, &start);
+        pair.request(request);
+        let [ours, theirs] = deltas_since(pair, &start);
         assert_eq!(ours, theirs, "after {request}");
     }
 }
 
 #[test]
-fn a_fresh_server_has_counted_its_own_start() {
+fn initial_counters_match_etcd() {
     let Some(etcd) = Etcd::start() else { return };
     let cluster = Cluster::start(1, &[]);
     let [mut ours, mut theirs] = [cluster.nodes[0].url(), etcd.url()].map(|url| {
-        // etcd sets the cluster's version a moment after it says that it is well.
-        wait_for("the first writes", LIMIT, || page(&url)["setsSuccess"] == 2);
-        page(&url)
+        // etcd sets the cluster version shortly after it reports healthy.
+        wait_for("the first writes", TIMEOUT, || store_stats(&url)["setsSuccess"] == 2);
+        store_stats(&url)
     });
     for page in [&mut ours, &mut theirs] {
-        // Depends on how often it was asked for its health.
+        // This counter depends on the number of health checks.
         page["getsSuccess"] = Value::Null;
     }
     assert_eq!(ours, theirs);
 }
 
 #[test]
-fn the_page_and_its_methods() {
-    let Some(mut pair) = Pair::start() else { return };
+fn stats_format_and_methods_match_etcd() {
+    let Some(mut pair) = ServerPair::start() else { return };
     for method in ["HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"] {
-        pair.ask(&format!("{method} /v2/stats/store"));
+        pair.request(&format!("{method} /v2/stats/store"));
     }
-    pair.ask("GET /v2/stats/store/");
+    pair.request("GET /v2/stats/store/");
     pair.finish();
     let [ours, theirs] = pair.urls().map(|url| {
-        let answer = http::request(&url, "GET", "/v2/stats/store", None).expect("an answer");
+        let answer = http::request(&url, "GET", "/v2/stats/store", None).expect("receive a response");
         let names: Vec<String> = answer.text().split('"').skip(1).step_by(2).map(str::to_string).collect();
         assert!(!answer.text().ends_with('\n'));
         (answer.status, answer.header("Content-Type").map(str::to_string), names)
@@ -94,14 +93,14 @@ fn the_page_and_its_methods() {
 
 #[test]
 fn operations_count_as_in_etcd() {
-    let Some(mut pair) = Pair::start() else { return };
-    let start = pair.urls().map(|url| page(&url));
+    let Some(mut pair) = ServerPair::start() else { return };
+    let start = pair.urls().map(|url| store_stats(&url));
     for target in ["/v2/members", "/v2/machines", "/v2/stats/store", "/v2/stats/self", "/nowhere"] {
         for url in pair.urls() {
-            http::request(&url, "GET", target, None).expect("an answer");
+            http::request(&url, "GET", target, None).expect("receive a response");
         }
     }
-    let [ours, theirs] = steps(&pair, &start);
+    let [ours, theirs] = deltas_since(&pair, &start);
     assert_eq!(ours, theirs);
     compare(
         &mut pair,
@@ -166,29 +165,29 @@ fn operations_count_as_in_etcd() {
 }
 
 #[test]
-fn what_runs_out_and_who_watches_is_counted() {
-    let Some(mut pair) = Pair::start() else { return };
-    let start = pair.urls().map(|url| page(&url));
+fn expiries_and_watchers_are_counted() {
+    let Some(mut pair) = ServerPair::start() else { return };
+    let start = pair.urls().map(|url| store_stats(&url));
     pair.run(&["PUT ~/e?ttl=1 value=1", "PUT ~/f/g?ttl=1 value=1", "PUT ~/h?dir=true&ttl=1"]);
     let watch = pair.watch("/w?wait=true");
     for url in pair.urls() {
-        wait_for("three keys to run out", LIMIT, || page(&url)["expireCount"] == 3);
-        wait_for("a watcher", LIMIT, || page(&url)["watchers"] == 1);
+        wait_for("three keys to expire", TIMEOUT, || store_stats(&url)["expireCount"] == 3);
+        wait_for("a watcher", TIMEOUT, || store_stats(&url)["watchers"] == 1);
     }
-    pair.level();
-    let [ours, theirs] = steps(&pair, &start);
+    pair.align_indexes();
+    let [ours, theirs] = deltas_since(&pair, &start);
     assert_eq!(ours, theirs);
-    pair.ask("PUT ~/w value=1");
-    pair.hear(&mut { watch });
+    pair.request("PUT ~/w value=1");
+    pair.next_event(&mut { watch });
     for url in pair.urls() {
-        wait_for("no watcher", LIMIT, || page(&url)["watchers"] == 0);
+        wait_for("no watcher", TIMEOUT, || store_stats(&url)["watchers"] == 0);
     }
     pair.finish();
 }
 
 #[test]
-fn users_and_roles_are_operations_on_the_store() {
-    let Some(mut pair) = Pair::start() else { return };
+fn auth_requests_count_as_store_operations() {
+    let Some(mut pair) = ServerPair::start() else { return };
     compare(
         &mut pair,
         &[
@@ -230,7 +229,7 @@ fn users_and_roles_are_operations_on_the_store() {
             "DELETE /v2/auth/enable",
         ],
     );
-    let before = pair.urls().map(|url| page(&url));
+    let before = pair.urls().map(|url| store_stats(&url));
     for (credentials, request) in [
         ("cm9vdDpy", "GET ~/a"),
         ("cm9vdDp4", "GET ~/a"),
@@ -248,8 +247,8 @@ fn users_and_roles_are_operations_on_the_store() {
     ] {
         let value = format!("Basic {credentials}");
         let header = [("Authorization", value.as_str())];
-        pair.ask_as(if credentials.is_empty() { &[] } else { &header }, request);
-        let [ours, theirs] = steps(&pair, &before);
+        pair.request_with_headers(if credentials.is_empty() { &[] } else { &header }, request);
+        let [ours, theirs] = deltas_since(&pair, &before);
         assert_eq!(ours, theirs, "after {request} by {credentials}");
     }
     pair.finish();

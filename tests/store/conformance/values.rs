@@ -1,13 +1,13 @@
-//! Values of any bytes, as JSON shows them.
+//! JSON encoding of values with arbitrary bytes.
 
-use super::Pair;
+use super::ServerPair;
 
 #[test]
-fn every_byte_and_every_pair_of_a_broken_sequence_is_escaped_as_in_go() {
-    let Some(mut pair) = Pair::start() else { return };
+fn all_bytes_and_invalid_utf8_are_escaped_as_in_go() {
+    let Some(mut pair) = ServerPair::start() else { return };
     for high in 0..16 {
         let bytes: String = (0..16).map(|low| format!("x%{high:x}{low:x}")).collect();
-        pair.ask(&format!("PUT ~/bytes value={bytes}"));
+        pair.request(&format!("PUT ~/bytes value={bytes}"));
     }
     let sequences = [
         "%C3%A4",
@@ -57,21 +57,21 @@ fn every_byte_and_every_pair_of_a_broken_sequence_is_escaped_as_in_go() {
         "%22ttl%22%3A5",
     ];
     for bytes in sequences {
-        pair.ask(&format!("PUT ~/value value={bytes}"));
-        pair.ask(&format!("PUT ~/value?prevValue=no{bytes} value=x"));
-        pair.ask("GET ~/value");
-        pair.ask(&format!("GET ~/none{bytes}"));
+        pair.request(&format!("PUT ~/value value={bytes}"));
+        pair.request(&format!("PUT ~/value?prevValue=no{bytes} value=x"));
+        pair.request("GET ~/value");
+        pair.request(&format!("GET ~/none{bytes}"));
     }
     pair.finish();
 }
 
 #[test]
-fn sizes_around_the_buffers_of_either_server() {
-    let Some(mut pair) = Pair::start() else { return };
+fn values_near_buffer_sizes_match_etcd() {
+    let Some(mut pair) = ServerPair::start() else { return };
     for size in [1000, 1900, 2000, 2048, 2100, 4000, 4096, 5000, 8192, 16_384, 65_536, 1 << 20] {
-        pair.ask(&format!("PUT ~/size value={}", "x".repeat(size)));
-        pair.ask("GET ~/size");
+        pair.request(&format!("PUT ~/size value={}", "x".repeat(size)));
+        pair.request("GET ~/size");
     }
-    pair.ask("DELETE ~/size");
+    pair.request("DELETE ~/size");
     pair.finish();
 }

@@ -1,22 +1,22 @@
-//! Waiting for changes: who hears what, live and from history.
+//! Which events a watch receives, live and from the history.
 
 use std::time::Duration;
 
-use super::Pair;
+use super::ServerPair;
 
-/// Long enough for an event to arrive that should not.
-const SILENCE: Duration = Duration::from_millis(200);
+/// Time to wait for an unexpected event.
+const NO_EVENT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A watch, what happens then, and the first event is compared.
-fn first_event(pair: &mut Pair, watch: &str, requests: &[&str]) -> String {
+/// Opens a watch, sends `requests` and compares the first event.
+fn first_event(pair: &mut ServerPair, watch: &str, requests: &[&str]) -> String {
     let watch = pair.watch(watch);
     pair.run(requests);
-    pair.hear_last(watch)
+    pair.last_event(watch)
 }
 
 #[test]
-fn a_live_watch_hears_the_first_change_that_concerns_it() {
-    let Some(mut pair) = Pair::start() else { return };
+fn live_watch_returns_first_matching_event() {
+    let Some(mut pair) = ServerPair::start() else { return };
     let table: [(&str, &[&str]); 24] = [
         ("/a?wait=true", &["PUT ~/a value=1"]),
         ("/a?wait=true", &["PUT ~/a value=%3C2"]),
@@ -51,27 +51,27 @@ fn a_live_watch_hears_the_first_change_that_concerns_it() {
 }
 
 #[test]
-fn removing_a_directory_tells_those_at_what_was_in_it() {
-    let Some(mut pair) = Pair::start() else { return };
+fn deleting_a_directory_notifies_watchers_of_its_children() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&["PUT ~/d/x/y value=1", "PUT ~/d/_h/z value=1"]);
-    let heard = ["/d?", "/d/x?", "/d/x/y?", "/d/x?recursive=true&", "/d/_h/z?", "/?recursive=true&"];
-    let heard = heard.map(|path| pair.watch(&format!("{path}wait=true")));
-    let not = ["/d/none?", "/?", "/da?recursive=true&", "/d/x/y/z?", "/d/none?recursive=true&"];
-    let not = not.map(|path| pair.watch(&format!("{path}wait=true")));
+    let notified = ["/d?", "/d/x?", "/d/x/y?", "/d/x?recursive=true&", "/d/_h/z?", "/?recursive=true&"];
+    let notified = notified.map(|path| pair.watch(&format!("{path}wait=true")));
+    let unaffected = ["/d/none?", "/?", "/da?recursive=true&", "/d/x/y/z?", "/d/none?recursive=true&"];
+    let unaffected = unaffected.map(|path| pair.watch(&format!("{path}wait=true")));
     pair.run(&["DELETE ~/d?recursive=true"]);
-    for watch in heard {
-        let event = pair.hear_last(watch);
+    for watch in notified {
+        let event = pair.last_event(watch);
         assert!(event.contains("\"key\":\"/d\""), "{event}");
     }
-    for mut watch in not {
-        assert_eq!(watch.is_silent(SILENCE), [true, true]);
+    for mut watch in unaffected {
+        assert_eq!(watch.is_silent(NO_EVENT_TIMEOUT), [true, true]);
     }
     pair.finish();
 }
 
 #[test]
-fn what_does_not_concern_a_watch_is_not_heard() {
-    let Some(mut pair) = Pair::start() else { return };
+fn watch_ignores_unrelated_changes() {
+    let Some(mut pair) = ServerPair::start() else { return };
     pair.run(&["PUT ~/d/x value=1", "PUT ~/f?ttl=1000 value=1"]);
     let paths = ["/d?", "/?", "/d/x/below?", "/d/xx?", "/d/_h?recursive=true&", "/f?", "/parent?", "/D/x?"];
     let watches = paths.map(|path| pair.watch(&format!("{path}wait=true")));
@@ -86,14 +86,14 @@ fn what_does_not_concern_a_watch_is_not_heard() {
         "DELETE ~/parent/child",
     ]);
     for (mut watch, path) in watches.into_iter().zip(paths) {
-        assert_eq!(watch.is_silent(SILENCE), [true, true], "{path}");
+        assert_eq!(watch.is_silent(NO_EVENT_TIMEOUT), [true, true], "{path}");
     }
     pair.finish();
 }
 
 #[test]
 fn a_watch_in_the_past_is_answered_from_history() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     let first = pair.index + 1;
     pair.run(&[
         "PUT ~/a value=1",
@@ -123,7 +123,7 @@ fn a_watch_in_the_past_is_answered_from_history() {
                 let Some(end) = last_change(path, recursive, first) else { continue };
                 if since <= end {
                     let watch = pair.watch(&watch);
-                    pair.hear_last(watch);
+                    pair.last_event(watch);
                 }
             }
         }
@@ -131,7 +131,7 @@ fn a_watch_in_the_past_is_answered_from_history() {
     pair.finish();
 }
 
-/// The last of the changes above that concerns a path.
+/// Returns the index of the last write in the test above that matches a watch on `path`.
 fn last_change(path: &str, recursive: bool, first: u64) -> Option<u64> {
     let step = match (path, recursive) {
         ("/a", _) => 11,
@@ -146,7 +146,7 @@ fn last_change(path: &str, recursive: bool, first: u64) -> Option<u64> {
 
 #[test]
 fn a_watch_in_the_future_waits_for_its_index() {
-    let Some(mut pair) = Pair::start() else { return };
+    let Some(mut pair) = ServerPair::start() else { return };
     for ahead in [1, 2, 3] {
         let puts = ["PUT ~/a value=1", "PUT ~/a value=2", "PUT ~/b value=2", "PUT ~/a value=3"];
         let event = first_event(&mut pair, &format!("/a?wait=true&waitIndex={{i+{ahead}}}"), &puts);
@@ -154,13 +154,13 @@ fn a_watch_in_the_future_waits_for_its_index() {
     }
     let mut never = pair.watch("/a?wait=true&waitIndex=18446744073709551615");
     pair.run(&["PUT ~/a value=1"]);
-    assert_eq!(never.is_silent(SILENCE), [true, true]);
+    assert_eq!(never.is_silent(NO_EVENT_TIMEOUT), [true, true]);
     pair.finish();
 }
 
 #[test]
-fn a_stream_goes_on() {
-    let Some(mut pair) = Pair::start() else { return };
+fn streaming_watch_delivers_successive_events() {
+    let Some(mut pair) = ServerPair::start() else { return };
     let mut stream = pair.watch("/s?wait=true&stream=true&recursive=true");
     let mut ahead = pair.watch("/s?wait=true&stream=true&recursive=true&waitIndex={i+3}");
     let mut one = pair.watch("/s/a?wait=true&stream=true");
@@ -175,14 +175,14 @@ fn a_stream_goes_on() {
         "PUT ~/s/a value=3",
     ]);
     for _ in 0..5 {
-        pair.hear(&mut stream);
+        pair.next_event(&mut stream);
     }
     for _ in 0..3 {
-        pair.hear(&mut ahead);
-        pair.hear(&mut one);
+        pair.next_event(&mut ahead);
+        pair.next_event(&mut one);
     }
     for mut watch in [stream, ahead, one] {
-        assert_eq!(watch.is_silent(SILENCE), [true, true]);
+        assert_eq!(watch.is_silent(NO_EVENT_TIMEOUT), [true, true]);
     }
     pair.finish();
 }

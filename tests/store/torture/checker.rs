@@ -1,4 +1,4 @@
-//! Whether a history makes sense: each key linearizable, and indexes in the order of real time over all keys.
+//! Checks a history: each key is linearizable, and indexes follow real-time order across all keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester};
 
-use super::history::{Act, Record, Told};
-use super::model::Key;
+use super::history::{Operation, Outcome, Record};
+use super::model::KeyModel;
 
-/// The tester tries orders one after the other; a key whose history takes longer is not decided.
-const KEY_LIMIT: Duration = Duration::from_secs(120);
+/// Time limit per key for the tester's exhaustive search.
+const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Operations without an answer are threads of their own, from this number on, so that they are tried last.
-const UNANSWERED: usize = 1 << 20;
+/// First thread ID for unanswered operations. Each gets its own thread, with a high ID so that it is tried last.
+const FIRST_UNANSWERED_THREAD: usize = 1 << 20;
 
-/// Checks every key for itself.
+/// Checks each key separately and returns the number of keys.
 ///
 /// # Errors
-/// A key's history fits no order, or was too much for the tester; with that history.
+/// A key's history is not linearizable or its check timed out. The message includes that history.
 pub fn linearizable(records: &[Record]) -> Result<usize, String> {
     let mut keys: BTreeMap<u64, Vec<Record>> = BTreeMap::new();
     for record in records {
@@ -27,30 +27,34 @@ pub fn linearizable(records: &[Record]) -> Result<usize, String> {
     let count = keys.len();
     for (key, mut records) in keys {
         records.sort_by_key(|record| record.began);
-        let shown = show(&records);
-        let (tell, told) = mpsc::channel();
-        // A thread of its own, with room for the tester's recursion; one that takes too long is left behind.
-        let work = move || drop(tell.send(key_linearizable(&records)));
+        let history = format_history(&records);
+        let (sender, receiver) = mpsc::channel();
+        // The tester's recursion needs a large stack. The thread is abandoned on timeout.
+        let work = move || drop(sender.send(key_linearizable(&records)));
         std::thread::Builder::new().stack_size(64 << 20).spawn(work).expect("a thread");
-        match told.recv_timeout(KEY_LIMIT) {
+        match receiver.recv_timeout(KEY_CHECK_TIMEOUT) {
             Ok(Ok(true)) => {}
-            Ok(Ok(false)) => return Err(format!("key {key} is not linearizable:\n{shown}")),
-            Ok(Err(why)) => return Err(format!("key {key}: {why}")),
-            Err(_) => return Err(format!("key {key} could not be decided within {KEY_LIMIT:?}:\n{shown}")),
+            Ok(Ok(false)) => return Err(format!("key {key} is not linearizable:\n{history}")),
+            Ok(Err(reason)) => return Err(format!("key {key}: {reason}")),
+            Err(_) => {
+                return Err(format!(
+                    "key {key} could not be decided within {KEY_CHECK_TIMEOUT:?}:\n{history}"
+                ));
+            }
         }
     }
     Ok(count)
 }
 
 /// # Errors
-/// The records are not a history: a client asks twice at a time.
+/// The history is malformed: one client has two operations in flight.
 fn key_linearizable(records: &[Record]) -> Result<bool, String> {
-    let mut tester = LinearizabilityTester::new(Key::default());
-    // Invocations before returns at the same time: that allows more, never less.
+    let mut tester = LinearizabilityTester::new(KeyModel::default());
+    // On equal timestamps, invocations sort before returns, which avoids false failures.
     let mut events = Vec::new();
     for (number, record) in records.iter().enumerate() {
-        let thread = if record.told.is_some() { record.client } else { UNANSWERED + number };
-        if record.told.is_none() && record.act == Act::Get {
+        let thread = if record.told.is_some() { record.client } else { FIRST_UNANSWERED_THREAD + number };
+        if record.told.is_none() && record.act == Operation::Get {
             continue;
         }
         events.push((record.began, 0, thread, record));
@@ -60,14 +64,14 @@ fn key_linearizable(records: &[Record]) -> Result<bool, String> {
     for (_, kind, thread, record) in events {
         match record.told {
             _ if kind == 0 => tester.on_invoke(thread, record.act)?,
-            Some(told) => tester.on_return(thread, told)?,
+            Some(outcome) => tester.on_return(thread, outcome)?,
             None => &mut tester,
         };
     }
     Ok(tester.is_consistent())
 }
 
-fn show(records: &[Record]) -> String {
+fn format_history(records: &[Record]) -> String {
     let line = |r: &Record| {
         let ended = r.ended.map_or("?".into(), |at| format!("{:.3}", at as f64 / 1e6));
         let began = r.began as f64 / 1e6;
@@ -79,11 +83,11 @@ fn show(records: &[Record]) -> String {
     records.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Checks indexes over all keys: each write has its own, a later one a higher one, and whoever reads after a write
-/// was acknowledged is told an index at least as high.
+/// Checks indexes across all keys: writes have unique, increasing indexes, and a read after an acknowledged write
+/// reports at least that write's index.
 ///
 /// # Errors
-/// The records that contradict each other.
+/// A description of the first record that breaks these rules.
 pub fn indexes_in_order(records: &[Record]) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     let mut events = Vec::new();
@@ -102,7 +106,7 @@ pub fn indexes_in_order(records: &[Record]) -> Result<(), String> {
             continue;
         }
         let floor = floors[number];
-        if let Some(Told::Done { index, .. }) = record.told {
+        if let Some(Outcome::Done { index, .. }) = record.told {
             if !seen.insert(index) {
                 return Err(format!("two writes have index {index}; the second is {record:?}"));
             }

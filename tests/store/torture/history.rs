@@ -1,4 +1,4 @@
-//! What clients asked, when, and what they were told.
+//! The history of client operations, with their times and outcomes.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -8,19 +8,19 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-/// What a client asks of one key. Values are numbers that nobody else writes.
+/// An operation on one key. Every written value is unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub enum Act {
+pub enum Operation {
     Get,
     Set(u64),
-    /// Only where there is nothing.
+    /// Writes only if the key does not exist.
     Create(u64),
-    /// Only where `from` is.
+    /// Writes only if the current value is `from`.
     Swap {
         from: u64,
         to: u64,
     },
-    /// Only what was modified at `at`.
+    /// Writes only if the modified index is `at`.
     SwapAt {
         at: u64,
         to: u64,
@@ -30,27 +30,27 @@ pub enum Act {
 
 /// A value with the index at which it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Cell {
+pub struct VersionedValue {
     pub value: u64,
     pub index: u64,
 }
 
-/// What the store said.
+/// The store's response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub enum Told {
-    Found(Cell),
+pub enum Outcome {
+    Found(VersionedValue),
     /// There is no such key.
     Absent,
-    /// It was done, at `index`; `before` stood there.
+    /// The write was applied at `index`, replacing `before`.
     Done {
         index: u64,
-        before: Option<Cell>,
+        before: Option<VersionedValue>,
     },
-    /// There is something already.
+    /// The key already exists.
     Exists,
-    /// Something else stands there.
+    /// The comparison failed.
     Differs,
-    /// It was not begun, and never will be.
+    /// The write was rejected and will never be applied.
     Untouched,
 }
 
@@ -60,11 +60,11 @@ pub struct Record {
     pub client: usize,
     pub node: usize,
     pub key: u64,
-    pub act: Act,
+    pub act: Operation,
     pub began: u64,
-    /// When the answer was there; none if the outcome is unknown.
+    /// Time of the response, or `None` if the outcome is unknown.
     pub ended: Option<u64>,
-    pub told: Option<Told>,
+    pub told: Option<Outcome>,
     /// `X-Etcd-Index` of the answer.
     pub index: Option<u64>,
 }
@@ -81,48 +81,48 @@ struct Inner {
 }
 
 impl History {
-    /// An empty one, kept in `file` as JSON lines as well if one is named.
+    /// Creates an empty history that is also written to `file` as JSON lines, if given.
     pub fn new(file: Option<&Path>) -> Self {
         let file = file.map(|path| BufWriter::new(File::create(path).expect("a file for the history")));
         Self { start: Instant::now(), inner: Mutex::new(Inner { records: Vec::new(), file }) }
     }
 
-    /// Nanoseconds since the beginning.
+    /// Returns the nanoseconds since the history began.
     pub fn now(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).expect("less than 500 years")
     }
 
     pub fn add(&self, record: Record) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        inner.line(&record);
+        inner.write_line(&record);
         inner.records.push(record);
     }
 
-    /// Keeps a remark beside the records.
-    pub fn remark(&self, what: &str) {
-        let line = serde_json::json!({ "at": self.now(), "remark": what });
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).line(&line);
+    /// Writes an annotation to the history file.
+    pub fn annotate(&self, entry: &str) {
+        let line = serde_json::json!({ "at": self.now(), "remark": entry });
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).write_line(&line);
     }
 
     pub fn count(&self) -> usize {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).records.len()
     }
 
-    /// Takes all records; the file is whole then.
+    /// Flushes the file and takes all records.
     pub fn take(&self) -> Vec<Record> {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(file) = &mut inner.file {
-            file.flush().expect("the history is kept");
+            file.flush().expect("write the history file");
         }
         std::mem::take(&mut inner.records)
     }
 }
 
 impl Inner {
-    fn line(&mut self, what: &impl Serialize) {
+    fn write_line(&mut self, entry: &impl Serialize) {
         if let Some(file) = &mut self.file {
-            serde_json::to_writer(&mut *file, what).expect("the history is kept");
-            file.write_all(b"\n").expect("the history is kept");
+            serde_json::to_writer(&mut *file, entry).expect("write the history file");
+            file.write_all(b"\n").expect("write the history file");
         }
     }
 }

@@ -1,48 +1,47 @@
-//! The torture of the store: nodes in network namespaces of their own are killed, paused, cut off, lied to about time
-//! and starved of disk, while clients write down what they asked and what they were told; afterwards that must make
-//! sense.
+//! Fault injection test of the store. Nodes in separate network namespaces suffer crashes, pauses, partitions, clock
+//! jumps and disk failures while clients record their operations. The history is then checked for linearizability.
 
-pub use crate::common::chance;
+pub use crate::common::seeded_rng;
 pub mod checker;
 pub mod client;
 pub mod cluster;
+pub mod data_faults;
 pub mod driver;
-pub mod folders;
 pub mod history;
-pub mod lifetimes;
 pub mod model;
 pub mod nemesis;
 mod tests;
+pub mod ttl;
 pub mod verdict;
 
 use std::time::{Duration, Instant};
 
-/// How long something takes, without the time in which the whole machine stood still: between two looks no more than
-/// [`LONGEST_STEP`] counts.
+/// Measures elapsed time, excluding stalls of the whole machine: the interval between two readings counts as at most
+/// `MAX_READING_INTERVAL`.
 pub struct Stopwatch {
-    seen: Instant,
-    passed: Duration,
+    last_reading: Instant,
+    elapsed: Duration,
 }
 
-/// Longer than any two looks at a stopwatch are apart.
-const LONGEST_STEP: Duration = Duration::from_secs(10);
+/// Upper bound on the normal interval between two stopwatch readings.
+const MAX_READING_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Stopwatch {
     pub fn start() -> Self {
-        Self { seen: Instant::now(), passed: Duration::ZERO }
+        Self { last_reading: Instant::now(), elapsed: Duration::ZERO }
     }
 
-    pub fn passed(&mut self) -> Duration {
-        self.passed += self.seen.elapsed().min(LONGEST_STEP);
-        self.seen = Instant::now();
-        self.passed
+    pub fn elapsed(&mut self) -> Duration {
+        self.elapsed += self.last_reading.elapsed().min(MAX_READING_INTERVAL);
+        self.last_reading = Instant::now();
+        self.elapsed
     }
 }
 
-/// A setting of the torture in the environment.
+/// Reads a number from the environment.
 ///
 /// # Panics
-/// It is no number.
-pub fn number(name: &str, default: u64) -> u64 {
+/// The variable is set but is not a number.
+pub fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().unwrap_or_else(|e| panic!("{name}: {e}")))
 }

@@ -1,77 +1,82 @@
-//! One key as it should be: what the linearizability tester compares the store with.
+//! The sequential model of one key for the linearizability tester.
 
 use stateright::semantics::SequentialSpec;
 
-use super::history::{Act, Cell, Told};
+use super::history::{Operation, Outcome, VersionedValue};
 
-/// A key's content. The index of a write whose outcome nobody was told is unknown until somebody sees it.
+/// A key's value and index. The index of an unanswered write is unknown until a client observes it.
 #[derive(Clone, Debug, Default)]
-pub struct Key(Option<(u64, Option<u64>)>);
+pub struct KeyModel(Option<(u64, Option<u64>)>);
 
-impl Key {
-    /// Whether `cell` can be what stands here; learns its index.
-    fn shows(&mut self, cell: Cell) -> bool {
+impl KeyModel {
+    /// Returns whether `cell` matches the current state, adopting its index if that was unknown.
+    fn observe(&mut self, cell: VersionedValue) -> bool {
         match &mut self.0 {
             Some((value, index)) if *value == cell.value => *index.get_or_insert(cell.index) == cell.index,
             _ => false,
         }
     }
 
-    fn shows_before(&mut self, before: Option<Cell>) -> bool {
+    fn observe_previous(&mut self, before: Option<VersionedValue>) -> bool {
         match before {
-            Some(cell) => self.shows(cell),
+            Some(cell) => self.observe(cell),
             None => self.0.is_none(),
         }
     }
 
-    /// Whether the condition of `act` holds. An index that nobody has seen cannot be the one that a client asks for.
-    fn accepts(&self, act: Act) -> bool {
+    /// Returns whether the precondition of `act` holds. An unobserved index cannot match a client's `prevIndex`.
+    fn accepts(&self, act: Operation) -> bool {
         match (act, self.0) {
-            (Act::Get, _) | (Act::Set(_), _) => true,
-            (Act::Create(_), there) => there.is_none(),
-            (Act::Swap { from, .. }, there) => there.is_some_and(|(value, _)| value == from),
-            (Act::SwapAt { at, .. }, there) => there.is_some_and(|(_, index)| index == Some(at)),
-            (Act::Delete, there) => there.is_some(),
+            (Operation::Get, _) | (Operation::Set(_), _) => true,
+            (Operation::Create(_), current) => current.is_none(),
+            (Operation::Swap { from, .. }, current) => current.is_some_and(|(value, _)| value == from),
+            (Operation::SwapAt { at, .. }, current) => current.is_some_and(|(_, index)| index == Some(at)),
+            (Operation::Delete, current) => current.is_some(),
         }
     }
 
-    fn put(&mut self, act: Act, index: Option<u64>) {
+    fn apply(&mut self, act: Operation, index: Option<u64>) {
         match act {
-            Act::Get => {}
-            Act::Set(to) | Act::Create(to) | Act::Swap { to, .. } | Act::SwapAt { to, .. } => {
-                self.0 = Some((to, index))
-            }
-            Act::Delete => self.0 = None,
+            Operation::Get => {}
+            Operation::Set(to)
+            | Operation::Create(to)
+            | Operation::Swap { to, .. }
+            | Operation::SwapAt { to, .. } => self.0 = Some((to, index)),
+            Operation::Delete => self.0 = None,
         }
     }
 }
 
-impl SequentialSpec for Key {
-    type Op = Act;
-    type Ret = Told;
+impl SequentialSpec for KeyModel {
+    type Op = Operation;
+    type Ret = Outcome;
 
-    /// An operation whose answer nobody got takes effect; what is returned is compared with nothing.
-    fn invoke(&mut self, act: &Act) -> Told {
+    /// Applies an unanswered operation. The return value is ignored.
+    fn invoke(&mut self, act: &Operation) -> Outcome {
         if self.accepts(*act) {
-            self.put(*act, None);
+            self.apply(*act, None);
         }
-        Told::Absent
+        Outcome::Absent
     }
 
-    fn is_valid_step(&mut self, act: &Act, told: &Told) -> bool {
-        match (*act, *told) {
-            (_, Told::Untouched) => true,
-            (Act::Get, Told::Found(cell)) => self.shows(cell),
-            (Act::Get, Told::Absent) => self.0.is_none(),
-            (Act::Get, _) => false,
-            (act, Told::Done { index, before }) => {
-                let fits = self.shows_before(before) && self.accepts(act);
-                self.put(act, Some(index));
+    fn is_valid_step(&mut self, act: &Operation, outcome: &Outcome) -> bool {
+        match (*act, *outcome) {
+            (_, Outcome::Untouched) => true,
+            (Operation::Get, Outcome::Found(cell)) => self.observe(cell),
+            (Operation::Get, Outcome::Absent) => self.0.is_none(),
+            (Operation::Get, _) => false,
+            (act, Outcome::Done { index, before }) => {
+                let fits = self.observe_previous(before) && self.accepts(act);
+                self.apply(act, Some(index));
                 fits
             }
-            (Act::Create(_), Told::Exists) => self.0.is_some(),
-            (Act::Swap { .. } | Act::SwapAt { .. } | Act::Delete, Told::Absent) => self.0.is_none(),
-            (Act::Swap { .. } | Act::SwapAt { .. }, Told::Differs) => self.0.is_some() && !self.accepts(*act),
+            (Operation::Create(_), Outcome::Exists) => self.0.is_some(),
+            (Operation::Swap { .. } | Operation::SwapAt { .. } | Operation::Delete, Outcome::Absent) => {
+                self.0.is_none()
+            }
+            (Operation::Swap { .. } | Operation::SwapAt { .. }, Outcome::Differs) => {
+                self.0.is_some() && !self.accepts(*act)
+            }
             _ => false,
         }
     }

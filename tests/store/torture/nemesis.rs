@@ -1,16 +1,15 @@
-//! What is done to the nodes, and in which order.
+//! Chooses and injects faults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use super::chance::Chance;
 use super::cluster::Cluster;
-use super::folders;
+use super::data_faults;
+use super::seeded_rng::SeededRng;
 use crate::common::network::Loss;
 
-/// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// SIGKILL to any node.
@@ -25,39 +24,39 @@ pub enum Fault {
     Pause,
     /// SIGSTOP to the leader, for a while.
     PauseLeader,
-    /// Nothing passes between one node and the others.
+    /// Partitions one node from the others.
     CutOff,
-    /// Nothing passes between the leader and the others.
+    /// Partitions the leader from the others.
     CutOffLeader,
-    /// A node hears the others, but they do not hear it; or the other way round.
+    /// Drops either all incoming or all outgoing peer traffic of one node.
     OneWay,
-    /// The leader is not heard by the others, or does not hear them.
+    /// Drops either all incoming or all outgoing peer traffic of the leader.
     OneWayLeader,
-    /// Every node sees a majority, and no two the same.
+    /// Partitions the network so that each node reaches a different majority.
     Ring,
     /// Packets are lost.
     Lossy,
-    /// A node gets its packets late.
+    /// Limits one node's bandwidth.
     Slow,
-    /// One node or all are 20 to 400 ms from the others, during this fault and the next ones.
+    /// Adds a round trip of 20 to 400 ms to one node or all, for several rounds.
     Distant,
     /// A wall clock jumps by hours.
     Clock,
-    /// All wall clocks jump, each by its own hours.
+    /// All wall clocks jump by different offsets.
     Clocks,
-    /// The disk of a node takes nothing more, and the node ends.
+    /// Makes a node's disk writes fail, so that it exits.
     Disk,
-    /// A member is removed; it joins anew with an empty folder.
+    /// Removes a member, which rejoins with an empty data directory.
     Member,
-    /// The folder of a node is emptied; refused, it is removed and joins anew.
+    /// Wipes a node's data directory. The node is rejected, removed and rejoined.
     Empty,
-    /// The folder of a node is replaced by an older copy of itself; refused, it is removed and joins anew.
+    /// Rolls back a node's data directory. The node is rejected, removed and rejoined.
     OldCopy,
-    /// The folders of two nodes are gone at once; both are refused, one gets its own back, the other joins anew.
+    /// Wipes two nodes at once. Both are rejected; one gets its data back and the other rejoins.
     TwoEmpty,
 }
 
-const ALL: [Fault; 21] = [
+const ALL_FAULTS: [Fault; 21] = [
     Fault::Kill,
     Fault::KillLeader,
     Fault::KillAll,
@@ -81,71 +80,71 @@ const ALL: [Fault; 21] = [
     Fault::TwoEmpty,
 ];
 
-/// Number of strikes that [`Fault::Distant`] lasts, so that other faults meet distant members.
-const DISTANT_STRIKES: u32 = 5;
+/// Number of rounds that [`Fault::Distant`] lasts, so that it overlaps with other faults.
+const DISTANT_ROUNDS: u32 = 5;
 
-/// The torturer.
+/// The fault injector.
 pub struct Nemesis {
-    chance: Chance,
-    /// Still to come before all kinds begin anew.
-    coming: Vec<Fault>,
-    /// What does not pass at present.
+    rng: SeededRng,
+    /// Faults left in the current shuffled cycle.
+    pending: Vec<Fault>,
+    /// Active packet loss rules.
     losses: Vec<Loss>,
-    distant_strikes_left: u32,
-    /// How often each was done.
-    pub done: BTreeMap<Fault, usize>,
+    distant_rounds_left: u32,
+    /// Number of injections of each fault.
+    pub fault_counts: BTreeMap<Fault, usize>,
 }
 
 impl Nemesis {
-    pub fn new(chance: Chance) -> Self {
+    pub fn new(rng: SeededRng) -> Self {
         Self {
-            chance,
-            coming: Vec::new(),
+            rng,
+            pending: Vec::new(),
             losses: Vec::new(),
-            distant_strikes_left: 0,
-            done: BTreeMap::new(),
+            distant_rounds_left: 0,
+            fault_counts: BTreeMap::new(),
         }
     }
 
-    /// Does one thing, at times two at once, waits, and undoes it. Tells what it does.
+    /// Injects one or two faults, waits and heals the cluster, reporting each action to the callback.
     ///
     /// # Errors
-    /// A node ended that had no reason to.
-    pub fn strike(&mut self, cluster: &mut Cluster, tell: impl Fn(&str)) -> Result<(), String> {
-        let faults = if self.chance.percent(25) { 2 } else { 1 };
+    /// A node exited unexpectedly.
+    pub fn run_round(&mut self, cluster: &mut Cluster, report: impl Fn(&str)) -> Result<(), String> {
+        let faults = if self.rng.percent(25) { 2 } else { 1 };
         for _ in 0..faults {
             let fault = self.next(cluster);
-            let what = self.inflict(fault, cluster);
-            tell(&what);
-            *self.done.entry(fault).or_default() += 1;
+            let description = self.inject(fault, cluster);
+            report(&description);
+            *self.fault_counts.entry(fault).or_default() += 1;
         }
-        let most = if self.chance.percent(20) { 5000 } else { 1500 };
-        std::thread::sleep(self.chance.between(Duration::from_millis(100), Duration::from_millis(most)));
-        folders::see_refused(cluster)?;
+        let max_millis = if self.rng.percent(20) { 5000 } else { 1500 };
+        std::thread::sleep(self.rng.between(Duration::from_millis(100), Duration::from_millis(max_millis)));
+        data_faults::replace_rejected_nodes(cluster)?;
         cluster.heal()?;
         self.losses.clear();
-        self.distant_strikes_left = self.distant_strikes_left.saturating_sub(1);
-        if self.distant_strikes_left == 0 {
+        self.distant_rounds_left = self.distant_rounds_left.saturating_sub(1);
+        if self.distant_rounds_left == 0 {
             cluster.network.end_delay();
         }
-        tell("healed");
-        std::thread::sleep(self.chance.between(Duration::from_millis(200), Duration::from_millis(1500)));
+        report("healed");
+        std::thread::sleep(self.rng.between(Duration::from_millis(200), Duration::from_millis(1500)));
         Ok(())
     }
 
     fn next(&mut self, cluster: &Cluster) -> Fault {
-        if self.coming.is_empty() {
-            self.coming = ALL.to_vec();
+        if self.pending.is_empty() {
+            self.pending = ALL_FAULTS.to_vec();
             if !cluster.has_faketime() {
-                self.coming.retain(|fault| !matches!(fault, Fault::Clock | Fault::Clocks));
+                self.pending.retain(|fault| !matches!(fault, Fault::Clock | Fault::Clocks));
             }
-            self.chance.shuffle(&mut self.coming);
+            self.rng.shuffle(&mut self.pending);
         }
-        self.coming.pop().expect("it was filled")
+        self.pending.pop().expect("it was filled")
     }
 
-    fn inflict(&mut self, fault: Fault, cluster: &mut Cluster) -> String {
-        let any = self.chance.below(cluster.count());
+    fn inject(&mut self, fault: Fault, cluster: &mut Cluster) -> String {
+        let any = self.rng.below(cluster.count());
         let leader = || cluster.leader().unwrap_or(any);
         let node = match fault {
             Fault::KillLeader
@@ -158,58 +157,59 @@ impl Nemesis {
         match fault {
             Fault::Kill | Fault::KillLeader => cluster.kill(node),
             Fault::KillAll => (0..cluster.count()).for_each(|node| cluster.kill(node)),
-            Fault::EndLeader => end(cluster, node),
+            Fault::EndLeader => resume_and_terminate(cluster, node),
             Fault::Pause | Fault::PauseLeader => cluster.pause(node, true),
             Fault::CutOff | Fault::CutOffLeader => {
-                self.cut(cluster, around(cluster, node, true));
-                self.cut(cluster, around(cluster, node, false));
+                self.add_losses(cluster, one_way_partition(cluster, node, true));
+                self.add_losses(cluster, one_way_partition(cluster, node, false));
             }
             Fault::OneWay | Fault::OneWayLeader => {
-                let from = self.chance.percent(50);
-                self.cut(cluster, around(cluster, node, from));
+                let from = self.rng.percent(50);
+                self.add_losses(cluster, one_way_partition(cluster, node, from));
             }
-            Fault::Ring => self.cut(cluster, ring(cluster.count(), node)),
+            Fault::Ring => self.add_losses(cluster, ring_partition(cluster.count(), node)),
             Fault::Lossy => {
-                let percent = 5 + u32::try_from(self.chance.below(30)).expect("a small number");
+                let percent = 5 + u32::try_from(self.rng.below(30)).expect("a small number");
                 let losses: Vec<Loss> =
-                    (0..cluster.count()).flat_map(|node| around(cluster, node, true)).collect();
+                    (0..cluster.count()).flat_map(|node| one_way_partition(cluster, node, true)).collect();
                 let thin = |loss: Loss| Loss { percent, ..loss };
-                self.cut(cluster, losses.into_iter().map(thin).collect());
+                self.add_losses(cluster, losses.into_iter().map(thin).collect());
             }
-            Fault::Slow => cluster.network.limit(node, Some(200)),
+            Fault::Slow => cluster.network.limit_bandwidth(node, Some(200)),
             Fault::Distant => {
-                let distant =
-                    if self.chance.percent(50) { vec![node] } else { (0..cluster.count()).collect() };
-                let round_trip = self.chance.between(Duration::from_millis(20), Duration::from_millis(400));
+                let distant = if self.rng.percent(50) { vec![node] } else { (0..cluster.count()).collect() };
+                let round_trip = self.rng.between(Duration::from_millis(20), Duration::from_millis(400));
                 cluster.network.delay(&distant, round_trip);
-                self.distant_strikes_left = DISTANT_STRIKES;
+                self.distant_rounds_left = DISTANT_ROUNDS;
             }
-            Fault::Clock => cluster.shift_clock(node, self.hours()),
-            Fault::Clocks => (0..cluster.count()).for_each(|node| cluster.shift_clock(node, self.hours())),
-            Fault::Disk => cluster.spoil_disk(node),
+            Fault::Clock => cluster.shift_clock(node, self.random_clock_offset()),
+            Fault::Clocks => {
+                (0..cluster.count()).for_each(|node| cluster.shift_clock(node, self.random_clock_offset()))
+            }
+            Fault::Disk => cluster.inject_disk_failure(node),
             Fault::Member => cluster.remove_member(node),
-            Fault::Empty => folders::empty(cluster, node),
-            Fault::OldCopy => folders::older_copy(cluster, node),
-            Fault::TwoEmpty => folders::empty_two(cluster, node),
+            Fault::Empty => data_faults::wipe(cluster, node),
+            Fault::OldCopy => data_faults::roll_back(cluster, node),
+            Fault::TwoEmpty => data_faults::wipe_two(cluster, node),
         }
         format!("{fault:?} n{node}")
     }
 
-    /// This does not pass from now on, either.
-    fn cut(&mut self, cluster: &Cluster, losses: Vec<Loss>) {
+    /// Adds packet loss rules to the active ones.
+    fn add_losses(&mut self, cluster: &Cluster, losses: Vec<Loss>) {
         self.losses.extend(losses);
         cluster.network.drop_packets(&self.losses);
     }
 
-    /// Up to 12 hours forth or back, in seconds.
-    fn hours(&mut self) -> i64 {
-        let seconds = i64::try_from(self.chance.below(24 * 3600)).expect("a small number");
+    /// Returns a random clock offset of up to ±12 hours, in seconds.
+    fn random_clock_offset(&mut self) -> i64 {
+        let seconds = i64::try_from(self.rng.below(24 * 3600)).expect("a small number");
         seconds - 12 * 3600
     }
 }
 
-/// A paused node cannot be asked to end.
-fn end(cluster: &mut Cluster, node: usize) {
+/// Terminates a node, resuming it first because a paused process cannot handle SIGTERM.
+fn resume_and_terminate(cluster: &mut Cluster, node: usize) {
     if cluster.nodes[node].paused {
         cluster.pause(node, false);
     }
@@ -217,8 +217,8 @@ fn end(cluster: &mut Cluster, node: usize) {
     cluster.terminate(node);
 }
 
-/// All that goes from a node, or to it.
-fn around(cluster: &Cluster, node: usize, from: bool) -> Vec<Loss> {
+/// Returns rules that drop all peer traffic from the node if `from` is set, otherwise to it.
+fn one_way_partition(cluster: &Cluster, node: usize, from: bool) -> Vec<Loss> {
     let others = (0..cluster.count()).filter(|other| *other != node);
     let loss = |other| match from {
         true => Loss { from: node, to: other, percent: 100 },
@@ -227,8 +227,9 @@ fn around(cluster: &Cluster, node: usize, from: bool) -> Vec<Loss> {
     others.map(loss).collect()
 }
 
-/// Of three, two do not see each other; of five, each sees its two neighbours alone.
-fn ring(count: usize, start: usize) -> Vec<Loss> {
+/// Returns rules for a partial partition. With three nodes, two cannot reach each other; with five, each reaches only
+/// its two neighbours.
+fn ring_partition(count: usize, start: usize) -> Vec<Loss> {
     let mut losses = Vec::new();
     for a in 0..count {
         for b in 0..count {

@@ -1,38 +1,38 @@
-//! The store under fire: see `torture`. The short run is one of the tests; `contrib/torture` makes long ones.
+//! Torture runs and tests of the checker. The short run is part of the suite; `contrib/torture` starts long ones.
 
 use crate::common;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::driver::{Plan, history_file, run};
-use super::history::{Act, Cell, Record, Told};
-use super::{checker, number};
+use super::driver::{TortureConfig, history_file, run};
+use super::history::{Operation, Outcome, Record, VersionedValue};
+use super::{checker, env_number};
 use crate::common::network::Network;
 
-/// How long the short run lasts.
-const SHORT: Duration = Duration::from_secs(40);
+const SHORT_RUN_DURATION: Duration = Duration::from_secs(40);
 
-fn torment(seed: u64, nodes: usize, length: Duration, folder: PathBuf) -> bool {
-    let plan = Plan { seed, nodes, length, folder };
+fn run_torture(seed: u64, nodes: usize, duration: Duration, directory: PathBuf) -> bool {
+    let plan = TortureConfig { seed, nodes, duration, directory };
     let verdict = run(&plan);
     println!("{verdict}");
-    println!("history: {}", history_file(&plan.folder).display());
+    println!("history: {}", history_file(&plan.directory).display());
     verdict.passed()
 }
 
 #[test]
 fn a_short_torture_loses_nothing_and_shows_nothing_stale() {
-    if let Some(why) = Network::missing() {
-        common::skip(&why);
+    if let Some(reason) = Network::missing_prerequisite() {
+        common::skip(&reason);
         return;
     }
-    let folder = tempfile::Builder::new().prefix("muster-torture-").tempdir().expect("a folder");
-    let seed = number("MUSTER_TORTURE_SEED", u64::from(std::process::id()));
-    let passed = torment(seed, 3, SHORT, folder.path().to_path_buf());
+    let directory =
+        tempfile::Builder::new().prefix("muster-torture-").tempdir().expect("create a temporary directory");
+    let seed = env_number("MUSTER_TORTURE_SEED", u64::from(std::process::id()));
+    let passed = run_torture(seed, 3, SHORT_RUN_DURATION, directory.path().to_path_buf());
     if !passed {
-        // What happened is worth a look.
-        println!("kept: {}", folder.keep().display());
+        // Keep the logs and history for debugging.
+        println!("kept: {}", directory.keep().display());
     }
     assert!(passed, "seed {seed}");
 }
@@ -40,60 +40,64 @@ fn a_short_torture_loses_nothing_and_shows_nothing_stale() {
 #[test]
 #[ignore = "contrib/torture runs it"]
 fn a_long_torture() {
-    let minutes = number("MUSTER_TORTURE_MINUTES", 20);
-    let seed = number("MUSTER_TORTURE_SEED", 1);
-    let nodes = usize::try_from(number("MUSTER_TORTURE_NODES", 3)).expect("a few nodes");
-    let folder =
+    let minutes = env_number("MUSTER_TORTURE_MINUTES", 20);
+    let seed = env_number("MUSTER_TORTURE_SEED", 1);
+    let nodes = usize::try_from(env_number("MUSTER_TORTURE_NODES", 3)).expect("a few nodes");
+    let directory =
         std::env::var_os("MUSTER_TORTURE_FOLDER").expect("MUSTER_TORTURE_FOLDER names a folder").into();
-    assert!(torment(seed, nodes, Duration::from_secs(60 * minutes), folder), "FAILED");
+    assert!(run_torture(seed, nodes, Duration::from_secs(60 * minutes), directory), "FAILED");
 }
 
-/// One operation that was answered, from `began` to `ended`.
-fn record(client: usize, act: Act, began: u64, ended: u64, told: Told) -> Record {
+/// Builds the record of an answered operation.
+fn record(client: usize, act: Operation, began: u64, ended: u64, told: Outcome) -> Record {
     let index = match told {
-        Told::Done { index, .. } | Told::Found(Cell { index, .. }) => Some(index),
+        Outcome::Done { index, .. } | Outcome::Found(VersionedValue { index, .. }) => Some(index),
         _ => None,
     };
     Record { client, node: 0, key: 1, act, began, ended: Some(ended), told: Some(told), index }
 }
 
-fn done(index: u64, before: Option<(u64, u64)>) -> Told {
-    Told::Done { index, before: before.map(|(value, index)| Cell { value, index }) }
+fn done(index: u64, before: Option<(u64, u64)>) -> Outcome {
+    Outcome::Done { index, before: before.map(|(value, index)| VersionedValue { value, index }) }
 }
 
-fn found(value: u64, index: u64) -> Told {
-    Told::Found(Cell { value, index })
+fn found(value: u64, index: u64) -> Outcome {
+    Outcome::Found(VersionedValue { value, index })
 }
 
-/// A history as a store makes it that works.
-fn good() -> Vec<Record> {
-    let unanswered =
-        Record { ended: None, told: None, index: None, ..record(3, Act::Set(4), 45, 0, Told::Absent) };
+/// Returns a linearizable history.
+fn valid_history() -> Vec<Record> {
+    let unanswered = Record {
+        ended: None,
+        told: None,
+        index: None,
+        ..record(3, Operation::Set(4), 45, 0, Outcome::Absent)
+    };
     vec![
-        record(1, Act::Set(1), 0, 10, done(5, None)),
-        record(2, Act::Get, 5, 30, found(1, 5)),
-        record(1, Act::Swap { from: 1, to: 2 }, 20, 40, done(6, Some((1, 5)))),
-        record(1, Act::SwapAt { at: 5, to: 3 }, 50, 60, Told::Differs),
+        record(1, Operation::Set(1), 0, 10, done(5, None)),
+        record(2, Operation::Get, 5, 30, found(1, 5)),
+        record(1, Operation::Swap { from: 1, to: 2 }, 20, 40, done(6, Some((1, 5)))),
+        record(1, Operation::SwapAt { at: 5, to: 3 }, 50, 60, Outcome::Differs),
         unanswered,
-        record(2, Act::Get, 70, 80, found(2, 6)),
-        record(2, Act::Get, 90, 95, found(4, 9)),
-        record(1, Act::Delete, 100, 110, done(10, Some((4, 9)))),
-        record(1, Act::Create(5), 120, 130, done(11, None)),
-        record(2, Act::Create(6), 140, 150, Told::Exists),
+        record(2, Operation::Get, 70, 80, found(2, 6)),
+        record(2, Operation::Get, 90, 95, found(4, 9)),
+        record(1, Operation::Delete, 100, 110, done(10, Some((4, 9)))),
+        record(1, Operation::Create(5), 120, 130, done(11, None)),
+        record(2, Operation::Create(6), 140, 150, Outcome::Exists),
     ]
 }
 
 #[test]
-fn a_history_that_a_working_store_makes_is_accepted() {
-    assert_eq!(checker::linearizable(&good()), Ok(1));
-    assert_eq!(checker::indexes_in_order(&good()), Ok(()));
+fn checker_accepts_valid_history() {
+    assert_eq!(checker::linearizable(&valid_history()), Ok(1));
+    assert_eq!(checker::indexes_in_order(&valid_history()), Ok(()));
 }
 
 #[test]
-fn a_history_with_one_stale_read_is_refused() {
-    let mut records = good();
-    // It began after the swap was acknowledged, and shows what stood there before.
-    records.push(record(4, Act::Get, 61, 65, found(1, 5)));
+fn checker_rejects_stale_read() {
+    let mut records = valid_history();
+    // This read starts after the swap was acknowledged but returns the old value.
+    records.push(record(4, Operation::Get, 61, 65, found(1, 5)));
     let error = checker::linearizable(&records).unwrap_err();
     assert!(error.contains("key 1 is not linearizable") && error.contains("client 4"), "{error}");
     let error = checker::indexes_in_order(&records).unwrap_err();
@@ -101,37 +105,37 @@ fn a_history_with_one_stale_read_is_refused() {
 }
 
 #[test]
-fn a_history_with_one_lost_write_is_refused() {
-    let mut records = good();
-    // Acknowledged, and never seen: the read at its heels and the next write show what stood there before.
-    records.push(record(4, Act::Set(7), 82, 84, done(8, Some((2, 6)))));
-    records.push(record(4, Act::Get, 85, 88, found(2, 6)));
+fn checker_rejects_lost_write() {
+    let mut records = valid_history();
+    // The write is acknowledged, but the next read returns the old value.
+    records.push(record(4, Operation::Set(7), 82, 84, done(8, Some((2, 6)))));
+    records.push(record(4, Operation::Get, 85, 88, found(2, 6)));
     assert!(checker::linearizable(&records).unwrap_err().contains("key 1 is not linearizable"));
 }
 
 #[test]
-fn two_swaps_of_the_same_value_are_refused() {
-    let mut records = good();
-    records.push(record(4, Act::Swap { from: 1, to: 8 }, 21, 41, done(7, Some((1, 5)))));
+fn checker_rejects_two_swaps_of_the_same_value() {
+    let mut records = valid_history();
+    records.push(record(4, Operation::Swap { from: 1, to: 8 }, 21, 41, done(7, Some((1, 5)))));
     assert!(checker::linearizable(&records).is_err());
 }
 
 #[test]
-fn indexes_out_of_order_are_refused_even_over_different_keys() {
-    let mut records = good();
-    records.push(Record { key: 2, ..record(4, Act::Set(9), 135, 138, done(8, None)) });
+fn checker_rejects_out_of_order_indexes_across_keys() {
+    let mut records = valid_history();
+    records.push(Record { key: 2, ..record(4, Operation::Set(9), 135, 138, done(8, None)) });
     assert_eq!(checker::linearizable(&records), Ok(2), "each key for itself is fine");
     assert!(checker::indexes_in_order(&records).unwrap_err().contains("got a lower one"));
     let last = records.last_mut().expect("one was added");
-    *last = Record { key: 2, ..record(4, Act::Set(9), 135, 138, done(11, None)) };
+    *last = Record { key: 2, ..record(4, Operation::Set(9), 135, 138, done(11, None)) };
     assert!(checker::indexes_in_order(&records).unwrap_err().contains("two writes have index 11"));
 }
 
 #[test]
-fn a_write_that_the_store_says_it_has_not_begun_and_that_shows_up_is_refused() {
-    let mut records = good();
-    records.push(Record { index: None, ..record(4, Act::Set(7), 82, 84, Told::Untouched) });
+fn checker_rejects_visible_write_reported_as_not_applied() {
+    let mut records = valid_history();
+    records.push(Record { index: None, ..record(4, Operation::Set(7), 82, 84, Outcome::Untouched) });
     assert_eq!(checker::linearizable(&records), Ok(1), "it did not happen");
-    records.push(record(4, Act::Get, 85, 88, found(7, 8)));
+    records.push(record(4, Operation::Get, 85, 88, found(7, 8)));
     assert!(checker::linearizable(&records).is_err());
 }

@@ -1,13 +1,13 @@
-//! What came out of a torture.
+//! The report of a torture run.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::history::{Act, Record, Told};
-use super::lifetimes::Lifetimes;
+use super::history::{Operation, Outcome, Record};
 use super::nemesis::Fault;
+use super::ttl::TtlReport;
 
-/// Counts, and what was checked.
+/// Operation counts and check results.
 #[derive(Default)]
 pub struct Verdict {
     pub seed: u64,
@@ -22,30 +22,28 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Counts the records.
-    pub fn count(&mut self, records: &[Record]) {
+    pub fn count_operations(&mut self, records: &[Record]) {
         self.operations = records.len();
         for record in records {
             match (record.act, record.told) {
                 (_, None) => self.unanswered += 1,
-                (Act::Get, Some(_)) => self.reads += 1,
-                (_, Some(Told::Done { .. })) => self.acknowledged += 1,
+                (Operation::Get, Some(_)) => self.reads += 1,
+                (_, Some(Outcome::Done { .. })) => self.acknowledged += 1,
                 (_, Some(_)) => self.refused += 1,
             }
         }
     }
 
-    pub fn check(&mut self, what: impl Into<String>, result: Result<(), String>) {
-        self.checks.push((what.into(), result));
+    pub fn check(&mut self, description: impl Into<String>, result: Result<(), String>) {
+        self.checks.push((description.into(), result));
     }
 
-    /// The checks of the lifetimes.
-    pub fn lifetimes(&mut self, lifetimes: &Lifetimes) {
+    pub fn check_ttls(&mut self, lifetimes: &TtlReport) {
         self.expired = lifetimes.expired;
-        let all_well = |bad: &[String]| if bad.is_empty() { Ok(()) } else { Err(bad.join("\n")) };
-        self.check("no lifetime ends early", all_well(&lifetimes.early));
-        let late = format!("every lifetime ends (the last {:.1} s late)", lifetimes.latest.as_secs_f64());
-        self.check(late, all_well(&lifetimes.left));
+        let ok_if_empty = |bad: &[String]| if bad.is_empty() { Ok(()) } else { Err(bad.join("\n")) };
+        self.check("no lifetime ends early", ok_if_empty(&lifetimes.early));
+        let late = format!("every lifetime ends (the last {:.1} s late)", lifetimes.max_delay.as_secs_f64());
+        self.check(late, ok_if_empty(&lifetimes.remaining));
     }
 
     pub fn passed(&self) -> bool {
@@ -65,10 +63,10 @@ impl fmt::Display for Verdict {
         for (fault, count) in &self.faults {
             writeln!(f, "  {:<18} {count}", format!("{fault:?}"))?;
         }
-        for (what, result) in &self.checks {
+        for (description, result) in &self.checks {
             match result {
-                Ok(()) => writeln!(f, "passed  {what}")?,
-                Err(why) => writeln!(f, "FAILED  {what}\n{why}")?,
+                Ok(()) => writeln!(f, "passed  {description}")?,
+                Err(reason) => writeln!(f, "FAILED  {description}\n{reason}")?,
             }
         }
         write!(f, "verdict of seed {}: {}", self.seed, if self.passed() { "passed" } else { "FAILED" })

@@ -52,13 +52,13 @@ pub fn discovery_document() -> Value {
             } },
             "Units": { "methods": {
                 "List": method_schema("Unit.List", "GET", "units", &next, Some("UnitPage")),
-                "Get": unit_method("Unit.Get", "GET", "units", Some("Unit")),
-                "Delete": unit_method("Unit.Delete", "DELETE", "units", None),
-                "Set": with_body(unit_method("Unit.Set", "PUT", "units", None)),
+                "Get": unit_method_schema("Unit.Get", "GET", "units", Some("Unit")),
+                "Delete": unit_method_schema("Unit.Delete", "DELETE", "units", None),
+                "Set": with_request_body(unit_method_schema("Unit.Set", "PUT", "units", None)),
             } },
             "UnitState": { "methods": {
                 "List": method_schema("UnitState.List", "GET", "state", &filters, Some("UnitStatePage")),
-                "Get": unit_method("UnitState.Get", "GET", "state", Some("UnitState")),
+                "Get": unit_method_schema("UnitState.Get", "GET", "state", Some("UnitState")),
             } },
         },
     })
@@ -86,14 +86,14 @@ fn method_schema(id: &str, verb: &str, path: &str, parameters: &Value, response_
 }
 
 /// Describes a method that takes a unit name as a path parameter.
-fn unit_method(id: &str, verb: &str, path: &str, response_type: Option<&str>) -> Value {
+fn unit_method_schema(id: &str, verb: &str, path: &str, response_type: Option<&str>) -> Value {
     let name = json!({ "unitName": parameter_schema("path") });
     let mut method = method_schema(id, verb, &format!("{path}/{{unitName}}"), &name, response_type);
     method["parameterOrder"] = json!(["unitName"]);
     method
 }
 
-fn with_body(mut method: Value) -> Value {
+fn with_request_body(mut method: Value) -> Value {
     method["request"] = json!({ "$ref": "Unit" });
     method
 }

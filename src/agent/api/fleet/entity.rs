@@ -114,7 +114,8 @@ pub fn format_options(options: &[UnitOption]) -> Result<String, String> {
         let mut lines = value.split('\n');
         let last = lines.next_back().unwrap_or_default();
         let is_broken = lines.any(|line| !is_continued(line)) || is_continued(last);
-        // systemd would skip a comment line, and may treat a control character as a line end.
+        // Reject values that systemd would read differently: it skips comment lines, and may treat a control character
+        // as a line end.
         let is_hidden = value.split('\n').skip(1).any(is_comment)
             || value.contains(|c: char| c.is_control() && !"\n\t".contains(c));
         if is_broken || is_hidden {
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_becomes_options_and_these_the_same_file() {
+    fn unit_file_round_trips_through_options() {
         let file =
             "[Unit]\nDescription=a = b\n\n[Service]\nExecStart=/bin/sh -c \\\n  'exit 0'\nExecStart=\n";
         let all = parse_options(file);
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comment_within_a_command_ends_nothing() {
+    fn comment_does_not_end_a_continued_line() {
         let all = parse_options("[Service]\nExecStart=run \\\n# ports\n -p 80 \\\n nginx\nRestart=always\n");
         assert_eq!(
             all,
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_blanks_and_sections_that_come_again_do_not_count() {
+    fn comments_are_dropped_and_repeated_sections_merged() {
         let file = "# a=b\n[A]\n ; x=y\n  k = v \n[B]\r\nb=1\n[A]\nz=2\n";
         let all = parse_options(file);
         assert_eq!(all, [option("A", "k", "v"), option("B", "b", "1"), option("A", "z", "2")]);
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn no_option_makes_another_one_on_the_way() {
+    fn option_injection_is_rejected() {
         for bad in [
             option("", "a", "b"),
             option("A]\n[B", "a", "b"),

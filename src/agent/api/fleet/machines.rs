@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::error::AgentApiError;
 use crate::client::Client;
 use crate::ids::MachineId;
-use crate::model::{self, MACHINE_SETTINGS, MACHINES, MachineKey, parse_machine_key};
+use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, parse_machine_key};
 use crate::registry::update_machine_settings;
 
 #[derive(Debug, Deserialize)]
@@ -23,7 +23,8 @@ struct PatchOperation {
     value: Value,
 }
 
-/// New metadata values by machine. An empty value masks the one in the machine's configuration.
+/// New metadata values for each machine. An empty value hides the value that the machine's configuration sets for that
+/// key.
 type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, String>>;
 
 /// Validates all operations, then applies them atomically per machine.
@@ -33,7 +34,7 @@ type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, String>>;
 pub async fn patch_metadata(client: &Client, body: &[u8]) -> Result<(), AgentApiError> {
     let changes = parse_patch(body)?;
     let (machines, settings) =
-        tokio::try_join!(client.read_tree(MACHINES), client.read_tree(MACHINE_SETTINGS))?;
+        tokio::try_join!(client.read_tree(MACHINES_DIR), client.read_tree(MACHINE_SETTINGS_DIR))?;
     for id in changes.keys() {
         let is_registered =
             machines.files.keys().any(|key| parse_machine_key(key) == Some((id.clone(), MachineKey::Info)));
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_taken_as_documented_and_as_fleet_takes_them() {
+    fn patch_accepts_plain_and_wrapped_values() {
         let changes = parse_patch(
             br#"[{"op":"add","path":"/m1/metadata/a","value":"1"},{"op":"replace","path":"/m1/metadata/b","value":{"value":"2"}},
                 {"op":"remove","path":"/m2/metadata/c"}]"#,
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_in_fleets_words() {
+    fn invalid_patch_gives_fleet_errors() {
         for (body, reason) in [
             ("{", "unable to decode body"),
             (

@@ -24,7 +24,7 @@ use crate::serve;
 use page::FleetListKind;
 
 /// The current and the legacy path prefix of the API.
-const PREFIXES: [&str; 2] = ["/fleet/v1", "/v1-alpha"];
+const API_PATH_PREFIXES: [&str; 2] = ["/fleet/v1", "/v1-alpha"];
 
 /// Value of the `Server` header: the fleet version whose API is implemented.
 const SERVER_NAME: &str = "fleetd/1.0.0";
@@ -40,7 +40,7 @@ pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> 
 
 async fn route_request(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<String>, AgentApiError> {
     let path = request.uri().path();
-    let inner = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
+    let inner = API_PATH_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
     let (method, client) = (request.method(), api.clients.for_request(request).await?);
     let Some(inner) = inner else {
         let status = if path == "/" { StatusCode::METHOD_NOT_ALLOWED } else { StatusCode::NOT_FOUND };

@@ -39,7 +39,7 @@ impl FleetListKind {
 /// Pairs of sort key and JSON document, in key order.
 pub type SortedItems = Vec<(String, String)>;
 
-/// Lists whose later pages may still be requested.
+/// Cache of paginated API results, from which requests for later pages are answered.
 #[derive(Default)]
 pub struct ListCache {
     lists: Mutex<VecDeque<CachedList>>,
@@ -158,7 +158,7 @@ mod tests {
         (0..count).map(|number| (format!("{number:05}"), format!("{{\"n\":{number}}}"))).collect()
     }
 
-    async fn all(pages: &ListCache, first: usize, later: usize) -> (Vec<usize>, Vec<u64>) {
+    async fn fetch_all_pages(pages: &ListCache, first: usize, later: usize) -> (Vec<usize>, Vec<u64>) {
         let (mut lengths, mut numbers, mut token) = (Vec::new(), Vec::new(), None);
         loop {
             let read = async || Ok(list(if token.is_none() { first } else { later }));
@@ -175,9 +175,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_are_full_and_none_is_empty_but_that_of_nothing() {
+    async fn only_an_empty_list_has_an_empty_page() {
         for (count, lengths) in [(0, vec![0]), (100, vec![100]), (101, vec![100, 1]), (300, vec![100; 3])] {
-            let (found, numbers) = all(&ListCache::default(), count, 0).await;
+            let (found, numbers) = fetch_all_pages(&ListCache::default(), count, 0).await;
             assert_eq!(found, lengths, "{count}");
             assert_eq!(numbers.len(), count);
         }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_that_is_not_kept_any_more_goes_on_behind_what_was_told() {
+    async fn paging_resumes_after_a_cache_miss() {
         let pages = ListCache::default();
         let first = pages.get_page(FleetListKind::Units, None, async || Ok(list(250))).await.unwrap();
         let first: Value = serde_json::from_str(&first).unwrap();

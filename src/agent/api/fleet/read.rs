@@ -12,10 +12,10 @@ use crate::client::{Client, GetOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model::machine::{MachineInfo, MachineSettings, effective_metadata};
 use crate::model::tree::DirectoryTree;
-use crate::model::unit::{self, DesiredUnitState, ScheduleRecord, UnitRecord};
+use crate::model::unit::{self, DesiredUnitState, PlacementRecord, UnitRecord};
 use crate::model::{
-    self, MACHINE_SETTINGS, MACHINES, MachineKey, SCHEDULE, UNIT_FILES, UNITS, parse_machine_key,
-    parse_unit_key, replicas,
+    self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR, UNIT_FILES_DIR, UNITS_DIR,
+    parse_machine_key, parse_unit_key, replicas,
 };
 use crate::registry;
 
@@ -24,16 +24,16 @@ const MAX_SINGLE_READS: usize = 8;
 
 struct UnitsSnapshot {
     records: BTreeMap<UnitName, UnitRecord>,
-    schedule: BTreeMap<UnitName, ScheduleRecord>,
+    schedule: BTreeMap<UnitName, PlacementRecord>,
     states: BTreeMap<(UnitName, MachineId), unit::UnitState>,
 }
 
 impl UnitsSnapshot {
     async fn load(client: &Client) -> Result<Self, AgentApiError> {
         let (units, schedule, machines) = tokio::try_join!(
-            client.read_tree(UNITS),
-            client.read_tree(SCHEDULE),
-            client.read_tree(MACHINES)
+            client.read_tree(UNITS_DIR),
+            client.read_tree(PLACEMENTS_DIR),
+            client.read_tree(MACHINES_DIR)
         )?;
         let mut records = parse_entries(&units, parse_unit_key);
         replicas::expand_templates(&mut records);
@@ -44,7 +44,6 @@ impl UnitsSnapshot {
         })
     }
 
-    /// Converts a unit to fleet's representation.
     fn to_fleet_unit(&self, name: &UnitName, record: &UnitRecord, text: &str) -> FleetApiUnit {
         let placed = self.schedule.get(name).and_then(|placed| placed.machine.clone());
         FleetApiUnit {
@@ -93,7 +92,7 @@ pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetAp
                 schedule: BTreeMap::new(),
                 states: BTreeMap::new(),
             };
-            if let Some(placed) = get_json::<ScheduleRecord>(client, &model::placement_key(name)).await? {
+            if let Some(placed) = get_json::<PlacementRecord>(client, &model::placement_key(name)).await? {
                 if let Some(id) = &placed.machine
                     && let Some(state) = get_json(client, &model::unit_state_key(id, name)).await?
                 {
@@ -108,7 +107,7 @@ pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetAp
         _ => UnitsSnapshot::load(client).await?,
     };
     let Some(record) = units.records.get(name) else { return Ok(None) };
-    let text = registry::read_text(client, name, &record.hash).await?;
+    let text = registry::read_stored_unit_file(client, name, &record.hash).await?;
     Ok(Some(units.to_fleet_unit(name, record, &text)))
 }
 
@@ -118,7 +117,7 @@ pub async fn list_unit_states(
     unit: Option<&str>,
     machine: Option<&str>,
 ) -> Result<SortedItems, AgentApiError> {
-    let machines = client.read_tree(MACHINES).await?;
+    let machines = client.read_tree(MACHINES_DIR).await?;
     let states = parse_unit_states(&machines).into_iter().filter(|((name, id), _)| {
         unit.is_none_or(|unit| unit == name.as_str()) && machine.is_none_or(|machine| machine == id.as_str())
     });
@@ -129,14 +128,15 @@ pub async fn list_unit_states(
         .collect()
 }
 
-/// Returns a reported state of the unit, preferring that from the machine where it is placed.
+/// Returns the state that a machine reports for the unit. If several machines report a state, prefers the machine on
+/// which the unit is placed.
 pub async fn get_unit_state(
     client: &Client,
     name: &UnitName,
 ) -> Result<Option<FleetApiUnitState>, AgentApiError> {
-    let placed: Option<ScheduleRecord> = get_json(client, &model::placement_key(name)).await?;
+    let placed: Option<PlacementRecord> = get_json(client, &model::placement_key(name)).await?;
     let placed = placed.and_then(|placed| placed.machine);
-    let machines = client.read_tree(MACHINES).await?;
+    let machines = client.read_tree(MACHINES_DIR).await?;
     let mut found: Vec<_> =
         parse_unit_states(&machines).into_iter().filter(|((unit, _), _)| unit == name).collect();
     found.sort_by_key(|((_, id), _)| Some(id) != placed.as_ref());
@@ -146,7 +146,7 @@ pub async fn get_unit_state(
 /// Returns the registered machines, sorted by id.
 pub async fn list_machines(client: &Client) -> Result<SortedItems, AgentApiError> {
     let (machines, settings) =
-        tokio::try_join!(client.read_tree(MACHINES), client.read_tree(MACHINE_SETTINGS))?;
+        tokio::try_join!(client.read_tree(MACHINES_DIR), client.read_tree(MACHINE_SETTINGS_DIR))?;
     let settings: BTreeMap<MachineId, MachineSettings> =
         parse_entries(&settings, model::parse_machine_settings_key);
     let infos: BTreeMap<MachineId, MachineInfo> = parse_entries(&machines, |key| {
@@ -186,7 +186,8 @@ async fn get_json<T: DeserializeOwned>(client: &Client, key: &str) -> Result<Opt
     }
 }
 
-/// Parses the unit states that machines report. Omits a state if the machine refused the unit because of its name.
+/// Parses the unit states that machines report. Omits a state if the machine rejected the unit because the name is
+/// reserved or belongs to a local unit.
 fn parse_unit_states(machines: &DirectoryTree) -> BTreeMap<(UnitName, MachineId), unit::UnitState> {
     let parse_key = |key: &str| match parse_machine_key(key)? {
         (id, MachineKey::Unit(unit)) => Some((unit, id)),
@@ -204,12 +205,12 @@ async fn fetch_unit_files(
 ) -> Result<BTreeMap<String, String>, AgentApiError> {
     let mut texts = BTreeMap::new();
     if records.len() > MAX_SINGLE_READS {
-        let files = client.read_tree(UNIT_FILES).await?.files;
+        let files = client.read_tree(UNIT_FILES_DIR).await?.files;
         let hash = |key: &str| key.rsplit('/').next().unwrap_or_default().to_string();
         return Ok(files.into_iter().map(|(key, file)| (hash(&key), file.value)).collect());
     }
     for (name, record) in records {
-        texts.insert(record.hash.clone(), registry::read_text(client, name, &record.hash).await?);
+        texts.insert(record.hash.clone(), registry::read_stored_unit_file(client, name, &record.hash).await?);
     }
     Ok(texts)
 }
@@ -243,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_is_as_far_as_its_machine_has_come() {
+    fn current_state_follows_the_reported_state() {
         let at = |desired: &str, request: u64, active: &str| {
             let record = format!(r#"{{"hash":"h","options":{{}},"desired":"{desired}","generation":5}}"#);
             let state = format!(

@@ -126,7 +126,7 @@ async fn update_unit(
     let text = match text {
         Some(text) if text.record.hash != stored.record.hash => {
             // Files with different hashes may differ only in comments.
-            let before = registry::read_text(client, unit, &stored.record.hash).await?;
+            let before = registry::read_stored_unit_file(client, unit, &stored.record.hash).await?;
             Some(text).filter(|text| entity::parse_options(&before) != entity::parse_options(&text.text))
         }
         _ => None,
@@ -141,11 +141,11 @@ async fn update_unit(
     // Change only what the request specifies, because the unit may have been stopped concurrently.
     let set_desired = |record: &mut UnitRecord| record.desired = desired.unwrap_or(record.desired);
     if let Some(text) = text {
-        registry::replace_text(client, unit, &text, set_desired).await?;
+        registry::replace_unit_file(client, unit, &text, set_desired).await?;
         return Ok(StatusCode::CREATED);
     }
     if state_changes {
-        registry::change(client, unit, set_desired).await?;
+        registry::update_unit_record(client, unit, set_desired).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -164,14 +164,17 @@ pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode,
         reserve_budget_slots(client, unit, &record).await?;
     }
     let mut texts = std::collections::BTreeSet::new();
-    for (_, hash) in registry::delete_all(client, std::slice::from_ref(unit), &Default::default()).await {
+    for (_, hash) in
+        registry::delete_unit_records(client, std::slice::from_ref(unit), &Default::default()).await
+    {
         texts.extend(hash?);
     }
-    registry::delete_unused_texts(client, texts).await?;
+    registry::delete_unused_unit_files(client, texts).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Reserves the budget slots needed to stop a unit, or all replicas of a template.
+/// Reserves the slots in the disruption budgets that are needed to stop a unit. For a template, reserves slots for all
+/// of its replicas.
 async fn reserve_budget_slots(
     client: &Client,
     unit: &UnitName,
@@ -240,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_refused_in_fleets_words() {
+    fn invalid_names_give_fleet_errors() {
         for (text, reason) in [
             ("a", "unit name must contain \".\""),
             ("a.foo", "invalid unit type: \"foo\""),
@@ -255,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_exclude_each_other_are_named_as_fleet_names_them() {
+    fn conflicting_options_give_fleet_errors() {
         let refused = |lines: &str| {
             let text = format!("[Service]\nExecStart=/bin/true\n[X-Fleet]\n{lines}\n");
             let checked = registry::parse_unit(&"a.service".parse().unwrap(), text);

@@ -9,14 +9,15 @@ use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::AtomicUsize;
 
-use super::simulated_test::{Image, Simulated, Unit};
+use super::simulated_test::{DiskImage, SimulatedDisk, UnflushedChange};
 use super::*;
 
 /// Segment size in bytes, small enough that the tests span several segments.
-const SEGMENT: u64 = 4096;
+const TEST_SEGMENT_BYTES: u64 = 4096;
 
 /// Small segments with preallocation enabled.
-const SMALL: SegmentSizes = SegmentSizes { segment: SEGMENT, min_preallocated: SEGMENT };
+const SMALL_SEGMENTS: SegmentSizes =
+    SegmentSizes { segment: TEST_SEGMENT_BYTES, min_preallocated: TEST_SEGMENT_BYTES };
 
 /// Expected contents of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,9 +64,9 @@ impl Step {
 
 /// Seeded pseudo-random generator.
 #[derive(Clone)]
-struct Chance(u64);
+struct Xorshift(u64);
 
-impl Chance {
+impl Xorshift {
     fn below(&mut self, limit: u64) -> u64 {
         // xorshift64
         self.0 ^= self.0 << 13;
@@ -74,25 +75,25 @@ impl Chance {
         self.0 % limit.max(1)
     }
 
-    fn bytes(&mut self, most: u64) -> Vec<u8> {
+    fn bytes(&mut self, max_bytes: u64) -> Vec<u8> {
         let fill = if self.below(4) == 0 { 0 } else { u8::try_from(1 + self.below(250)).unwrap() };
-        vec![fill; usize::try_from(self.below(most)).unwrap()]
+        vec![fill; usize::try_from(self.below(max_bytes)).unwrap()]
     }
 }
 
 /// A log under test, with its expected contents after each step.
-struct Run {
-    disk: Simulated,
+struct TracedLog {
+    disk: SimulatedDisk,
     wal: Wal,
     models: Vec<Model>,
-    told: Arc<AtomicUsize>,
-    asked: usize,
-    chance: Chance,
+    completion: Arc<AtomicUsize>,
+    submitted: usize,
+    rng: Xorshift,
 }
 
-impl Run {
+impl TracedLog {
     fn new(seed: u64) -> Self {
-        let disk = Simulated::default();
+        let disk = SimulatedDisk::default();
         disk.trace();
         let (wal, _) = open(&disk, false).unwrap();
         // A real node writes its identity at this point; from now on the log must exist.
@@ -102,89 +103,90 @@ impl Run {
             disk,
             wal,
             models,
-            told: Arc::default(),
-            asked: 0,
-            chance: Chance(seed ^ 0x9E37_79B9_7F4A_7C15),
+            completion: Arc::default(),
+            submitted: 0,
+            rng: Xorshift(seed ^ 0x9E37_79B9_7F4A_7C15),
         }
     }
 
-    fn take(&mut self, step: &Step) {
+    fn apply_to_model(&mut self, step: &Step) {
         let mut model = self.models.last().unwrap().clone();
         step.apply(&mut model);
         self.models.push(model);
     }
 
     /// Returns a callback that marks all steps so far as acknowledged.
-    fn told(&mut self) -> DurableCallback {
-        self.asked += 1;
-        let (disk, told, upto) = (self.disk.clone(), self.told.clone(), self.models.len() - 1);
+    fn completion(&mut self) -> DurableCallback {
+        self.submitted += 1;
+        let (disk, completion, upto) = (self.disk.clone(), self.completion.clone(), self.models.len() - 1);
         Box::new(move |result| {
             if result.is_ok() {
                 disk.acknowledge(upto);
             }
-            told.fetch_add(1, Ordering::AcqRel);
+            completion.fetch_add(1, Ordering::AcqRel);
         })
     }
 
     fn wait(&self) {
-        while self.told.load(Ordering::Acquire) < self.asked {
+        while self.completion.load(Ordering::Acquire) < self.submitted {
             std::thread::yield_now();
         }
     }
 
-    fn append(&mut self, count: u64, most: u64) {
+    fn append(&mut self, count: u64, max_bytes: u64) {
         let first = self.models.last().unwrap().next();
-        let entries: Vec<_> = (first..first + count).map(|index| (index, self.chance.bytes(most))).collect();
-        entries.iter().for_each(|(_, bytes)| self.take(&Step::Append(bytes.clone())));
-        let told = self.told();
-        self.wal.append(entries, told).unwrap();
+        let entries: Vec<_> =
+            (first..first + count).map(|index| (index, self.rng.bytes(max_bytes))).collect();
+        entries.iter().for_each(|(_, bytes)| self.apply_to_model(&Step::Append(bytes.clone())));
+        let completion = self.completion();
+        self.wal.append(entries, completion).unwrap();
     }
 
     /// Performs a random log operation.
-    fn act(&mut self) {
+    fn random_operation(&mut self) {
         let (first, next) = (self.models.last().unwrap().first, self.models.last().unwrap().next());
-        match self.chance.below(20) {
+        match self.rng.below(20) {
             0..10 => {
-                let count = 1 + self.chance.below(4);
+                let count = 1 + self.rng.below(4);
                 self.append(count, 900);
             }
             // Several segments in one flush.
             10..13 => {
-                let count = 8 + self.chance.below(14);
+                let count = 8 + self.rng.below(14);
                 self.append(count, 1400);
             }
             // Larger than a segment.
             13 => self.append(1, 9000),
             14..16 => {
-                let vote = self.chance.bytes(60);
-                self.take(&Step::Vote([b"v".to_vec(), vote.clone()].concat()));
-                let told = self.told();
-                self.wal.write_vote([b"v".to_vec(), vote].concat(), told).unwrap();
+                let vote = self.rng.bytes(60);
+                self.apply_to_model(&Step::Vote([b"v".to_vec(), vote.clone()].concat()));
+                let completion = self.completion();
+                self.wal.write_vote([b"v".to_vec(), vote].concat(), completion).unwrap();
             }
             16 if next > first => {
-                let from = next - self.chance.below((next - first).min(12) + 1);
-                self.take(&Step::Truncate(from));
-                let told = self.told();
-                self.wal.truncate(from, told).unwrap();
+                let from = next - self.rng.below((next - first).min(12) + 1);
+                self.apply_to_model(&Step::Truncate(from));
+                let completion = self.completion();
+                self.wal.truncate(from, completion).unwrap();
             }
             _ => {
-                let upto = first + self.chance.below(next - first + 1).saturating_sub(3);
-                let failing = usize::try_from(self.chance.below(6).saturating_sub(3)).unwrap();
+                let upto = first + self.rng.below(next - first + 1).saturating_sub(3);
+                let failing = usize::try_from(self.rng.below(6).saturating_sub(3)).unwrap();
                 self.disk.fail_removals(failing);
-                self.take(&Step::Purge(upto));
-                let told = self.told();
-                self.wal.purge(upto, upto.to_le_bytes().to_vec(), told).unwrap();
+                self.apply_to_model(&Step::Purge(upto));
+                let completion = self.completion();
+                self.wal.purge(upto, upto.to_le_bytes().to_vec(), completion).unwrap();
             }
         }
     }
 
-    /// Performs `acts` random operations, sometimes stalling the disk so that they share a flush.
-    fn go(&mut self, acts: usize) {
-        let mut left = acts;
+    /// Performs `operations` random operations, sometimes stalling the disk so that they share a flush.
+    fn run_operations(&mut self, operations: usize) {
+        let mut left = operations;
         while left > 0 {
-            let together = usize::try_from(1 + self.chance.below(6).saturating_sub(2)).unwrap();
+            let together = usize::try_from(1 + self.rng.below(6).saturating_sub(2)).unwrap();
             self.disk.hold();
-            (0..together).for_each(|_| self.act());
+            (0..together).for_each(|_| self.random_operation());
             self.disk.release();
             self.wait();
             left = left.saturating_sub(together);
@@ -192,12 +194,17 @@ impl Run {
     }
 }
 
-fn open(disk: &Simulated, known: bool) -> io::Result<(Wal, RecoveredState)> {
-    Wal::open(Arc::new(disk.clone()), SMALL, known, RaftLayerMetrics::new().map_err(io::Error::other)?)
+fn open(disk: &SimulatedDisk, known: bool) -> io::Result<(Wal, RecoveredState)> {
+    Wal::open(
+        Arc::new(disk.clone()),
+        SMALL_SEGMENTS,
+        known,
+        RaftLayerMetrics::new().map_err(io::Error::other)?,
+    )
 }
 
 /// Returns the contents of a recovered log.
-fn found(start: &OpenedLog) -> Model {
+fn recovered_model(start: &OpenedLog) -> Model {
     let log = &start.log;
     let read = |place: &EntryLocation| {
         let mut bytes = vec![0; place.length as usize];
@@ -218,36 +225,36 @@ fn found(start: &OpenedLog) -> Model {
 }
 
 /// Simulates the crashes of one run.
-struct Trial<'a> {
+struct CrashSimulator<'a> {
     models: &'a [Model],
-    chance: Chance,
+    rng: Xorshift,
     /// Largest number of unflushed changes for which every subset is tried.
-    whole: u32,
-    /// Number of random subsets to try if there are more than `whole` changes.
+    exhaustive_limit: u32,
+    /// Number of random subsets to try if there are more than `exhaustive_limit` changes.
     samples: usize,
     tried: Cell<usize>,
     seed: u64,
 }
 
-impl Trial<'_> {
+impl CrashSimulator<'_> {
     /// Recovers the log from `image`. Returns the index of the matching model and a disk trace of the recovery.
-    fn restart(&self, image: &Image, how: &dyn Fn() -> String) -> (usize, Vec<Image>) {
+    fn restart(&self, image: &DiskImage, describe: &dyn Fn() -> String) -> (usize, Vec<DiskImage>) {
         self.tried.set(self.tried.get() + 1);
-        let disk = Simulated::with(image.clone());
+        let disk = SimulatedDisk::with(image.clone());
         disk.trace();
         let acknowledged = image.acknowledged;
         let start = match OpenedLog::new(&disk, acknowledged > 0) {
             Ok(start) => start,
-            Err(error) => panic!("seed {}, {}: refused: {error}", self.seed, how()),
+            Err(error) => panic!("seed {}, {}: refused: {error}", self.seed, describe()),
         };
-        let model = found(&start);
-        let held = (acknowledged..self.models.len()).find(|place| self.models[*place] == model);
-        let held = held.unwrap_or_else(|| {
+        let model = recovered_model(&start);
+        let model_index = (acknowledged..self.models.len()).find(|place| self.models[*place] == model);
+        let model_index = model_index.unwrap_or_else(|| {
             let wanted = &self.models[acknowledged];
             panic!(
                 "seed {}, {}: acknowledged {}..{} (purged {:?}), found {}..{} (purged {:?}), or other content",
                 self.seed,
-                how(),
+                describe(),
                 wanted.first,
                 wanted.next(),
                 wanted.purged,
@@ -257,30 +264,31 @@ impl Trial<'_> {
             )
         });
         if acknowledged > 0 && self.tried.get().is_multiple_of(97) {
-            self.go_on(&disk, &model, how);
+            self.assert_usable(&disk, &model, describe);
         }
-        (held, disk.take_trace())
+        (model_index, disk.take_trace())
     }
 
     /// Checks that the recovered log is still usable.
-    fn go_on(&self, disk: &Simulated, model: &Model, how: &dyn Fn() -> String) {
-        let disk = Simulated::with(disk.image());
+    fn assert_usable(&self, disk: &SimulatedDisk, model: &Model, describe: &dyn Fn() -> String) {
+        let disk = SimulatedDisk::with(disk.image());
         let mut model = model.clone();
         for round in 0..2 {
-            let (wal, _) = open(&disk, true).unwrap_or_else(|error| panic!("{}: refused: {error}", how()));
+            let (wal, _) =
+                open(&disk, true).unwrap_or_else(|error| panic!("{}: refused: {error}", describe()));
             let wanted = (model.first, model.next());
-            assert_eq!(wal.index_range(), wanted, "seed {}, {}, going on {round}", self.seed, how());
-            let (tell, told) = mpsc::channel();
+            assert_eq!(wal.index_range(), wanted, "seed {}, {}, going on {round}", self.seed, describe());
+            let (sender, completion) = mpsc::channel();
             let entries = (0..6).map(|n| (model.next() + n, vec![7; 900])).collect();
-            wal.append(entries, Box::new(move |result| tell.send(result).unwrap())).unwrap();
-            told.recv().unwrap().unwrap();
+            wal.append(entries, Box::new(move |result| sender.send(result).unwrap())).unwrap();
+            completion.recv().unwrap().unwrap();
             model.entries.extend(vec![vec![7; 900]; 6]);
         }
     }
 
     /// Returns the subsets of unflushed changes that survive each simulated power loss.
-    fn spared(&mut self, units: &[Unit]) -> Vec<Vec<Unit>> {
-        let pick = |chosen: &dyn Fn(usize) -> bool| -> Vec<Unit> {
+    fn surviving_subsets(&mut self, units: &[UnflushedChange]) -> Vec<Vec<UnflushedChange>> {
+        let pick = |chosen: &dyn Fn(usize) -> bool| -> Vec<UnflushedChange> {
             units
                 .iter()
                 .enumerate()
@@ -289,18 +297,18 @@ impl Trial<'_> {
                 .collect()
         };
         let count = units.len();
-        if count <= self.whole as usize {
+        if count <= self.exhaustive_limit as usize {
             return (0..1_usize << count).map(|set| pick(&|place| set >> place & 1 == 1)).collect();
         }
         let mut sets: BTreeSet<Vec<bool>> = BTreeSet::new();
         sets.extend([vec![false; count], vec![true; count]]);
         for _ in 0..self.samples {
-            let one = usize::try_from(self.chance.below(count as u64)).unwrap();
-            let set = match self.chance.below(4) {
+            let one = usize::try_from(self.rng.below(count as u64)).unwrap();
+            let set = match self.rng.below(4) {
                 0 => (0..count).map(|place| place == one).collect(),
                 1 => (0..count).map(|place| place != one).collect(),
                 2 => (0..count).map(|place| place < one).collect(),
-                _ => (0..count).map(|_| self.chance.below(2) == 0).collect(),
+                _ => (0..count).map(|_| self.rng.below(2) == 0).collect(),
             };
             sets.insert(set);
         }
@@ -308,51 +316,63 @@ impl Trial<'_> {
     }
 
     /// Simulates all crashes at one step, then crashes during the following recovery.
-    fn crash(&mut self, image: &Image, step: usize, depth: usize) {
+    fn crash(&mut self, image: &DiskImage, step: usize, depth: usize) {
         let name = |what: String| move || format!("step {step}, depth {depth}, {what}");
         // Process kill: unflushed data survives, and must be durable once the log has reopened.
-        let (held, trace) = self.restart(image, &name("killed".into()));
-        self.after_restart(held, trace, step, depth);
-        for spared in self.spared(&image.unflushed()) {
-            let left = image.after_power_loss(&spared);
-            let (held, trace) = self.restart(&left, &name(format!("spared {spared:?}")));
+        let (model_index, trace) = self.restart(image, &name("killed".into()));
+        self.after_restart(model_index, trace, step, depth);
+        for surviving in self.surviving_subsets(&image.unflushed()) {
+            let left = image.after_power_loss(&surviving);
+            let (model_index, trace) = self.restart(&left, &name(format!("spared {surviving:?}")));
             // Sample only, because recoveries are similar.
-            if self.chance.below(8) == 0 {
-                self.after_restart(held, trace, step, depth);
+            if self.rng.below(8) == 0 {
+                self.after_restart(model_index, trace, step, depth);
             }
         }
     }
 
-    fn after_restart(&mut self, held: usize, mut trace: Vec<Image>, step: usize, depth: usize) {
+    fn after_restart(&mut self, model_index: usize, mut trace: Vec<DiskImage>, step: usize, depth: usize) {
         if depth == 0 {
             return;
         }
         if let Some(done) = trace.last_mut() {
-            done.acknowledged = done.acknowledged.max(held);
+            done.acknowledged = done.acknowledged.max(model_index);
         }
         for image in &trace {
-            for spared in self.spared(&image.unflushed()) {
-                let how = || format!("step {step}, at the start after it, spared {spared:?}");
-                self.restart(&image.after_power_loss(&spared), &how);
+            for surviving in self.surviving_subsets(&image.unflushed()) {
+                let describe = || format!("step {step}, at the start after it, spared {surviving:?}");
+                self.restart(&image.after_power_loss(&surviving), &describe);
             }
         }
     }
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|error| panic!("{name}: {error}")))
 }
 
 /// Simulates the crashes of one run and returns their number.
-fn torment(seed: u64, acts: usize, flushes: Option<usize>, whole: u32, samples: usize) -> usize {
-    let mut run = Run::new(seed);
+fn simulate_crashes(
+    seed: u64,
+    operations: usize,
+    flushes: Option<usize>,
+    exhaustive_limit: u32,
+    samples: usize,
+) -> usize {
+    let mut run = TracedLog::new(seed);
     if let Some(flushes) = flushes {
         run.disk.fail_flushes_after(flushes);
     }
-    run.go(acts);
-    let Run { disk, models, .. } = run;
-    let mut trial =
-        Trial { models: &models, chance: Chance(seed | 1), whole, samples, tried: Cell::new(0), seed };
+    run.run_operations(operations);
+    let TracedLog { disk, models, .. } = run;
+    let mut trial = CrashSimulator {
+        models: &models,
+        rng: Xorshift(seed | 1),
+        exhaustive_limit,
+        samples,
+        tried: Cell::new(0),
+        seed,
+    };
     for (step, image) in disk.take_trace().iter().enumerate() {
         trial.crash(image, step, 1);
     }
@@ -360,36 +380,36 @@ fn torment(seed: u64, acts: usize, flushes: Option<usize>, whole: u32, samples: 
 }
 
 #[test]
-fn after_any_crash_everything_acknowledged_is_there_and_no_start_is_refused() {
-    let seed = number("MUSTER_TORTURE_SEED").unwrap_or(1);
-    let wanted = number("MUSTER_TORTURE_STATES");
-    let (acts, whole, samples) = if wanted.is_some() { (30, 6, 20) } else { (8, 2, 4) };
+fn acknowledged_writes_survive_any_crash() {
+    let seed = env_number("MUSTER_TORTURE_SEED").unwrap_or(1);
+    let wanted = env_number("MUSTER_TORTURE_STATES");
+    let (operations, exhaustive_limit, samples) = if wanted.is_some() { (30, 6, 20) } else { (8, 2, 4) };
     let wanted = usize::try_from(wanted.unwrap_or(6_000)).unwrap();
     let (mut tried, mut runs) = (0, 0);
     while tried < wanted {
         // Every third run ends with flushes that fail.
         let flushes = (runs % 3 == 2).then(|| usize::try_from(20 + 7 * runs).unwrap());
-        tried += torment(seed + runs, acts, flushes, whole, samples);
+        tried += simulate_crashes(seed + runs, operations, flushes, exhaustive_limit, samples);
         runs += 1;
     }
     println!("{tried} crashes of {runs} runs, from seed {seed} on");
 }
 
 #[test]
-fn an_old_segment_that_cannot_be_removed_is_no_damage_and_goes_later() {
-    let segments = |disk: &Simulated| recover::list_segments(disk).unwrap().segments;
+fn failed_segment_removal_is_retried() {
+    let segments = |disk: &SimulatedDisk| recover::list_segments(disk).unwrap().segments;
     for again in [false, true] {
-        let mut run = Run::new(1);
+        let mut run = TracedLog::new(1);
         run.append(40, 900);
         run.wait();
         let all = segments(&run.disk);
         assert!(all.len() > 5, "{all:?}");
         // Deleting the first segment fails.
         run.disk.fail_removals(1);
-        let purge = |run: &mut Run, upto: u64| {
-            run.take(&Step::Purge(upto));
-            let told = run.told();
-            run.wal.purge(upto, upto.to_le_bytes().to_vec(), told).unwrap();
+        let purge = |run: &mut TracedLog, upto: u64| {
+            run.apply_to_model(&Step::Purge(upto));
+            let completion = run.completion();
+            run.wal.purge(upto, upto.to_le_bytes().to_vec(), completion).unwrap();
             run.wait();
         };
         purge(&mut run, 30);
@@ -401,25 +421,25 @@ fn an_old_segment_that_cannot_be_removed_is_no_damage_and_goes_later() {
         }
         // Simulate that a later segment was deleted anyway.
         run.disk.remove(&segment::file_name(all[1])).unwrap();
-        let disk = Simulated::with(run.disk.image());
+        let disk = SimulatedDisk::with(run.disk.image());
         let (wal, _) = open(&disk, true).unwrap();
         assert_eq!(wal.index_range(), (31, 40));
-        let (tell, told) = mpsc::channel();
-        wal.write_vote(b"v".to_vec(), Box::new(move |result| tell.send(result).unwrap())).unwrap();
-        told.recv().unwrap().unwrap();
+        let (sender, completion) = mpsc::channel();
+        wal.write_vote(b"v".to_vec(), Box::new(move |result| sender.send(result).unwrap())).unwrap();
+        completion.recv().unwrap().unwrap();
         assert!(segments(&disk)[0] > all[2]);
     }
 }
 
 #[test]
-fn a_segment_that_is_missing_is_damage_unless_all_before_it_is_purged() {
-    let mut run = Run::new(1);
+fn missing_unpurged_segment_is_detected() {
+    let mut run = TracedLog::new(1);
     run.append(40, 900);
     run.wait();
     run.append(1, 10);
     run.wait();
     for number in recover::list_segments(&run.disk).unwrap().segments {
-        let disk = Simulated::with(run.disk.image());
+        let disk = SimulatedDisk::with(run.disk.image());
         disk.remove(&segment::file_name(number)).unwrap();
         match OpenedLog::new(&disk, true) {
             Err(error) => assert!(error.to_string().contains("missing"), "{error}"),
@@ -430,24 +450,24 @@ fn a_segment_that_is_missing_is_damage_unless_all_before_it_is_purged() {
 }
 
 #[test]
-fn flipped_bits_are_named_or_cost_nothing() {
-    let mut run = Run::new(1);
+fn bit_flips_are_detected_or_harmless() {
+    let mut run = TracedLog::new(1);
     // Append one entry at a time, so that later records prove that earlier ones were durable.
     for _ in 0..30 {
         run.append(1, 400);
         run.wait();
     }
-    let intact = found(&OpenedLog::new(&Simulated::with(run.disk.image()), true).unwrap());
+    let intact = recovered_model(&OpenedLog::new(&SimulatedDisk::with(run.disk.image()), true).unwrap());
     for number in recover::list_segments(&run.disk).unwrap().segments {
-        for at in (0..SEGMENT).step_by(7) {
-            let disk = Simulated::with(run.disk.image());
+        for at in (0..TEST_SEGMENT_BYTES).step_by(7) {
+            let disk = SimulatedDisk::with(run.disk.image());
             let file = disk.open(&segment::file_name(number)).unwrap();
             let mut byte = [0];
             file.read_exact_at(&mut byte, at).unwrap();
             file.write_all_at(&[byte[0] ^ 1 << (at % 8)], at).unwrap();
             match OpenedLog::new(&disk, true) {
                 Err(error) => assert!(error.to_string().contains(".log: "), "{error}"),
-                Ok(start) => assert!(found(&start) == intact, "segment {number}, byte {at}"),
+                Ok(start) => assert!(recovered_model(&start) == intact, "segment {number}, byte {at}"),
             }
         }
     }

@@ -13,7 +13,7 @@ use super::{DurableCallback, SegmentFiles};
 use crate::raft::log::disk_limit::LogDiskLimit;
 use crate::raft::log::faults;
 use crate::raft::log::filesystem::Filesystem;
-use crate::raft::log::watermark::Watermark;
+use crate::raft::log::watermark::FlushWatermark;
 use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
 
 /// Number of bytes after which no more jobs are added to one flush. Remaining jobs wait for the next flush.
@@ -53,7 +53,7 @@ pub struct FlushThread {
     pub durable: Arc<AtomicU64>,
     /// Index after the last durable entry.
     pub durable_until: Arc<AtomicU64>,
-    pub watermark: Watermark,
+    pub watermark: FlushWatermark,
     pub metrics: Arc<RaftLayerMetrics>,
 }
 
@@ -83,7 +83,7 @@ impl FlushThread {
 
     fn run(mut self, queue: &mpsc::Receiver<WriteJob>) {
         let mut failed: Option<io::Error> = None;
-        self.remove_obsolete();
+        self.remove_obsolete_segments();
         while let Ok(first) = queue.recv() {
             let mut bytes = job_bytes(&first);
             let mut jobs = vec![first];
@@ -109,7 +109,7 @@ impl FlushThread {
             for job in purges {
                 if failed.is_none() {
                     self.obsolete.extend(&job.purged_segments);
-                    self.remove_obsolete();
+                    self.remove_obsolete_segments();
                 }
                 notify(job);
             }
@@ -142,7 +142,7 @@ impl FlushThread {
             observe_duration(&self.metrics.flush, started_at.elapsed());
             self.newest = Some(newest);
             if write.offset > write.size / 2
-                && let Err(error) = self.preallocator.prepare()
+                && let Err(error) = self.preallocator.start_preallocation()
             {
                 tracing::debug!(%error, "cannot preallocate the next log segment; creating it on demand");
             }
@@ -157,7 +157,7 @@ impl FlushThread {
 
     /// Deletes purged segments. Failures are retried at the next purge or start; [`recover`](super::recover) recognizes
     /// leftover segments from the purge record.
-    fn remove_obsolete(&mut self) {
+    fn remove_obsolete_segments(&mut self) {
         while let Some(number) = self.obsolete.front() {
             match self.filesystem.remove(&file_name(*number)) {
                 Ok(()) => {}
@@ -168,7 +168,7 @@ impl FlushThread {
                 }
             }
             let file = self.files.lock().expect("open segments lock poisoned").remove(number);
-            // Segments left over from an earlier start were never counted.
+            // Subtract only segments that were open. Leftovers from an earlier start were never added to the disk usage.
             if let Some(length) = file.and_then(|file| file.length().ok()) {
                 self.disk_limit.subtract(length);
             }
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_that_follow_each_other_in_a_segment_are_one_write() {
+    fn adjacent_writes_are_merged() {
         let write =
             |segment, offset, text: &str| SegmentWrite { segment, offset, size: 4096, bytes: text.into() };
         let writes =

@@ -14,16 +14,16 @@ use crate::fuzzing::{number, pieces};
 use crate::raft::log::filesystem::{Filesystem, LogFile, SharedLogFile};
 
 /// Segment size in bytes, small enough that inputs span several segments.
-const SEGMENT: u64 = 1024;
+const TEST_SEGMENT_BYTES: u64 = 1024;
 
 /// Size in bytes of an atomic disk write.
-const SECTOR: usize = 512;
+const TEST_SECTOR_BYTES: usize = 512;
 
 /// Fuzzes recovery. The first byte selects a valid log that is then corrupted, or forged records with valid checksums.
 pub fn log_segment(input: &[u8]) {
     match input.split_first() {
-        Some((0, rest)) => written(rest),
-        Some((_, rest)) => forged(rest),
+        Some((0, rest)) => recover_corrupted(rest),
+        Some((_, rest)) => recover_forged(rest),
         None => {}
     }
 }
@@ -47,20 +47,20 @@ impl Contents {
 
 /// Checks that recovery yields a prefix of the written log. The first chunk of `input` describes the corruption, the
 /// others the writes.
-fn written(input: &[u8]) {
+fn recover_corrupted(input: &[u8]) {
     let mut pieces = pieces(input);
     let damage = pieces.next().unwrap_or_default();
     let (jobs, queue) = mpsc::channel();
-    let log = recover(&Disk::default(), &[]).expect("nothing is no damage");
+    let log = recover(&Disk::default(), &[]).expect("recover an empty log");
     let state = Mutex::new(WalState { log, jobs, durable: Arc::new(AtomicU64::new(0)), committed: 0 });
     let (mut disk, mut contents) = (Disk::default(), BTreeMap::new());
     let mut write = |work: &dyn Fn(&mut PendingRecords<'_>)| {
-        let mut plan = PendingRecords::new(state.lock().expect("one thread"), SEGMENT);
+        let mut plan = PendingRecords::new(state.lock().expect("one thread"), TEST_SEGMENT_BYTES);
         work(&mut plan);
         let (number, after) = (plan.state.log.next_record - 1, Contents::of(&plan.state.log));
         contents.insert(number, after);
         plan.send(0, Box::new(drop)).expect("the queue is there");
-        queue.try_iter().for_each(|job| disk.take(job));
+        queue.try_iter().for_each(|job| disk.apply_job(job));
     };
     write(&|plan| plan.start_segment(0));
     for piece in pieces {
@@ -89,31 +89,31 @@ fn written(input: &[u8]) {
             }
         });
     }
-    let whole = disk.clone();
-    disk.damage(damage);
+    let intact = disk.clone();
+    disk.corrupt(damage);
     let Ok(log) = recover(&disk, &disk.numbers()) else {
-        assert_ne!(disk.0, whole.0, "a log cannot be read that nothing has happened to");
+        assert_ne!(disk.0, intact.0, "an intact log failed to recover");
         return;
     };
     // A missing tail is allowed here; the watermark detects it.
     let last = log.next_record - 1;
-    assert!(disk.0 != whole.0 || last == *contents.keys().next_back().expect("it has begun"));
+    assert!(disk.0 != intact.0 || last == *contents.keys().next_back().expect("the log has a first record"));
     if let Some(then) = contents.get(&last) {
         assert_eq!(&Contents::of(&log), then, "as of record {last}");
     }
     for EntryLocation { segment, offset, length } in &log.entries {
-        let start = usize::try_from(*offset).expect("it is short");
+        let start = usize::try_from(*offset).expect("the length fits");
         let place = start + record::HEADER_BYTES..start + record::HEADER_BYTES + *length as usize;
         assert_eq!(
             disk.0[segment][place.clone()],
-            whole.0[segment][place],
+            intact.0[segment][place],
             "an entry that nobody has written"
         );
     }
 }
 
 /// Recovers forged segments. An empty chunk of `input` starts the next segment.
-fn forged(input: &[u8]) {
+fn recover_forged(input: &[u8]) {
     let mut disk = Disk::default();
     let mut counted = 1;
     let mut bytes = Vec::new();
@@ -124,7 +124,7 @@ fn forged(input: &[u8]) {
             if let Some(size_field) = bytes.get_mut(record::HEADER_BYTES + 2..record::HEADER_BYTES + 10) {
                 size_field.copy_from_slice(&size.to_le_bytes());
             }
-            reseal(&mut bytes);
+            fix_checksums(&mut bytes);
             disk.0.insert(disk.0.len() as u64 + 1, std::mem::take(&mut bytes));
             continue;
         };
@@ -142,15 +142,15 @@ fn forged(input: &[u8]) {
         let (durable, payload) = number(rest);
         let begin = encode_segment_start(0, Some(payload), None);
         let payload = if bytes.is_empty() { &begin } else { payload };
-        let about = RecordInfo { kind, index, number: counted, durable, committed: durable };
-        record::write(&mut bytes, about, payload);
+        let info = RecordInfo { kind, index, number: counted, durable, committed: durable };
+        record::write(&mut bytes, info, payload);
         counted += 1;
     }
     let _ = recover(&disk, &disk.numbers());
 }
 
 /// Recomputes the checksums of the first record after its payload was changed.
-fn reseal(bytes: &mut [u8]) {
+fn fix_checksums(bytes: &mut [u8]) {
     let Some(payload) = bytes.get(record::HEADER_BYTES..) else { return };
     let length = u32::from_le_bytes(bytes[40..44].try_into().expect("four bytes")) as usize;
     let crc = crc32fast::hash(&payload[..length]);
@@ -168,19 +168,19 @@ impl Disk {
         self.0.keys().copied().collect()
     }
 
-    fn take(&mut self, job: WriteJob) {
+    fn apply_job(&mut self, job: WriteJob) {
         for piece in job.writes {
-            let size = usize::try_from(piece.size).expect("it is short");
+            let size = usize::try_from(piece.size).expect("the length fits");
             let segment = self.0.entry(piece.segment).or_insert_with(|| vec![0; size]);
-            let start = usize::try_from(piece.offset).expect("it is short");
+            let start = usize::try_from(piece.offset).expect("the length fits");
             segment[start..start + piece.bytes.len()].copy_from_slice(&piece.bytes);
         }
     }
 
-    /// Corrupts the disk. `how` starts with a two-byte position and a mode byte: zero a sector, or change up to four
+    /// Corrupts the disk. `corruption` starts with a two-byte position and a mode byte: zero a sector, or change up to four
     /// adjacent bytes, which CRC-32 always detects.
-    fn damage(&mut self, how: &[u8]) {
-        let [low, high, what, changes @ ..] = how else { return };
+    fn corrupt(&mut self, corruption: &[u8]) {
+        let [low, high, mode, changes @ ..] = corruption else { return };
         let all = self.0.values().map(Vec::len).sum::<usize>();
         let mut place = usize::from(u16::from_le_bytes([*low, *high])) % all;
         for segment in self.0.values_mut() {
@@ -188,9 +188,9 @@ impl Disk {
                 place -= segment.len();
                 continue;
             }
-            if what % 2 == 0 {
-                let start = place - place % SECTOR;
-                let end = segment.len().min(start + SECTOR);
+            if mode % 2 == 0 {
+                let start = place - place % TEST_SECTOR_BYTES;
+                let end = segment.len().min(start + TEST_SECTOR_BYTES);
                 segment[start..end].fill(0);
             } else {
                 let there = segment[place..].iter_mut().zip(changes.iter().take(4));
@@ -201,9 +201,9 @@ impl Disk {
     }
 }
 
-struct Bytes(Vec<u8>);
+struct MemoryFile(Vec<u8>);
 
-fn unused<T>() -> io::Result<T> {
+fn unsupported<T>() -> io::Result<T> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
@@ -216,43 +216,43 @@ impl Filesystem for Disk {
         // Parse the number from the name; searching thousands of segments would be slow.
         let number = name.rsplit('/').next().and_then(|file| file.strip_suffix(".log")?.parse().ok());
         let bytes = number.and_then(|number: u64| self.0.get(&number)).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(Bytes(bytes.clone())))
+        Ok(Arc::new(MemoryFile(bytes.clone())))
     }
 
     fn exists(&self, _: &str) -> io::Result<bool> {
-        unused()
+        unsupported()
     }
 
     fn create_dir(&self, _: &str) -> io::Result<()> {
-        unused()
+        unsupported()
     }
 
     fn list(&self, _: &str) -> io::Result<Vec<String>> {
-        unused()
+        unsupported()
     }
 
     fn create(&self, _: &str) -> io::Result<SharedLogFile> {
-        unused()
+        unsupported()
     }
 
     fn open_direct(&self, _: &str) -> io::Result<Option<SharedLogFile>> {
-        unused()
+        unsupported()
     }
 
     fn rename(&self, _: &str, _: &str) -> io::Result<()> {
-        unused()
+        unsupported()
     }
 
     fn remove(&self, _: &str) -> io::Result<()> {
-        unused()
+        unsupported()
     }
 
     fn sync_dir(&self, _: &str) -> io::Result<()> {
-        unused()
+        unsupported()
     }
 }
 
-impl LogFile for Bytes {
+impl LogFile for MemoryFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let part = self.0.get(start..start + bytes.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -265,14 +265,14 @@ impl LogFile for Bytes {
     }
 
     fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
-        unused()
+        unsupported()
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        unused()
+        unsupported()
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        unused()
+        unsupported()
     }
 }

@@ -24,7 +24,7 @@ use segment::{LOG_DIR, SegmentSizes};
 
 use super::disk_limit::LogDiskLimit;
 use super::filesystem::{Filesystem, SharedLogFile};
-use super::watermark::Watermark;
+use super::watermark::FlushWatermark;
 
 /// Called once a write is durable or has failed.
 pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -34,9 +34,9 @@ pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes { segment: 16 << 20, min_pr
 
 /// A member's write-ahead log. Clones share it.
 #[derive(Clone)]
-pub struct Wal(Arc<Inner>);
+pub struct Wal(Arc<WalInner>);
 
-struct Inner {
+struct WalInner {
     state: Mutex<WalState>,
     /// Entries before this index are durable.
     durable_until: Arc<AtomicU64>,
@@ -69,7 +69,7 @@ pub struct RecoveredState {
 struct OpenedLog {
     log: RecoveredLog,
     files: SegmentFiles,
-    watermark: Watermark,
+    watermark: FlushWatermark,
 }
 
 impl OpenedLog {
@@ -83,7 +83,7 @@ impl OpenedLog {
         if must_exist && !exists {
             return Err(recover::missing_log_error(fs));
         }
-        let mut watermark = Watermark::open(fs, !exists)?;
+        let mut watermark = FlushWatermark::open(fs, !exists)?;
         fs.create_dir(LOG_DIR)?;
         // Sync even if the directory existed: an earlier start may have crashed before syncing.
         fs.sync_dir("")?;
@@ -112,7 +112,7 @@ impl OpenedLog {
 /// Reads the segments and checks that they hold every flushed record. Writes nothing.
 fn load_segments(
     fs: &dyn Filesystem,
-    watermark: &Watermark,
+    watermark: &FlushWatermark,
     must_exist: bool,
 ) -> io::Result<(recover::SegmentListing, RecoveredLog)> {
     let listing = recover::list_segments(fs)?;
@@ -137,7 +137,7 @@ pub fn read_offline(
     fs: &dyn Filesystem,
     from: u64,
 ) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
-    let (_, log) = load_segments(fs, &Watermark::open(fs, false)?, true)?;
+    let (_, log) = load_segments(fs, &FlushWatermark::open(fs, false)?, true)?;
     if from < log.first {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {from} is missing")));
     }
@@ -154,7 +154,7 @@ fn read_entry(files: &SegmentFiles, index: u64, location: EntryLocation) -> io::
     let mut bytes = vec![0; record::record_bytes(location.length as usize)];
     file.read_exact_at(&mut bytes, location.offset)?;
     let number = u64::from_le_bytes(bytes[16..24].try_into().map_err(io::Error::other)?);
-    let header = record::parse_intact(&bytes, number).filter(|header| header.index == index);
+    let header = record::parse_intact_record(&bytes, number).filter(|header| header.index == index);
     if header.is_none() {
         let name = segment::file_name(location.segment);
         let message = format!("entry {index} in {name} at byte {} is damaged", location.offset);
@@ -202,7 +202,7 @@ impl Wal {
         let committed = log.committed;
         let state = Mutex::new(WalState { log, jobs, durable, committed });
         let segment_bytes = sizes.segment;
-        let wal = Self(Arc::new(Inner { state, durable_until, files, segment_bytes, disk_limit }));
+        let wal = Self(Arc::new(WalInner { state, durable_until, files, segment_bytes, disk_limit }));
         if fresh {
             wal.create_first_segment()?;
         }
@@ -296,8 +296,8 @@ impl Wal {
         pending.send(0, on_durable)
     }
 
-    /// Reads the durable entries in `from..until`, up to about `limit` bytes but at least one. Returns none if entry
-    /// `from` is purged before or during the read.
+    /// Reads the durable entries in `from..until`. Stops after about `limit` bytes, but always includes the first entry.
+    /// The result is empty if entry `from` is purged before or during the read.
     ///
     /// # Errors
     /// The disk fails, or an entry is corrupt.
@@ -340,9 +340,9 @@ impl Wal {
         self.0.segment_bytes
     }
 
-    /// Returns the disk space of the entries in `indexes`, including other records between them. Takes one step per
-    /// segment, not per entry.
-    pub fn bytes_in(&self, indexes: Range<u64>) -> u64 {
+    /// Returns the disk space used by the entries in `indexes`, including any other records between them. The running
+    /// time is proportional to the number of segments.
+    pub fn bytes_in_range(&self, indexes: Range<u64>) -> u64 {
         let state = self.state();
         let entries = &state.log.entries;
         let position = |index: u64| index.saturating_sub(state.log.first).min(entries.len() as u64) as usize;
@@ -357,8 +357,8 @@ impl Wal {
         bytes
     }
 
-    /// Returns the last index that must be purged to shrink the entries up to `upto` to at most `keep` bytes. Returns
-    /// `None` if no purge is needed.
+    /// Returns the index up to which the log must be purged so that at most `keep` bytes remain. Only entries up to
+    /// index `upto` are counted. Returns `None` if they already fit.
     pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
         let state = self.state();
         let log = &state.log;
@@ -404,7 +404,8 @@ impl<'a> PendingRecords<'a> {
         log.entries.push_back(EntryLocation { segment, offset, length });
     }
 
-    /// Adds a record. Starts a new segment unless both the record and a `SegmentEnd` record fit.
+    /// Appends a record. If the current segment lacks room for both this record and a final `SegmentEnd` record, a new
+    /// segment is started first.
     fn add_record(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
         let needed = record::record_bytes(payload.len()) as u64;
         let (end, size) = self.state.log.end;

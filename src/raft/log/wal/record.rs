@@ -11,7 +11,7 @@ const MAGIC: u32 = 0x4c57_534d;
 const TRAILER_MAGIC: u32 = 0x544c_534d;
 
 /// Record alignment in bytes.
-pub const ALIGN: usize = 8;
+pub const RECORD_ALIGNMENT_BYTES: usize = 8;
 
 /// Size of an atomic disk write. A torn write leaves whole sectors of zeros.
 const SECTOR_BYTES: usize = 512;
@@ -91,7 +91,7 @@ impl RecordHeader {
 
 /// Returns the on-disk size of a record with a payload of `length` bytes.
 pub fn record_bytes(length: usize) -> usize {
-    HEADER_BYTES + length.next_multiple_of(ALIGN) + TRAILER_BYTES
+    HEADER_BYTES + length.next_multiple_of(RECORD_ALIGNMENT_BYTES) + TRAILER_BYTES
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -112,7 +112,6 @@ pub struct RecordInfo {
     pub committed: u64,
 }
 
-/// Appends a record to `out`.
 pub fn write(out: &mut Vec<u8>, info: RecordInfo, payload: &[u8]) {
     let start = out.len();
     // The request size limit keeps entries, the largest payloads, far below 4 GiB.
@@ -128,7 +127,7 @@ pub fn write(out: &mut Vec<u8>, info: RecordInfo, payload: &[u8]) {
     let checksum = crc32fast::hash(&out[start..]);
     out.extend_from_slice(&checksum.to_le_bytes());
     out.extend_from_slice(payload);
-    out.resize(start + HEADER_BYTES + payload.len().next_multiple_of(ALIGN), 0);
+    out.resize(start + HEADER_BYTES + payload.len().next_multiple_of(RECORD_ALIGNMENT_BYTES), 0);
     write_trailer(out, info.number);
 }
 
@@ -170,7 +169,7 @@ pub fn scan(segment: &[u8], first: u64) -> SegmentScan {
     let mut records: Vec<LocatedRecord> = Vec::new();
     let mut end = 0;
     let mut number = first;
-    while let Some(header) = parse_intact(&segment[end..], number) {
+    while let Some(header) = parse_intact_record(&segment[end..], number) {
         records.push(LocatedRecord { header, offset: end });
         end += header.record_bytes();
         number += 1;
@@ -186,7 +185,7 @@ pub fn payload<'a>(segment: &'a [u8], record: &LocatedRecord) -> &'a [u8] {
 }
 
 /// Returns the header at the start of `bytes` if the record is intact and has sequence number `number`.
-pub fn parse_intact(bytes: &[u8], number: u64) -> Option<RecordHeader> {
+pub fn parse_intact_record(bytes: &[u8], number: u64) -> Option<RecordHeader> {
     let header = RecordHeader::parse(bytes)?;
     let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + header.length as usize)?;
     (header.number == number
@@ -198,7 +197,7 @@ pub fn parse_intact(bytes: &[u8], number: u64) -> Option<RecordHeader> {
 /// Decides whether the unreadable record at the start of `rest` is a torn write or corruption. `number` is the expected
 /// sequence number, and `at` is the record's offset in the segment.
 fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
-    let later = || (ALIGN..rest.len()).step_by(ALIGN);
+    let later = || (RECORD_ALIGNMENT_BYTES..rest.len()).step_by(RECORD_ALIGNMENT_BYTES);
     let proves_durable = |at: usize| {
         RecordHeader::parse(&rest[at..])
             .is_some_and(|header| header.number > number && header.durable >= number)
@@ -228,8 +227,8 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
     }
 }
 
-/// Whether any disk sector's share of `bytes` contains only zeros, which indicates a torn write. `at` is the offset of
-/// `bytes` in the segment.
+/// Splits `bytes` at disk sector boundaries and returns whether any piece contains only zeros. Such a piece indicates a
+/// torn write. `at` is the offset of `bytes` in the segment.
 fn has_empty_sector(bytes: &[u8], at: usize) -> bool {
     let (first, rest) = bytes.split_at((SECTOR_BYTES - at % SECTOR_BYTES).min(bytes.len()));
     std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(is_zeroed)
@@ -263,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_found() {
+    fn records_round_trip() {
         let bytes = segment(&[b"one", b"", b"three"]);
         let scan = scan(&bytes, 1);
         assert_eq!(scan.tail, SegmentTail::Clean);
@@ -273,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_cut_off_anywhere_is_torn_and_costs_only_itself() {
+    fn torn_write_loses_only_the_last_entry() {
         let long = [7; 1000];
         let bytes = segment(&[b"one", &long]);
         let first = record_bytes(3);
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_what_was_written_is_noticed_or_harmless() {
+    fn bit_flips_are_detected_or_harmless() {
         let bytes = segment(&[b"one", b"two, which is longer than one", b"three"]);
         let intact = scan(&bytes, 1);
         for at in 0..intact.end {
@@ -307,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sector_that_was_never_written_is_no_damage() {
+    fn unwritten_sector_counts_as_a_torn_write() {
         let long = [7; 4000];
         let mut bytes = segment(&[b"one", &long]);
         let hole = record_bytes(3) + 1024;
@@ -316,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn nor_is_the_end_of_a_sector_in_which_a_record_begins() {
+    fn zeroed_record_header_at_a_sector_end_is_a_torn_write() {
         let (first, long) = ([1; 408], [7; 1000]);
         let mut bytes = segment(&[&first, &long]);
         assert_eq!(record_bytes(first.len()), SECTOR_BYTES - 32);

@@ -16,13 +16,13 @@ use super::record;
 use super::record::{LocatedRecord, RecordKind, SegmentTail};
 use super::segment::{LOG_DIR, base_name, file_name};
 use crate::format::FileFormatError;
-use crate::raft::data_version::DAMAGE_ADVICE;
+use crate::raft::data_version::CORRUPTION_RECOVERY_HINT;
 use crate::raft::log::filesystem;
 use crate::raft::log::filesystem::Filesystem;
-use crate::raft::log::watermark::Watermark;
+use crate::raft::log::watermark::FlushWatermark;
 
-/// Segment format, stored at the start of the first record's payload. The earlier, unversioned format had the segment
-/// size there, which reads as version 0.
+/// Version of the segment file format, stored at the start of the first record's payload. Segments written before the
+/// format had a version are read as version 0.
 const FORMAT_VERSION: u16 = 1;
 
 const FORMAT_VERSION_BYTES: usize = 2;
@@ -78,12 +78,13 @@ pub struct RecoveredLog {
 
 /// Builds a corruption error with the path and recovery advice.
 fn corruption_error(path: &Path, message: impl std::fmt::Display) -> io::Error {
-    let message = format!("damaged log {}: {message}; {DAMAGE_ADVICE}", path.display());
+    let message = format!("damaged log {}: {message}; {CORRUPTION_RECOVERY_HINT}", path.display());
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Builds the error for a log that lacks records which the watermark file reports as flushed.
-pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &Watermark) -> io::Error {
+/// Builds the error for a log that has lost flushed records. The watermark file, which stores the number of the last
+/// flushed record, reveals such a loss.
+pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &FlushWatermark) -> io::Error {
     let newest = log.segments.back().map_or_else(|| LOG_DIR.to_string(), |s| file_name(s.number));
     let newest = fs.path(&newest);
     let (last, flushed, file) = (log.next_record - 1, watermark.last_flushed(), watermark.path().display());
@@ -123,7 +124,8 @@ pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
 }
 
 struct RecoveryError {
-    /// Position of the failure in the segment list. A valid log can only start at a later position.
+    /// Position in the segment list at which replay failed. Recovery can retry only with the segments after this
+    /// position.
     at: usize,
     error: io::Error,
 }
@@ -139,7 +141,7 @@ pub fn recover(fs: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog>
         match replay_segments(fs, &numbers[start..]) {
             Ok(mut log) if start == 0 || log.is_prefix_purged() => {
                 log.obsolete = numbers[..start].to_vec();
-                log.drop_obsolete();
+                log.mark_obsolete_segments();
                 return Ok(log);
             }
             Ok(_) => break,
@@ -225,9 +227,11 @@ impl RecoveredLog {
         Ok(continues)
     }
 
-    /// Checks that a segment after the end of the log can be discarded. A crash leaves such a segment if the previous
-    /// segment's `SegmentEnd` record was not flushed yet. Fails if the segment's records show that the previous segment
-    /// lost durable data.
+    /// Checks that it is safe to delete a segment that lies beyond the end of the log. A crash during the switch to a
+    /// new segment can leave such a file.
+    ///
+    /// # Errors
+    /// The segment's records prove that the previous segment has lost flushed data.
     fn check_orphan_segment(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let header = parse_segment_header(path, bytes)?;
         let scan = record::scan(bytes, header.first_record);
@@ -250,7 +254,7 @@ impl RecoveredLog {
     }
 
     /// Moves fully purged segments to `obsolete`, always keeping the last segment.
-    fn drop_obsolete(&mut self) {
+    fn mark_obsolete_segments(&mut self) {
         let Some(upto) = self.purged_upto else { return };
         while self.segments.len() > 1
             && self.segments.front().is_some_and(|first| first.next_entry <= upto + 1)
@@ -337,7 +341,7 @@ struct SegmentHeader {
 fn parse_segment_header(path: &Path, bytes: &[u8]) -> io::Result<SegmentHeader> {
     let number = bytes.get(16..24).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
     let head = number
-        .and_then(|number| record::parse_intact(bytes, number))
+        .and_then(|number| record::parse_intact_record(bytes, number))
         .filter(|head| head.kind == RecordKind::SegmentStart);
     let head = head.filter(|head| head.number < INDEX_LIMIT);
     let Some(head) = head else { return Err(corruption_error(path, "invalid segment header")) };
@@ -371,9 +375,9 @@ pub fn encode_segment_start(size: u64, purged: Option<&[u8]>, vote: Option<&[u8]
     out
 }
 
-type PurgeAndVote = (Option<Vec<u8>>, Option<Vec<u8>>);
+type EncodedPurgeIdAndVote = (Option<Vec<u8>>, Option<Vec<u8>>);
 
-fn decode_segment_start(payload: &[u8]) -> Option<PurgeAndVote> {
+fn decode_segment_start(payload: &[u8]) -> Option<EncodedPurgeIdAndVote> {
     let mut rest = payload.get(FORMAT_VERSION_BYTES + 8..)?;
     let mut part = || {
         let (length, after) = rest.split_at_checked(4)?;
@@ -390,10 +394,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_first_record_says_its_form_and_others_are_refused_by_name() {
+    fn start_record_of_an_unsupported_format_is_rejected() {
         let payload = encode_segment_start(4096, Some(b"purged"), None);
         assert_eq!(decode_segment_start(&payload), Some((Some(b"purged".to_vec()), None)));
-        let about = record::RecordInfo {
+        let info = record::RecordInfo {
             kind: RecordKind::SegmentStart,
             index: 0,
             number: 1,
@@ -402,14 +406,14 @@ mod tests {
         };
         let read = |payload: &[u8]| {
             let mut bytes = Vec::new();
-            record::write(&mut bytes, about, payload);
+            record::write(&mut bytes, info, payload);
             parse_segment_header(Path::new("x.log"), &bytes)
                 .map(|header| header.size)
                 .map_err(|error| error.to_string())
         };
         assert_eq!(read(&payload), Ok(4096));
-        let of_old = [&(16u64 << 20).to_le_bytes()[..], &payload[FORMAT_VERSION_BYTES + 8..]].concat();
-        let older = read(&of_old).unwrap_err();
+        let old_format = [&(16u64 << 20).to_le_bytes()[..], &payload[FORMAT_VERSION_BYTES + 8..]].concat();
+        let older = read(&old_format).unwrap_err();
         assert!(older.contains("x.log") && older.contains("an earlier version"), "{older}");
         let newer =
             read(&[&(FORMAT_VERSION + 1).to_le_bytes()[..], &payload[FORMAT_VERSION_BYTES..]].concat())

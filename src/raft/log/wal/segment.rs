@@ -23,8 +23,8 @@ pub fn file_name(number: u64) -> String {
 /// Alignment of direct writes that every device accepts.
 const BLOCK_BYTES: usize = 4096;
 
-/// Alignment of small direct writes, if the device accepts it. Each flush rewrites the partly filled unit at the end of
-/// the log, so a smaller unit writes less.
+/// Alignment of small direct writes on devices that support it. Each flush rewrites the last partly filled sector or
+/// block, so sector alignment writes less data than block alignment.
 const SECTOR_BYTES: usize = 512;
 
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
@@ -51,7 +51,8 @@ struct DirectWriter {
     block: Vec<u8>,
     /// File offset of `block`.
     block_offset: u64,
-    /// Cleared once the device has rejected a write aligned to [`SECTOR_BYTES`].
+    /// Whether writes may be aligned to [`SECTOR_BYTES`] instead of whole blocks. It becomes `false` once the device
+    /// rejects such a write.
     accepts_sectors: bool,
 }
 
@@ -143,7 +144,7 @@ impl SegmentPreallocator {
     }
 
     /// Starts preallocating a file, unless one is pending or segments are too small to need it.
-    pub fn prepare(&mut self) -> io::Result<()> {
+    pub fn start_preallocation(&mut self) -> io::Result<()> {
         if self.pending.is_none() && self.sizes.segment >= self.sizes.min_preallocated {
             let (fs, size) = (self.filesystem.clone(), self.sizes.segment);
             let work = move || create_zeroed(&*fs, size);
@@ -244,23 +245,23 @@ mod tests {
 
     const SIZE: u64 = 64 << 10;
 
-    fn spare(directory: &Path) -> SegmentPreallocator {
+    fn new_preallocator(directory: &Path) -> SegmentPreallocator {
         let fs = OsFilesystem::new(directory);
         fs.create_dir(LOG_DIR).unwrap();
         SegmentPreallocator::new(Arc::new(fs), SegmentSizes { segment: SIZE, min_preallocated: SIZE })
     }
 
-    fn begun(directory: &Path) -> SegmentFiles {
+    fn create_first_segment(directory: &Path) -> SegmentFiles {
         let files = SegmentFiles::default();
-        create(&mut spare(directory), &files, 1, SIZE, b"begin---").unwrap();
+        create(&mut new_preallocator(directory), &files, 1, SIZE, b"begin---").unwrap();
         assert_eq!(std::fs::metadata(directory.join(file_name(1))).unwrap().len(), SIZE);
         files
     }
 
     #[test]
-    fn pieces_of_any_length_stand_one_behind_the_other_and_zeros_behind_them() {
+    fn appends_are_contiguous_and_zero_padded() {
         let directory = tempfile::tempdir().unwrap();
-        let files = begun(directory.path());
+        let files = create_first_segment(directory.path());
         let fs = OsFilesystem::new(directory.path());
         let mut expected = b"begin---".to_vec();
         for (number, length) in [1, 511, 4096, 3, 4084, 4096 * 3 + 7, 9000, 1].into_iter().enumerate() {
@@ -279,9 +280,9 @@ mod tests {
     }
 
     #[test]
-    fn the_way_past_the_cache_takes_nothing_but_what_follows() {
+    fn direct_writer_accepts_only_sequential_writes() {
         let directory = tempfile::tempdir().unwrap();
-        let files = begun(directory.path());
+        let files = create_first_segment(directory.path());
         let fs = OsFilesystem::new(directory.path());
         let path = directory.path().join(file_name(1));
         let Some(mut direct) =
@@ -298,17 +299,17 @@ mod tests {
     }
 
     #[test]
-    fn the_next_segment_is_made_ahead_once_and_then_used() {
+    fn next_segment_is_preallocated_once() {
         let directory = tempfile::tempdir().unwrap();
-        let mut spare = spare(directory.path());
-        spare.prepare().unwrap();
-        spare.prepare().unwrap();
+        let mut spare = new_preallocator(directory.path());
+        spare.start_preallocation().unwrap();
+        spare.start_preallocation().unwrap();
         let path = directory.path().join(spare.take_file(SIZE).unwrap());
         assert_eq!(std::fs::read(&path).unwrap(), vec![0; SIZE as usize]);
         assert_eq!(std::fs::read_dir(directory.path().join(LOG_DIR)).unwrap().count(), 1);
         std::fs::remove_file(&path).unwrap();
         // A request for another size does not use the preallocated file.
-        spare.prepare().unwrap();
+        spare.start_preallocation().unwrap();
         let other = spare.take_file(SIZE + 4096).unwrap();
         assert_eq!(std::fs::metadata(directory.path().join(other)).unwrap().len(), SIZE + 4096);
         assert!(spare.pending.is_some());

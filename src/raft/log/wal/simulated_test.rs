@@ -12,7 +12,7 @@ const SECTOR: usize = 512;
 
 /// A simulated disk. Clones share it.
 #[derive(Clone, Default)]
-pub struct Simulated(Arc<Shared>);
+pub struct SimulatedDisk(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -23,9 +23,9 @@ struct Shared {
 /// Disk contents and injected faults.
 #[derive(Clone, Default)]
 struct State {
-    image: Image,
+    image: DiskImage,
     /// Disk image after each operation, if tracing is on.
-    trace: Option<Vec<Image>>,
+    trace: Option<Vec<DiskImage>>,
     /// Number of upcoming removals that will fail.
     failing_removals: usize,
     /// Number of flushes that succeed before all fail.
@@ -35,12 +35,12 @@ struct State {
 
 /// Disk contents at one moment.
 #[derive(Clone, Default)]
-pub struct Image {
+pub struct DiskImage {
     files: Vec<File>,
     /// Visible names, each with its index in `files`, or `None` for a directory.
     names: BTreeMap<String, Option<usize>>,
     durable_names: BTreeMap<String, Option<usize>>,
-    unflushed_names: Vec<Naming>,
+    unflushed_names: Vec<DirectoryChange>,
     /// Number of log steps acknowledged at this moment.
     pub acknowledged: usize,
 }
@@ -54,15 +54,15 @@ struct File {
 
 /// A change to a directory entry.
 #[derive(Clone, Debug)]
-enum Naming {
+enum DirectoryChange {
     Folder(String),
     File(String, usize),
     Rename(String, String, usize),
     Remove(String, usize),
 }
 
-impl Naming {
-    fn folder(&self) -> &str {
+impl DirectoryChange {
+    fn directory(&self) -> &str {
         let (Self::Folder(name) | Self::File(name, _) | Self::Rename(_, name, _) | Self::Remove(name, _)) =
             self;
         name.rsplit_once('/').map_or("", |(directory, _)| directory)
@@ -89,7 +89,7 @@ impl Naming {
 
 /// An unflushed change that a power loss can undo independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unit {
+pub enum UnflushedChange {
     /// A change to a directory entry.
     Name(usize),
     /// Growth of a file.
@@ -98,23 +98,24 @@ pub enum Unit {
     Sector(usize, usize, usize),
 }
 
-impl Image {
-    pub fn unflushed(&self) -> Vec<Unit> {
-        let mut units: Vec<Unit> = (0..self.unflushed_names.len()).map(Unit::Name).collect();
+impl DiskImage {
+    pub fn unflushed(&self) -> Vec<UnflushedChange> {
+        let mut units: Vec<UnflushedChange> =
+            (0..self.unflushed_names.len()).map(UnflushedChange::Name).collect();
         let reachable = |file: usize| {
             let named = |names: &BTreeMap<String, Option<usize>>| names.values().any(|f| *f == Some(file));
             named(&self.names) || named(&self.durable_names)
         };
         for (number, file) in self.files.iter().enumerate().filter(|(number, _)| reachable(*number)) {
             if file.current.len() > file.durable.len() {
-                units.push(Unit::Length(number));
+                units.push(UnflushedChange::Length(number));
             }
             for (write, (offset, bytes)) in file.writes.iter().enumerate() {
                 for sector in offset / SECTOR..(offset + bytes.len()).div_ceil(SECTOR) {
-                    let (from, until) = part(*offset, bytes.len(), sector);
+                    let (from, until) = sector_overlap(*offset, bytes.len(), sector);
                     let same = file.durable.get(from..until) == Some(&bytes[from - offset..until - offset]);
                     if !same || file.writes.len() > 1 {
-                        units.push(Unit::Sector(number, write, sector));
+                        units.push(UnflushedChange::Sector(number, write, sector));
                     }
                 }
             }
@@ -122,20 +123,21 @@ impl Image {
         units
     }
 
-    /// Returns the image after a power loss that only the unflushed changes in `spared` survive.
-    pub fn after_power_loss(&self, spared: &[Unit]) -> Self {
+    /// Returns the image after a power loss that only the unflushed changes in `surviving` survive.
+    pub fn after_power_loss(&self, surviving: &[UnflushedChange]) -> Self {
         let mut after = self.clone();
         after.names = self.durable_names.clone();
-        for unit in spared {
-            if let Unit::Name(place) = unit {
+        for unit in surviving {
+            if let UnflushedChange::Name(place) = unit {
                 self.unflushed_names[*place].apply(&mut after.names);
             }
         }
         // Files in a lost directory are lost too.
-        let folders: Vec<String> =
+        let directories: Vec<String> =
             after.names.iter().filter(|(_, file)| file.is_none()).map(|(name, _)| name.clone()).collect();
         after.names.retain(|name, _| {
-            name.rsplit_once('/').is_none_or(|(directory, _)| folders.iter().any(|known| known == directory))
+            name.rsplit_once('/')
+                .is_none_or(|(directory, _)| directories.iter().any(|known| known == directory))
         });
         for (number, file) in after.files.iter_mut().enumerate() {
             if file.writes.is_empty() && file.current.len() == file.durable.len() {
@@ -143,14 +145,14 @@ impl Image {
                 continue;
             }
             let old = &self.files[number];
-            let grown = spared.contains(&Unit::Length(number));
+            let grown = surviving.contains(&UnflushedChange::Length(number));
             let mut bytes = old.durable.to_vec();
             bytes.resize(if grown { old.current.len().max(bytes.len()) } else { bytes.len() }, 0);
             for (write, (offset, written)) in old.writes.iter().enumerate() {
                 for sector in offset / SECTOR..(offset + written.len()).div_ceil(SECTOR) {
-                    let (from, until) = part(*offset, written.len(), sector);
+                    let (from, until) = sector_overlap(*offset, written.len(), sector);
                     let until = until.min(bytes.len());
-                    if from < until && spared.contains(&Unit::Sector(number, write, sector)) {
+                    if from < until && surviving.contains(&UnflushedChange::Sector(number, write, sector)) {
                         bytes[from..until].copy_from_slice(&written[from - offset..until - offset]);
                     }
                 }
@@ -166,12 +168,12 @@ impl Image {
 }
 
 /// Returns the file range in which a write overlaps `sector`.
-fn part(offset: usize, length: usize, sector: usize) -> (usize, usize) {
+fn sector_overlap(offset: usize, length: usize, sector: usize) -> (usize, usize) {
     ((sector * SECTOR).max(offset), ((sector + 1) * SECTOR).min(offset + length))
 }
 
-impl Simulated {
-    pub fn with(image: Image) -> Self {
+impl SimulatedDisk {
+    pub fn with(image: DiskImage) -> Self {
         let disk = Self::default();
         disk.state().image = image;
         disk
@@ -187,19 +189,19 @@ impl Simulated {
         state.trace = Some(vec![state.image.clone()]);
     }
 
-    pub fn take_trace(&self) -> Vec<Image> {
+    pub fn take_trace(&self) -> Vec<DiskImage> {
         self.state().trace.take().unwrap_or_default()
     }
 
-    pub fn image(&self) -> Image {
+    pub fn image(&self) -> DiskImage {
         self.state().image.clone()
     }
 
-    /// Marks the log steps up to `what` as acknowledged.
-    pub fn acknowledge(&self, what: usize) {
+    /// Marks the log steps up to `step` as acknowledged.
+    pub fn acknowledge(&self, step: usize) {
         let mut state = self.state();
-        state.image.acknowledged = state.image.acknowledged.max(what);
-        state.note();
+        state.image.acknowledged = state.image.acknowledged.max(step);
+        state.trace_image();
     }
 
     pub fn fail_removals(&self, count: usize) {
@@ -210,7 +212,7 @@ impl Simulated {
         self.state().flushes_left = Some(count);
     }
 
-    /// Blocks all operations until [`Simulated::release`].
+    /// Blocks all operations until [`SimulatedDisk::release`].
     pub fn hold(&self) {
         self.state().held = true;
     }
@@ -224,13 +226,13 @@ impl Simulated {
     fn step<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.0.changed.wait_while(self.state(), |state| state.held).unwrap();
         let done = work(&mut state)?;
-        state.note();
+        state.trace_image();
         Ok(done)
     }
 }
 
 impl State {
-    fn note(&mut self) {
+    fn trace_image(&mut self) {
         let image = self.image.clone();
         if let Some(trace) = &mut self.trace {
             trace.push(image);
@@ -253,13 +255,13 @@ impl State {
         self.image.names.get(name).copied().flatten().ok_or_else(missing)
     }
 
-    fn name(&mut self, naming: Naming) {
-        naming.apply(&mut self.image.names);
-        self.image.unflushed_names.push(naming);
+    fn change_directory(&mut self, change: DirectoryChange) {
+        change.apply(&mut self.image.names);
+        self.image.unflushed_names.push(change);
     }
 }
 
-impl Filesystem for Simulated {
+impl Filesystem for SimulatedDisk {
     fn path(&self, name: &str) -> PathBuf {
         PathBuf::from("/disk").join(name)
     }
@@ -273,7 +275,7 @@ impl Filesystem for Simulated {
             return Ok(());
         }
         self.step(|state| {
-            state.name(Naming::Folder(name.into()));
+            state.change_directory(DirectoryChange::Folder(name.into()));
             Ok(())
         })
     }
@@ -290,7 +292,7 @@ impl Filesystem for Simulated {
             assert!(!state.image.names.contains_key(name), "{name} is made twice");
             let file = state.image.files.len();
             state.image.files.push(File::default());
-            state.name(Naming::File(name.into(), file));
+            state.change_directory(DirectoryChange::File(name.into(), file));
             Ok(())
         })?;
         self.open(name)
@@ -308,7 +310,7 @@ impl Filesystem for Simulated {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.step(|state| {
             let file = state.file(from)?;
-            state.name(Naming::Rename(from.into(), to.into(), file));
+            state.change_directory(DirectoryChange::Rename(from.into(), to.into(), file));
             Ok(())
         })
     }
@@ -320,7 +322,7 @@ impl Filesystem for Simulated {
                 state.failing_removals -= 1;
                 return Err(io::Error::other(format!("{name} stays")));
             }
-            state.name(Naming::Remove(name.into(), file));
+            state.change_directory(DirectoryChange::Remove(name.into(), file));
             Ok(())
         })
     }
@@ -330,17 +332,17 @@ impl Filesystem for Simulated {
             state.may_flush()?;
             let image = &mut state.image;
             let (here, elsewhere) =
-                std::mem::take(&mut image.unflushed_names).into_iter().partition(|n| n.folder() == name);
+                std::mem::take(&mut image.unflushed_names).into_iter().partition(|n| n.directory() == name);
             image.unflushed_names = elsewhere;
-            let here: Vec<Naming> = here;
-            here.iter().for_each(|naming| naming.apply(&mut image.durable_names));
+            let here: Vec<DirectoryChange> = here;
+            here.iter().for_each(|change| change.apply(&mut image.durable_names));
             Ok(())
         })
     }
 }
 
 struct OpenFile {
-    disk: Simulated,
+    disk: SimulatedDisk,
     file: usize,
 }
 

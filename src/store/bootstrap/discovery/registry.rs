@@ -72,7 +72,7 @@ impl RegisteredMembers {
         self.members.len() >= self.size
     }
 
-    fn is_initial(&self, name: &str) -> bool {
+    fn is_initial_member(&self, name: &str) -> bool {
         self.initial_members().iter().any(|member| last_component(&member.key) == name)
     }
 
@@ -103,22 +103,23 @@ impl DiscoveryRegistration {
     /// Registers this node and waits indefinitely for all initial members. Retries while the registry is unavailable.
     pub async fn register_and_wait(mut self) -> Result<DiscoveryResult, DiscoveryError> {
         let registered = self.read_members().await?;
-        let own_key = self.my_key();
-        if registered.is_full() && !registered.is_initial(&own_key) {
-            return self.read_full_cluster(&registered).await;
+        let own_key = self.own_member_key();
+        if registered.is_full() && !registered.is_initial_member(&own_key) {
+            return self.read_cluster_client_urls(&registered).await;
         }
         self.register().await?;
         loop {
             let registered = self.read_members().await?;
             if registered.is_full() {
-                return if registered.is_initial(&own_key) {
+                return if registered.is_initial_member(&own_key) {
                     self.initial_cluster(&registered)
                 } else {
-                    self.read_full_cluster(&registered).await
+                    self.read_cluster_client_urls(&registered).await
                 };
             }
             if let Some(registered) = self.wait_for_members(registered).await? {
-                // Read again, because registration order decides and the watch may have missed an event.
+                // Read the full list again, because the watch may have missed an event. The exact registration order
+                // determines the initial members.
                 tracing::debug!(
                     members = registered.members.len(),
                     "discovery registry is complete; reading it again"
@@ -127,7 +128,7 @@ impl DiscoveryRegistration {
         }
     }
 
-    fn my_key(&self) -> String {
+    fn own_member_key(&self) -> String {
         format!("{:x}", self.member.id)
     }
 
@@ -167,8 +168,8 @@ impl DiscoveryRegistration {
         }
     }
 
-    /// Creates this node's key in the registry. If the key exists already, it is accepted only if this node may have
-    /// created it, either in a failed attempt or before a restart (as the marker file shows).
+    /// Creates this node's key in the discovery directory. An existing key is an error unless this node may have created
+    /// it earlier. That is possible after a failed request, or if the marker file shows an attempt before a restart.
     async fn register(&mut self) -> Result<(), DiscoveryError> {
         let DiscoveryMember { id, name, peer_urls, client_urls, marker_file } = self.member.clone();
         let registry = self.registry.url().to_string();
@@ -186,9 +187,9 @@ impl DiscoveryRegistration {
         }
         self.publish_client_urls(&client_urls).await;
         loop {
-            match self.registry.create(&self.my_key(), &value).await {
+            match self.registry.create(&self.own_member_key(), &value).await {
                 Ok(response) => {
-                    tracing::info!(member = self.my_key(), %registry, "registered for discovery");
+                    tracing::info!(member = self.own_member_key(), %registry, "registered for discovery");
                     return self.wait_until_visible(response.node.created_index).await;
                 }
                 Err(error) if error.is_already_exists() && !may_be_registered => {
@@ -196,10 +197,10 @@ impl DiscoveryRegistration {
                     let removed = tokio::fs::remove_file(&marker_file).await;
                     removed
                         .map_err(|cause| DiscoveryError::MarkerFile { path: marker_file.clone(), cause })?;
-                    return Err(DiscoveryError::DuplicateId { registry, id: self.my_key() });
+                    return Err(DiscoveryError::DuplicateId { registry, id: self.own_member_key() });
                 }
                 Err(error) if error.is_already_exists() => {
-                    tracing::info!(member = self.my_key(), %registry, "reusing an earlier discovery registration");
+                    tracing::info!(member = self.own_member_key(), %registry, "reusing an earlier discovery registration");
                     return Ok(());
                 }
                 Err(error) => {
@@ -212,7 +213,7 @@ impl DiscoveryRegistration {
 
     /// Publishes this node's client URLs. Failure is tolerated, because some registries accept only member keys.
     async fn publish_client_urls(&self, client_urls: &[String]) {
-        let key = format!("{CLIENT_URLS_DIR}/{}", self.my_key());
+        let key = format!("{CLIENT_URLS_DIR}/{}", self.own_member_key());
         if let Err(error) = self.registry.set(&key, &client_urls.join(",")).await {
             tracing::warn!(%error, "cannot publish client URLs for discovery; extra nodes cannot join through this node");
         }
@@ -220,10 +221,10 @@ impl DiscoveryRegistration {
 
     /// Waits until the registration is visible, so that the next read includes it.
     async fn wait_until_visible(&mut self, created: u64) -> Result<(), DiscoveryError> {
-        let key = self.my_key();
+        let key = self.own_member_key();
         let visible = self.registry.wait(&key, false, created);
         match tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await {
-            // A timeout or a cleared history is harmless, because the next read decides.
+            // Ignore a timeout or a cleared history, because the caller reads the member list again anyway.
             Err(_) | Ok(Ok(_) | Err(ClientError::HistoryCleared { .. })) => Ok(()),
             Ok(Err(error)) => self.back_off(error).await,
         }
@@ -275,14 +276,14 @@ impl DiscoveryRegistration {
             .collect();
         let members = parse_members(&registry, &values)?;
         if members.get(&self.member.name) != Some(&self.member.peer_urls) {
-            return Err(DiscoveryError::DuplicateId { registry, id: self.my_key() });
+            return Err(DiscoveryError::DuplicateId { registry, id: self.own_member_key() });
         }
         tracing::info!(members = registered.size, "discovery complete: all initial members have registered");
         Ok(DiscoveryResult::InitialMember(members))
     }
 
     /// Reads the client URLs of a cluster that is already full.
-    async fn read_full_cluster(
+    async fn read_cluster_client_urls(
         &mut self,
         registered: &RegisteredMembers,
     ) -> Result<DiscoveryResult, DiscoveryError> {
@@ -294,7 +295,8 @@ impl DiscoveryRegistration {
                 Err(error) => self.back_off(error).await?,
             }
         };
-        let member_nodes = listed.iter().filter(|node| registered.is_initial(last_component(&node.key)));
+        let member_nodes =
+            listed.iter().filter(|node| registered.is_initial_member(last_component(&node.key)));
         let client_urls: Vec<Url> = member_nodes
             .filter_map(|node| node.value.as_deref())
             .flat_map(|urls| urls.split(','))
@@ -305,7 +307,6 @@ impl DiscoveryRegistration {
     }
 }
 
-/// The last component of a key.
 fn last_component(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
 }
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn registered_values_become_the_first_members() {
+    fn registrations_parse_as_initial_members() {
         let found =
             parse_members(REGISTRY, &[("1", "b=http://h:2,b=http://i:2"), ("2", "a=http://h:3/")]).unwrap();
         assert_eq!(found["b"], ["http://h:2", "http://i:2"]);
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_are_no_members_are_refused_in_etcds_words() {
+    fn invalid_registrations_give_etcd_errors() {
         let refused = |values: &[(&str, &str)]| parse_members(REGISTRY, values).unwrap_err().to_string();
         for bad in ["", "a", "=http://h:1", "a=h:1", "a=ftp://h:1", "a=http://h:1/x"] {
             let error = refused(&[("1", bad)]);
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_registration_decides_and_hidden_keys_do_not_count() {
+    fn earliest_visible_registrations_are_the_initial_members() {
         let directory = "/t".to_string();
         let mut registered =
             RegisteredMembers { directory, members: vec![node("/t/b", 5)], size: 2, index: 5 };
@@ -385,8 +386,10 @@ mod tests {
         }
         registered.apply_event("create", node("/t/a", 9));
         registered.apply_event("set", node("/t/c", 7));
-        assert!(registered.is_full() && registered.is_initial("c") && !registered.is_initial("a"));
+        assert!(
+            registered.is_full() && registered.is_initial_member("c") && !registered.is_initial_member("a")
+        );
         registered.apply_event("delete", node("/t/c", 7));
-        assert!(registered.is_initial("a"));
+        assert!(registered.is_initial_member("a"));
     }
 }

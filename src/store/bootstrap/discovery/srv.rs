@@ -39,7 +39,7 @@ pub async fn initial_members(
             name.to_string()
         } else {
             next_number += 1;
-            // Skip names in use, including this node's if it is a number.
+            // Skip numbers that are already used as member names. This node's own name may be a number too.
             let mut number = next_number - 1;
             while members.contains_key(&number.to_string()) || number.to_string() == name {
                 number += 1;

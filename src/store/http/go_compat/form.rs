@@ -10,8 +10,8 @@ use crate::store::http::response::KeysApiError;
 
 const SEMICOLON_ERROR: &str = "invalid semicolon separator in query";
 
-/// Name of a form field that a handler uses. Unknown fields are validated and then discarded; handlers can look up only
-/// these constants.
+/// Name of a form field that the API supports. Handlers can look up only these fields. The parser checks the syntax of
+/// other fields and then discards them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormField(&'static str);
 
@@ -21,7 +21,6 @@ macro_rules! fields {
         impl FormField {
             $(#[doc = $words] pub const $field: Self = Self($name);)*
 
-            /// Every known field.
             const ALL: &[Self] = &[$(Self::$field),*];
         }
     };
@@ -95,8 +94,8 @@ pub fn has_form_body(method: &Method, headers: &HeaderMap) -> (bool, Result<(), 
     (form, checked.map_err(|reason| KeysApiError::new(210, reason)))
 }
 
-/// Parses `text` into `fields`, continuing after malformed pairs. Returns the semicolon error if it occurs, otherwise
-/// the first error.
+/// Parses URL-encoded `text` into `fields`, and continues after malformed pairs. If there are several errors, an invalid
+/// `;` separator takes precedence; otherwise the first error is returned.
 fn parse_fields(text: &[u8], fields: &mut Vec<(FormField, Vec<u8>)>) -> Result<(), String> {
     let mut result = Ok(());
     for pair in text.split(|b| *b == b'&').filter(|pair| !pair.is_empty()) {
@@ -146,12 +145,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_body_comes_before_the_query() {
+    fn body_takes_precedence_over_query() {
         let form = RequestForm::parse(Some(b"value=a+b%21&ttl=5"), "value=q&dir&x=1&ttl=6").unwrap();
         assert_eq!(form.get(FormField::VALUE), Some(&b"a b!"[..]));
         assert_eq!(form.get(FormField::DIR), Some(&b""[..]));
         assert_eq!(form.get(FormField::TTL), Some(&b"5"[..]));
-        assert_eq!(form.0.len(), 3, "what nobody asks for is not kept");
+        assert_eq!(form.0.len(), 3, "unknown fields are dropped");
         assert_eq!(
             RequestForm::parse(None, "Value=x").unwrap(),
             RequestForm::default(),
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_that_a_page_can_ask_for_is_kept() {
+    fn every_known_field_is_kept() {
         for (at, field) in FormField::ALL.iter().enumerate() {
             let form = RequestForm::parse(None, &format!("x=&{}={at}", field.name())).unwrap();
             assert_eq!(form.get(*field), Some(at.to_string().as_bytes()), "{field:?}");
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_forms_are_refused_in_gos_words() {
+    fn malformed_forms_give_go_errors() {
         let refused = |body: &str, query: &str| RequestForm::parse(Some(body.as_bytes()), query).unwrap_err();
         assert_eq!(refused("a=%zz", ""), KeysApiError::new(210, "invalid URL escape \"%zz\""));
         assert_eq!(refused("a=%2", ""), KeysApiError::new(210, "invalid URL escape \"%2\""));

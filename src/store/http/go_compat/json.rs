@@ -46,7 +46,7 @@ struct GoJsonParser<'a> {
 }
 
 /// An array or object whose closing bracket has not been read yet.
-enum OpenContainer {
+enum UnclosedJsonContainer {
     List(Vec<GoJsonValue>),
     Object(Vec<(String, GoJsonValue)>, String),
 }
@@ -87,7 +87,7 @@ impl GoJsonParser<'_> {
 
     /// Parses a complete value. Uses an explicit stack, so deep nesting cannot overflow the thread's stack.
     fn parse_value(&mut self) -> JsonParseResult<GoJsonValue> {
-        let mut stack: Vec<OpenContainer> = Vec::new();
+        let mut stack: Vec<UnclosedJsonContainer> = Vec::new();
         loop {
             let mut value = match self.begin_value(&mut stack)? {
                 Some(value) => value,
@@ -96,25 +96,25 @@ impl GoJsonParser<'_> {
             loop {
                 match stack.pop() {
                     None => return Ok(value),
-                    Some(OpenContainer::List(mut items)) => {
+                    Some(UnclosedJsonContainer::List(mut items)) => {
                         items.push(value);
                         match self.skip_whitespace().ok_or_else(unexpected_end)? {
                             b',' => {
                                 self.position += 1;
-                                stack.push(OpenContainer::List(items));
+                                stack.push(UnclosedJsonContainer::List(items));
                                 break;
                             }
                             b']' => value = GoJsonValue::List(items),
                             other => return Err(invalid_character(other, "after array element")),
                         }
                     }
-                    Some(OpenContainer::Object(mut members, name)) => {
+                    Some(UnclosedJsonContainer::Object(mut members, name)) => {
                         members.push((name, value));
                         match self.skip_whitespace().ok_or_else(unexpected_end)? {
                             b',' => {
                                 self.position += 1;
                                 let name = self.parse_object_key()?;
-                                stack.push(OpenContainer::Object(members, name));
+                                stack.push(UnclosedJsonContainer::Object(members, name));
                                 break;
                             }
                             b'}' => value = GoJsonValue::Object(members),
@@ -128,7 +128,10 @@ impl GoJsonParser<'_> {
     }
 
     /// Parses a scalar or an empty container. For any other container, pushes it onto `stack` and returns `None`.
-    fn begin_value(&mut self, stack: &mut Vec<OpenContainer>) -> JsonParseResult<Option<GoJsonValue>> {
+    fn begin_value(
+        &mut self,
+        stack: &mut Vec<UnclosedJsonContainer>,
+    ) -> JsonParseResult<Option<GoJsonValue>> {
         if stack.len() >= MAX_DEPTH {
             return Err("exceeded max depth".into());
         }
@@ -141,7 +144,7 @@ impl GoJsonParser<'_> {
                     return Ok(Some(GoJsonValue::Object(Vec::new())));
                 }
                 let name = self.parse_object_key()?;
-                stack.push(OpenContainer::Object(Vec::new(), name));
+                stack.push(UnclosedJsonContainer::Object(Vec::new(), name));
                 return Ok(None);
             }
             b'[' => {
@@ -149,7 +152,7 @@ impl GoJsonParser<'_> {
                     self.position += 1;
                     return Ok(Some(GoJsonValue::List(Vec::new())));
                 }
-                stack.push(OpenContainer::List(Vec::new()));
+                stack.push(UnclosedJsonContainer::List(Vec::new()));
                 return Ok(None);
             }
             b'"' => GoJsonValue::Text(self.parse_string()?),
@@ -233,11 +236,11 @@ impl GoJsonParser<'_> {
             self.position += 1;
             if byte == b'\\' {
                 match self.parse_escape()? {
-                    Escape::Byte(byte) => {
+                    JsonEscape::Byte(byte) => {
                         push_lone_surrogate(&mut output, surrogate.take());
                         output.push(byte);
                     }
-                    Escape::Unit(unit) => {
+                    JsonEscape::Unit(unit) => {
                         let pair =
                             surrogate.take().map(|high| (high, char::decode_utf16([high, unit]).next()));
                         match pair {
@@ -261,8 +264,8 @@ impl GoJsonParser<'_> {
         }
     }
 
-    fn parse_escape(&mut self) -> JsonParseResult<Escape> {
-        Ok(Escape::Byte(match self.next_token_byte() {
+    fn parse_escape(&mut self) -> JsonParseResult<JsonEscape> {
+        Ok(JsonEscape::Byte(match self.next_token_byte() {
             b'b' => 8,
             b'f' => 12,
             b'n' => b'\n',
@@ -278,15 +281,14 @@ impl GoJsonParser<'_> {
                         .ok_or_else(|| invalid_character(byte, "in \\u hexadecimal character escape"))?;
                     unit = unit << 4 | digit;
                 }
-                return Ok(Escape::Unit(u16::try_from(unit).unwrap_or(0xfffd)));
+                return Ok(JsonEscape::Unit(u16::try_from(unit).unwrap_or(0xfffd)));
             }
             other => return Err(invalid_character(other, "in string escape code")),
         }))
     }
 }
 
-/// A decoded escape sequence.
-enum Escape {
+enum JsonEscape {
     Byte(u8),
     /// A UTF-16 code unit, possibly a surrogate.
     Unit(u16),
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_in_gos_words() {
+    fn syntax_errors_match_go() {
         for (text, words) in [
             ("", "unexpected end of JSON input"),
             ("{", "unexpected end of JSON input"),
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_nesting_is_refused() {
+    fn nesting_depth_is_limited() {
         let deep = "[".repeat(1_000_000);
         assert_eq!(parse(deep.as_bytes()), Err("exceeded max depth".into()));
         let fine = format!("{}{}", "[".repeat(9_999), "]".repeat(9_999));

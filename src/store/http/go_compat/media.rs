@@ -7,8 +7,9 @@ const FORM_MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 /// Go's error for a duplicate parameter. With this error Go also discards the media type.
 const DUPLICATE_ERROR: &str = "mime: duplicate parameter name";
 
-/// Returns whether the content type is a form, and Go's parse error if any. An empty type is valid. A form with
-/// malformed parameters still counts, because Go reads it before reporting the error.
+/// Returns whether `content_type` denotes a URL-encoded form, and the error that Go would report for it, if any. An
+/// empty content type is not an error. The result can be `true` together with an error about the parameters, because Go
+/// reads the form in that case too.
 pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
     if content_type == FORM_MEDIA_TYPE.as_bytes() {
         return (true, Ok(()));
@@ -20,7 +21,7 @@ pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
     }
     let (media, parameters) = text.split_at(text.find(';').unwrap_or(text.len()));
     let media = media.trim().to_lowercase();
-    match check_type(&media) {
+    match check_media_type(&media) {
         Ok(()) => {
             let checked = check_parameters(parameters);
             (media == FORM_MEDIA_TYPE && checked != Err(DUPLICATE_ERROR), checked)
@@ -29,7 +30,7 @@ pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
     }
 }
 
-fn check_type(media: &str) -> Result<(), &'static str> {
+fn check_media_type(media: &str) -> Result<(), &'static str> {
     let (kind, rest) = split_token(media);
     if kind.is_empty() {
         return Err("mime: no media type");
@@ -88,7 +89,7 @@ fn split_quoted_string(text: &str) -> Option<(String, &str)> {
         match char {
             '"' => return Some((value, &text[at + 1..])),
             '\\' => {
-                let escaped = chars.next_if(|(_, next)| is_special(*next));
+                let escaped = chars.next_if(|(_, next)| is_mime_special_char(*next));
                 value.push(escaped.map_or('\\', |(_, next)| next));
             }
             char => value.push(char),
@@ -99,10 +100,10 @@ fn split_quoted_string(text: &str) -> Option<(String, &str)> {
 
 /// Splits off the leading token (RFC 2045).
 fn split_token(text: &str) -> (&str, &str) {
-    text.split_at(text.find(|c: char| !c.is_ascii_graphic() || is_special(c)).unwrap_or(text.len()))
+    text.split_at(text.find(|c: char| !c.is_ascii_graphic() || is_mime_special_char(c)).unwrap_or(text.len()))
 }
 
-fn is_special(char: char) -> bool {
+fn is_mime_special_char(char: char) -> bool {
     "()<>@,;:\\\"/[]?=".contains(char)
 }
 
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_form_is_known_by_its_type_alone() {
+    fn form_is_detected_by_media_type() {
         for text in [
             FORM_MEDIA_TYPE,
             " Application/X-WWW-Form-Urlencoded ",
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_parsed_is_refused_in_gos_words() {
+    fn malformed_media_types_give_go_errors() {
         for (text, words) in [
             (";", "no media type"),
             ("/b", "no media type"),

@@ -118,7 +118,7 @@ pub fn percent_encode(path: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn clean_of(path: &str) -> String {
+    fn normalized_text(path: &str) -> String {
         String::from_utf8(normalize(path.as_bytes())).unwrap()
     }
 
@@ -133,7 +133,7 @@ mod tests {
             ("/..", "/"),
             ("/a/...", "/a/..."),
         ] {
-            assert_eq!(clean_of(raw), want, "{raw}");
+            assert_eq!(normalized_text(raw), want, "{raw}");
         }
     }
 
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_are_told_in_html_to_those_who_read() {
+    fn redirect_is_html_for_get_but_not_put() {
         let of = |method| redirect_response("/a?b='<", &method);
         assert_eq!(escape_html("/a?b='<&\">"), "/a?b=&#39;&lt;&amp;&#34;&gt;");
         assert!(of(Method::GET).headers().contains_key("content-type"));

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_etcds_words() {
+    fn invalid_peer_urls_give_etcd_errors() {
         for text in ["h:1", "ftp://h:1", "", "localhost:2380", "/x"] {
             let words = format!("URL scheme must be http, https, unix, or unixs: {text}");
             assert_eq!(refusal(text), words);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_url_is_refused_in_gos_words() {
+    fn malformed_urls_give_go_errors() {
         for (text, words) in [
             ("http://h:x", "invalid port \":x\" after host"),
             ("://", "missing protocol scheme"),

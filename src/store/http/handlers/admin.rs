@@ -107,10 +107,10 @@ fn process_memory() -> (u64, u64) {
 }
 
 /// Serves `PUT /config/local/log`: sets the log level until the next restart. The caller must authorize the request.
-pub async fn set_level(content: impl BodyStream) -> Response {
+pub async fn set_log_level(content: impl BodyStream) -> Response {
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "lowercase")]
-    struct LevelInput {
+    struct LogLevelRequest {
         #[serde(default)]
         level: Option<String>,
     }
@@ -128,7 +128,7 @@ pub async fn set_level(content: impl BodyStream) -> Response {
             let lower = members.into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect();
             serde_json::from_value(serde_json::Value::Object(lower)).ok()
         }
-        Some(Ok(serde_json::Value::Null)) => Some(LevelInput::default()),
+        Some(Ok(serde_json::Value::Null)) => Some(LogLevelRequest::default()),
         _ => None,
     };
     let Some(wish) = wish else { return message_response(StatusCode::BAD_REQUEST, b"Invalid json body") };

@@ -16,7 +16,8 @@ use crate::store::http::response::{
 use crate::store::http::{HandlerContext, authorization, body};
 use crate::trust::Certificate;
 
-/// Maximum size of a request body. It is more than twice the size of three signing requests with dozens of addresses.
+/// Maximum size of a request body. The largest expected body, three certificate signing requests with dozens of
+/// addresses, needs less than half of this.
 const MAX_REQUEST_BYTES: usize = 32 << 10;
 
 const PEM_CONTENT_TYPE: &str = "application/x-pem-file";
@@ -56,7 +57,7 @@ async fn serve_ca_certificates(api: &HandlerContext) -> AdmissionResult {
 /// Serves the CA's private key. Only store nodes may read it, because it allows any impersonation.
 async fn serve_ca_key(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionResult {
     authorization::require_root(api, head).await.map_err(Box::new)?;
-    let name = api.store.issued_name(client_certificate(head)?).await.map_err(error_response)?;
+    let name = api.store.verified_common_name(client_certificate(head)?).await.map_err(error_response)?;
     if !name.starts_with(STORE_USER_PREFIX) {
         return Err(Box::new(message_response(
             StatusCode::FORBIDDEN,
@@ -69,7 +70,7 @@ async fn serve_ca_key(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionR
 }
 
 async fn handle_join(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> AdmissionResult {
-    if !head.origin.is_private() {
+    if !head.origin.is_tls_or_loopback() {
         let detail = b"the join token was sent over the network unencrypted; revoke it (muster token revoke) and join through an \
          https address";
         return Err(Box::new(message_response(StatusCode::FORBIDDEN, detail)));

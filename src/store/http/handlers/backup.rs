@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_read_from_hexadecimal_and_from_nothing_else() {
+    fn digest_must_be_hexadecimal() {
         let text = "00ff".repeat(16);
         assert_eq!(parse_digest(&text).map(|d| (d[0], d[1], d[31])), Some((0, 0xff, 0xff)));
         for wrong in ["", "00", &"+f".repeat(32), &"é".repeat(32)] {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_says_how_much_must_be_there() {
+    fn commit_requires_chunk_count_and_checksum() {
         let chain = "ab".repeat(32);
         let step = parse_commit_step(&Method::POST, "ff", &format!("chunks=3&chain={chain}")).unwrap();
         assert_eq!(step, RestoreStep::Commit { id: 255, chunks: 3, chain: [0xab; 32] });

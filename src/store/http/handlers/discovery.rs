@@ -25,7 +25,7 @@ const DEFAULT_CLUSTER_SIZE: u64 = 3;
 const MAX_CLUSTER_SIZE: u64 = 50;
 
 /// Serves `/new`.
-pub async fn new_registry(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     let RequestHead { method, query, headers, origin, .. } = head;
     if !matches!(*method, Method::GET | Method::PUT) {
         return method_not_allowed("GET,PUT");
@@ -64,7 +64,6 @@ fn no_body() -> impl BodyStream {
     stream::empty::<Result<Bytes, Infallible>>()
 }
 
-/// Parses the requested cluster size.
 fn parse_cluster_size(query: &str) -> Result<u64, String> {
     let invalid = || {
         format!(
@@ -90,11 +89,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_is_a_small_number() {
+    fn cluster_size_must_be_1_to_50() {
         assert_eq!(parse_cluster_size(""), Ok(3));
         assert_eq!(parse_cluster_size("size=5&x=y"), Ok(5));
         for bad in ["size=0", "size=", "size=51", "size=-1", "size=+1", "size=a", "size=%zz", "size=1.5"] {
-            assert!(parse_cluster_size(bad).is_err_and(|text| text.contains("1 to 50")), "{bad} was taken");
+            assert!(
+                parse_cluster_size(bad).is_err_and(|text| text.contains("1 to 50")),
+                "{bad} was accepted"
+            );
         }
     }
 

@@ -14,11 +14,11 @@ use crate::store::http::response::{json, with_content_type};
 use crate::store::{Consistency, Store};
 
 /// The etcd release whose v2 API Muster implements. `/version` reports it, because clients choose their behavior by it.
-pub const ETCD_SERVER: &str = "3.4.23";
-const ETCD_CLUSTER: &str = "3.4.0";
+pub const ETCD_SERVER_VERSION: &str = "3.4.23";
+const ETCD_CLUSTER_VERSION: &str = "3.4.0";
 
 /// Version in etcd's "enabled capabilities" log line.
-pub const ETCD_CAPABILITIES: &str = "3.4";
+pub const ETCD_CAPABILITY_VERSION: &str = "3.4";
 
 /// How long `/health` waits for the quorum.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,7 +35,7 @@ pub async fn serve_machines(store: &Store) -> Response {
 pub fn self_stats(store: &Store) -> Response {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
-    struct Page {
+    struct StatsResponseBody {
         name: String,
         id: String,
         state: &'static str,
@@ -61,10 +61,10 @@ pub fn self_stats(store: &Store) -> Response {
     }
     let node = store.node();
     let (started, _) = store.started_at();
-    let (leading_since, uptime) = node.statistics().leading_since();
+    let (leading_since, uptime) = node.statistics().last_leader_change();
     let (sent, received) = node.statistics().append_counts();
     let [sending, receiving] = node.statistics().append_rates();
-    let page = Page {
+    let page = StatsResponseBody {
         name: store.name().into(),
         id: format!("{:x}", node.identity().member),
         state: if node.is_leader() { "StateLeader" } else { "StateFollower" },
@@ -87,7 +87,7 @@ pub fn self_stats(store: &Store) -> Response {
 /// Serves `GET /v2/stats/leader`: follower latencies in milliseconds. Fails on a follower.
 pub fn leader_stats(store: &Store) -> Response {
     #[derive(Serialize)]
-    struct Page {
+    struct StatsResponseBody {
         leader: String,
         followers: BTreeMap<String, FollowerStats>,
     }
@@ -123,12 +123,13 @@ pub fn leader_stats(store: &Store) -> Response {
         (format!("{id:x}"), FollowerStats { latency, counts: FollowerCounts { fail, success } })
     };
     let leader = format!("{:x}", node.identity().member);
-    json(StatusCode::OK, to_json(&Page { leader, followers: followers.map(follower).collect() }))
+    json(StatusCode::OK, to_json(&StatsResponseBody { leader, followers: followers.map(follower).collect() }))
 }
 
 /// `GET /version`.
 pub fn serve_version() -> Response {
-    let body = format!("{{\"etcdserver\":\"{ETCD_SERVER}\",\"etcdcluster\":\"{ETCD_CLUSTER}\"}}");
+    let body =
+        format!("{{\"etcdserver\":\"{ETCD_SERVER_VERSION}\",\"etcdcluster\":\"{ETCD_CLUSTER_VERSION}\"}}");
     json(StatusCode::OK, body.into())
 }
 
@@ -137,8 +138,8 @@ pub fn serve_version() -> Response {
 pub async fn serve_health(store: &Store) -> Response {
     let node = store.node();
     let read = tokio::time::timeout(
-        node.timeouts().extend(HEALTH_TIMEOUT),
-        store.wait_for(Consistency::Linearizable),
+        node.timeouts().add_latency(HEALTH_TIMEOUT),
+        store.wait_for_consistency(Consistency::Linearizable),
     );
     let is_healthy =
         matches!(read.await, Ok(Ok(()))) && store.is_published() && !node.state().panic_signal().is_raised();
@@ -147,7 +148,7 @@ pub async fn serve_health(store: &Store) -> Response {
         let body = Bytes::from_static(b"{\"health\":\"false\"}\n");
         return with_content_type(StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", body);
     }
-    // etcd's health check reads the root key.
+    // Count one read in the store statistics, because etcd's health check reads the root key.
     store.count_gets(OperationCount { success: 1, fail: 0 });
     with_content_type(
         StatusCode::OK,

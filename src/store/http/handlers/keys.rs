@@ -10,7 +10,7 @@ use warp::reply::Response;
 use super::params::KeyRequestParams;
 use super::{legacy_machines, watch};
 use crate::keyspace::{
-    Command, CompareCondition, EventAction, IN_ORDER_DIGITS, Key, KeyspaceEvent, WriteContent,
+    Command, CompareCondition, EventAction, IN_ORDER_KEY_DIGITS, Key, KeyspaceEvent, WriteContent,
 };
 use crate::store::http::audit::PendingAuditEntry;
 use crate::store::http::authorization::Authorization;
@@ -26,7 +26,8 @@ use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, 
 /// Maximum length of a key. It is twice the length that fits in etcd's request line.
 const MAX_KEY_BYTES: usize = 8 << 10;
 
-/// Write responses whose values are smaller than this are encoded at once.
+/// If the values in a write response are smaller than this, the response is encoded in one piece instead of being
+/// streamed.
 const SMALL_VALUE_BYTES: usize = 8 << 10;
 
 /// Maximum number of components in a key. Deeper keys do not fit in etcd's request line.
@@ -44,12 +45,12 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
         let mut early = None;
         let body = match form {
             true => {
-                // etcd authorizes after parsing the form. A large body is also authorized before it is buffered, because
-                // it takes memory that all clients share.
+                // As in etcd, the request is authorized after the form is parsed. A request with a large body is also
+                // checked before buffering, so that unauthorized clients cannot use up shared memory.
                 let early = &mut early;
                 let authorize = move || -> BoxFuture<'_, _> {
                     Box::pin(async move {
-                        *early = Some(authorization::authorize_early(api, head).await?);
+                        *early = Some(authorization::authorize_before_body(api, head).await?);
                         Ok(())
                     })
                 };
@@ -92,7 +93,8 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
     }
 }
 
-/// Builds an error response. A large one waits for a permit and becomes a "busy" error on timeout.
+/// Builds the HTTP response for `error`. A large response must first reserve memory. If that times out, a "too many
+/// requests" error is returned instead.
 async fn error_response(api: &HandlerContext, error: KeysApiError, cluster: u64) -> Response {
     let (lazy_json, key) = error.lazy_json();
     let body = match key {
@@ -143,7 +145,7 @@ async fn get_key(
         Some(false) => Consistency::Local,
         None | Some(true) => Consistency::Linearizable,
     };
-    api.store.wait_for(consistency).await?;
+    api.store.wait_for_consistency(consistency).await?;
     // The read barrier may have applied newer users and roles.
     access.recheck_if_changed().await?;
     let found = api.store.get(key, params.recursive, Consistency::Local).await;
@@ -154,11 +156,11 @@ async fn get_key(
     Ok(success_response(StatusCode::OK, found.body, api.store.node().identity().cluster, indexes))
 }
 
-/// Checks the limits on a key's length and depth. Each ancestor stores its full path, so memory use grows with length
-/// times depth. If `in_order`, the limits apply to the child that will be created.
+/// Checks that a key is within the limits on length and depth. Both are limited because every ancestor directory stores
+/// its own full path. Set `in_order` for a POST, to check the child key that will be created below `key`.
 pub(in crate::store::http) fn check_key_size(key: &Key, in_order: bool) -> Result<(), KeysApiError> {
     let bytes = key.as_bytes();
-    let (more_bytes, more_components) = if in_order { (1 + IN_ORDER_DIGITS, 1) } else { (0, 0) };
+    let (more_bytes, more_components) = if in_order { (1 + IN_ORDER_KEY_DIGITS, 1) } else { (0, 0) };
     if bytes.len() + more_bytes > MAX_KEY_BYTES {
         return Err(KeysApiError::new(209, format!("the key has more than {MAX_KEY_BYTES} bytes")));
     }
@@ -201,12 +203,12 @@ pub(super) async fn propose_write(
     let refresh_delay = command
         .refreshed_key()
         .map(|key| api.store.max_refresh_delay(key, head.origin.last_refresh.elapsed()));
-    let result = api.store.propose_within(command, refresh_delay.unwrap_or_default()).await;
+    let result = api.store.propose_with_max_delay(command, refresh_delay.unwrap_or_default()).await;
     if refresh_delay.is_some() {
         head.origin.last_refresh.record();
     }
     if let Some(audit_entry) = audit_entry {
-        audit_entry.end(&result);
+        audit_entry.log_result(&result);
     }
     let ProposalResult { event, index, raft_index, raft_term, .. } = result?;
     let Some(event) = event else { return Err(StoreError::Stopping.into()) };
@@ -261,7 +263,7 @@ pub(in crate::store::http) fn build_command(method: &Method, key: Key, params: K
 mod tests {
     use super::*;
 
-    fn of(method: Method, query: &str) -> Command {
+    fn command_for(method: Method, query: &str) -> Command {
         let params = KeyRequestParams::parse(&RequestForm::parse(None, query).unwrap(), &method).unwrap();
         build_command(&method, Key::parse(b"/k").unwrap(), params)
     }
@@ -269,14 +271,14 @@ mod tests {
     #[test]
     fn requests_become_etcds_operations() {
         use Command::*;
-        assert!(matches!(of(Method::PUT, "value=x"), Set { dir: false, .. }));
-        assert!(matches!(of(Method::PUT, "prevExist=true"), Update { .. }));
-        assert!(matches!(of(Method::PUT, "prevExist=true&prevIndex=1"), CompareAndSwap { .. }));
-        assert!(matches!(of(Method::PUT, "prevExist=false&prevIndex=1"), Create { .. }));
-        assert!(matches!(of(Method::PUT, "prevValue=x"), CompareAndSwap { .. }));
-        assert!(matches!(of(Method::PUT, "prevIndex=0"), Set { .. }));
-        assert!(matches!(of(Method::POST, "prevExist=true"), CreateInOrder { .. }));
-        assert!(matches!(of(Method::DELETE, "recursive=true"), Delete { recursive: true, .. }));
-        assert!(matches!(of(Method::DELETE, "prevIndex=1&dir=true"), CompareAndDelete { .. }));
+        assert!(matches!(command_for(Method::PUT, "value=x"), Set { dir: false, .. }));
+        assert!(matches!(command_for(Method::PUT, "prevExist=true"), Update { .. }));
+        assert!(matches!(command_for(Method::PUT, "prevExist=true&prevIndex=1"), CompareAndSwap { .. }));
+        assert!(matches!(command_for(Method::PUT, "prevExist=false&prevIndex=1"), Create { .. }));
+        assert!(matches!(command_for(Method::PUT, "prevValue=x"), CompareAndSwap { .. }));
+        assert!(matches!(command_for(Method::PUT, "prevIndex=0"), Set { .. }));
+        assert!(matches!(command_for(Method::POST, "prevExist=true"), CreateInOrder { .. }));
+        assert!(matches!(command_for(Method::DELETE, "recursive=true"), Delete { recursive: true, .. }));
+        assert!(matches!(command_for(Method::DELETE, "prevIndex=1&dir=true"), CompareAndDelete { .. }));
     }
 }

@@ -12,11 +12,11 @@ use crate::store::http::response;
 use crate::store::http::response::{IndexHeaders, KeysApiError};
 use crate::store::{Consistency, MemberInfo, StoreError};
 
-const DIRECTORY: &[u8] = b"/_etcd/machines";
+const LEGACY_MACHINES_DIR: &[u8] = b"/_etcd/machines";
 
 /// Whether `key` is served by this module instead of the keyspace.
 pub fn handles_key(key: &Key) -> bool {
-    key.as_bytes() == DIRECTORY || key.is_below(DIRECTORY)
+    key.as_bytes() == LEGACY_MACHINES_DIR || key.is_below(LEGACY_MACHINES_DIR)
 }
 
 /// Handles a request for a generated key.
@@ -39,7 +39,7 @@ pub async fn handle(
     }
     let consistency =
         if params.quorum == Some(false) { Consistency::Local } else { Consistency::Linearizable };
-    store.wait_for(consistency).await?;
+    store.wait_for_consistency(consistency).await?;
     let (raft_term, raft_index, index) = {
         let (term, _) = store.node().term_and_last_index();
         let replica = store.node().state().read();
@@ -57,7 +57,7 @@ fn render_machines(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyErro
         members.iter().filter(|member| !member.name.is_empty()).map(machine_entry).collect();
     machines.sort();
     let mut out = b"{\"action\":\"get\",\"node\":{".to_vec();
-    if key.as_bytes() == DIRECTORY {
+    if key.as_bytes() == LEGACY_MACHINES_DIR {
         out.extend_from_slice(b"\"key\":\"/_etcd/machines\",\"dir\":true");
         for (position, (name, value)) in machines.iter().enumerate() {
             out.extend_from_slice(if position == 0 { b",\"nodes\":[{" } else { b",{" });
@@ -67,14 +67,14 @@ fn render_machines(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyErro
         if !machines.is_empty() {
             out.push(b']');
         }
-        out.extend_from_slice(INDEXES);
+        out.extend_from_slice(INDEX_FIELDS_JSON);
     } else {
-        let relative_path = &key.as_bytes()[DIRECTORY.len() + 1..];
+        let relative_path = &key.as_bytes()[LEGACY_MACHINES_DIR.len() + 1..];
         let (name, has_subpath) = match relative_path.iter().position(|byte| *byte == b'/') {
             Some(end) => (&relative_path[..end], true),
             None => (relative_path, false),
         };
-        let full = [DIRECTORY, b"/", name].concat();
+        let full = [LEGACY_MACHINES_DIR, b"/", name].concat();
         let missing = || Key::parse(&full).expect("a prefix of a valid key is valid");
         let Some((name, value)) = machines.iter().find(|(known, _)| known.as_bytes() == name) else {
             return Err(KeyError::NotFound { missing: missing() });
@@ -89,18 +89,18 @@ fn render_machines(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyErro
 }
 
 /// JSON index fields of the generated nodes. They are constant, because these nodes were never written to the store.
-const INDEXES: &[u8] = b",\"modifiedIndex\":1,\"createdIndex\":1";
+const INDEX_FIELDS_JSON: &[u8] = b",\"modifiedIndex\":1,\"createdIndex\":1";
 
 fn write_file_node(out: &mut Vec<u8>, name: &str, value: &str) {
     out.extend_from_slice(b"\"key\":");
     json_string(out, format!("/_etcd/machines/{name}").as_bytes());
     out.extend_from_slice(b",\"value\":");
     json_string(out, value.as_bytes());
-    out.extend_from_slice(INDEXES);
+    out.extend_from_slice(INDEX_FIELDS_JSON);
 }
 
-/// Returns a member's key name and its first URLs in the format of etcd 0.4. Uses the id if the name is not a valid key
-/// component.
+/// Returns the key name and value under which etcd 0.4 would list `member`. The value holds the member's first client
+/// URL and first peer URL. The key name is the member's name, or its id if the name is not a valid key component.
 fn machine_entry(member: &MemberInfo) -> (String, String) {
     let is_invalid_name = member.name.contains('/') || matches!(member.name.as_str(), "." | "..");
     let name = if is_invalid_name { member.id.clone() } else { member.name.clone() };
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_are_not_there_are_not_found() {
+    fn unknown_member_is_not_found() {
         let refused = |key: &str| read(&[member("a")], key).unwrap_err();
         assert!(
             matches!(refused("/_etcd/machines/b"), KeyError::NotFound { missing } if missing.as_bytes() == b"/_etcd/machines/b")
@@ -162,12 +162,12 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_no_component_gives_way_to_the_id() {
+    fn name_with_a_slash_falls_back_to_the_id() {
         assert!(read(&[member("a/b")], "/_etcd/machines/1f").is_ok());
     }
 
     #[test]
-    fn only_the_directory_and_what_is_below_belong_here() {
+    fn only_the_machines_subtree_is_handled() {
         let has = |key: &str| handles_key(&Key::parse(key.as_bytes()).unwrap());
         assert!(has("/_etcd/machines") && has("/_etcd/machines/a/b"));
         assert!(!has("/_etcd") && !has("/_etcd/machinesX") && !has("/_etcd/registry/x"));

@@ -19,7 +19,7 @@ use crate::store::http::response::{
 use crate::store::{MemberInfo, Store, StoreError};
 
 /// Go type of the request body, as quoted in etcd's error messages.
-const GO_TYPE: &str = "struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }";
+const GO_REQUEST_TYPE_NAME: &str = "struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }";
 
 /// Maximum size of a request body: twice the limit on all peer URLs together. The parsed JSON can use about thirty times
 /// as much memory as the body.
@@ -32,7 +32,7 @@ type MemberResult = Result<Response, MemberRequestError>;
 
 /// Body of a request to add or update a member.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::store::http) struct MemberInput {
+pub(in crate::store::http) struct MemberRequestBody {
     peer_urls: Vec<String>,
     replica: bool,
 }
@@ -56,7 +56,7 @@ pub async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream)
 }
 
 /// Handles member, leader and version requests below `/muster/v1`.
-pub async fn handle_muster(store: &Store, head: RequestHead<'_>) -> Response {
+pub async fn handle_extension_api(store: &Store, head: RequestHead<'_>) -> Response {
     let RequestHead { method, path: rest, query, .. } = head;
     let parts: Vec<&[u8]> = rest.split(|byte| *byte == b'/').skip(1).collect();
     let outcome = match (method, parts.as_slice()) {
@@ -73,16 +73,16 @@ pub async fn handle_muster(store: &Store, head: RequestHead<'_>) -> Response {
 
 async fn list_members(store: &Store, rest: &[u8]) -> MemberResult {
     #[derive(Serialize)]
-    struct Page {
+    struct JsonResponseBody {
         members: Vec<MemberInfo>,
     }
     match rest {
         b"" => Ok(json_line_response(
             StatusCode::OK,
-            &Page { members: require_members(store.members_for_clients().await)? },
+            &JsonResponseBody { members: require_members(store.members_for_clients().await)? },
         )),
         b"leader" => {
-            let leader = store.node().acting_leader().map(|id| format!("{id:x}"));
+            let leader = store.node().healthy_leader().map(|id| format!("{id:x}"));
             let member = store.members().into_iter().find(|member| Some(&member.id) == leader.as_ref());
             let nobody = || MemberRequestError(StatusCode::SERVICE_UNAVAILABLE, "During election".into());
             Ok(json_line_response(StatusCode::OK, &member.ok_or_else(nobody)?))
@@ -103,7 +103,7 @@ fn require_members<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
 }
 
 async fn add_member(store: &Store, headers: &HeaderMap, body: impl BodyStream) -> MemberResult {
-    let input = read_input(store, headers, body).await?;
+    let input = read_member_request(store, headers, body).await?;
     let member = store.add_member(input.peer_urls, input.replica).await;
     let member = member.map_err(|error| request_error(error, ""))?;
     Ok(json_line_response(StatusCode::CREATED, &member))
@@ -116,7 +116,7 @@ async fn update_member(
     body: impl BodyStream,
 ) -> MemberResult {
     let id = parse_member_id(rest)?;
-    let input = read_input(store, headers, body).await?;
+    let input = read_member_request(store, headers, body).await?;
     match store.update_member(id, input.peer_urls).await {
         Ok(()) => Ok(no_content()),
         // etcd has no specific error for a removed member here.
@@ -147,7 +147,7 @@ async fn member_statuses(store: &Store) -> MemberResult {
 /// Reports this node's release and supported versions, and the cluster version.
 fn version_response(store: &Store) -> Response {
     #[derive(Serialize)]
-    struct Page {
+    struct JsonResponseBody {
         release: &'static str,
         version: String,
         lowest: String,
@@ -157,7 +157,7 @@ fn version_response(store: &Store) -> Response {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         remarks: Vec<String>,
     }
-    let page = Page {
+    let page = JsonResponseBody {
         release: env!("CARGO_PKG_VERSION"),
         version: max_supported_version().to_string(),
         lowest: MIN_VERSION.to_string(),
@@ -206,11 +206,11 @@ pub(in crate::store::http) fn parse_member_id(text: &[u8]) -> Result<u64, Member
     id.ok_or_else(|| MemberRequestError(StatusCode::NOT_FOUND, format!("No such member: {shown}")))
 }
 
-async fn read_input(
+async fn read_member_request(
     store: &Store,
     headers: &HeaderMap,
     body: impl BodyStream,
-) -> Result<MemberInput, MemberRequestError> {
+) -> Result<MemberRequestBody, MemberRequestError> {
     check_content_type(headers)?;
     let bad_request = |detail: String| MemberRequestError(StatusCode::BAD_REQUEST, detail);
     let body = body::read_limited(body, MAX_REQUEST_BYTES, headers, store.limits()).await;
@@ -236,12 +236,15 @@ pub(in crate::store::http) fn check_content_type(headers: &HeaderMap) -> Result<
     Err(MemberRequestError(StatusCode::UNSUPPORTED_MEDIA_TYPE, words))
 }
 
-pub(in crate::store::http) fn parse_input(bytes: &[u8]) -> Result<MemberInput, String> {
+pub(in crate::store::http) fn parse_input(bytes: &[u8]) -> Result<MemberRequestBody, String> {
     let members = match crate::store::http::go_compat::json::parse(bytes)? {
         GoJsonValue::Object(members) => members,
         GoJsonValue::Null => Vec::new(),
         other => {
-            return Err(format!("json: cannot unmarshal {} into Go value of type {GO_TYPE}", other.kind()));
+            return Err(format!(
+                "json: cannot unmarshal {} into Go value of type {GO_REQUEST_TYPE_NAME}",
+                other.kind()
+            ));
         }
     };
     let (mut texts, mut replica) = (Vec::new(), false);
@@ -252,7 +255,7 @@ pub(in crate::store::http) fn parse_input(bytes: &[u8]) -> Result<MemberInput, S
             _ => {}
         }
     }
-    Ok(MemberInput { peer_urls: url::parse_peer_urls(&texts)?, replica })
+    Ok(MemberRequestBody { peer_urls: url::parse_peer_urls(&texts)?, replica })
 }
 
 fn parse_url_list(value: GoJsonValue) -> Result<Vec<String>, String> {
@@ -341,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn input_is_read_as_go_reads_them() {
+    fn input_is_parsed_as_in_go() {
         let urls = |text: &str| parse_input(text.as_bytes()).map(|input| input.peer_urls);
         assert_eq!(urls(r#"{"PEERurls":["http://h:1"],"x":5}"#), Ok(vec!["http://h:1".into()]));
         assert_eq!(

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn good_values_are_read() {
+    fn valid_parameters_are_parsed() {
         let p = parse("ttl=007&prevExist=T&prevIndex=3&recursive=1&quorum=f", &Method::PUT).unwrap();
         assert_eq!(p.ttl, Some(Ttl::from_secs(7)));
         assert_eq!((p.prev_exist, p.prev_index, p.recursive, p.quorum), (Some(true), 3, true, Some(false)));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_values_have_etcds_numbers_and_words() {
+    fn invalid_parameters_give_etcd_errors() {
         assert_eq!(refused("ttl=-1"), KeysApiError::new(202, "invalid value for \"ttl\""));
         assert_eq!(refused("prevIndex=+1"), KeysApiError::new(203, "invalid value for \"prevIndex\""));
         assert_eq!(refused("dir"), KeysApiError::new(209, "invalid value for \"dir\""));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failure_in_etcds_order_answers() {
+    fn parameters_are_validated_in_etcd_order() {
         assert_eq!(
             refused("ttl=x&dir=x&waitIndex=x"),
             KeysApiError::new(203, "invalid value for \"waitIndex\"")

@@ -41,7 +41,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     {
         return message_response(StatusCode::UNAUTHORIZED, b"Insufficient credentials");
     }
-    if api.store.wait_for(Consistency::Linearizable).await.is_err() {
+    if api.store.wait_for_consistency(Consistency::Linearizable).await.is_err() {
         return message_response(StatusCode::SERVICE_UNAVAILABLE, b"the store has no leader");
     }
     let auth = api.store.auth().borrow().clone();

@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::open::open;
-use super::service::{DeferredResponse, ExchangeState, RouterService};
-use super::target::TargetRewriter;
+use super::service::{DeferredResponse, HttpExchangeState, RouterService};
+use super::target::RequestTargetRewriter;
 use super::{refusals, response_stream, watch_stream};
 use crate::clock::wall_time;
 use crate::repeats::LogThrottle;
 use crate::store::ResourcePermit;
 use crate::store::http::deferred_body::DeferredBody;
-use crate::store::http::origin::ClientOrigin;
+use crate::store::http::origin::ClientConnectionInfo;
 use crate::store::http::router::Router;
 use crate::store::http::v3;
 use crate::trust::{self, Certificate, MaybeTlsStream};
@@ -39,10 +39,10 @@ const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;
 const MAX_COALESCED_BYTES: usize = 2 << 10;
 
 /// Time allowed for a request head, from its first byte. Idle connections do not time out.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time that a client has to read the headers of a watch or large response, and any earlier output. It is limited
-/// because the body holds memory while it waits to be sent.
+/// Timeout for sending all output that precedes the body of a watch or large response. The timeout is needed because the
+/// waiting body holds memory.
 const DEFERRED_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time for a connection to finish its request after its certificate expires or its CA is removed.
@@ -67,13 +67,13 @@ pub async fn serve_connection(
     let peer = origin.address;
     drop(tls);
     let revocations = router.store().node().revocations();
-    if revocations.rejects(origin.certificate.as_deref()) {
+    if revocations.is_rejected(origin.certificate.as_deref()) {
         // Boxed, to keep the connection's future small.
         Box::pin(trust::send_and_close(stream, refusals::CERTIFICATE_REVOKED)).await;
         return;
     }
     // Anonymous clients have a lower limit, so that they cannot lock out the cluster's machines.
-    let is_anonymous = origin.uses_tls && origin.certificate.is_none() && revocations.expects_certificates();
+    let is_anonymous = origin.uses_tls && origin.certificate.is_none() && revocations.has_cluster_ca();
     let anonymous_permit = is_anonymous.then(|| router.store().limits().try_acquire_anonymous());
     if let Some(None) = anonymous_permit {
         router.store().metrics().http.refused.inc();
@@ -118,7 +118,7 @@ async fn wait_for_expiry(certificate: Option<&Certificate>) {
 async fn serve_requests(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
-    origin: &Arc<ClientOrigin>,
+    origin: &Arc<ClientConnectionInfo>,
     router: &Arc<Router>,
     stop: &CancellationToken,
 ) {
@@ -168,11 +168,11 @@ async fn serve_requests(
 async fn run_hyper(
     stream: &mut MaybeTlsStream,
     read_ahead: Bytes,
-    origin: &Arc<ClientOrigin>,
+    origin: &Arc<ClientConnectionInfo>,
     router: &Arc<Router>,
     stop: &CancellationToken,
 ) -> Option<(DeferredResponse, Vec<u8>)> {
-    let progress = Arc::new(ExchangeState::default());
+    let progress = Arc::new(HttpExchangeState::default());
     let socket = HyperSocket::new(stream, read_ahead, progress.clone());
     let service = RouterService::new(router.clone(), origin.clone(), progress.clone());
     // Some etcd clients expect Go's capitalization of header names.
@@ -196,7 +196,7 @@ async fn run_hyper(
         if progress.can_send_deferred() {
             return Poll::Ready(None);
         }
-        if head.poll(progress.has_partial_head(), HEAD_TIMEOUT, cx).is_ready() {
+        if head.poll(progress.has_partial_head(), REQUEST_HEADER_TIMEOUT, cx).is_ready() {
             router.store().metrics().http.head_timeouts.inc();
             tracing::debug!("closing a client connection: request headers timed out");
             return Poll::Ready(Some(Ok(())));
@@ -244,30 +244,32 @@ impl ConditionTimer {
     }
 }
 
-/// Socket adapter for hyper. Replays input read ahead, escapes request targets, and records reads and flushes.
+/// Wrapper around the client socket that hyper reads and writes. It first returns any bytes that were already read from
+/// the socket. It also percent-encodes request targets that hyper would reject, and records reads and flushes.
 struct HyperSocket<'a> {
     stream: &'a mut MaybeTlsStream,
-    /// Input that has not been rewritten yet.
+    /// Bytes from the client in which request targets have not been percent-encoded yet.
     raw: Bytes,
-    /// Rewritten input that hyper has not read yet.
+    /// Bytes from the client, with request targets percent-encoded, that hyper has not read yet.
     rewritten: Bytes,
-    rewriter: TargetRewriter,
-    progress: Arc<ExchangeState>,
+    rewriter: RequestTargetRewriter,
+    progress: Arc<HttpExchangeState>,
 }
 
 impl<'a> HyperSocket<'a> {
     /// Wraps `stream`. `read_ahead` holds the bytes already read from it.
-    fn new(stream: &'a mut MaybeTlsStream, read_ahead: Bytes, progress: Arc<ExchangeState>) -> Self {
+    fn new(stream: &'a mut MaybeTlsStream, read_ahead: Bytes, progress: Arc<HttpExchangeState>) -> Self {
         Self {
             stream,
             raw: read_ahead,
             rewritten: Bytes::new(),
-            rewriter: TargetRewriter::default(),
+            rewriter: RequestTargetRewriter::default(),
             progress,
         }
     }
 
-    /// Rewrites the new input in `buffer` from offset `start`. Bytes that hyper must not see yet are held back.
+    /// Percent-encodes the request targets in `buffer` from offset `start` on. Bytes that cannot be passed to hyper yet
+    /// are removed from `buffer` and kept for the next read.
     fn rewrite_input(&mut self, buffer: &mut ReadBuf<'_>, start: usize) {
         let progress = &self.progress;
         let bytes = &buffer.filled()[start..];
@@ -348,7 +350,8 @@ impl AsyncWrite for HyperSocket<'_> {
         true
     }
 
-    /// Hyper calls this once nothing is left in its own buffer.
+    /// Flushes the socket and records that all output has been sent. Hyper calls this only when its own write buffer is
+    /// empty.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut *self.stream).poll_flush(cx))?;
         self.progress.flushed();
@@ -365,7 +368,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_countdown_runs_while_something_lasts_and_begins_anew_with_the_next() {
+    async fn timer_resets_when_its_condition_is_false() {
         let (mut countdown, limit) = (ConditionTimer::default(), Duration::from_millis(20));
         poll_fn(|cx| {
             assert!(countdown.poll(false, Duration::ZERO, cx).is_pending());

@@ -5,13 +5,13 @@ use warp::http::header::CONNECTION;
 use warp::http::{HeaderMap, Version};
 
 #[derive(Clone, Copy, Debug)]
-pub struct Framing {
+pub struct BodyFraming {
     /// Whether to use chunked encoding. Otherwise closing the connection ends the body (HTTP/1.0).
     pub chunked: bool,
     pub keep_alive: bool,
 }
 
-impl Framing {
+impl BodyFraming {
     pub fn for_request<B>(request: &Request<B>) -> Self {
         let chunked = request.version() >= Version::HTTP_11;
         let values =

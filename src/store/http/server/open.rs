@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::refusals;
 use crate::repeats::LogThrottle;
 use crate::store::Store;
-use crate::store::http::origin::ClientOrigin;
+use crate::store::http::origin::ClientConnectionInfo;
 use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_RECORD};
 
 /// Time that a client on a TLS port has to send its first byte. Plain connections may stay idle indefinitely.
@@ -27,7 +27,7 @@ pub async fn open(
     peer: SocketAddr,
     tls: Option<&trust::TlsServer>,
     store: &Store,
-) -> Option<(MaybeTlsStream, Arc<ClientOrigin>)> {
+) -> Option<(MaybeTlsStream, Arc<ClientConnectionInfo>)> {
     let speaks_tls = async {
         let mut first = [0];
         io::Result::Ok((stream.peek(&mut first).await? > 0).then_some(first[0] == TLS_HANDSHAKE_RECORD))
@@ -39,7 +39,7 @@ pub async fn open(
     match (speaks_tls.ok()??, tls) {
         (false, None) => Some((
             MaybeTlsStream::Plain(stream),
-            Arc::new(ClientOrigin {
+            Arc::new(ClientConnectionInfo {
                 address: peer,
                 uses_tls: false,
                 certificate: None,
@@ -51,7 +51,7 @@ pub async fn open(
                 let certificate = stream.certificate().filter(|_| tls.common_name_is_user()).cloned();
                 Some((
                     stream,
-                    Arc::new(ClientOrigin {
+                    Arc::new(ClientConnectionInfo {
                         address: peer,
                         uses_tls: true,
                         certificate,

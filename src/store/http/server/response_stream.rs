@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::setsockopt;
 use nix::{libc, setsockopt_impl, sockopt_impl};
 
-use super::framing::Framing;
+use super::framing::BodyFraming;
 use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 use crate::store::{LargeResponse, Store};
 use crate::trust::MaybeTlsStream;
@@ -32,7 +32,7 @@ const MAX_UNSENT_BYTES: u32 = 128 << 10;
 enum SendBodyError {
     Disconnected(io::Error),
     ReaderTooSlow,
-    /// The response pins too much overwritten data.
+    /// The response's keyspace snapshot keeps too much overwritten data in memory.
     RetainsTooMuch,
 }
 
@@ -68,12 +68,12 @@ pub async fn send_large_response(
     stream: MaybeTlsStream,
     peer: SocketAddr,
     response: Box<LargeResponse>,
-    framing: Framing,
+    framing: BodyFraming,
     store: Arc<Store>,
 ) -> Option<MaybeTlsStream> {
     let mut reset_guard = ResetOnDrop(Some(stream));
     let stream = reset_guard.0.as_mut()?;
-    limit_unsent(stream, peer, MAX_UNSENT_BYTES);
+    set_unsent_bytes_limit(stream, peer, MAX_UNSENT_BYTES);
     let (stall_timeout, last_memory_check) = (StallTimeout::new(READER_STALL_TIMEOUT), Instant::now());
     let mut sender =
         BodySender { stream: &mut *stream, response, stall_timeout, last_memory_check, store: &store };
@@ -82,7 +82,7 @@ pub async fn send_large_response(
         return None;
     }
     // 0 restores the system default.
-    limit_unsent(stream, peer, 0);
+    set_unsent_bytes_limit(stream, peer, 0);
     let stream = reset_guard.finish()?;
     if framing.keep_alive {
         return Some(stream);
@@ -93,7 +93,7 @@ pub async fn send_large_response(
 
 sockopt_impl!(TcpNotSentLowWatermark, SetOnly, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, u32);
 
-fn limit_unsent(stream: &MaybeTlsStream, peer: SocketAddr, bytes: u32) {
+fn set_unsent_bytes_limit(stream: &MaybeTlsStream, peer: SocketAddr, bytes: u32) {
     if let Err(error) = setsockopt(stream.socket(), TcpNotSentLowWatermark, &bytes) {
         tracing::debug!(%peer, %error, "cannot set TCP_NOTSENT_LOWAT on a client connection");
     }
@@ -108,7 +108,7 @@ struct BodySender<'a> {
 }
 
 impl BodySender<'_> {
-    async fn send_body(&mut self, framing: Framing) -> Result<(), SendBodyError> {
+    async fn send_body(&mut self, framing: BodyFraming) -> Result<(), SendBodyError> {
         loop {
             self.wait_until_writable().await?;
             let Some(chunk) = self.response.next_chunk() else { break };
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_dropped_before_its_end_does_not_look_ended() {
+    async fn unfinished_response_resets_the_connection() {
         for finished in [false, true] {
             let (mut stream, mut client) = pair().await;
             stream.writable().await.unwrap();

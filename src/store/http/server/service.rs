@@ -13,11 +13,11 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::{Method, Request, Response};
 use tokio_util::bytes::Bytes;
 
-use super::framing::Framing;
+use super::framing::BodyFraming;
 use super::target::BodyLength;
 use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
 use crate::store::http::metrics::RouteLabel;
-use crate::store::http::origin::ClientOrigin;
+use crate::store::http::origin::ClientConnectionInfo;
 use crate::store::http::router::Router;
 
 /// Warp's body type, which warp does not export.
@@ -34,27 +34,26 @@ impl<B> HasBody for Response<B> {
 
 pub struct DeferredResponse {
     pub body: DeferredBody,
-    pub framing: Framing,
+    pub framing: BodyFraming,
 }
 
 /// State of the current request and response on a connection. Only the connection's task uses it.
 #[derive(Default)]
-pub struct ExchangeState {
+pub struct HttpExchangeState {
     /// A request is being answered.
     busy: AtomicBool,
     /// Part of the next request head has arrived.
     head_open: AtomicBool,
-    /// Hyper has buffered the headers of a deferred response and waits for the body.
+    /// Whether hyper has buffered the headers of a response whose body will be written directly to the socket.
     waiting: AtomicBool,
-    /// Hyper has flushed the headers of a deferred response.
+    /// Whether hyper has flushed the headers of a response whose body will be written directly to the socket.
     flushed: AtomicBool,
-    /// Body length of the last parsed request, until it is taken.
+    /// Body length of the most recently parsed request. [`Self::take_body_length`] clears it.
     body: Mutex<Option<BodyLength>>,
     deferred: Mutex<Option<DeferredResponse>>,
 }
 
-impl ExchangeState {
-    /// Records that input has arrived.
+impl HttpExchangeState {
     pub fn record_input(&self) {
         if !self.busy.load(Ordering::Relaxed) {
             self.head_open.store(true, Ordering::Relaxed);
@@ -66,7 +65,6 @@ impl ExchangeState {
         self.flushed.store(self.waiting.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Whether a request head is partly received.
     pub fn has_partial_head(&self) -> bool {
         self.head_open.load(Ordering::Relaxed)
     }
@@ -76,7 +74,6 @@ impl ExchangeState {
         self.flushed.load(Ordering::Relaxed)
     }
 
-    /// Whether a deferred body is waiting to be sent.
     pub fn has_deferred(&self) -> bool {
         self.deferred.lock().expect("deferred response lock poisoned").is_some()
     }
@@ -96,7 +93,7 @@ impl ExchangeState {
         self.head_open.store(false, Ordering::Relaxed);
     }
 
-    fn defer(&self, response: DeferredResponse) {
+    fn set_deferred_response(&self, response: DeferredResponse) {
         *self.deferred.lock().expect("deferred response lock poisoned") = Some(response);
     }
 }
@@ -104,12 +101,16 @@ impl ExchangeState {
 /// Hyper service for one connection.
 pub struct RouterService {
     router: Arc<Router>,
-    origin: Arc<ClientOrigin>,
-    progress: Arc<ExchangeState>,
+    origin: Arc<ClientConnectionInfo>,
+    progress: Arc<HttpExchangeState>,
 }
 
 impl RouterService {
-    pub fn new(router: Arc<Router>, origin: Arc<ClientOrigin>, progress: Arc<ExchangeState>) -> Self {
+    pub fn new(
+        router: Arc<Router>,
+        origin: Arc<ClientConnectionInfo>,
+        progress: Arc<HttpExchangeState>,
+    ) -> Self {
         Self { router, origin, progress }
     }
 }
@@ -122,7 +123,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         self.progress.begin_request(request.body().size_hint().exact());
         let began = Instant::now();
-        let framing = Framing::for_request(&request);
+        let framing = BodyFraming::for_request(&request);
         let route = RouteLabel::from_path(request.uri().path());
         let method = request.method().clone();
         let (router, origin, progress) = (self.router.clone(), self.origin.clone(), self.progress.clone());
@@ -143,7 +144,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
             // A response to HEAD has no body to defer.
             if let Some(deferred) = deferred.filter(|_| method != Method::HEAD) {
                 let framing = framing.with_response_headers(response.headers());
-                progress.defer(DeferredResponse { body: deferred, framing });
+                progress.set_deferred_response(DeferredResponse { body: deferred, framing });
             }
             Ok(response.map(|page| match is_deferred {
                 true => StoreResponseBody::Deferred { progress },
@@ -158,12 +159,12 @@ pub enum StoreResponseBody {
     Inline {
         page: WarpBody,
         /// State of the connection, which is marked idle when this body is dropped.
-        progress: Arc<ExchangeState>,
+        progress: Arc<HttpExchangeState>,
     },
     /// Placeholder of unknown length for a body that bypasses hyper.
     Deferred {
-        /// State of the connection, which records that hyper has buffered the headers and waits for the body.
-        progress: Arc<ExchangeState>,
+        /// Shared connection state. Polling this body records there that hyper has buffered the response headers.
+        progress: Arc<HttpExchangeState>,
     },
 }
 

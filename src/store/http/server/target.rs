@@ -1,9 +1,8 @@
-//! Makes hyper accept the same request targets as Go's server. Hyper rejects some bytes that Go allows and drops
-//! everything after `#`, so these bytes are percent-encoded before hyper sees them.
+//! Makes hyper accept the same request targets as Go's HTTP server. Hyper rejects some bytes that Go allows, and drops
+//! everything after `#`. This module percent-encodes those bytes before hyper reads them.
 //!
-//! Only targets are modified. The rewriter finds each request by scanning to the end of the head and skipping the body
-//! length that hyper reports. After a chunked body, whose end only hyper knows, it leaves the connection's input
-//! unchanged.
+//! To find the next request line, the rewriter scans to the end of the headers and skips the body, whose length hyper
+//! reports. It cannot find the end of a chunked body, so all later input on that connection passes through unchanged.
 
 use crate::store::http::v3::HTTP2_PREFACE;
 
@@ -12,7 +11,7 @@ pub type BodyLength = Option<u64>;
 
 /// Escapes the request targets in one connection's input.
 #[derive(Debug, Default)]
-pub struct TargetRewriter(RewriterState);
+pub struct RequestTargetRewriter(RewriterState);
 
 /// Part of the request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,15 +37,16 @@ enum RewriterState {
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct RewrittenInput {
-    /// Number of input bytes consumed. Pass the rest again after hyper has read these.
+    /// Number of input bytes that were processed. The caller must pass the remaining bytes again after hyper has read
+    /// the processed ones.
     pub length: usize,
     /// Replacement for the consumed bytes, if any needed escaping.
     pub replacement: Option<Vec<u8>>,
 }
 
-impl TargetRewriter {
-    /// Processes the next input, which must not be empty. `body` returns the body length of the last request once hyper
-    /// has parsed its head.
+impl RequestTargetRewriter {
+    /// Percent-encodes the request target in the next input `bytes`, which must not be empty. After the end of a
+    /// request's headers, calls `body` to learn how many body bytes to skip.
     pub fn rewrite(&mut self, bytes: &[u8], body: impl FnOnce() -> Option<BodyLength>) -> RewrittenInput {
         if self.0 == RewriterState::HeadEnd {
             self.0 = match body() {
@@ -125,8 +125,8 @@ mod tests {
     use super::*;
 
     /// Returns the rewritten input when it arrives in chunks of `size` and the requests have the given body lengths.
-    fn pass(bytes: &[u8], size: usize, bodies: &[BodyLength]) -> Vec<u8> {
-        let (mut targets, mut out, mut rest) = (TargetRewriter::default(), Vec::new(), bytes);
+    fn rewrite_in_chunks(bytes: &[u8], size: usize, bodies: &[BodyLength]) -> Vec<u8> {
+        let (mut targets, mut out, mut rest) = (RequestTargetRewriter::default(), Vec::new(), bytes);
         let mut bodies = bodies.iter().copied();
         while !rest.is_empty() {
             let piece = &rest[..size.min(rest.len())];
@@ -139,11 +139,11 @@ mod tests {
     }
 
     #[test]
-    fn only_targets_change_however_the_bytes_are_cut() {
+    fn only_targets_are_rewritten_at_any_chunk_size() {
         let odd = b"PUT /v2/keys/<a>?x=\"`#\xff\xc3\xa4{|}^ HTTP/1.1\r\nA: <#>\r\n\r\nvalue=<#>GET /< HTTP/1.1\r\nB: <\r\n\r\n";
         let good = b"PUT /v2/keys/%3Ca%3E?x=%22%60%23%FF%C3%A4{|}^ HTTP/1.1\r\nA: <#>\r\n\r\nvalue=<#>GET /%3C HTTP/1.1\r\nB: <\r\n\r\n";
         for size in 1..=odd.len() {
-            assert_eq!(pass(odd, size, &[Some(9), Some(0)]), good, "in pieces of {size}");
+            assert_eq!(rewrite_in_chunks(odd, size, &[Some(9), Some(0)]), good, "in pieces of {size}");
         }
     }
 
@@ -151,21 +151,21 @@ mod tests {
     fn a_body_that_looks_like_a_request_stays_as_it_is() {
         let bytes = b"PUT / HTTP/1.1\n\nGET /< HTTP/1.1\r\n\r\n";
         for size in [1, 7, bytes.len()] {
-            assert_eq!(pass(bytes, size, &[Some(19)]), bytes);
+            assert_eq!(rewrite_in_chunks(bytes, size, &[Some(19)]), bytes);
             // After a chunked body the start of the next head is unknown.
-            assert_eq!(pass(bytes, size, &[None]), bytes);
+            assert_eq!(rewrite_in_chunks(bytes, size, &[None]), bytes);
         }
     }
 
     #[test]
-    fn empty_lines_before_a_request_are_passed_over() {
-        assert_eq!(pass(b"\r\n\nGET /# HTTP/1.0\n\n", 4, &[]), b"\r\n\nGET /%23 HTTP/1.0\n\n");
+    fn leading_empty_lines_are_tolerated() {
+        assert_eq!(rewrite_in_chunks(b"\r\n\nGET /# HTTP/1.0\n\n", 4, &[]), b"\r\n\nGET /%23 HTTP/1.0\n\n");
     }
 
     #[test]
-    fn a_usual_head_is_handed_on_as_it_is() {
+    fn ordinary_head_is_not_rewritten() {
         let head = b"GET /v2/keys/a?recursive=true HTTP/1.1\r\nHost: h\r\n\r\n";
-        let taken = TargetRewriter::default().rewrite(head, || None);
+        let taken = RequestTargetRewriter::default().rewrite(head, || None);
         assert_eq!(taken, RewrittenInput { length: head.len(), replacement: None });
     }
 }

@@ -11,11 +11,11 @@ use tokio::time::Sleep;
 use tokio_util::bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
-use super::framing::Framing;
+use super::framing::BodyFraming;
 use crate::keyspace::KeyspaceEvent;
 use crate::store::http::authorization::Authorization;
 use crate::store::limits::RESPONSE_CHUNK_BYTES;
-use crate::store::{EventText, QueuedEvent, Store, Subscription, WatchEndReason};
+use crate::store::{EventJson, QueuedEvent, Store, Subscription, WatchEndReason};
 use crate::trust::MaybeTlsStream;
 
 /// Time without write progress after which the connection is closed.
@@ -29,7 +29,7 @@ pub struct WatchResponse {
     /// The watch ends when this authorization becomes invalid.
     pub authorization: Authorization,
     pub idle_timeout: Option<Duration>,
-    pub framing: Framing,
+    pub framing: BodyFraming,
 }
 
 /// Writes events until the watch ends, then waits for the next request. Returns the connection and the input read so
@@ -66,9 +66,9 @@ pub async fn stream_events(
                 let _ = finish_body(&mut stream, framing).await;
                 return None;
             }
-            queued = next_or_idle(&mut subscription, &mut idle_timer) => match queued {
+            queued = next_event_or_idle(&mut subscription, &mut idle_timer) => match queued {
                 Ok(queued) => {
-                    let last = subscription.is_satisfied();
+                    let last = subscription.is_complete();
                     if let Err(error) = send_event(&mut stream, framing, &queued, last).await {
                         handle_write_error(&stream, &store, peer, &subscription, &error);
                         return None;
@@ -92,8 +92,8 @@ pub async fn stream_events(
         Box::pin(stream.close()).await;
         return None;
     }
-    // Wait for the next request on the watch runtime. Handing thousands of connections back at once would delay the
-    // watchers that still wait for the event.
+    // Stay on the watch runtime until the next request arrives. Moving thousands of connections back to the client
+    // runtime at once would delay the delivery of this event to other watchers.
     if pipelined.is_empty() {
         tokio::select! {
             () = cancelled => return None,
@@ -103,9 +103,9 @@ pub async fn stream_events(
     Some((stream, pipelined.into()))
 }
 
-/// Waits for the next event. If `idle_timer` fires first, returns an `idle` event with the index up to which the watch
-/// has missed nothing, so that the client can poll again on the same connection.
-async fn next_or_idle(
+/// Waits for the next watch event. If `idle_timer` fires first, returns a synthetic `idle` event instead. That event
+/// carries the store index from which the client can safely resume on the same connection.
+async fn next_event_or_idle(
     subscription: &mut Subscription,
     idle_timer: &mut Option<Pin<Box<Sleep>>>,
 ) -> Result<QueuedEvent, WatchEndReason> {
@@ -117,14 +117,14 @@ async fn next_or_idle(
         }
         if let Some(index) = subscription.idle_index() {
             let line = format!("{{\"action\":\"idle\",\"node\":{{\"modifiedIndex\":{index}}}}}\n");
-            return Ok(QueuedEvent { index, line: EventText::Encoded(line.into()) });
+            return Ok(QueuedEvent { index, line: EventJson::Encoded(line.into()) });
         }
     }
     subscription.next().await
 }
 
 /// Ends the body without an event.
-async fn finish_body(stream: &mut MaybeTlsStream, framing: Framing) -> io::Result<()> {
+async fn finish_body(stream: &mut MaybeTlsStream, framing: BodyFraming) -> io::Result<()> {
     if framing.chunked {
         write_all_parts(stream, &mut [IoSlice::new(b"0\r\n\r\n")]).await?;
     }
@@ -134,14 +134,14 @@ async fn finish_body(stream: &mut MaybeTlsStream, framing: Framing) -> io::Resul
 /// Writes one event, and terminates the body if it is the `last`.
 async fn send_event(
     stream: &mut MaybeTlsStream,
-    framing: Framing,
+    framing: BodyFraming,
     queued: &QueuedEvent,
     last: bool,
 ) -> io::Result<()> {
     let end: &[u8] = if last { b"\r\n0\r\n\r\n" } else { b"\r\n" };
     match &queued.line {
-        EventText::Lazy(event) => send_large_event(stream, framing, event, end).await,
-        EventText::Encoded(text) if framing.chunked => {
+        EventJson::Lazy(event) => send_large_event(stream, framing, event, end).await,
+        EventJson::Encoded(text) if framing.chunked => {
             let mut size = [0; 20];
             let unused = {
                 let mut buffer = &mut size[..];
@@ -151,7 +151,7 @@ async fn send_event(
             let size = &size[..20 - unused];
             write_all_parts(stream, &mut [IoSlice::new(size), IoSlice::new(text), IoSlice::new(end)]).await
         }
-        EventText::Encoded(text) => write_all_parts(stream, &mut [IoSlice::new(text)]).await,
+        EventJson::Encoded(text) => write_all_parts(stream, &mut [IoSlice::new(text)]).await,
     }
 }
 
@@ -159,7 +159,7 @@ async fn send_event(
 /// length.
 async fn send_large_event(
     stream: &mut MaybeTlsStream,
-    framing: Framing,
+    framing: BodyFraming,
     event: &KeyspaceEvent,
     end: &[u8],
 ) -> io::Result<()> {
@@ -205,7 +205,8 @@ async fn read_ahead(stream: &mut MaybeTlsStream, pipelined: &mut Vec<u8>) -> boo
         if stream.readable().await.is_err() {
             return false;
         }
-        // Not held across an await, or every idle watch would store this buffer.
+        // This buffer must not live across an await. It would become part of the future and use memory in every idle
+        // watch.
         let mut bytes = [0; 512];
         match stream.try_read(&mut bytes) {
             Ok(0) => return false,

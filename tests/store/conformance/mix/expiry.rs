@@ -1,33 +1,32 @@
-//! Rounds of keys that run out, compared when both servers have let them: which, in which order, and who was told.
+//! Writes rounds of keys with TTLs, then compares which keys expired, in which order and with which events.
 
 use std::time::{Duration, Instant};
 
-use super::dice::Dice;
-use super::pool::Listener;
-use super::{length, seed};
+use super::open_watches::OpenWatch;
+use super::rng::MixRng;
+use super::{request_count, seed};
 use crate::common::http;
 use crate::common::wait_for;
-use crate::conformance::Pair;
+use crate::conformance::ServerPair;
 
-/// Rounds when nobody asks for more; each takes more than two seconds.
+/// Default number of rounds; each takes more than two seconds.
 const ROUNDS: usize = 4;
 
-/// Requests in one round.
-const WRITES: usize = 30;
+const WRITES_PER_ROUND: usize = 30;
 
 const KEYS: &str = "/a /b /c /d /d/x /d/y /d/e /d/e/z /d/_h /f /f/x /_r";
 
-/// Longer than the writes of a round may take for the order of what follows to be known: it is whole seconds that keep
-/// keys apart, and less than that lies between the writes.
-const LONG: Duration = Duration::from_millis(700);
+/// Longest time that a round's writes may take for the expiry order to be deterministic. TTLs differ by whole seconds,
+/// so the writes must take less than one.
+const MAX_ROUND_DURATION: Duration = Duration::from_millis(700);
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn write(dice: &mut Dice, folder: &str) -> String {
-    let key = format!("~{folder}{}", dice.word(KEYS));
-    match dice.roll(10) {
-        0..=4 => format!("PUT {key} value=1&ttl={}", dice.word("1 1 2")),
-        5 => format!("PUT {key} dir=true&ttl={}", dice.word("1 2")),
+fn random_write(rng: &mut MixRng, directory: &str) -> String {
+    let key = format!("~{directory}{}", rng.pick_word(KEYS));
+    match rng.below(10) {
+        0..=4 => format!("PUT {key} value=1&ttl={}", rng.pick_word("1 1 2")),
+        5 => format!("PUT {key} dir=true&ttl={}", rng.pick_word("1 2")),
         6 => format!("PUT {key} value=2&prevExist=true&ttl=1"),
         7 => format!("PUT {key} refresh=true&prevExist=true&ttl=2"),
         8 => format!("PUT {key} value=3"),
@@ -36,58 +35,58 @@ fn write(dice: &mut Dice, folder: &str) -> String {
 }
 
 #[test]
-fn mix_of_keys_that_run_out() {
+fn mix_of_expiring_keys() {
     let seed = seed();
-    let rounds = length(ROUNDS * WRITES) / WRITES;
+    let rounds = request_count(ROUNDS * WRITES_PER_ROUND) / WRITES_PER_ROUND;
     println!("MUSTER_TEST_SEED={seed}, {rounds} rounds");
-    let mut dice = Dice::new(seed);
-    let Some(mut pair) = Pair::start() else { return };
+    let mut rng = MixRng::new(seed);
+    let Some(mut pair) = ServerPair::start() else { return };
     for round in 0..rounds {
-        let folder = format!("/e{round}");
+        let directory = format!("/e{round}");
         let began = Instant::now();
         let differences = pair.differences();
         let first = pair.index + 1;
-        for _ in 0..WRITES {
-            let request = write(&mut dice, &folder);
-            pair.ask(&request);
+        for _ in 0..WRITES_PER_ROUND {
+            let request = random_write(&mut rng, &directory);
+            pair.request(&request);
         }
         let took = began.elapsed();
-        wait_until_run_out(&pair, &folder);
-        if took > LONG {
-            // Something may have run out between the writes, earlier on one than on the other.
+        wait_until_expired(&pair, &directory);
+        if took > MAX_ROUND_DURATION {
+            // A key may have expired between two writes on only one of the servers.
             println!("round {round}: the machine is too slow to tell the order ({took:?})");
-            pair.forgive(differences);
+            pair.truncate_differences(differences);
             continue;
         }
         pair.run(&[
-            &format!("GET ~{folder}?recursive=true&sorted=true"),
-            &format!("PUT ~{folder}/end value=1"),
+            &format!("GET ~{directory}?recursive=true&sorted=true"),
+            &format!("PUT ~{directory}/end value=1"),
         ]);
         for since in first..=pair.index {
-            hear(&pair, &format!("{folder}?wait=true&recursive=true&waitIndex={since}"), seed);
+            compare_history(&pair, &format!("{directory}?wait=true&recursive=true&waitIndex={since}"), seed);
         }
     }
     pair.finish();
 }
 
-/// Compares what a watch of the past hears.
-fn hear(pair: &Pair, target: &str, seed: u64) {
-    if let Err((why, ours, theirs)) = Listener::open(pair, 0, target).check() {
-        panic!("MUSTER_TEST_SEED={seed}: {target}: {why}\n  ours   {ours}\n  etcd's {theirs}");
+/// Compares the events that both servers return from their history.
+fn compare_history(pair: &ServerPair, target: &str, seed: u64) {
+    if let Err((reason, ours, theirs)) = OpenWatch::open(pair, 0, target).check() {
+        panic!("MUSTER_TEST_SEED={seed}: {target}: {reason}\n  ours   {ours}\n  etcd's {theirs}");
     }
 }
 
-/// Nothing below `folder` has a lifetime any more.
-fn wait_until_run_out(pair: &Pair, folder: &str) {
+/// Waits until no key below the given directory has a TTL.
+fn wait_until_expired(pair: &ServerPair, directory: &str) {
     for url in pair.urls() {
-        wait_for(&format!("keys to run out on {url}"), LIMIT, || {
-            let page = format!("/v2/keys{folder}?recursive=true");
-            let hidden = format!("/v2/keys{folder}/_r");
-            let lasts = |page| {
+        wait_for(&format!("keys to expire on {url}"), TIMEOUT, || {
+            let page = format!("/v2/keys{directory}?recursive=true");
+            let hidden = format!("/v2/keys{directory}/_r");
+            let has_no_ttl = |page| {
                 http::request(&url, "GET", page, None)
                     .is_ok_and(|answer| !answer.text().contains("\"expiration\""))
             };
-            lasts(&page) && lasts(&hidden) && lasts(&format!("/v2/keys{folder}/d/_h"))
+            has_no_ttl(&page) && has_no_ttl(&hidden) && has_no_ttl(&format!("/v2/keys{directory}/d/_h"))
         });
     }
 }

@@ -1,7 +1,7 @@
-//! Parameters and bodies that are odd, broken, missing, or there twice.
+//! Generates unusual, invalid, missing and duplicate parameters and bodies.
 
-use super::dice::Dice;
 use super::request::{Body, Request};
+use super::rng::MixRng;
 
 const KEYS: &str = "/a /b /d /d/x /d/_h /q / /none/x";
 
@@ -35,7 +35,7 @@ const NUMBERS: &[&str] = &[
     "1%00",
 ];
 
-/// None that runs out while the mix lasts.
+/// TTL values; the valid ones are too long to expire during the test.
 const TTLS: &[&str] = &[
     "1000",
     "2000",
@@ -84,7 +84,7 @@ const VALUES: &[&str] = &[
     "\u{7f}",
 ];
 
-/// What a stray separator or an unknown name does.
+/// Stray separators and unknown parameter names.
 const STRAYS: &[&str] = &[
     "&",
     "=",
@@ -110,7 +110,7 @@ const STRAYS: &[&str] = &[
     "value+=1",
 ];
 
-const TYPES: &[&str] = &[
+const CONTENT_TYPES: &[&str] = &[
     "application/x-www-form-urlencoded; charset=utf-8",
     "Application/X-WWW-Form-Urlencoded",
     "application/x-www-form-urlencoded;",
@@ -132,64 +132,63 @@ const TYPES: &[&str] = &[
     "*/*",
 ];
 
-/// The next few requests.
-pub fn more(dice: &mut Dice) -> Vec<Request> {
-    let method = dice.word("PUT PUT PUT PUT POST POST GET GET DELETE DELETE HEAD PATCH");
-    let key = dice.word(KEYS);
-    let mut query = parameters(dice, method, 3);
-    let form = parameters(dice, method, 4);
-    let clean_up = dice.one_in(25);
-    if dice.one_in(12) {
-        query += dice.pick(STRAYS);
+pub fn generate(rng: &mut MixRng) -> Vec<Request> {
+    let method = rng.pick_word("PUT PUT PUT PUT POST POST GET GET DELETE DELETE HEAD PATCH");
+    let key = rng.pick_word(KEYS);
+    let mut query = parameters(rng, method, 3);
+    let form = parameters(rng, method, 4);
+    let clean_up = rng.one_in(25);
+    if rng.one_in(12) {
+        query += rng.pick(STRAYS);
     }
-    // What cannot stand in a request line is another matter.
+    // Remove characters that are invalid in a request line.
     let query = query.replace(['"', '\u{7f}', '#'], "");
-    let mark = if query.is_empty() && !dice.one_in(10) { "" } else { "?" };
+    let mark = if query.is_empty() && !rng.one_in(10) { "" } else { "?" };
     let request = Request::new(method, &format!("~{key}{mark}{query}"));
-    let request = if dice.one_in(4) { request } else { with_body(dice, request, form) };
+    let request = if rng.one_in(4) { request } else { with_body(rng, request, form) };
     if clean_up { vec![request, Request::new("DELETE", "~/d?recursive=true")] } else { vec![request] }
 }
 
-fn with_body(dice: &mut Dice, request: Request, mut form: String) -> Request {
-    if dice.one_in(40) {
-        form = format!("value={}", "x".repeat(1 << (10 + dice.roll(9))));
+fn with_body(rng: &mut MixRng, request: Request, mut form: String) -> Request {
+    if rng.one_in(40) {
+        form = format!("value={}", "x".repeat(1 << (10 + rng.below(9))));
     }
     let body = form.into_bytes();
-    let body = match dice.roll(8) {
-        0 | 1 => Body::Chunked(body, 1 + dice.roll(20_000)),
-        2 => Body::Announced(body),
+    let body = match rng.below(8) {
+        0 | 1 => Body::Chunked(body, 1 + rng.below(20_000)),
+        2 => Body::ExpectContinue(body),
         _ => Body::Sized(body),
     };
-    match dice.roll(8) {
+    match rng.below(8) {
         0 => {
-            let kind = dice.pick(TYPES);
-            request.typed(kind, body)
+            let kind = rng.pick(CONTENT_TYPES);
+            request.with_body(kind, body)
         }
-        1 if dice.one_in(4) => Request { body, ..request },
-        _ => request.typed("application/x-www-form-urlencoded", body),
+        1 if rng.one_in(4) => Request { body, ..request },
+        _ => request.with_body("application/x-www-form-urlencoded", body),
     }
 }
 
-fn parameters(dice: &mut Dice, method: &str, most: usize) -> String {
+fn parameters(rng: &mut MixRng, method: &str, max_count: usize) -> String {
     let mut all = Vec::new();
-    for _ in 0..dice.roll(most + 1) {
-        let name = dice.word(
+    for _ in 0..rng.below(max_count + 1) {
+        let name = rng.pick_word(
             "value value value ttl dir prevExist prevValue prevIndex refresh noValueOnSuccess recursive sorted quorum wait \
              waitIndex stream",
         );
         let value = match name {
-            "value" | "prevValue" => dice.pick(VALUES),
-            "ttl" => dice.pick(TTLS),
-            "prevIndex" | "waitIndex" => dice.pick(NUMBERS),
-            // One that waits does not answer: watches are a mix of their own.
-            "wait" if method == "GET" => dice.pick(&["false", "0", "x", ""]),
-            _ => dice.pick(BOOLEANS),
+            "value" | "prevValue" => rng.pick(VALUES),
+            "ttl" => rng.pick(TTLS),
+            "prevIndex" | "waitIndex" => rng.pick(NUMBERS),
+            // A real watch would block. Watches have their own mix.
+            "wait" if method == "GET" => rng.pick(&["false", "0", "x", ""]),
+            _ => rng.pick(BOOLEANS),
         };
-        all.push(match dice.roll(30) {
+        all.push(match rng.below(30) {
             0 => name.to_string(),
-            1 => dice.pick(STRAYS).to_string(),
+            1 => rng.pick(STRAYS).to_string(),
             _ => format!("{name}={value}"),
         });
     }
-    all.join(if dice.one_in(30) { "&&" } else { "&" })
+    all.join(if rng.one_in(30) { "&&" } else { "&" })
 }

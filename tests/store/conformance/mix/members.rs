@@ -1,11 +1,11 @@
-//! Requests to change the members that must be refused, or change nothing: the one member stays the one member.
+//! Generates membership requests that are rejected or change nothing.
 
-use super::dice::Dice;
 use super::request::{Body, Request};
+use super::rng::MixRng;
 
 const IDS: &str = "{member} {member} 1 abc 0 0001 xyz 12345678901234567 -1 1g ABC %20 a/b leader";
 
-/// None that would be taken: another member would take the quorum away.
+/// Peer URLs that cannot add a member; a second member would cost etcd its quorum.
 const URLS: &[&str] = &[
     "",
     "x",
@@ -25,7 +25,7 @@ const URLS: &[&str] = &[
     "https://h",
 ];
 
-/// What is no list of URLs.
+/// Bodies that are not a list of URLs.
 const BODIES: &[&str] = &[
     "",
     "{",
@@ -45,38 +45,37 @@ const BODIES: &[&str] = &[
     " ",
 ];
 
-/// The next few requests.
-pub fn more(dice: &mut Dice) -> Vec<Request> {
-    let id = dice.word(IDS);
+pub fn generate(rng: &mut MixRng) -> Vec<Request> {
+    let id = rng.pick_word(IDS);
     let item = format!("/v2/members/{id}");
     let own = id == "{member}";
-    vec![match dice.roll(10) {
+    vec![match rng.below(10) {
         0..=2 => {
-            let request = Request::new("POST", dice.word("/v2/members /v2/members /v2/members/"));
-            with_body(dice, request, "{peer}")
+            let request = Request::new("POST", rng.pick_word("/v2/members /v2/members /v2/members/"));
+            with_body(rng, request, "{peer}")
         }
-        // A new URL for the member that is there would be taken.
+        // The existing member must keep its URL, because a new one would be accepted.
         3..=5 => {
-            with_body(dice, Request::new("PUT", &item), if own { "{peer}" } else { "http://127.0.0.1:1" })
+            with_body(rng, Request::new("PUT", &item), if own { "{peer}" } else { "http://127.0.0.1:1" })
         }
         6 | 7 if !own => Request::new("DELETE", &item),
-        8 => Request::new(dice.word("PATCH HEAD OPTIONS TRACE"), &item),
+        8 => Request::new(rng.pick_word("PATCH HEAD OPTIONS TRACE"), &item),
         _ => Request::new(
-            dice.word("GET GET PUT DELETE HEAD PATCH"),
-            dice.word("/v2/members /v2/members/ /v2/members/leader"),
+            rng.pick_word("GET GET PUT DELETE HEAD PATCH"),
+            rng.pick_word("/v2/members /v2/members/ /v2/members/leader"),
         ),
     }]
 }
 
-/// A request with a body that is wrong, or names only `url`.
-fn with_body(dice: &mut Dice, request: Request, url: &str) -> Request {
-    let body = match dice.roll(4) {
-        0 => dice.pick(BODIES).to_string(),
+/// Adds a body that is invalid or contains only `url`.
+fn with_body(rng: &mut MixRng, request: Request, url: &str) -> Request {
+    let body = match rng.below(4) {
+        0 => rng.pick(BODIES).to_string(),
         1 => format!("{{\"peerURLs\":[\"{url}\"]}}"),
-        2 => format!("{{\"peerURLs\":[\"{}\"]}}", dice.pick(URLS)),
-        _ => format!("{{\"peerURLs\":[\"{url}\",\"{}\"]}}", dice.pick(URLS)),
+        2 => format!("{{\"peerURLs\":[\"{}\"]}}", rng.pick(URLS)),
+        _ => format!("{{\"peerURLs\":[\"{url}\",\"{}\"]}}", rng.pick(URLS)),
     };
-    let kind = dice.pick(&[
+    let kind = rng.pick(&[
         "application/json",
         "application/json",
         "application/json",
@@ -86,9 +85,9 @@ fn with_body(dice: &mut Dice, request: Request, url: &str) -> Request {
         "application/x-www-form-urlencoded",
         "",
     ]);
-    if dice.one_in(12) {
+    if rng.one_in(12) {
         Request { body: Body::Sized(body.into()), ..request }
     } else {
-        request.typed(kind, Body::Sized(body.into()))
+        request.with_body(kind, Body::Sized(body.into()))
     }
 }

@@ -1,7 +1,7 @@
-//! What is not a key: every page with every method, and pages that do not exist.
+//! Generates requests with every method for existing and unknown routes outside the keys API.
 
-use super::dice::Dice;
 use super::request::{Body, Request};
+use super::rng::MixRng;
 
 const PAGES: &str = "\
     /v2/members /v2/members/ /v2/members/leader /v2/members/leader/ /v2/members/{member} /v2/members/x \
@@ -11,39 +11,39 @@ const PAGES: &str = "\
     /config/local/log /config/local/log /config/local/log /config/local/log/ /config /config/local /config/local/ \
     //version /./health /v2/../version /%76ersion /version%2F /VERSION *";
 
-/// The next few requests.
-pub fn more(dice: &mut Dice) -> Vec<Request> {
-    let page = dice.word(PAGES);
-    let query = dice.pick(&["", "", "", "?", "?x=y", "?%zz", "?a;b", "?recursive=x"]);
+pub fn generate(rng: &mut MixRng) -> Vec<Request> {
+    let page = rng.pick_word(PAGES);
+    let query = rng.pick(&["", "", "", "?", "?x=y", "?%zz", "?a;b", "?recursive=x"]);
     let writes = page.starts_with("/v2/members");
-    // Members are changed by a mix of their own.
-    let method = if writes { dice.word("GET GET GET OPTIONS") } else { METHODS[dice.roll(METHODS.len())] };
+    // Membership changes have their own mix.
+    let method =
+        if writes { rng.pick_word("GET GET GET OPTIONS") } else { METHODS[rng.below(METHODS.len())] };
     let page = if page == "*" && method != "OPTIONS" { "/" } else { page };
     let mut request = Request::new(method, &if page == "*" { page.into() } else { format!("{page}{query}") });
-    if dice.one_in(5) {
+    if rng.one_in(5) {
         request = request.header("Origin", "http://elsewhere").header("Access-Control-Request-Method", "PUT");
     }
-    if page == "/config/local/log" && dice.one_in(2) {
-        return vec![level(dice, query)];
+    if page == "/config/local/log" && rng.one_in(2) {
+        return vec![log_level_request(rng, query)];
     }
-    match dice.roll(8) {
+    match rng.below(8) {
         0 => request = request.form("value=1"),
         1 => request = request.json("{}"),
-        2 => request = request.typed("text/plain", Body::Chunked(b"some text".to_vec(), 4)),
+        2 => request = request.with_body("text/plain", Body::Chunked(b"some text".to_vec(), 4)),
         _ => {}
     }
     vec![request]
 }
 
-/// Sets the level of the log, or nearly.
-fn level(dice: &mut Dice, query: &str) -> Request {
-    let method = dice.word("PUT PUT PUT PUT POST GET");
-    let body = dice.pick(LEVELS);
+/// Generates a valid or nearly valid request to set the log level.
+fn log_level_request(rng: &mut MixRng, query: &str) -> Request {
+    let method = rng.pick_word("PUT PUT PUT PUT POST GET");
+    let body = rng.pick(LEVELS);
     let request = Request::new(method, &format!("/config/local/log{query}"));
-    match dice.roll(4) {
+    match rng.below(4) {
         0 => request.form(body),
-        1 => request.typed("text/plain", Body::Chunked(body.into(), 3)),
-        2 => request.typed("application/json", Body::Announced(body.into())),
+        1 => request.with_body("text/plain", Body::Chunked(body.into(), 3)),
+        2 => request.with_body("application/json", Body::ExpectContinue(body.into())),
         _ => request.json(body),
     }
 }

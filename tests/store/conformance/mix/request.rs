@@ -1,12 +1,12 @@
-//! A request as it goes over the wire, with places left open for what only the servers know.
+//! Request templates with placeholders for server-specific values.
 
-use crate::conformance::names::Names;
-use crate::conformance::pair::{Wire, fill};
+use crate::conformance::identity::ServerIdentity;
+use crate::conformance::pair::{EncodedRequest, fill};
 
 const FORM: &str = "application/x-www-form-urlencoded";
 
-/// A request. In target and body `{i}`, `{i+N}`, `{i-N}` stand for the index so far, `{o-N}` for the name that a
-/// creation in order gave at that index, `{member}`, `{peer}` and `{client}` for the server's own id and URLs.
+/// A request template. In the target and body, `{i}`, `{i+N}` and `{i-N}` stand for the current index, `{o-N}` for the
+/// in-order key created at that index, and `{member}`, `{peer}` and `{client}` for the server's ID and URLs.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: String,
@@ -19,11 +19,11 @@ pub struct Request {
 #[derive(Clone, Debug)]
 pub enum Body {
     None,
-    /// With its length.
+    /// Sent with `Content-Length`.
     Sized(Vec<u8>),
-    /// Only when the server says so.
-    Announced(Vec<u8>),
-    /// In chunks of so many bytes.
+    /// Sent after the server replies `100 Continue`.
+    ExpectContinue(Vec<u8>),
+    /// Sent in chunks of the given size.
     Chunked(Vec<u8>, usize),
 }
 
@@ -34,30 +34,26 @@ impl Request {
         Self { method: method.into(), target, headers: Vec::new(), body: Body::None }
     }
 
-    /// The same with a form as its body.
     pub fn form(self, form: &str) -> Self {
-        self.typed(FORM, Body::Sized(form.into()))
+        self.with_body(FORM, Body::Sized(form.into()))
     }
 
-    /// The same with a JSON body.
     pub fn json(self, text: &str) -> Self {
-        self.typed("application/json", Body::Sized(text.into()))
+        self.with_body("application/json", Body::Sized(text.into()))
     }
 
-    /// The same with a body of some type.
-    pub fn typed(mut self, kind: &str, body: Body) -> Self {
+    pub fn with_body(mut self, kind: &str, body: Body) -> Self {
         self.body = body;
         self.header("Content-Type", kind)
     }
 
-    /// The same with one more header.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.headers.push((name.into(), value.into()));
         self
     }
 
-    /// The bytes for one of the servers.
-    pub fn wire(&self, index: u64, names: &Names) -> Wire {
+    /// Encodes the request for one server, filling in the placeholders.
+    pub fn encode(&self, index: u64, names: &ServerIdentity) -> EncodedRequest {
         let fill = |text: &[u8]| match std::str::from_utf8(text) {
             Ok(text) => names.fill(&fill(text, index)).into_bytes(),
             Err(_) => text.to_vec(),
@@ -68,26 +64,26 @@ impl Request {
         for (name, value) in &self.headers {
             head.extend(format!("{name}: {value}\r\n").bytes());
         }
-        let (body, announced) = match &self.body {
+        let (body, expect_continue) = match &self.body {
             Body::None => (Vec::new(), false),
             Body::Sized(body) => (fill(body), false),
-            Body::Announced(body) => (fill(body), true),
-            Body::Chunked(body, size) => (chunks(&fill(body), *size), false),
+            Body::ExpectContinue(body) => (fill(body), true),
+            Body::Chunked(body, size) => (encode_chunked(&fill(body), *size), false),
         };
         match self.body {
             Body::None => {}
             Body::Chunked(..) => head.extend(b"Transfer-Encoding: chunked\r\n"),
             _ => head.extend(format!("Content-Length: {}\r\n", body.len()).bytes()),
         }
-        if announced {
+        if expect_continue {
             head.extend(b"Expect: 100-continue\r\n");
         }
         head.extend(b"\r\n");
-        Wire { method: self.method.clone(), head, body, announced }
+        EncodedRequest { method: self.method.clone(), head, body, expect_continue }
     }
 }
 
-fn chunks(body: &[u8], size: usize) -> Vec<u8> {
+fn encode_chunked(body: &[u8], size: usize) -> Vec<u8> {
     let mut out = Vec::new();
     for chunk in body.chunks(size) {
         out.extend(format!("{:x}\r\n", chunk.len()).bytes());
@@ -104,7 +100,7 @@ impl std::fmt::Display for Body {
         match self {
             Self::None => Ok(()),
             Self::Sized(body) => write!(f, "{}", text(body)),
-            Self::Announced(body) => write!(f, "(announced) {}", text(body)),
+            Self::ExpectContinue(body) => write!(f, "(announced) {}", text(body)),
             Self::Chunked(body, size) => write!(f, "(chunks of {size}) {}", text(body)),
         }
     }

@@ -15,7 +15,7 @@ use crate::store::http::response::message_response;
 
 /// Body of a user request. Has no `Debug`, because it holds a password.
 #[derive(Default)]
-pub struct UserInput {
+pub struct UserRequestBody {
     /// User name, which must match the name in the URL path.
     pub user: String,
     /// New password; empty if none was given.
@@ -30,7 +30,7 @@ pub struct UserInput {
 
 /// Body of a role request.
 #[derive(Default)]
-pub struct RoleInput {
+pub struct RoleRequestBody {
     /// Role name, which must match the name in the URL path.
     pub role: String,
     /// Permissions of a new role.
@@ -49,11 +49,11 @@ pub fn body_error_response(error: &BodyError) -> Response {
     message_response(status, detail.as_bytes())
 }
 
-pub fn parse<T: GoObject>(body: &[u8]) -> Result<T, AuthRequestError> {
+pub fn parse<T: GoJsonDecode>(body: &[u8]) -> Result<T, AuthRequestError> {
     // Go replaces each invalid UTF-8 byte with U+FFFD.
     let text = replace_invalid_utf8(body);
     let mut deserializer = serde_json::Deserializer::from_slice(&text);
-    let read = Option::<GoDecoded<T>>::deserialize(&mut deserializer);
+    let read = Option::<GoJsonAdapter<T>>::deserialize(&mut deserializer);
     let failed = |_| AuthRequestError::Request("Invalid JSON in request body.");
     Ok(read.map_err(failed)?.map(|read| read.0).unwrap_or_default())
 }
@@ -68,31 +68,31 @@ fn replace_invalid_utf8(body: &[u8]) -> Vec<u8> {
 }
 
 /// A struct that is decoded field by field, by Go's rules.
-pub trait GoObject: Default {
+pub trait GoJsonDecode: Default {
     /// Decodes the value of the field `name`, which is in lower case.
     fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
 }
 
-/// Implements `Deserialize` for a [`GoObject`].
-struct GoDecoded<T>(T);
+/// Implements `Deserialize` for a [`GoJsonDecode`].
+struct GoJsonAdapter<T>(T);
 
-impl<'de, T: GoObject> Deserialize<'de> for GoDecoded<T> {
+impl<'de, T: GoJsonDecode> Deserialize<'de> for GoJsonAdapter<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct ObjectVisitor<T>(PhantomData<T>);
 
-        impl<'de, T: GoObject> Visitor<'de> for ObjectVisitor<T> {
-            type Value = GoDecoded<T>;
+        impl<'de, T: GoJsonDecode> Visitor<'de> for ObjectVisitor<T> {
+            type Value = GoJsonAdapter<T>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<GoDecoded<T>, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<GoJsonAdapter<T>, A::Error> {
                 let mut object = T::default();
                 while let Some(name) = map.next_key::<String>()? {
                     object.decode_field(&name.to_ascii_lowercase(), &mut map)?;
                 }
-                Ok(GoDecoded(object))
+                Ok(GoJsonAdapter(object))
             }
         }
 
@@ -116,11 +116,11 @@ fn decode_strings<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Vec<Stri
 
 fn decode_permissions<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Permissions>, A::Error> {
     Ok(map
-        .next_value::<Option<GoDecoded<KvPermissions>>>()?
-        .map(|GoDecoded(KvPermissions(permissions))| permissions))
+        .next_value::<Option<GoJsonAdapter<KvPermissions>>>()?
+        .map(|GoJsonAdapter(KvPermissions(permissions))| permissions))
 }
 
-impl GoObject for UserInput {
+impl GoJsonDecode for UserRequestBody {
     fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "user" => decode_string(map, &mut self.user)?,
@@ -134,7 +134,7 @@ impl GoObject for UserInput {
     }
 }
 
-impl GoObject for RoleInput {
+impl GoJsonDecode for RoleRequestBody {
     fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "role" => decode_string(map, &mut self.role)?,
@@ -151,11 +151,13 @@ impl GoObject for RoleInput {
     }
 }
 
-impl GoObject for KvPermissions {
+impl GoJsonDecode for KvPermissions {
     fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "kv" => {
-                if let Some(GoDecoded(permissions)) = map.next_value::<Option<GoDecoded<Permissions>>>()? {
+                if let Some(GoJsonAdapter(permissions)) =
+                    map.next_value::<Option<GoJsonAdapter<Permissions>>>()?
+                {
                     self.0 = permissions;
                 }
             }
@@ -165,7 +167,7 @@ impl GoObject for KvPermissions {
     }
 }
 
-impl GoObject for Permissions {
+impl GoJsonDecode for Permissions {
     fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "read" => self.read = decode_strings(map)?,
@@ -180,19 +182,19 @@ impl GoObject for Permissions {
 mod tests {
     use super::*;
 
-    fn user(body: &str) -> Option<UserInput> {
+    fn user(body: &str) -> Option<UserRequestBody> {
         parse(body.as_bytes()).ok()
     }
 
     #[test]
-    fn members_are_read_as_in_go() {
+    fn fields_are_parsed_as_in_go() {
         let read =
             user(r#"{"USER":"a","Password":"p","x":[{}],"roles":null,"grant":["r",null]} junk"#).unwrap();
         assert_eq!((read.user.as_str(), read.password.as_str(), read.roles), ("a", "p", None));
         assert_eq!(read.grant, Some(vec!["r".to_string(), String::new()]));
         assert_eq!(user(r#"{"user":"a","user":"b","user":null}"#).unwrap().user, "b");
         assert_eq!(user("null").unwrap().user, "");
-        assert_eq!(parse::<UserInput>(b"{\"user\":\"\xff\"}").ok().unwrap().user, "\u{fffd}");
+        assert_eq!(parse::<UserRequestBody>(b"{\"user\":\"\xff\"}").ok().unwrap().user, "\u{fffd}");
         for bad in
             ["", "{", "[]", "5", "\"a\"", r#"{"user":1}"#, r#"{"roles":"a"}"#, r#"{"roles":[1]}"#, "{,}"]
         {
@@ -201,13 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn empty_and_absent_permissions_are_told_apart() {
-        let read = |body: &str| parse::<RoleInput>(body.as_bytes()).ok().unwrap();
+    fn empty_permissions_differ_from_absent_ones() {
+        let read = |body: &str| parse::<RoleRequestBody>(body.as_bytes()).ok().unwrap();
         let role =
             read(r#"{"role":"r","grant":{},"revoke":null,"permissions":{"KV":{"read":[],"other":1}}}"#);
         assert_eq!(role.grant, Some(Permissions::default()));
         assert_eq!(role.revoke, None);
         assert_eq!(role.permissions, Permissions { read: Some(vec![]), write: None });
-        assert!(parse::<RoleInput>(br#"{"role":"r","grant":{"kv":["a"]}}"#).is_err());
+        assert!(parse::<RoleRequestBody>(br#"{"role":"r","grant":{"kv":["a"]}}"#).is_err());
     }
 }

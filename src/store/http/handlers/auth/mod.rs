@@ -106,7 +106,7 @@ async fn list_users_or_roles(
 ) -> Result<Response, AuthRequestError> {
     read_barrier(api, query).await?;
     let body = if users { users::list_users(api) } else { roles::list_roles(api) };
-    // etcd validates the query only at this point.
+    // Validate the query this late so that errors take the same precedence as in etcd.
     RequestForm::parse(None, query).map_err(|_| AuthRequestError::Server)?;
     Ok(json(StatusCode::OK, body))
 }
@@ -135,7 +135,7 @@ async fn handle_enable(api: &HandlerContext, head: RequestHead<'_>) -> Response 
             };
             return Ok(json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n").into()));
         };
-        // etcd reads the enabled flag twice more before changing it.
+        // Count two more reads in the store statistics, because etcd reads the enabled flag twice before changing it.
         let initialized = api.store.auth().borrow().is_initialized();
         count_gets(api, [initialized, initialized]);
         propose(api, if enable { AuthCommand::Enable } else { AuthCommand::Disable }).await?;
@@ -149,7 +149,7 @@ async fn read_barrier(api: &HandlerContext, query: &str) -> Result<(), AuthReque
     let local =
         RequestForm::parse(None, query).is_ok_and(|form| form.get(FormField::QUORUM) == Some(b"false"));
     let consistency = if local { Consistency::Local } else { Consistency::Linearizable };
-    api.store.wait_for(consistency).await.map_err(|error| {
+    api.store.wait_for_consistency(consistency).await.map_err(|error| {
         tracing::info!(%error, "cannot read users and roles");
         AuthRequestError::Server
     })
@@ -177,7 +177,8 @@ async fn hash_password(
     })
 }
 
-/// Adds the lookups that etcd would make to the store statistics.
+/// Counts reads in the store statistics, to match the lookups that etcd would make. Each item of `found` says whether
+/// one lookup succeeded.
 fn count_gets(api: &HandlerContext, found: impl IntoIterator<Item = bool>) {
     let mut gets = OperationCount::default();
     found.into_iter().for_each(|found| gets.count(found));

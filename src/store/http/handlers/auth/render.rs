@@ -53,7 +53,7 @@ pub fn role_json(name: &str, role: &StoredRole) -> Vec<u8> {
 }
 
 /// Renders a role and a newline.
-pub fn role_line(name: &str, stored_role: &StoredRole) -> Bytes {
+pub fn role_json_line(name: &str, stored_role: &StoredRole) -> Bytes {
     let mut out = role_json(name, stored_role);
     out.push(b'\n');
     out.into()
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_were_never_set_are_null_and_empty_ones_are_not() {
+    fn unset_lists_render_as_null() {
         let stored_role = StoredRole {
             permissions: Permissions { read: None, write: Some(vec![]) },
             grant: Some(Permissions { read: Some(vec!["/<".into(), "/b".into()]), write: None }),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_of_a_shown_user_are_left_out_when_there_are_none() {
+    fn empty_role_list_is_omitted() {
         assert_eq!(text(user_with_roles("u", [])), r#"{"user":"u"}"#);
         let both = [b"{}".to_vec(), b"{}".to_vec()];
         assert_eq!(text(user_with_roles("u", both)), r#"{"user":"u","roles":[{},{}]}"#);

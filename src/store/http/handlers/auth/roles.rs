@@ -5,7 +5,7 @@ use warp::http::StatusCode;
 use warp::reply::Response;
 
 use super::input;
-use super::input::RoleInput;
+use super::input::RoleRequestBody;
 use super::{AuthEntryRequest, AuthRequestError, count_gets, propose, read_barrier, render};
 use crate::keyspace::auth::{AuthChange, AuthCommand, Permissions, ROOT, StoredRole};
 use crate::store::http::HandlerContext;
@@ -25,7 +25,6 @@ pub fn list_roles(api: &HandlerContext) -> Bytes {
     render::role_list_json(&roles)
 }
 
-/// Handles a request for one role.
 pub async fn handle(
     api: &HandlerContext,
     name: &[u8],
@@ -47,13 +46,13 @@ async fn get_role(api: &HandlerContext, name: &[u8]) -> Result<Response, AuthReq
     let role = auth.role(name);
     count_gets(api, (name != ROOT.as_bytes()).then_some(role.is_some()));
     match (role, std::str::from_utf8(name)) {
-        (Some(role), Ok(name)) => Ok(json(StatusCode::OK, render::role_line(name, &role))),
+        (Some(role), Ok(name)) => Ok(json(StatusCode::OK, render::role_json_line(name, &role))),
         _ => Err(AuthRequestError::Missing([b"auth: Role ", name, b" does not exist."].concat())),
     }
 }
 
 async fn put_role(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Response, AuthRequestError> {
-    let RoleInput { role, permissions, grant, revoke } = input::parse(body)?;
+    let RoleRequestBody { role, permissions, grant, revoke } = input::parse(body)?;
     if role.as_bytes() != name {
         return Err(AuthRequestError::Request("Role JSON name does not match the name in the URL"));
     }
@@ -68,7 +67,7 @@ async fn put_role(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Resp
     match propose(api, command).await? {
         AuthChange::Role { name, role, created } => {
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-            Ok(json(status, render::role_line(&name, &role)))
+            Ok(json(status, render::role_json_line(&name, &role)))
         }
         AuthChange::User { .. } | AuthChange::Done => Err(AuthRequestError::Server),
     }

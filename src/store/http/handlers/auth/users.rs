@@ -5,7 +5,7 @@ use warp::http::StatusCode;
 use warp::reply::Response;
 
 use super::input;
-use super::input::UserInput;
+use super::input::UserRequestBody;
 use super::{AuthEntryRequest, AuthRequestError, count_gets, hash_password, propose, read_barrier, render};
 use crate::keyspace::auth::{AuthChange, AuthCommand, AuthState, ROOT, StoredUser};
 use crate::store::http::HandlerContext;
@@ -25,7 +25,6 @@ pub fn list_users(api: &HandlerContext) -> Bytes {
     render::user_list_json(&users)
 }
 
-/// Handles a request for one user.
 pub async fn handle(
     api: &HandlerContext,
     name: &[u8],
@@ -51,7 +50,7 @@ async fn get_user(api: &HandlerContext, name: &[u8], query: &str) -> Result<Resp
     let Some((name, user)) = user else {
         return Err(AuthRequestError::Missing([b"auth: User ", name, b" does not exist."].concat()));
     };
-    // etcd validates the query only at this point.
+    // Validate the query this late so that errors take the same precedence as in etcd.
     RequestForm::parse(None, query).map_err(|_| AuthRequestError::Server)?;
     let (roles, found) = render_user_roles(&auth, name, user);
     let until_missing = found.iter().position(|found| !found).map_or(found.len(), |position| position + 1);
@@ -78,7 +77,7 @@ fn render_user_roles(auth: &AuthState, name: &str, user: &StoredUser) -> (Vec<Op
 }
 
 async fn put_user(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Response, AuthRequestError> {
-    let UserInput { user, password, roles, grant, revoke } = input::parse(body)?;
+    let UserRequestBody { user, password, roles, grant, revoke } = input::parse(body)?;
     if user.as_bytes() != name {
         return Err(AuthRequestError::Request("User JSON name does not match the name in the URL"));
     }
