@@ -9,7 +9,7 @@ use super::fetch;
 use super::report::{MachinesAndUnits, StatusReport};
 use crate::cli::terminal::machines::EnrolledMachines;
 use crate::cli::unit::ClusterView;
-use crate::cli::{Failure, cert};
+use crate::cli::{Failure, Format, cert};
 use crate::client::{ChangeFeed, ChangedFiles, Client, Mirror};
 use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
@@ -35,6 +35,7 @@ const MAX_POLLED_KEYS: usize = 1000;
 pub(super) struct LiveStatus<'a> {
     client: &'a Client,
     group: &'a RebootGroup,
+    format: Format,
     units: UnitMirrors,
     settings: Mirror,
     refused: Mirror,
@@ -52,12 +53,13 @@ pub(super) struct LiveStatus<'a> {
 }
 
 impl<'a> LiveStatus<'a> {
-    pub async fn open(client: &'a Client, group: &'a RebootGroup) -> Self {
+    pub async fn open(client: &'a Client, group: &'a RebootGroup, format: Format) -> Self {
         let open = |dir| Mirror::open(client, dir);
         let certificates = open(CERTIFICATES_DIR);
         let mut live = Self {
             client,
             group,
+            format,
             units: UnitMirrors::open(client),
             settings: open(MACHINE_SETTINGS_DIR),
             refused: open(REFUSED_MACHINES_DIR),
@@ -110,8 +112,8 @@ impl<'a> LiveStatus<'a> {
         };
         let reboot = self.reboot.get(RebootGroupStatus::read(client, group));
         let authority = self.authority.get(cert::ca_warnings(client));
-        fetch::build_report(client, cluster, reboot, current_heartbeats(client, &self.heartbeats), authority)
-            .await
+        let heartbeats = current_heartbeats(client, &self.heartbeats, self.format);
+        fetch::build_report(client, cluster, reboot, heartbeats, authority).await
     }
 
     /// Drops the cached CA warnings if an agent that started or stopped may change them. Any machine can change the
@@ -139,13 +141,19 @@ fn includes_store_member(certificates: &DirectoryTree, machines: &BTreeSet<Machi
     })
 }
 
+/// JSON output has the remaining TTLs at any cluster size, because programs rely on `left` and `late`.
+fn should_poll_ttls(format: Format, keys: usize) -> bool {
+    format == Format::Json || keys <= MAX_POLLED_KEYS
+}
+
 async fn current_heartbeats(
     client: &Client,
     mirror: &HeartbeatMirror,
+    format: Format,
 ) -> Result<Vec<HeartbeatStatus>, HeartbeatError> {
     let keys = mirror.read(|heartbeats, machines| heartbeats.files.len() + machines.files.len());
     match mirror.statuses() {
-        Some(statuses) if statuses.is_empty() || keys > Some(MAX_POLLED_KEYS) => Ok(statuses),
+        Some(statuses) if statuses.is_empty() || !should_poll_ttls(format, keys.unwrap_or(0)) => Ok(statuses),
         _ => Ok(list_heartbeats(client, None).await?.heartbeats),
     }
 }
@@ -180,6 +188,13 @@ mod tests {
     use super::*;
     use crate::model::certificate::ADMISSIONS_DIR;
     use crate::model::tree::VersionedValue;
+
+    #[test]
+    fn only_json_output_polls_ttls_in_a_large_cluster() {
+        assert!(should_poll_ttls(Format::Simple, MAX_POLLED_KEYS));
+        assert!(!should_poll_ttls(Format::Simple, MAX_POLLED_KEYS + 1));
+        assert!(should_poll_ttls(Format::Json, MAX_POLLED_KEYS + 1));
+    }
 
     #[test]
     fn store_members_are_recognized_by_their_admissions() {

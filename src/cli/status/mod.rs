@@ -69,7 +69,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             };
         };
         let mut screen = RefreshingScreen::new(context.output);
-        let mut live = live::LiveStatus::open(&client, &group).await;
+        let mut live = live::LiveStatus::open(&client, &group, context.output).await;
         loop {
             let report = live.report().await;
             screen.show(match report.unreachable_error() {
