@@ -19,11 +19,12 @@ pub struct HeartbeatMirror {
 impl HeartbeatMirror {
     /// Starts mirroring. Must be called inside a tokio runtime.
     pub fn open(client: &Client) -> Self {
-        Self {
-            heartbeats: Mirror::open(client, HEARTBEATS_DIR),
-            machines: Mirror::open(client, MACHINES_DIR),
-            machine_changes: None,
-        }
+        Self::with_machines(client, Mirror::open(client, MACHINES_DIR))
+    }
+
+    /// Like [`Self::open`], but shares an existing mirror of the machines directory.
+    pub fn with_machines(client: &Client, machines: Mirror) -> Self {
+        Self { heartbeats: Mirror::open(client, HEARTBEATS_DIR), machines, machine_changes: None }
     }
 
     /// Waits until both directories have loaded. Unlike [`Self::changed`], it opens no change feed.

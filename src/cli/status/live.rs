@@ -1,6 +1,7 @@
 //! Keeps the report of `muster status --watch` current without reading the whole cluster for each refresh.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -21,6 +22,7 @@ use crate::model::reboot::RebootGroup;
 use crate::model::tree::DirectoryTree;
 use crate::model::{CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
 use crate::reboot::overview::RebootGroupStatus;
+use crate::reboot::records::{RebootRecords, RecordSnapshot};
 use crate::schedule::UnitMirrors;
 
 /// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
@@ -56,14 +58,16 @@ impl<'a> LiveStatus<'a> {
     pub async fn open(client: &'a Client, group: &'a RebootGroup, format: Format) -> Self {
         let open = |dir| Mirror::open(client, dir);
         let certificates = open(CERTIFICATES_DIR);
+        let units = UnitMirrors::open(client);
+        let heartbeats = HeartbeatMirror::with_machines(client, units.machines.clone());
         let mut live = Self {
             client,
             group,
             format,
-            units: UnitMirrors::open(client),
+            units,
             settings: open(MACHINE_SETTINGS_DIR),
             refused: open(REFUSED_MACHINES_DIR),
-            heartbeats: HeartbeatMirror::open(client),
+            heartbeats,
             present: BTreeSet::new(),
             online: BTreeSet::new(),
             semaphore_index: None,
@@ -110,7 +114,15 @@ impl<'a> LiveStatus<'a> {
             view.add_missing_machines(&self.enrolled.get(EnrolledMachines::load(client)).await?, &refused);
             Ok::<_, Failure>(MachinesAndUnits::new(view))
         };
-        let reboot = self.reboot.get(RebootGroupStatus::read(client, group));
+        let (reboots, machines) = (self.reboot.source.clone(), &self.units.machines);
+        let reboot = self.reboot.get(async move {
+            // Copy the records only after `get` has emptied the change feed, so that no change is missed.
+            let tree = reboots.read(|tree| Arc::new(tree.clone()));
+            let snapshot =
+                tree.and_then(|tree| machines.read(|machines| RecordSnapshot::new(tree, machines)));
+            let records = RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot);
+            RebootGroupStatus::read_from(client, &records).await
+        });
         let authority = self.authority.get(cert::ca_warnings(client));
         let heartbeats = current_heartbeats(client, &self.heartbeats, self.format);
         fetch::build_report(client, cluster, reboot, heartbeats, authority).await
