@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use tokio::sync::OnceCell;
+
 use super::cluster::{ClusterEntries, ClusterState};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
@@ -107,8 +109,9 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
 pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
     let all = client.read_tree(BUDGETS_DIR).await?;
     let mut reserved = Vec::new();
+    let shared = SharedCluster { budgets: &all, cluster: OnceCell::new() };
     for name in budget_names(&all) {
-        match update_budget(client, &name, slots, BudgetChange::Reserve).await {
+        match update_budget(client, &name, slots, BudgetChange::Reserve(&shared)).await {
             Ok(true) => reserved.push(name),
             Ok(false) => {}
             Err(error) => {
@@ -135,9 +138,23 @@ pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), Budge
     Ok(())
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One read of the cluster for all budgets of a reservation.
+struct SharedCluster<'a> {
+    /// The budgets directory, read before `cluster`.
+    budgets: &'a DirectoryTree,
+    cluster: OnceCell<ClusterState>,
+}
+
+impl SharedCluster<'_> {
+    /// Returns whether the budget at `key` already had this version before the cluster was read.
+    fn is_valid_for(&self, key: &str, modified_index: u64) -> bool {
+        self.budgets.files.get(key).is_some_and(|file| file.modified_index == modified_index)
+    }
+}
+
+#[derive(Clone, Copy)]
 enum BudgetChange<'a> {
-    Reserve,
+    Reserve(&'a SharedCluster<'a>),
     Release,
     RemoveMachine(&'a MachineId),
 }
@@ -159,12 +176,15 @@ async fn update_budget(
         let text = found.value.as_deref().unwrap_or_default();
         let mut budget: Budget = serde_json::from_str(text).map_err(unreadable)?;
         let changed = match change {
-            BudgetChange::Reserve => {
+            BudgetChange::Reserve(shared) => {
                 // Read the cluster after the budget. If another client reserves a slot between the two reads, the
                 // compare-and-swap fails.
-                let cluster = read_cluster(client).await?;
-                budget.known.extend(newly_covered_machines(&cluster, &budget));
-                let reserved = budget.reserve_slots(&budget_members(&cluster, name, &budget), slots);
+                let fresh = OnceCell::new();
+                let cell =
+                    if shared.is_valid_for(&key, found.modified_index) { &shared.cluster } else { &fresh };
+                let cluster = cell.get_or_try_init(|| read_cluster(client)).await?;
+                budget.known.extend(newly_covered_machines(cluster, &budget));
+                let reserved = budget.reserve_slots(&budget_members(cluster, name, &budget), slots);
                 reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })?
             }
             BudgetChange::Release => {
