@@ -30,8 +30,11 @@ pub(super) struct RebootGroupSnapshot<'a> {
 impl RebootGroupSnapshot<'_> {
     /// Returns the machines whose reboots are blocked, and the number of lock slots left for the remaining machines.
     pub(super) fn blockers(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
-        let machine_blockers =
-            candidates.iter().filter_map(|it| Some((it.id.clone(), self.machine_blocker(it)?)));
+        let pending = self.overview.machines.iter().filter(|status| status.is_pending());
+        let pending: BTreeMap<_, _> = pending.map(|status| (&status.machine, status)).collect();
+        let machine_blockers = candidates
+            .iter()
+            .filter_map(|it| Some((it.id.clone(), self.machine_blocker(it, pending.get(&it.id).copied())?)));
         let mut blocked: RebootBlockers = machine_blockers.collect();
         if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
             // Another machine is rebooting. Waits for the quorum or a budget end with that reboot, so they do not count
@@ -74,7 +77,11 @@ impl RebootGroupSnapshot<'_> {
         status.holds.then(|| format!("{} ({reason})", status.machine))
     }
 
-    fn machine_blocker(&self, candidate: &RebootCandidate) -> Option<String> {
+    fn machine_blocker(
+        &self,
+        candidate: &RebootCandidate,
+        pending: Option<&MachineRebootStatus>,
+    ) -> Option<String> {
         let id = &candidate.id;
         let record = self.records.get(id).map(|(record, _)| record);
         if self.absent.contains(id)
@@ -85,8 +92,7 @@ impl RebootGroupSnapshot<'_> {
                 false => "absent: the machine or its agent is down".into(),
             });
         }
-        let status =
-            self.overview.machines.iter().find(|status| status.machine == *id && status.is_pending())?;
+        let status = pending?;
         match record {
             _ if status.stuck => Some(format!("unhealthy: {}", failure_reason(status))),
             None => status.waits_for.clone().filter(|_| !status.is_newly_requested(self.now)),

@@ -1,6 +1,6 @@
 //! The summary line of `reboot watch` and `--wait`: how many machines remain, and the expected end or what blocks it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -53,15 +53,19 @@ impl ProgressReporter {
         lookup: &MachineLookup,
         output: Format,
     ) -> Result<(), Failure> {
-        let blocked =
-            remaining.iter().filter_map(|id| Some((id.clone(), blocking_reason(forecast, id)?))).collect();
+        let holders = forecast.overview.machines.iter().filter(|status| status.holds);
+        let holders: BTreeSet<&MachineId> = holders.map(|status| &status.machine).collect();
+        let blocked = remaining
+            .iter()
+            .filter_map(|id| Some((id.clone(), blocking_reason(forecast, id, holders.contains(id))?)))
+            .collect();
         let summary = ProgressSummary {
             remaining: remaining.len(),
             blocked,
             paused_until: forecast.overview.paused_until,
         };
-        let end_of =
-            |id: &MachineId| Some(forecast.reboots.iter().find(|reboot| reboot.id == *id)?.downtime?.1);
+        let reboots: BTreeMap<_, _> = forecast.reboots.iter().map(|reboot| (&reboot.id, reboot)).collect();
+        let end_of = |id: &MachineId| Some(reboots.get(id)?.downtime?.1);
         let ends: Option<Vec<Timestamp>> = remaining.iter().map(end_of).collect();
         let until = ends.filter(|_| summary.blocked.is_empty()).and_then(|ends| ends.into_iter().max());
         // Records are briefly out of date after each reboot, so report a new blocker only after two consecutive
@@ -77,11 +81,10 @@ impl ProgressReporter {
 }
 
 /// Returns why a machine's reboot is blocked, if it is. An indefinite pause counts as blocking.
-fn blocking_reason(forecast: &RebootForecast, id: &MachineId) -> Option<String> {
+fn blocking_reason(forecast: &RebootForecast, id: &MachineId, holds: bool) -> Option<String> {
     let overview = &forecast.overview;
     let group_pause = overview.paused.as_ref().filter(|_| overview.paused_until.is_none());
     let machine_pause = overview.pauses.get(id).filter(|_| !overview.pauses_until.contains_key(id));
-    let holds = overview.machines.iter().any(|status| status.machine == *id && status.holds);
     let pause = group_pause
         .or(machine_pause)
         .filter(|_| !holds)
