@@ -4,20 +4,23 @@
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
+use url::Url;
 
 use crate::chain::format_error_chain;
-use crate::client::Client;
-use crate::enrollment::{EnrollmentDir, update_endpoints};
+use crate::client::{Client, MemberInfo};
+use crate::enrollment::{EnrollmentDir, EnrollmentError, EnrollmentFile, update_endpoints};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Polls the member list until `stop` and saves the endpoints. Manual configuration is left unchanged.
-pub async fn track_members(client: Client, stop: CancellationToken) {
+/// Polls the member list until `stop` and saves the endpoints. Manual configuration and the configuration of another
+/// cluster are left unchanged. `configured` holds the endpoints with which the agent started.
+pub async fn track_members(client: Client, configured: Vec<Url>, stop: CancellationToken) {
     let directory = EnrollmentDir::system().ok();
+    let mut is_own_config = false;
     loop {
         // Keep the endpoints while the store is unreachable.
         if let (Ok(members), Some(directory)) = (client.refresh_endpoints().await, &directory) {
-            match update_endpoints(directory, &members) {
+            match save_endpoints(directory, &configured, &members, &mut is_own_config) {
                 Ok(true) => {
                     tracing::info!(
                         members = members.len(),
@@ -36,5 +39,50 @@ pub async fn track_members(client: Client, stop: CancellationToken) {
         if stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {
             return;
         }
+    }
+}
+
+/// Returns whether the file changed. `is_own_config` stays set, because all members may be replaced later.
+fn save_endpoints(
+    directory: &EnrollmentDir,
+    configured: &[Url],
+    members: &[MemberInfo],
+    is_own_config: &mut bool,
+) -> Result<bool, EnrollmentError> {
+    let config = directory.read(EnrollmentFile::Config)?.unwrap_or_default();
+    *is_own_config |= is_same_cluster(&config, configured, members);
+    Ok(*is_own_config && update_endpoints(directory, members)?)
+}
+
+/// Returns whether the TOML text `config` lists an endpoint of the agent's cluster. `--config` or `--endpoints` may
+/// point the agent at a cluster other than the one that this machine joined.
+fn is_same_cluster(config: &str, configured: &[Url], members: &[MemberInfo]) -> bool {
+    let Ok(config) = toml::from_str::<toml::Table>(config) else { return false };
+    let listed = config.get("client").and_then(|client| client.get("endpoints")?.as_array());
+    let advertised =
+        members.iter().flat_map(|member| &member.client_urls).filter_map(|url| Url::parse(url).ok());
+    let known: Vec<Url> = advertised.chain(configured.iter().cloned()).collect();
+    listed
+        .into_iter()
+        .flatten()
+        .filter_map(|url| Url::parse(url.as_str()?).ok())
+        .any(|url| known.contains(&url))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn config_must_share_an_endpoint_with_the_agents_cluster() {
+        let (own, other) = ("https://a:2379", "https://b:2379");
+        let config = format!("[client]\nendpoints = ['{own}']\n");
+        let is_same = |configured: &str, advertised: &str| {
+            let member = MemberInfo { client_urls: vec![advertised.into()], ..MemberInfo::default() };
+            is_same_cluster(&config, &[Url::parse(configured).unwrap()], &[member])
+        };
+        assert!(!is_same(other, other));
+        assert!(is_same(own, other), "the members were replaced");
+        assert!(is_same(other, own), "the agent connects through a proxy");
     }
 }

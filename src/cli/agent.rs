@@ -55,7 +55,8 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
         }
         let client = Client::new(&client_settings).map_err(failure_with_causes)?;
         client.choose_home_endpoint();
-        let member_tracker = tokio::spawn(members::track_members(client.clone(), stop.clone()));
+        let endpoints = client_settings.endpoints.clone();
+        let member_tracker = tokio::spawn(members::track_members(client.clone(), endpoints, stop.clone()));
         let _member_tracker = AbortOnDropHandle::new(member_tracker);
         let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;
         // Runs in the background, because systemd starts the watchdog unit after the store's unit, which can be slow.
