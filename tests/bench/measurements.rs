@@ -134,7 +134,7 @@ pub fn large_store(cluster: &mut Cluster, keys: usize) -> Vec<f64> {
     let value = format!("value={}", "x".repeat(100));
     let path = |n: usize| format!("/v2/keys/large/{}/{n}", n / 1000);
     expect_no_failures(load::run(port, 256, Until::Count(keys), |n| put(&path(n), &value)));
-    let during = snapshot_slowdown(cluster, leader);
+    expect_no_failures(load::run(port, 64, Until::Time(SNAPSHOT_ROUND), |n| put(&key(n), VALUE)));
     let memory = (0..3).map(|index| cluster.resident_bytes(index)).max().unwrap_or_default();
     #[expect(clippy::cast_precision_loss)]
     let memory = memory as f64 / (1 << 20) as f64;
@@ -146,7 +146,7 @@ pub fn large_store(cluster: &mut Cluster, keys: usize) -> Vec<f64> {
         std::thread::sleep(Duration::from_millis(2));
     }
     let start = started.elapsed().as_secs_f64() * 1e3;
-    vec![memory, start, during]
+    vec![memory, start, snapshot_slowdown(cluster)]
 }
 
 /// Duration of one round of writes. Rounds repeat until enough writes have overlapped a snapshot.
@@ -155,13 +155,15 @@ const SNAPSHOT_ROUNDS: usize = 15;
 const MIN_SNAPSHOT_WRITES: usize = 300;
 
 /// Returns the ratio of PUT p99 during the leader's snapshots to p99 at other times. etcd stores snapshots elsewhere and
-/// takes them on all nodes at once, so it gets one round of writes and returns NaN.
-fn snapshot_slowdown(cluster: &Cluster, leader: usize) -> f64 {
-    let directory = cluster.data_dir(leader).join("snapshots");
+/// takes them on all nodes at once, so its value is NaN.
+fn snapshot_slowdown(cluster: &mut Cluster) -> f64 {
     if cluster.kind == ServerKind::Etcd {
-        writes_by_snapshot(cluster, leader, &directory);
         return f64::NAN;
     }
+    // By default, a large store takes snapshots too rarely for this measurement.
+    cluster.restart_with("--snapshot-count=10000");
+    let leader = cluster.leader();
+    let directory = cluster.data_dir(leader).join("snapshots");
     let (mut during, mut without) = (Vec::new(), Vec::new());
     // A slow machine may take long until the next snapshot is due.
     for _ in 0..SNAPSHOT_ROUNDS {

@@ -113,6 +113,16 @@ impl Cluster {
         node.child = Some(child.expect("the server starts"));
     }
 
+    /// Restarts the nodes one at a time with an additional flag.
+    pub fn restart_with(&mut self, flag: &str) {
+        for index in 0..3 {
+            self.stop_node(index, Signal::SIGTERM);
+            self.nodes[index].arguments.push(flag.into());
+            self.launch(index);
+            self.wait_until_healthy();
+        }
+    }
+
     fn wait_until_healthy(&self) {
         let deadline = Instant::now() + START_TIMEOUT;
         while !(0..3).all(|index| self.is_healthy(index)) {

@@ -20,6 +20,9 @@ use nix::sys::signal::Signal;
 use servers::{Cluster, ServerKind};
 use table::{Row, Target};
 
+/// Name of the only row that has no value for etcd.
+const SNAPSHOT_ROW: &str = "PUT p99 slowdown during a snapshot";
+
 /// Measures one cluster: a number for each row of the group.
 type Measure = Box<dyn Fn(&mut Cluster) -> Vec<f64>>;
 
@@ -158,7 +161,7 @@ fn groups(keys: usize) -> Vec<Group> {
                 vec![
                     row("memory with 1,000,000 keys", "MiB", AtMost(0.4)),
                     row("start-up with 1,000,000 keys", "ms", AtMost(0.4)),
-                    row("PUT p99 slowdown during a snapshot", "x", OwnAtMost(2.0)),
+                    row(SNAPSHOT_ROW, "x", OwnAtMost(2.0)),
                 ],
                 move |cluster| measurements::large_store(cluster, keys),
             )
@@ -214,7 +217,8 @@ fn main() {
         collect(group, &runs, &mut results);
     }
     table::print(&results);
-    if results.iter().any(|result| result.muster.iter().chain(&result.etcd).any(|value| value.is_nan())) {
+    let failed = |values: &[f64]| values.iter().any(|value| value.is_nan());
+    if results.iter().any(|it| failed(&it.muster) || it.row.name != SNAPSHOT_ROW && failed(&it.etcd)) {
         eprintln!("bench: some measurements failed");
         std::process::exit(1);
     }
