@@ -8,7 +8,7 @@ use std::time::Duration;
 #[cfg(feature = "aws-lc")]
 pub use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 #[cfg(not(feature = "aws-lc"))]
-pub use tokio_rustls::rustls::crypto::ring_partition::default_provider;
+pub use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};

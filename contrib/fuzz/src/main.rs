@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use muster::fuzzing::{TARGETS, FuzzTarget};
+use muster::fuzzing::{FuzzTarget, TARGETS};
 
 static TARGET: LazyLock<FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var("MUSTER_FUZZ").unwrap_or_default();

@@ -8,7 +8,7 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 #[cfg(feature = "aws-lc")]
 pub use tokio_rustls::rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc"))]
-pub use tokio_rustls::rustls::crypto::ring_partition as library;
+pub use tokio_rustls::rustls::crypto::ring as library;
 use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
 
 use crate::config::MinTlsVersion;
