@@ -34,13 +34,13 @@ pub struct DuplicateMachineId {
     pub boot_id: String,
 }
 
-/// The store directory in which a machine registers itself, as returned by one read.
+/// Snapshot of the store directory in which a machine registers itself.
 #[derive(Clone, Debug)]
 pub struct StoredRegistration {
     pub owner: PresenceOwner,
-    /// The machine's directory in the store. It includes the unit states only if the read asked for them.
+    /// The machine's directory in the store. It includes the unit states only if it was read recursively.
     pub dir: KeyNode,
-    /// Modified index of the `info` key; `None` if the key is missing.
+    /// Store index at which the machine's `info` key was last written, or `None` if the key is missing.
     pub info_index: Option<u64>,
 }
 
@@ -53,8 +53,8 @@ impl StoredRegistration {
         Self { owner: presence_owner(description, expires, boot_id), info_index, dir }
     }
 
-    /// Returns the directory's remaining TTL and expiration time, for duplicate id detection. `boot_id` identifies the
-    /// boot that wrote the directory.
+    /// Converts this registration into the input for duplicate machine id detection: its remaining TTL, its expiry time
+    /// and its owner's `boot_id`.
     fn to_observation<'a>(&'a self, boot_id: &'a str) -> PresenceObservation<'a> {
         let remaining_seconds = self.dir.ttl.and_then(|seconds| seconds.try_into().ok()).unwrap_or_default();
         let expires = self.dir.expiration.as_deref().unwrap_or_default();
@@ -79,22 +79,22 @@ impl MachineIdClaim {
         self.0.borrow().as_ref().is_some_and(|until| *until.borrow() > Instant::now())
     }
 
-    /// Waits until the registration is replaced or ends. Never returns once the sender is dropped.
+    /// Waits until this machine registers or loses its registration. Waits forever if the registration task has exited.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Returns `true` once the machine is registered, or `false` if the sender is dropped first.
+    /// Waits until this machine is registered and returns `true`. Returns `false` if the registration task exits first.
     pub async fn wait_for_registration(&mut self) -> bool {
         self.0.wait_for(Option::is_some).await.is_ok()
     }
 }
 
-/// Reads the presence directory of machine `id` with a linearizable read. Returns `None` if the directory does not
-/// exist. `boot_id` is the caller's own boot id.
-pub async fn find_presence(
+/// Reads the registration of machine `id` from the store with a linearizable read. Returns `None` if the machine is not
+/// registered. `boot_id` is the local boot id, used to tell whether this machine owns the registration.
+pub async fn read_registration(
     client: &Client,
     id: &MachineId,
     boot_id: &str,
@@ -108,14 +108,14 @@ pub async fn find_presence(
     }
 }
 
-/// Waits until machine id `id` is free or registered by this boot, and returns its presence directory, if any.
+/// Waits until this machine may use the machine id `id`. Returns the existing registration for that id, if any.
 ///
-/// A directory with a different boot id may be left over from this machine's previous boot, so the wait can last until
-/// that directory expires. Store errors are retried forever.
+/// A registration with a different boot id may be left over from this machine's previous boot. In that case, waits for
+/// the registration to expire. Store errors are retried forever.
 ///
 /// # Errors
 /// Another running machine has the id.
-pub async fn resolve_ownership(
+pub async fn wait_until_id_available(
     client: &Client,
     id: &MachineId,
     boot_id: &str,
@@ -123,11 +123,11 @@ pub async fn resolve_ownership(
 ) -> Result<Option<StoredRegistration>, DuplicateMachineId> {
     let epoch = Instant::now();
     let mut detector = DuplicateIdDetector::default();
-    let mut backoff = Backoff::up_to(MAX_RETRY_DELAY);
-    let wait_log = LogThrottle::until_reset();
+    let mut backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
+    let wait_log = LogThrottle::once_until_reset();
     loop {
         let began = epoch.elapsed();
-        match find_presence(client, id, boot_id, with_units).await {
+        match read_registration(client, id, boot_id, with_units).await {
             Ok(Some(found)) => match &found.owner {
                 PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
                 PresenceOwner::OtherBoot(other) => {
@@ -159,7 +159,7 @@ pub async fn resolve_ownership(
     }
 }
 
-/// Records for operators that this machine was refused because `id` is in use. Best effort.
+/// Writes a record to the store that tells operators that two machines have the id `id`. A failed write is only logged.
 pub async fn record_duplicate_id(client: &Client, id: &MachineId, record: &RefusedMachineRecord) {
     let value = serde_json::to_string(record).unwrap_or_default();
     let put =

@@ -14,7 +14,7 @@ pub const NANOS_PER_SECOND: i64 = 1_000_000_000;
 pub struct LogTimestamp {
     /// Nanoseconds on the cluster clock, which starts at zero with the cluster and never goes back.
     pub clock: i64,
-    /// Nanoseconds since 1970 on the wall clock of the leader that stamped the entry.
+    /// Wall-clock time of the leader when it created the log entry, in nanoseconds since 1970.
     pub wall: i64,
 }
 
@@ -31,19 +31,20 @@ pub fn wall_time() -> Timestamp {
     Timestamp::now()
 }
 
-/// Maximum amount by which the cluster clock advances in one step. If the process was suspended for longer, the excess
-/// does not count against TTLs, because clients could not refresh their keys in that time.
+/// Maximum amount by which the cluster clock advances in one update. This limit keeps keys from expiring because the
+/// store process was suspended. Clients cannot refresh their keys during such a pause.
 pub const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
 
 /// A node's copy of the cluster clock, against which TTLs are measured. The leader advances the clock with its monotonic
-/// clock. A follower copies the leader's value, and continues from that value if it is elected.
+/// clock. A follower copies the leader's value, and continues from that value if it is elected. Time spent in elections
+/// and outages does not count against TTLs.
 ///
-/// A follower must never be ahead of the leader, or keys would expire early after an election. A former leader therefore
-/// resets its clock to the new leader's value. Time spent in elections and outages does not count against TTLs.
+/// A follower's clock must never be ahead of the leader's. Otherwise keys would expire early if that follower became
+/// leader. A deposed leader therefore resets its clock to the new leader's value.
 #[derive(Debug)]
 pub struct ClusterClock {
-    reading: i64,
-    read_at: Instant,
+    value_nanos: i64,
+    updated_at: Instant,
     /// Raft term of the leader from which the clock value was last copied.
     term: u64,
 }
@@ -51,52 +52,52 @@ pub struct ClusterClock {
 impl ClusterClock {
     /// Creates the clock with the value `reading`, which is the newest log timestamp that this node knows.
     pub fn new(reading: i64, now: Instant) -> Self {
-        Self { reading, read_at: now, term: 0 }
+        Self { value_nanos: reading, updated_at: now, term: 0 }
     }
 
     /// Moves the clock forward to `stamp`, the timestamp of a log entry. Does nothing if the clock is already past it.
     pub fn observe(&mut self, stamp: i64, now: Instant) {
-        if stamp > self.reading {
-            self.reading = stamp;
-            self.read_at = now;
+        if stamp > self.value_nanos {
+            self.value_nanos = stamp;
+            self.updated_at = now;
         }
     }
 
     /// Advances the clock to `now`, by at most [`MAX_CLOCK_STEP`], and returns the reading.
     pub fn advance(&mut self, now: Instant) -> i64 {
-        let step = now.saturating_duration_since(self.read_at).min(MAX_CLOCK_STEP);
-        self.reading += i64::try_from(step.as_nanos()).unwrap_or(i64::MAX);
-        self.read_at = self.read_at.max(now);
-        self.reading
+        let step = now.saturating_duration_since(self.updated_at).min(MAX_CLOCK_STEP);
+        self.value_nanos += i64::try_from(step.as_nanos()).unwrap_or(i64::MAX);
+        self.updated_at = self.updated_at.max(now);
+        self.value_nanos
     }
 
     /// Discards the time that has passed between the last update and `now`, as if the clock had been paused. Returns the
     /// unchanged clock value.
-    pub fn skip_to(&mut self, now: Instant) -> i64 {
-        self.read_at = self.read_at.max(now);
-        self.reading
+    pub fn discard_elapsed_time(&mut self, now: Instant) -> i64 {
+        self.updated_at = self.updated_at.max(now);
+        self.value_nanos
     }
 
-    /// Returns the stored reading in nanoseconds, without adding elapsed time.
+    /// Returns the clock value as of the last update, in nanoseconds.
     pub fn reading(&self) -> i64 {
-        self.reading
+        self.value_nanos
     }
 
     /// Sets the clock to `reading`, the value received from the leader of Raft term `term`. The clock can move backwards
     /// if the term is new.
     pub fn sync_to_leader(&mut self, term: u64, reading: i64, now: Instant) {
         // Messages may arrive out of order, so keep the highest reading within a term.
-        if term == self.term && reading < self.reading {
+        if term == self.term && reading < self.value_nanos {
             return;
         }
-        (self.term, self.reading) = (term, reading);
-        self.read_at = self.read_at.max(now);
+        (self.term, self.value_nanos) = (term, reading);
+        self.updated_at = self.updated_at.max(now);
     }
 
-    /// Returns the reading at `now` without advancing the clock.
+    /// Returns the value, in nanoseconds, that the clock would have at `now`. Does not modify the clock.
     pub fn peek(&self, now: Instant) -> i64 {
-        let step = now.saturating_duration_since(self.read_at).min(MAX_CLOCK_STEP);
-        self.reading + i64::try_from(step.as_nanos()).unwrap_or(i64::MAX)
+        let step = now.saturating_duration_since(self.updated_at).min(MAX_CLOCK_STEP);
+        self.value_nanos + i64::try_from(step.as_nanos()).unwrap_or(i64::MAX)
     }
 }
 
@@ -127,7 +128,7 @@ mod tests {
     fn skipped_time_is_not_counted() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(5, start);
-        assert_eq!(clock.skip_to(start + 60 * SECOND), 5);
+        assert_eq!(clock.discard_elapsed_time(start + 60 * SECOND), 5);
         assert_eq!(clock.advance(start + 60 * SECOND + SECOND / 4), 5 + NANOS_PER_SECOND / 4);
         assert_eq!(clock.reading(), 5 + NANOS_PER_SECOND / 4);
     }

@@ -5,10 +5,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A machine's identity: the 32 lower-case hex digits of its `/etc/machine-id` (machine-id(5)).
+/// A machine's identity, normally the 32 lower-case hex digits of its `/etc/machine-id`.
 ///
-/// Also accepted: any other non-empty text of letters, digits, `.`, `_`, `-` up to 64 bytes, because locksmith lets
-/// an operator lock for an id of their own choice.
+/// Any other string of 1 to 64 letters, digits, `.`, `_` and `-` is accepted too. This is for compatibility with CoreOS
+/// locksmith, where an operator can take the reboot lock under an arbitrary id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct MachineId(Box<str>);
@@ -72,7 +72,7 @@ impl MachineId {
         &self.0
     }
 
-    /// The first eight characters, as fleet's tables show an id.
+    /// Returns the first eight characters of the id, for display in tables.
     pub fn short(&self) -> &str {
         self.0.get(..8).unwrap_or(&self.0)
     }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 /// Default for the minimum time between two messages of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of message kinds that are throttled separately. Further kinds share one entry, so a client cannot
-/// flood the log by varying the message.
+/// Maximum number of distinct log messages that are rate-limited separately. All further messages share one rate limit,
+/// so a client cannot flood the log by causing many different messages.
 const MAX_MESSAGE_KINDS: usize = 64;
 
 /// Limits a log message to once per interval for each key of type `K`.
@@ -19,19 +19,19 @@ pub struct LogThrottle<K = ()>(Mutex<LogThrottleState<K>>);
 struct LogThrottleState<K> {
     interval: Duration,
     kinds: BTreeMap<K, ThrottleEntry>,
-    /// Shared entry for the kinds beyond [`MAX_MESSAGE_KINDS`].
-    others: Option<ThrottleEntry>,
+    /// Rate-limit state shared by all further kinds of log message once [`MAX_MESSAGE_KINDS`] kinds are being tracked.
+    overflow_entry: Option<ThrottleEntry>,
 }
 
 #[derive(Debug)]
 struct ThrottleEntry {
-    at: Instant,
+    last_logged_at: Instant,
     suppressed: u64,
 }
 
 impl ThrottleEntry {
     fn is_recent(&self, now: Instant, interval: Duration) -> bool {
-        now.saturating_duration_since(self.at) < interval
+        now.saturating_duration_since(self.last_logged_at) < interval
     }
 
     /// Records one occurrence of a message. If the message should be logged again, returns the number of suppressed
@@ -41,7 +41,7 @@ impl ThrottleEntry {
             self.suppressed += 1;
             return None;
         }
-        self.at = now;
+        self.last_logged_at = now;
         Some(std::mem::take(&mut self.suppressed))
     }
 }
@@ -54,18 +54,19 @@ impl<K> LogThrottle<K> {
 
     /// Creates a throttle that allows each kind of message only once until [`Self::reset`] is called, for example once
     /// per outage.
-    pub const fn until_reset() -> Self {
+    pub const fn once_until_reset() -> Self {
         Self::with_interval(Duration::MAX)
     }
 
     pub const fn with_interval(interval: Duration) -> Self {
-        Self(Mutex::new(LogThrottleState { interval, kinds: BTreeMap::new(), others: None }))
+        Self(Mutex::new(LogThrottleState { interval, kinds: BTreeMap::new(), overflow_entry: None }))
     }
 
-    /// Forgets all messages. Returns whether there were any, so that the caller can log the recovery.
+    /// Resets the throttle, so that the next message of each kind is logged. Returns whether any message was logged
+    /// since the last reset. Callers use the result to log that a failure has ended.
     pub fn reset(&self) -> bool {
         let mut state = self.state();
-        state.others = None;
+        state.overflow_entry = None;
         !std::mem::take(&mut state.kinds).is_empty()
     }
 
@@ -90,14 +91,14 @@ impl<K> Default for LogThrottle<K> {
 
 impl<K: Ord + Clone> LogThrottle<K> {
     /// Decides whether to log a message of this `kind`. Returns `None` if the message should be suppressed. Otherwise
-    /// returns how many were suppressed since the last logged one. Kinds beyond the tracking limit share one count.
+    /// returns the number of such messages that were suppressed since one was last logged.
     pub fn should_log(&self, kind: &K) -> Option<u64> {
         self.should_log_at(kind, Instant::now())
     }
 
     fn should_log_at(&self, kind: &K, now: Instant) -> Option<u64> {
         let mut state = self.state();
-        let LogThrottleState { interval, kinds, others } = &mut *state;
+        let LogThrottleState { interval, kinds, overflow_entry: others } = &mut *state;
         if let Some(entry) = kinds.get_mut(kind) {
             return entry.should_log_again(now, *interval);
         }
@@ -110,10 +111,11 @@ impl<K: Ord + Clone> LogThrottle<K> {
                 keep
             });
             if suppressed > 0 {
-                others.get_or_insert(ThrottleEntry { at: now, suppressed: 0 }).suppressed += suppressed;
+                others.get_or_insert(ThrottleEntry { last_logged_at: now, suppressed: 0 }).suppressed +=
+                    suppressed;
             }
         }
-        let first = ThrottleEntry { at: now, suppressed: 0 };
+        let first = ThrottleEntry { last_logged_at: now, suppressed: 0 };
         if kinds.len() < MAX_MESSAGE_KINDS {
             kinds.insert(kind.clone(), first);
             return Some(0);
@@ -157,7 +159,7 @@ mod tests {
         assert_eq!(entry, 2 * (MAX_MESSAGE_KINDS + 1));
         let state = repeats.0.lock().unwrap();
         assert_eq!(state.kinds.len(), MAX_MESSAGE_KINDS);
-        let suppressed = state.others.as_ref().map_or(0, |others| others.suppressed);
+        let suppressed = state.overflow_entry.as_ref().map_or(0, |others| others.suppressed);
         assert_eq!(entry as u64 + reported + suppressed, 30_000, "none is forgotten");
     }
 
@@ -181,7 +183,7 @@ mod tests {
 
     #[test]
     fn an_outage_is_logged_once_however_long_it_lasts() {
-        let outage = LogThrottle::until_reset();
+        let outage = LogThrottle::once_until_reset();
         assert!(!outage.reset() && outage.should_log_now());
         assert_eq!(outage.should_log_at(&(), Instant::now() + 1000 * LOG_INTERVAL), None);
         assert!(outage.reset() && outage.should_log_now());

@@ -23,7 +23,7 @@ pub struct MachineAssignments {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitMove {
     pub to: MachineId,
-    /// Generation of the new placement.
+    /// Generation number of the unit's placement on the destination machine.
     pub generation: u64,
 }
 
@@ -38,7 +38,14 @@ pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitNam
             desired.units.insert(unit, UnitAssignment::Unchanged);
             continue;
         };
-        let AssignmentRecord { hash, generation, request, verb, stop_within, .. } = record;
+        let AssignmentRecord {
+            hash,
+            generation,
+            unit_generation: request,
+            job_type: verb,
+            stop_seconds: stop_within,
+            ..
+        } = record;
         match (record.desired, record.moved_to) {
             (DesiredUnitState::Inactive, _) => {}
             (_, Some(to)) => {
@@ -47,8 +54,12 @@ pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitNam
                 }
             }
             (state, None) => {
-                let unit_request =
-                    UnitRequest { generation, request, launched: state == DesiredUnitState::Launched, verb };
+                let unit_request = UnitRequest {
+                    generation,
+                    request,
+                    launched: state == DesiredUnitState::Launched,
+                    job_type: verb,
+                };
                 desired
                     .units
                     .insert(unit, UnitAssignment::Assigned { hash, request: unit_request, stop_within });
@@ -81,7 +92,8 @@ mod tests {
     fn loaded_and_launched_units_are_assigned() {
         for (state, launched) in [("launched", true), ("loaded", false)] {
             let record = format!(r#"{{"hash":"h","desired":"{state}","generation":7,"request":3}}"#);
-            let unit_request = UnitRequest { generation: 7, request: 3, launched, verb: UnitJobType::Start };
+            let unit_request =
+                UnitRequest { generation: 7, request: 3, launched, job_type: UnitJobType::Start };
             let here =
                 UnitAssignment::Assigned { hash: "h".into(), request: unit_request, stop_within: None };
             assert_eq!(read_one(&record, false).units, BTreeMap::from([(unit(), here)]));

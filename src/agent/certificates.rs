@@ -19,7 +19,8 @@ use crate::repeats::LogThrottle;
 use crate::systemd::Bus;
 use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
 
-/// Time between certificate checks. It is short enough to pick up changes of the machine's addresses.
+/// Interval at which the agent checks whether this machine's certificates need renewal, for example because its IP
+/// addresses have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// First delay after a failed certificate check. The delay doubles after each failure, up to [`CHECK_INTERVAL`].
@@ -29,8 +30,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// cannot access the TPM or host key that encrypts the CA key.
 const FETCH_CA_KEY_COMMAND: [&str; 3] = ["/usr/bin/muster", "cert", "key"];
 
-/// Time after which the CA key is fetched again even if the CA is unchanged. The store node may have restarted without
-/// its key.
+/// Interval at which a store member fetches the CA's private key again, in case the member lost the key in a restart.
 const CA_KEY_FETCH_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 const CA_KEY_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,8 +45,8 @@ struct CertificateRenewer {
     backoff: Backoff,
 }
 
-/// Renews certificates as they become due, until `stop`. Does nothing on a machine without certificates from the
-/// cluster's CA.
+/// Renews this machine's certificates when they are due, until `stop` is cancelled. Does nothing if the machine has no
+/// certificates from the cluster's CA.
 pub async fn renew_until_stopped(client: Client, hostname: String, stop: CancellationToken) {
     let Ok(directory) = EnrollmentDir::system() else { return };
     let mut renewer = CertificateRenewer {
@@ -54,13 +54,14 @@ pub async fn renew_until_stopped(client: Client, hostname: String, stop: Cancell
         client,
         hostname,
         ca_keys_fetched: None,
-        error_log: LogThrottle::until_reset(),
+        error_log: LogThrottle::once_until_reset(),
         backoff: Backoff::new(MIN_RETRY_DELAY, CHECK_INTERVAL),
     };
-    while stop.run_until_cancelled(renewer.check_and_wait()).await.is_some() {}
+    while stop.run_until_cancelled(renewer.renew_and_wait()).await.is_some() {}
 }
 
-/// Starts a watch on the CA record. Returns `None` on failure; the next periodic check then finds any change.
+/// Starts watching the store key that describes the cluster's CA. Returns `None` if the watch cannot be started; the
+/// caller then relies on polling.
 pub async fn watch_ca_record(client: &Client) -> Option<KeyWatch> {
     let mut ca_watch = client.watch(CA_RECORD_KEY, false, None);
     match ca_watch.start().await {
@@ -76,7 +77,7 @@ pub async fn watch_ca_record(client: &Client) -> Option<KeyWatch> {
 
 impl CertificateRenewer {
     /// Checks the certificates once, then waits until the CA changes or the next check is due.
-    async fn check_and_wait(&mut self) {
+    async fn renew_and_wait(&mut self) {
         if matches!(LocalCertificate::load_all(&self.directory), Ok(certificates) if certificates.is_empty())
         {
             return tokio::time::sleep(CHECK_INTERVAL).await;

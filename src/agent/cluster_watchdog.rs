@@ -37,7 +37,8 @@ pub enum ClusterWatchdogError {
     Device(PathBuf, io::Error),
 }
 
-/// Time for which the watchdog service must stay up to count as started. The service exits if it cannot open the device.
+/// Delay between starting the watchdog service and checking that it is still running. The service exits early if it
+/// cannot open the watchdog device.
 const START_CHECK_DELAY: Duration = Duration::from_secs(5);
 
 /// Starts or stops the watchdog service. Failures are only logged.
@@ -67,11 +68,11 @@ pub async fn set_watchdog_enabled(systemd: &Systemd, enabled: bool) {
     }
 }
 
-/// Feeds the watchdog until `stop`. Arms it only after the store's first response, so that a machine that boots without
-/// the cluster does not reboot.
+/// Feeds the watchdog for as long as the store is reachable, until `stop` is cancelled. The watchdog is armed only after
+/// the store has responded once. This prevents a reboot loop while the cluster is down.
 ///
 /// # Errors
-/// The device cannot be opened or written.
+/// The watchdog device cannot be opened or written.
 pub async fn run(
     client: &Client,
     device: &Path,

@@ -21,13 +21,13 @@ pub(super) fn detect_drift(
         return vec!["masked".into()];
     }
     let mut drift = Vec::new();
-    let fragment = &status.fragment;
+    let fragment = &status.fragment_path;
     if !fragment.is_empty() && !files.fragment_paths(unit).contains(fragment) {
         drift.push(format!("unit file overridden by {fragment}"));
     } else if files.is_edited(unit, hash) {
         drift.push(format!("{} was edited", files.unit_path(unit).display()));
     }
-    let hidden = files.host_files(unit, directories).into_iter().filter(|file| file != fragment);
+    let hidden = files.find_local_unit_files(unit, directories).into_iter().filter(|file| file != fragment);
     drift.extend(hidden.map(|file| format!("shadows {file}, which was added later")));
     let type_wide_dir = format!("{}.d", unit.suffix());
     let is_unit_specific = |path: &&String| {
@@ -55,7 +55,7 @@ mod tests {
         let hash = unitfile::hash("text");
         let status = |load: &str, fragment: &str, drop_ins: &[&str]| UnitStatus {
             load: load.into(),
-            fragment: fragment.into(),
+            fragment_path: fragment.into(),
             drop_ins: drop_ins.iter().map(|path| path.to_string()).collect(),
             ..UnitStatus::not_found(unit.clone())
         };

@@ -35,7 +35,7 @@ const PROGRAM_SEARCH_PATH: [&str; 6] =
 const SANDBOX_HIDDEN_DIRS: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
 
 /// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
-const EXIT_EXEC: i32 = 203;
+const EXEC_FAILED_EXIT_STATUS: i32 = 203;
 
 const MAX_LOGGED_COMMAND_CHARS: usize = 200;
 
@@ -43,7 +43,7 @@ pub(super) struct RunExecutor {
     client: Client,
     me: MachineId,
     boot_id: String,
-    /// Mirror of this machine's assignments, both of units and of `muster run` commands.
+    /// Local copy of the store directory that lists the units and `muster run` commands assigned to this machine.
     assignments: Mirror,
     /// Tells whether this machine still owns its machine id in the store. Commands start only while it does.
     id_claim: MachineIdClaim,
@@ -59,7 +59,7 @@ impl RunExecutor {
     pub fn new(context: &DriverContext, boot_id: &str) -> Self {
         Self {
             client: context.client.clone(),
-            me: context.me.clone(),
+            me: context.machine_id.clone(),
             boot_id: boot_id.into(),
             assignments: context.assignments.clone(),
             id_claim: context.id_claim.clone(),
@@ -115,7 +115,7 @@ impl RunExecutor {
             client: self.client.clone(),
             me: self.me.clone(),
             // Unique per task, so that a task can recognize its own claim.
-            agent: format!("{}-{}", std::process::id(), systemctl::monotonic_us()),
+            claimant_id: format!("{}-{}", std::process::id(), systemctl::monotonic_us()),
             boot_id: self.boot_id.clone(),
             run,
         };
@@ -127,19 +127,21 @@ impl RunExecutor {
 struct RunExecution {
     client: Client,
     me: MachineId,
-    agent: String,
+    claimant_id: String,
     boot_id: String,
     run: RunId,
 }
 
-/// Result of trying to create the store record that says that this machine executes a command. Only the task that
-/// creates the record may start the command. `Start` and `Resume` hold the record and its modified index.
+/// Result of an attempt to claim a `muster run` command for execution on this machine. A task claims the command by
+/// creating an execution record in the store. The `u64` in the variants is the store index at which that record was last
+/// written.
 enum ExecutionClaim {
-    /// This task created the record and must start the command.
+    /// This task created the execution record in the store, so it must start the command.
     Start(ExecutionRecord, u64),
-    /// An earlier task created the record, so this task only waits for the outcome.
+    /// An earlier task has already claimed the command. This task must not start the command again, and only waits for
+    /// its outcome.
     Resume(ExecutionRecord, u64),
-    /// The execution has ended or is no longer assigned.
+    /// The command has already finished on this machine, or is no longer assigned to it.
     Finished,
 }
 
@@ -190,14 +192,19 @@ impl RunExecution {
         }
         // If the command did not start, the journal only has output of earlier attempts.
         let last_words =
-            if has_started { journal::last_output(&self.run.unit_name()).await } else { Vec::new() };
+            if has_started { journal::last_process_output(&self.run.unit_name()).await } else { Vec::new() };
         let took = match is_new_claim {
             true => u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             // An earlier task started the command, so use the stored start time.
             false => execution.since.seconds_until(wall_time()) * 1000,
         };
         self.write_outcome(
-            ExecutionRecord { outcome: Some(outcome), took: Some(took), last_words, ..execution },
+            ExecutionRecord {
+                outcome: Some(outcome),
+                duration_ms: Some(took),
+                output_tail: last_words,
+                ..execution
+            },
             index,
         )
         .await;
@@ -206,7 +213,8 @@ impl RunExecution {
         }
     }
 
-    /// Reads the run, retrying until the store answers. Returns `None` if the run was removed.
+    /// Reads the cluster-wide progress of this `muster run` command, retrying until the store responds. Returns `None`
+    /// if the command has been deleted from the store.
     async fn read_progress(&self) -> Option<RunProgress> {
         let mut backoff = STORE_BACKOFF;
         loop {
@@ -221,16 +229,17 @@ impl RunExecution {
         }
     }
 
-    /// Creates the execution record, or returns the existing one.
+    /// Claims the command for this task by creating this machine's execution record in the store. If the record already
+    /// exists, the result tells whether the command is still in progress.
     async fn claim_execution(&self) -> ExecutionClaim {
         let key = self.run.execution_key(&self.me);
         let execution = ExecutionRecord {
             boot_id: self.boot_id.clone(),
-            agent: self.agent.clone(),
+            agent_instance: self.claimant_id.clone(),
             since: RecordTime::new(wall_time()),
             outcome: None,
-            took: None,
-            last_words: Vec::new(),
+            duration_ms: None,
+            output_tail: Vec::new(),
         };
         let put = PutOptions {
             value: serde_json::to_string(&execution).ok(),
@@ -260,7 +269,7 @@ impl RunExecution {
                             return match serde_json::from_str::<ExecutionRecord>(&text) {
                                 Ok(found) if found.is_finished() => ExecutionClaim::Finished,
                                 // The response to an earlier attempt was lost.
-                                Ok(found) if may_have_claimed && found.agent == self.agent => {
+                                Ok(found) if may_have_claimed && found.agent_instance == self.claimant_id => {
                                     ExecutionClaim::Start(found, index)
                                 }
                                 Ok(found) => ExecutionClaim::Resume(found, index),
@@ -315,7 +324,7 @@ impl RunExecution {
             // With an explicit user, systemd sets `HOME` and `SHELL`.
             user: Some(run.user.clone().unwrap_or_else(|| "root".into())),
             working_dir: None,
-            timeout: run.limit.map_or(Duration::MAX, Duration::from_secs),
+            timeout: run.timeout_seconds.map_or(Duration::MAX, Duration::from_secs),
         };
         let unit = self.run.unit_name();
         let mut started = persistent_run::start(bus, &unit, &command).await;
@@ -352,8 +361,8 @@ impl RunExecution {
         }
     }
 
-    /// Writes the command's outcome to the store, retrying until the write succeeds or the run is removed. The record
-    /// must still have the index `claim_index`, so that a delayed write cannot overwrite a later execution.
+    /// Writes the command's outcome to its execution record in the store, retrying on errors. The write is a
+    /// compare-and-swap on `claim_index`, so it has no effect if the record has been replaced or deleted.
     async fn write_outcome(&self, execution: ExecutionRecord, claim_index: u64) {
         let put = PutOptions {
             value: serde_json::to_string(&execution).ok(),
@@ -393,7 +402,7 @@ fn find_program(program: &str) -> Option<String> {
 
 fn to_execution_outcome(outcome: transient::TransientOutcome) -> ExecutionOutcome {
     match outcome {
-        transient::TransientOutcome::Exited(EXIT_EXEC) => {
+        transient::TransientOutcome::Exited(EXEC_FAILED_EXIT_STATUS) => {
             ExecutionOutcome::Refused("systemd cannot run the program".into())
         }
         transient::TransientOutcome::Exited(status) => ExecutionOutcome::Exited(status),

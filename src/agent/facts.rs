@@ -57,7 +57,7 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
         version: env!("CARGO_PKG_VERSION").into(),
         boot_id: boot_id()?,
         since,
-        api: None,
+        api_url: None,
         registering: false,
         agent_stopped: false,
         leaving: false,

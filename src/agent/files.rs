@@ -30,7 +30,7 @@ const STOP_TIMEOUT_PREFIX: &str = "# stops within ";
 #[derive(Debug, thiserror::Error)]
 #[error("{what} {}", path.display())]
 pub struct AgentFileError {
-    /// Start of the message, such as `cannot write`.
+    /// Description of the failed operation, such as `cannot write`. The error message starts with it.
     pub what: &'static str,
     pub path: PathBuf,
     #[source]
@@ -42,22 +42,25 @@ pub struct AgentFileError {
 pub struct ManagedUnit {
     /// SHA-1 of the unit file's text.
     pub hash: String,
-    /// Placement generation from the drop-in; `None` if the installation is incomplete.
+    /// Generation number of the unit's placement, as recorded in the unit's drop-in file. It is `None` if the unit is
+    /// only partly installed.
     pub generation: Option<u64>,
-    /// The last request that the agent acted on.
+    /// The last start, stop, restart or reload request that the agent carried out for this unit.
     pub completed: Option<CompletedRequest>,
     /// Stop timeout in seconds. Only `OnPartition=stop` units have one.
     pub stop_within: Option<u64>,
 }
 
-/// A request that the agent has acted on, with its outcome.
+/// A start, stop, restart or reload request that the agent has carried out, with its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompletedRequest {
-    pub ticket: UnitRequest,
-    /// Error message; empty on success or if the unit's state already shows the failure.
+    #[serde(rename = "ticket")]
+    pub request: UnitRequest,
+    /// Error message of the request. It is empty on success, and also for failures that are evident from the unit's
+    /// systemd state.
     #[serde(default)]
     pub problem: String,
-    /// systemd's job has failed.
+    /// Whether the systemd job for this request failed.
     #[serde(default)]
     pub failed: bool,
     /// systemd rejected the start, for example because a required unit is missing on this machine.
@@ -68,10 +71,10 @@ pub struct CompletedRequest {
 /// Access to the agent's runtime directories.
 #[derive(Clone, Debug)]
 pub struct AgentFiles {
-    units: PathBuf,
-    completed_request_path: PathBuf,
-    run_history: PathBuf,
-    drop_ins: PathBuf,
+    units_dir: PathBuf,
+    completed_requests_dir: PathBuf,
+    run_history_dir: PathBuf,
+    systemd_dir: PathBuf,
     /// `Environment=` line that is added to each drop-in.
     environment: String,
 }
@@ -79,15 +82,16 @@ pub struct AgentFiles {
 impl AgentFiles {
     /// Creates the agent's directories under `run_dir`. Drop-ins are written under `systemd_dir`.
     pub fn open(run_dir: &Path, systemd_dir: &Path) -> Result<Self, AgentFileError> {
-        let [units, completed_path, run_history] = ["units", "acted", "beats"].map(|name| run_dir.join(name));
+        let [units_dir, completed_requests_dir, run_history_dir] =
+            ["units", "acted", "beats"].map(|name| run_dir.join(name));
         let files = Self {
-            units,
-            completed_request_path: completed_path,
-            run_history,
-            drop_ins: systemd_dir.into(),
+            units_dir,
+            completed_requests_dir,
+            run_history_dir,
+            systemd_dir: systemd_dir.into(),
             environment: String::new(),
         };
-        for path in [&files.units, &files.completed_request_path, &files.run_history] {
+        for path in [&files.units_dir, &files.completed_requests_dir, &files.run_history_dir] {
             std::fs::create_dir_all(path).map_err(file_error("cannot create", path))?;
         }
         Ok(files)
@@ -103,8 +107,8 @@ impl AgentFiles {
     /// Reads the on-disk state of all managed units.
     pub fn scan_units(&self) -> Result<BTreeMap<UnitName, ManagedUnit>, AgentFileError> {
         let mut found = BTreeMap::new();
-        for entry in std::fs::read_dir(&self.units).map_err(file_error("cannot read", &self.units))? {
-            let path = entry.map_err(file_error("cannot read", &self.units))?.path();
+        for entry in std::fs::read_dir(&self.units_dir).map_err(file_error("cannot read", &self.units_dir))? {
+            let path = entry.map_err(file_error("cannot read", &self.units_dir))?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             // Skips temporary files: they begin with a dot, unlike unit names.
             let Ok(unit) = name.parse::<UnitName>() else { continue };
@@ -128,32 +132,34 @@ impl AgentFiles {
     }
 
     pub fn unit_path(&self, unit: &UnitName) -> PathBuf {
-        self.units.join(unit.as_str())
+        self.units_dir.join(unit.as_str())
     }
 
     fn completed_request_path(&self, unit: &UnitName) -> PathBuf {
-        self.completed_request_path.join(unit.as_str())
+        self.completed_requests_dir.join(unit.as_str())
     }
 
     fn drop_in_path(&self, unit: &UnitName) -> PathBuf {
-        self.drop_ins.join(format!("{unit}.d")).join(DROP_IN_FILE_NAME)
+        self.systemd_dir.join(format!("{unit}.d")).join(DROP_IN_FILE_NAME)
     }
 
-    /// Returns the files in `directories` named after the unit or its template, except the agent's own links.
-    pub fn host_files(&self, unit: &UnitName, directories: &[PathBuf]) -> Vec<String> {
+    /// Searches `directories` for unit files that have the name of `unit` or of its template. Ignores symlinks that the
+    /// agent created.
+    pub fn find_local_unit_files(&self, unit: &UnitName, directories: &[PathBuf]) -> Vec<String> {
         let template = unit.template();
         let names: Vec<&UnitName> = std::iter::once(unit).chain(template.as_ref()).collect();
         let all =
             directories.iter().flat_map(|directory| names.iter().map(|name| directory.join(name.as_str())));
         // A dangling symlink also occupies the name.
         let host_paths =
-            all.filter(|path| std::fs::symlink_metadata(path).is_ok() && !self.is_own_link(path));
+            all.filter(|path| std::fs::symlink_metadata(path).is_ok() && !self.is_agent_symlink(path));
         host_paths.map(|path| path.display().to_string()).collect()
     }
 
-    /// Returns the `FragmentPath` values that systemd may report for a managed unit: the link and its target.
+    /// Returns the two paths that systemd may report as the `FragmentPath` of a cluster unit: the symlink in systemd's
+    /// runtime directory, and the agent's unit file.
     pub fn fragment_paths(&self, unit: &UnitName) -> [String; 2] {
-        [self.drop_ins.join(unit.as_str()), self.unit_path(unit)].map(|path| path.display().to_string())
+        [self.systemd_dir.join(unit.as_str()), self.unit_path(unit)].map(|path| path.display().to_string())
     }
 
     /// Returns whether the unit file no longer matches `hash`.
@@ -162,8 +168,8 @@ impl AgentFiles {
     }
 
     /// Returns whether `path` is a symlink into the agent's unit directory.
-    fn is_own_link(&self, path: &Path) -> bool {
-        std::fs::read_link(path).is_ok_and(|target| target.starts_with(&self.units))
+    fn is_agent_symlink(&self, path: &Path) -> bool {
+        std::fs::read_link(path).is_ok_and(|target| target.starts_with(&self.units_dir))
     }
 
     /// Replaces a unit file atomically.
@@ -224,32 +230,33 @@ impl AgentFiles {
         write_atomically(&self.completed_request_path(unit), &text)
     }
 
-    /// Removes the record of the completed request, so that the request is applied again.
+    /// Deletes the file that marks the unit's latest request as completed, so that the agent carries out the request
+    /// again.
     pub fn remove_completed_request(&self, unit: &UnitName) -> Result<(), AgentFileError> {
         remove_if_exists(&self.completed_request_path(unit))
     }
 
     /// Returns the unit's saved heartbeat history, or an empty string.
-    pub fn run_history(&self, unit: &UnitName) -> String {
-        std::fs::read_to_string(self.run_history.join(unit.as_str())).unwrap_or_default()
+    pub fn read_run_history(&self, unit: &UnitName) -> String {
+        std::fs::read_to_string(self.run_history_dir.join(unit.as_str())).unwrap_or_default()
     }
 
     pub fn write_run_history(&self, unit: &UnitName, text: &str) -> Result<(), AgentFileError> {
-        write_atomically(&self.run_history.join(unit.as_str()), text)
+        write_atomically(&self.run_history_dir.join(unit.as_str()), text)
     }
 
     /// Removes all files of a unit.
     pub fn remove_unit(&self, unit: &UnitName) -> Result<(), AgentFileError> {
         let drop_in = self.drop_in_path(unit);
         // Remove the link explicitly. systemd leaves it in place if it treats the unit file as a mask.
-        let link = self.drop_ins.join(unit.as_str());
-        if self.is_own_link(&link) {
+        let link = self.systemd_dir.join(unit.as_str());
+        if self.is_agent_symlink(&link) {
             remove_if_exists(&link)?;
         }
         for path in [
             &drop_in,
             &self.completed_request_path(unit),
-            &self.run_history.join(unit.as_str()),
+            &self.run_history_dir.join(unit.as_str()),
             &self.unit_path(unit),
         ] {
             remove_if_exists(path)?;
@@ -306,7 +313,7 @@ mod tests {
             std::fs::create_dir(dir).unwrap();
         }
         let directories = [etc.clone(), lib.clone(), directory.path().join("missing")];
-        let found = |name: &str| files.host_files(&name.parse().unwrap(), &directories);
+        let found = |name: &str| files.find_local_unit_files(&name.parse().unwrap(), &directories);
         std::os::unix::fs::symlink(
             files.unit_path(&"ours.service".parse().unwrap()),
             etc.join("ours.service"),
@@ -335,11 +342,12 @@ mod tests {
         assert_eq!(files.scan_units().unwrap(), BTreeMap::from([(unit.clone(), half.clone())]));
 
         files.write_drop_in(&unit, &half.hash, 42, Some(20)).unwrap();
-        let ticket = UnitRequest { generation: 42, request: 1, launched: true, verb: Default::default() };
-        let completed = CompletedRequest { ticket, problem: "p".into(), failed: true, refused: false };
+        let ticket = UnitRequest { generation: 42, request: 1, launched: true, job_type: Default::default() };
+        let completed =
+            CompletedRequest { request: ticket, problem: "p".into(), failed: true, refused: false };
         files.write_completed_request(&unit, &completed).unwrap();
         files.write_run_history(&unit, "well").unwrap();
-        assert_eq!(files.run_history(&unit), "well");
+        assert_eq!(files.read_run_history(&unit), "well");
         let whole = ManagedUnit {
             generation: Some(42),
             completed: Some(completed),
@@ -359,7 +367,7 @@ mod tests {
         files.remove_unit(&unit).unwrap();
         assert!(std::fs::symlink_metadata(systemd.join("a@1.service")).is_err());
         assert!(files.scan_units().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
-        assert_eq!(files.run_history(&unit), "");
+        assert_eq!(files.read_run_history(&unit), "");
         files.remove_unit(&unit).unwrap();
     }
 
@@ -367,8 +375,8 @@ mod tests {
     fn a_missing_or_binary_file_does_not_fail_the_scan() {
         let directory = tempfile::tempdir().unwrap();
         let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
-        std::os::unix::fs::symlink("missing", files.units.join("a.service")).unwrap();
-        std::fs::write(files.units.join("b.service"), b"\xff").unwrap();
+        std::os::unix::fs::symlink("missing", files.units_dir.join("a.service")).unwrap();
+        std::fs::write(files.units_dir.join("b.service"), b"\xff").unwrap();
         assert_eq!(files.scan_units().unwrap().len(), 1);
     }
 }

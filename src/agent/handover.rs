@@ -21,12 +21,12 @@ pub(super) struct PendingMoves {
     client: Client,
     in_progress: BTreeMap<UnitName, (UnitMove, tokio::task::AbortHandle)>,
     complete: BTreeMap<UnitName, UnitMove>,
-    waits: JoinSet<(UnitName, UnitMove)>,
+    wait_tasks: JoinSet<(UnitName, UnitMove)>,
 }
 
 impl PendingMoves {
     pub fn new(client: Client) -> Self {
-        Self { client, in_progress: BTreeMap::new(), complete: BTreeMap::new(), waits: JoinSet::new() }
+        Self { client, in_progress: BTreeMap::new(), complete: BTreeMap::new(), wait_tasks: JoinSet::new() }
     }
 
     /// Replaces the set of tracked unit moves with `wanted`. Returns the units that are not active on their new machine
@@ -46,8 +46,11 @@ impl PendingMoves {
                     %unit, machine = %handover.to, "unit moved; it stops here once it runs on its new machine"
                 );
                 let (client, name, wait) = (self.client.clone(), unit.clone(), handover.clone());
-                let wait = self.waits.spawn(async move {
-                    while AssertUnwindSafe(until_active(&client, &name, &wait)).catch_unwind().await.is_err()
+                let wait = self.wait_tasks.spawn(async move {
+                    while AssertUnwindSafe(wait_until_active_on_destination(&client, &name, &wait))
+                        .catch_unwind()
+                        .await
+                        .is_err()
                     {
                         tracing::error!(unit = %name, "handover task panicked; restarting it");
                         tokio::time::sleep(RETRY_DELAY).await;
@@ -60,10 +63,10 @@ impl PendingMoves {
         self.in_progress.keys().cloned().collect()
     }
 
-    /// Waits until a move completes. Never resolves if none is in progress.
+    /// Waits until a unit that is moving away has become active on its new machine. Waits forever if no unit is moving.
     pub async fn next_completed(&mut self) {
         loop {
-            match self.waits.join_next().await {
+            match self.wait_tasks.join_next().await {
                 Some(Ok((unit, handover))) => {
                     self.in_progress.remove(&unit);
                     self.complete.insert(unit, handover);
@@ -77,8 +80,8 @@ impl PendingMoves {
     }
 }
 
-/// Waits until the new machine reports the unit as active, for this placement or a later one.
-async fn until_active(client: &Client, unit: &UnitName, handover: &UnitMove) {
+/// Waits until a moved unit is active on its destination machine. Ignores state reports from before the move.
+async fn wait_until_active_on_destination(client: &Client, unit: &UnitName, handover: &UnitMove) {
     let key = model::unit_state_key(&handover.to, unit);
     let is_active = |value: Option<&str>| {
         let state = value.and_then(|value| serde_json::from_str::<UnitState>(value).ok());

@@ -7,10 +7,11 @@ use crate::systemd::UnitOrigin;
 
 /// Returns an error message if a local, non-cluster unit already has the name `unit`.
 ///
-/// `files` are the local unit files with that name or its template's name. `agent_paths` are the paths at which the
-/// agent installs the unit; systemd may still report them after the file is gone. The message suggests a daemon-reload,
-/// because a reload makes the agent repeat this check.
-pub fn host_conflict(
+/// `files` lists the local unit files that have this name or its template's name. `agent_paths` lists the paths at which
+/// the agent itself installs the unit; these do not count as a conflict.
+///
+/// The message suggests a daemon-reload, because the agent repeats this check after each reload.
+pub fn describe_name_conflict(
     unit: &UnitName,
     origin: &UnitOrigin,
     files: &[String],
@@ -23,13 +24,13 @@ pub fn host_conflict(
         format!("it conflicts with the local file {file}")
     } else if origin.id != unit.as_str() {
         format!("the name is an alias of {} on this machine", origin.id)
-    } else if agent_paths.contains(&origin.fragment) {
+    } else if agent_paths.contains(&origin.fragment_path) {
         return None;
-    } else if unit.suffix() == "slice" && origin.fragment.is_empty() && origin.active == "inactive" {
+    } else if unit.suffix() == "slice" && origin.fragment_path.is_empty() && origin.active == "inactive" {
         // systemd creates any slice on demand.
         return None;
     } else if origin.load == "loaded" {
-        let from = if origin.fragment.is_empty() { "no unit file" } else { &origin.fragment };
+        let from = if origin.fragment_path.is_empty() { "no unit file" } else { &origin.fragment_path };
         format!("a local unit with the same name is loaded ({from})")
     } else if origin.load == "masked" {
         "that name is masked on this machine".into()
@@ -49,12 +50,17 @@ mod tests {
     use super::*;
 
     fn origin(id: &str, load: &str, fragment: &str, active: &str) -> UnitOrigin {
-        UnitOrigin { id: id.into(), load: load.into(), fragment: fragment.into(), active: active.into() }
+        UnitOrigin { id: id.into(), load: load.into(), fragment_path: fragment.into(), active: active.into() }
     }
 
     fn conflict_for(name: &str, origin: &UnitOrigin, files: &[&str]) -> Option<String> {
         let files: Vec<String> = files.iter().map(ToString::to_string).collect();
-        host_conflict(&name.parse().unwrap(), origin, &files, &["/run/systemd/system/a.service".into()])
+        describe_name_conflict(
+            &name.parse().unwrap(),
+            origin,
+            &files,
+            &["/run/systemd/system/a.service".into()],
+        )
     }
 
     #[test]

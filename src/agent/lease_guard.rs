@@ -17,7 +17,8 @@ use crate::model::partition::{LEASE_TTL, REFRESH_INTERVAL, WATCHDOG_TIMEOUT};
 use crate::systemd::notify;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout at one endpoint. It ends before `REFRESH_TIMEOUT`, because a cancelled request causes no failover.
+/// Timeout of a lease refresh at a single store endpoint. It is shorter than `REFRESH_TIMEOUT`, so that the client
+/// switches to another endpoint before the whole refresh is cancelled.
 const ATTEMPT_TIMEOUT: Duration = REFRESH_TIMEOUT.saturating_sub(Duration::from_millis(100));
 
 /// Maximum delay before a failed lease refresh is retried. The delay is short, because units are stopped if no refresh
@@ -46,7 +47,7 @@ pub async fn run(
 ) -> Result<(), LeaseGuardExpired> {
     let client = &client.clone().with_attempt_timeout(ATTEMPT_TIMEOUT);
     let mut confirmed: Option<Instant> = None;
-    let mut backoff = Backoff::for_ttl(WATCHDOG_TIMEOUT);
+    let mut backoff = Backoff::for_ttl_refresh(WATCHDOG_TIMEOUT);
     loop {
         let sent = Instant::now();
         let deadline = confirmed.map(|confirmed| confirmed + WATCHDOG_TIMEOUT);
@@ -64,7 +65,7 @@ pub async fn run(
                     notify::ready();
                 }
                 notify::ping_watchdog();
-                backoff = Backoff::up_to(MAX_RETRY_DELAY);
+                backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
                 sent + REFRESH_INTERVAL
             }
             None => Instant::now() + backoff.next_delay(),
@@ -80,8 +81,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Creates or refreshes this machine's lease key. A key that has expired is not created again, because the scheduler has
-/// already started its countdown for moving the machine's units.
+/// Creates this machine's lease key on the first call, and refreshes it afterwards. Fails if the key has expired,
+/// because the scheduler is then already preparing to move this machine's units.
 async fn refresh_key(
     client: &Client,
     me: &MachineId,

@@ -12,8 +12,9 @@ use crate::enrollment::{EnrollmentDir, EnrollmentError, EnrollmentFile, update_e
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Polls the member list until `stop` and saves the endpoints. Manual configuration and the configuration of another
-/// cluster are left unchanged. `configured` holds the endpoints with which the agent started.
+/// Keeps the store endpoints in this machine's generated configuration file up to date, until `stop` is cancelled. Does
+/// not change a file that was written manually or that belongs to another cluster. `configured` lists the endpoints with
+/// which the agent started.
 pub async fn track_members(client: Client, configured: Vec<Url>, stop: CancellationToken) {
     let directory = EnrollmentDir::system().ok();
     let mut is_own_config = false;
@@ -42,7 +43,10 @@ pub async fn track_members(client: Client, configured: Vec<Url>, stop: Cancellat
     }
 }
 
-/// Returns whether the file changed. `is_own_config` stays set, because all members may be replaced later.
+/// Writes the client URLs of `members` to this machine's configuration file, and returns whether the file changed.
+///
+/// The file is written only if it belongs to the agent's cluster. `is_own_config` remembers a positive result of that
+/// check, because the check would fail after all members have been replaced.
 fn save_endpoints(
     directory: &EnrollmentDir,
     configured: &[Url],

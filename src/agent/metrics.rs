@@ -19,11 +19,11 @@ const ACTIVE_STATES: [&str; 7] =
 #[derive(Debug)]
 pub struct AgentMetrics {
     registry: Registry,
-    pub engine: Arc<schedule::SchedulerMetrics>,
-    set_registered: IntGauge,
-    update_unit_gauges: IntGaugeVec,
-    drifted: IntGauge,
-    jobs: HistogramVec,
+    pub scheduler: Arc<schedule::SchedulerMetrics>,
+    registered: IntGauge,
+    units_by_state: IntGaugeVec,
+    drifted_units: IntGauge,
+    job_durations: HistogramVec,
 }
 
 impl AgentMetrics {
@@ -34,33 +34,36 @@ impl AgentMetrics {
             "Duration of systemd jobs in seconds, by job type and result.",
         );
         let this = Self {
-            engine: schedule::SchedulerMetrics::new(&registry)?,
-            set_registered: IntGauge::new(
+            scheduler: schedule::SchedulerMetrics::new(&registry)?,
+            registered: IntGauge::new(
                 "muster_agent_registered",
                 "1 if this machine is registered in the cluster.",
             )?,
-            update_unit_gauges: IntGaugeVec::new(
+            units_by_state: IntGaugeVec::new(
                 Opts::new("muster_agent_units", "Number of cluster units on this machine, by systemd state."),
                 &["state"],
             )?,
-            drifted: IntGauge::new(
+            drifted_units: IntGauge::new(
                 "muster_agent_units_drifted",
                 "Number of cluster units with a local mask, edit or drop-in on this machine.",
             )?,
-            jobs: HistogramVec::new(jobs.buckets(exponential_buckets(0.001, 2.0, 18)?), &["job", "result"])?,
+            job_durations: HistogramVec::new(
+                jobs.buckets(exponential_buckets(0.001, 2.0, 18)?),
+                &["job", "result"],
+            )?,
             registry,
         };
-        for gauge in [&this.set_registered, &this.drifted] {
+        for gauge in [&this.registered, &this.drifted_units] {
             this.registry.register(Box::new(gauge.clone()))?;
         }
-        this.registry.register(Box::new(this.update_unit_gauges.clone()))?;
-        this.registry.register(Box::new(this.jobs.clone()))?;
+        this.registry.register(Box::new(this.units_by_state.clone()))?;
+        this.registry.register(Box::new(this.job_durations.clone()))?;
         this.update_unit_gauges(&UnitStates::new());
         Ok(Arc::new(this))
     }
 
     pub(super) fn set_registered(&self, is_registered: bool) {
-        self.set_registered.set(is_registered.into());
+        self.registered.set(is_registered.into());
     }
 
     pub(super) fn update_unit_gauges(&self, states: &UnitStates) {
@@ -69,14 +72,14 @@ impl AgentMetrics {
             *counts.entry(&state.active).or_default() += 1;
         }
         for (state, count) in counts {
-            self.update_unit_gauges.with_label_values(&[state]).set(count);
+            self.units_by_state.with_label_values(&[state]).set(count);
         }
         let drifted = states.values().filter(|state| !state.drift.is_empty()).count();
-        self.drifted.set(i64::try_from(drifted).unwrap_or(i64::MAX));
+        self.drifted_units.set(i64::try_from(drifted).unwrap_or(i64::MAX));
     }
 
     pub(super) fn record_job(&self, job: &str, result: &str, time: Duration) {
-        self.jobs.with_label_values(&[job, result]).observe(time.as_secs_f64());
+        self.job_durations.with_label_values(&[job, result]).observe(time.as_secs_f64());
     }
 
     /// Encodes all metrics in Prometheus's text format.

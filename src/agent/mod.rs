@@ -56,7 +56,8 @@ pub use metrics::AgentMetrics;
 use presence::{MachinePresence, UnitStates};
 use saved_units::SavedUnits;
 
-/// Time to wait for the store before starting the saved units. A cluster needs a while to come up after a power failure.
+/// Time for which a starting agent waits for the store. After this time it starts the units that ran before the reboot.
+/// The delay gives the cluster time to come up after a power failure.
 const OFFLINE_START_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -68,10 +69,11 @@ pub enum AgentError {
     Duplicate(#[from] DuplicateMachineId),
 }
 
-/// Runs the agent until `stop`. Calls [`notify::ready`] without waiting for the store.
+/// Runs the agent until `stop` is cancelled. Reports readiness to systemd without waiting for the store.
 ///
 /// # Errors
-/// Another machine has this machine's id, or the agent's directories are unusable. Units are left unchanged.
+/// Another machine has this machine's id, or the agent's directories are unusable. Running units are not affected by
+/// either error.
 pub async fn run(
     settings: &AgentSettings,
     client: Client,
@@ -97,7 +99,7 @@ pub async fn run(
         client: client.clone(),
         systemd,
         files: AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?,
-        me: info.id.clone(),
+        machine_id: info.id.clone(),
         assignments,
         saved_units: saved_sender,
         states,
@@ -114,15 +116,15 @@ pub async fn run(
     notify::ready();
     notify::status("registering this machine");
     let shutdown = stop.child_token();
-    let engine = settings.engine.then(|| Scheduler {
+    let engine = settings.may_run_scheduler.then(|| Scheduler {
         client,
-        me,
+        machine_id: me,
         lease_ttl: settings.lease_ttl,
-        rebalance: settings.rebalance,
+        rebalance_interval: settings.rebalance_interval,
         reachability,
         epoch,
         id_claim: id_claim.clone(),
-        metrics: metrics.engine.clone(),
+        metrics: metrics.scheduler.clone(),
     });
     let work = async {
         let is_registered = wait_for_registration(&mut driver, &mut id_claim, &saved, &store_status);

@@ -8,19 +8,20 @@ use crate::model::unit::UnitState;
 use crate::systemd::Systemd;
 
 use super::files::AgentFiles;
-use super::host_units::host_conflict;
+use super::host_units::describe_name_conflict;
 use super::report;
 use super::steps::{UnitAssignment, UnitRequest};
 
-/// Checks whether units that are not installed yet share a name with a host unit, and caches the results.
+/// Detects name conflicts between newly assigned cluster units and this machine's local units, and caches the results.
 #[derive(Default)]
 pub(super) struct UnitNameChecker {
-    /// Names that the host does not use.
-    free: BTreeSet<UnitName>,
-    /// Requests refused because of a name conflict, with the reason.
+    /// Cluster units whose names were checked and do not conflict with any local unit.
+    conflict_free: BTreeSet<UnitName>,
+    /// Cluster units that were refused because a local unit has the same name, each with the refused request and the
+    /// error message.
     refused: BTreeMap<UnitName, (UnitRequest, String)>,
-    /// The last reason logged for each unit.
-    logged: BTreeMap<UnitName, String>,
+    /// The name conflict message that was last logged for each unit, used to avoid duplicate log lines.
+    logged_conflicts: BTreeMap<UnitName, String>,
 }
 
 impl UnitNameChecker {
@@ -42,32 +43,33 @@ impl UnitNameChecker {
             }
             _ => None,
         };
-        self.free.retain(|unit| pending_request(unit).is_some());
-        self.logged.retain(|unit, _| pending_request(unit).is_some());
+        self.conflict_free.retain(|unit| pending_request(unit).is_some());
+        self.logged_conflicts.retain(|unit, _| pending_request(unit).is_some());
         self.refused.retain(|unit, (unit_request, _)| pending_request(unit) == Some(*unit_request));
         let unchecked: Vec<(UnitName, UnitRequest)> = desired
             .keys()
-            .filter(|unit| !self.free.contains(*unit) && !self.refused.contains_key(*unit))
+            .filter(|unit| !self.conflict_free.contains(*unit) && !self.refused.contains_key(*unit))
             .filter_map(|unit| Some((unit.clone(), pending_request(unit)?)))
             .collect();
         if unchecked.is_empty() {
             return Ok(());
         }
         let names: Vec<UnitName> = unchecked.iter().map(|(unit, _)| unit.clone()).collect();
-        let (directories, origins) = match tokio::try_join!(systemd.unit_path(), systemd.origins(&names)) {
-            Ok(reply) => reply,
-            Err(error) => return Err((names, format_error_chain(&error))),
-        };
+        let (directories, origins) =
+            match tokio::try_join!(systemd.unit_search_path(), systemd.look_up_units(&names)) {
+                Ok(reply) => reply,
+                Err(error) => return Err((names, format_error_chain(&error))),
+            };
         for ((unit, unit_request), origin) in unchecked.into_iter().zip(origins) {
-            let host_files = files.host_files(&unit, &directories);
-            match host_conflict(&unit, &origin, &host_files, &files.fragment_paths(&unit)) {
+            let host_files = files.find_local_unit_files(&unit, &directories);
+            match describe_name_conflict(&unit, &origin, &host_files, &files.fragment_paths(&unit)) {
                 Some(why) => {
-                    if self.logged.insert(unit.clone(), why.clone()).as_ref() != Some(&why) {
+                    if self.logged_conflicts.insert(unit.clone(), why.clone()).as_ref() != Some(&why) {
                         tracing::warn!(%unit, reason = %why, "cluster unit refused because its name conflicts with a local unit");
                     }
                     self.refused.insert(unit, (unit_request, why));
                 }
-                None => drop(self.free.insert(unit)),
+                None => drop(self.conflict_free.insert(unit)),
             }
         }
         Ok(())
@@ -76,23 +78,28 @@ impl UnitNameChecker {
     /// Returns whether the agent must not install `unit`, because a local unit has the same name or the name has not
     /// been checked yet.
     pub fn is_blocked(&self, unit: &UnitName) -> bool {
-        !self.free.contains(unit)
+        !self.conflict_free.contains(unit)
     }
 
     /// Discards the cached results, because the host's units may have changed.
     pub fn invalidate(&mut self) {
-        self.free.clear();
+        self.conflict_free.clear();
         self.refused.clear();
     }
 
-    /// Returns the states to publish for cluster units that were refused because a local unit has the same name. The
-    /// states contain no information about the local unit's own state.
+    /// Returns the states to publish for cluster units that were refused because a local unit has the same name. Each
+    /// unit is reported as not installed, even if the local unit is running.
     pub fn refused_states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
         self.refused.iter().map(|(unit, (unit_request, reason))| {
             let (generation, request) = (unit_request.generation, unit_request.request);
             (
                 unit.clone(),
-                UnitState { generation, request, refused: true, ..report::not_installed_state(reason) },
+                UnitState {
+                    generation,
+                    unit_generation: request,
+                    refused: true,
+                    ..report::not_installed_state(reason)
+                },
             )
         })
     }

@@ -5,7 +5,8 @@ use crate::systemd::UnitStatus;
 
 use super::steps::UnitRequest;
 
-/// Combines systemd's status of a unit with the request that the agent last completed.
+/// Builds the unit state that this machine publishes, from systemd's status and the last request that the agent carried
+/// out for the unit.
 pub fn unit_state(
     status: &UnitStatus,
     hash: Option<&str>,
@@ -19,21 +20,21 @@ pub fn unit_state(
         result: status.result.clone(),
         hash: hash.unwrap_or_default().into(),
         generation: completed.map_or(0, |completed| completed.generation),
-        request: completed.map_or(0, |completed| completed.request),
+        unit_generation: completed.map_or(0, |completed| completed.request),
         since: format_timestamp(status.since_us),
         main_pid: status.main_pid,
-        exit: status.exit,
+        exit_status: status.exit_status,
         log: Vec::new(),
         finished: status.finished,
         refused: false,
         drift: Vec::new(),
-        lost: None,
-        problem: problem.into(),
+        heartbeat_lost_at: None,
+        error: problem.into(),
     }
 }
 
-/// Returns the state to report for a cluster unit that the agent has not installed. The state does not reflect any local
-/// unit of the same name.
+/// Returns the state to publish for a cluster unit that is not installed on this machine. `problem` is the error message
+/// to include.
 pub fn not_installed_state(problem: &str) -> UnitState {
     UnitState {
         load: "not-found".into(),
@@ -42,16 +43,16 @@ pub fn not_installed_state(problem: &str) -> UnitState {
         result: String::new(),
         hash: String::new(),
         generation: 0,
-        request: 0,
+        unit_generation: 0,
         since: String::new(),
         main_pid: None,
-        exit: None,
+        exit_status: None,
         log: Vec::new(),
         finished: false,
         refused: false,
         drift: Vec::new(),
-        lost: None,
-        problem: problem.into(),
+        heartbeat_lost_at: None,
+        error: problem.into(),
     }
 }
 

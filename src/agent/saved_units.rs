@@ -27,18 +27,21 @@ pub struct SavedUnits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedUnit {
     /// The unit's assignment when it was saved.
-    pub told: AssignmentRecord,
+    #[serde(rename = "told")]
+    pub assignment: AssignmentRecord,
     /// Contents of the unit file.
     pub text: String,
 }
 
-/// Returns the product UUID and machine id, which distinguish this machine from one with a cloned disk.
+/// Returns a string that identifies this machine, made of the DMI product UUID and the machine id. A machine with a
+/// cloned disk gets a different string.
 pub fn hardware_identity(machine_id: &str) -> String {
     let product = std::fs::read_to_string(PRODUCT_UUID_PATH).unwrap_or_default();
     format!("{} {machine_id}", product.trim()).trim().into()
 }
 
-/// Loads the saved units. Returns none if the file is missing, invalid or from a machine other than `identity`.
+/// Loads the list of units that ran before the reboot. Returns an empty list if the file is missing or invalid, or if it
+/// was saved by a machine other than `identity`.
 pub fn load(directory: &Path, identity: &str) -> SavedUnits {
     let path = directory.join(FILE_NAME);
     let empty = SavedUnits { machine: identity.into(), ..SavedUnits::default() };
@@ -63,13 +66,13 @@ pub fn load(directory: &Path, identity: &str) -> SavedUnits {
     }
 }
 
-/// Saves the latest value of `updates` after each change. A slow disk does not block the sender.
-pub async fn save_changes(folder: PathBuf, mut updates: watch::Receiver<SavedUnits>) {
+/// Writes the list of running units to disk whenever `updates` changes. A slow disk does not block the sender.
+pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<SavedUnits>) {
     while updates.changed().await.is_ok() {
-        let (saved, target_dir) = (updates.borrow_and_update().clone(), folder.clone());
+        let (saved, target_dir) = (updates.borrow_and_update().clone(), state_dir.clone());
         let written = tokio::task::spawn_blocking(move || write_saved_units(&target_dir, &saved)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
-            tracing::warn!(directory = %folder.display(), %error, "cannot save the running units; a boot without the store may not start them");
+            tracing::warn!(directory = %state_dir.display(), %error, "cannot save the running units; a boot without the store may not start them");
         }
     }
 }
@@ -91,7 +94,7 @@ mod tests {
     fn saved_units_load_only_on_the_same_machine() {
         let directory = tempfile::tempdir().unwrap();
         let told = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
-        let unit = SavedUnit { told: serde_json::from_str(told).unwrap(), text: "[Service]".into() };
+        let unit = SavedUnit { assignment: serde_json::from_str(told).unwrap(), text: "[Service]".into() };
         let units = BTreeMap::from([("a.service".parse().unwrap(), unit)]);
         let saved = SavedUnits { machine: "one".into(), units };
         assert_eq!(load(directory.path(), "one").units.len(), 0);

@@ -65,7 +65,7 @@ pub async fn request_start(
 ) -> Result<(), String> {
     let may_start = |assignment: &AssignmentRecord| match assignment.desired {
         DesiredUnitState::Launched => true,
-        DesiredUnitState::Loaded => assignment.triggered,
+        DesiredUnitState::Loaded => assignment.may_be_triggered,
         DesiredUnitState::Inactive => false,
     };
     // This first read only avoids writing a state if the assignment is already revoked. The second read permits the
@@ -90,11 +90,12 @@ fn placeholder_state() -> UnitState {
     UnitState { active: "activating".into(), ..report::not_installed_state("") }
 }
 
-/// Periodically deletes leftover placeholder states ([`placeholder_state`]) of units that were removed from this machine.
+/// Periodically deletes stale unit states from the store, for units that were removed from this machine.
 ///
-/// [`request_start`] can write a placeholder after the agent has deleted the unit's state. The scheduler then assumes
-/// that the unit may still run here, and does not start it on another machine.
-pub(super) async fn clean_up_placeholders(
+/// [`request_start`] writes a placeholder state before a unit starts. If the unit is removed at the same time, the
+/// placeholder can be left behind. The scheduler would then assume that the unit still runs here, and would not start it
+/// elsewhere.
+pub(super) async fn clean_up_placeholder_states(
     client: Client,
     me: MachineId,
     assignments: Mirror,

@@ -23,9 +23,10 @@ pub struct UnitRequest {
     pub request: u64,
     /// Whether the unit should run.
     pub launched: bool,
-    /// The job to run if the unit is already running.
+    /// Type of systemd job to run: start, restart or reload. It matters only if the unit is already running.
     #[serde(default)]
-    pub verb: UnitJobType,
+    #[serde(rename = "verb")]
+    pub job_type: UnitJobType,
 }
 
 /// Desired state of a unit on this machine. A unit without an assignment is removed.
@@ -38,8 +39,8 @@ pub enum UnitAssignment {
         /// Stop timeout in seconds. Only `OnPartition=stop` units have one.
         stop_within: Option<u64>,
     },
-    /// Leave the unit as it is: either its assignment is unknown, or it is moving and does not run on its new machine
-    /// yet.
+    /// Leave the unit as it is. This applies if the unit's assignment is missing or invalid. It also applies while a
+    /// moved unit has not yet started on its new machine.
     Unchanged,
 }
 
@@ -47,17 +48,18 @@ pub enum UnitAssignment {
 pub struct ObservedUnit {
     /// SHA-1 of the installed unit file, if any.
     pub file_hash: Option<String>,
-    /// Placement generation in the unit's drop-in.
+    /// Generation number of the unit's placement, as recorded in its installed drop-in file.
     pub generation: Option<u64>,
     /// The unit file exists, but its installation did not complete.
-    pub is_partial: bool,
+    pub is_partly_installed: bool,
     /// Whether the unit is running; `None` until its status has been read from systemd.
     pub is_running: Option<bool>,
     /// Whether systemd has loaded any unit file of this name.
     pub loaded: bool,
     pub needs_reload: bool,
     pub completed: Option<UnitRequest>,
-    /// Whether new steps must wait, because a job is running, a retry is pending or a host unit may have the same name.
+    /// Whether the agent must leave the unit alone for now. This is the case while a job is running, a retry is pending,
+    /// or a local unit may have the same name.
     pub busy: bool,
     /// A unit file fetch or a systemd job is in progress.
     pub has_job: bool,
@@ -67,8 +69,8 @@ pub struct ObservedUnit {
     pub recovery: Option<RecoveryAction>,
 }
 
-/// Action that the agent takes for a unit that has lost its heartbeat. The scheduler triggers the action by placing the
-/// unit again without a new user request.
+/// Action that the agent takes for a unit that has lost its heartbeat. The agent waits for the scheduler to request the
+/// action, which the scheduler does by raising the unit's placement generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
     Restart,
@@ -88,7 +90,7 @@ pub enum UnitStep {
         unit: UnitName,
         /// SHA-1 of the unit file.
         hash: String,
-        /// Placement generation for the drop-in.
+        /// Generation number of the unit's placement, to be written to the unit's drop-in file.
         generation: u64,
         /// Stop timeout in seconds. Only `OnPartition=stop` units have one.
         stop_within: Option<u64>,
@@ -121,11 +123,12 @@ pub enum UnitStep {
     },
 }
 
-/// Returns the steps to run now. `texts` are the hashes of the unit files already fetched.
+/// Returns the steps that bring the `observed` units closer to the `desired` state. `fetched_hashes` holds the hashes of the unit
+/// files that have already been fetched.
 pub fn plan_steps(
     desired: &BTreeMap<UnitName, UnitAssignment>,
     observed: &BTreeMap<UnitName, ObservedUnit>,
-    texts: &BTreeSet<String>,
+    fetched_hashes: &BTreeSet<String>,
 ) -> Vec<UnitStep> {
     let mut files = Vec::new();
     let mut jobs = Vec::new();
@@ -152,7 +155,7 @@ pub fn plan_steps(
                 } else if actual.file_hash.as_ref().is_some_and(|file| file != hash) && running {
                     // Stop the unit before replacing its file.
                     jobs.push(UnitStep::Stop { unit, request: None });
-                } else if texts.contains(hash) {
+                } else if fetched_hashes.contains(hash) {
                     let (hash, generation, stop_within) = (hash.clone(), request.generation, *stop_within);
                     files.push(UnitStep::Write { unit: unit.clone(), hash, generation, stop_within });
                     // Timers, paths, sockets and automounts always need a daemon-reload. Otherwise systemd does not look
@@ -164,7 +167,7 @@ pub fn plan_steps(
                     files.push(UnitStep::Fetch { unit, hash: hash.clone() });
                 }
             }
-            None if actual.file_hash.is_none() && !actual.is_partial => {}
+            None if actual.file_hash.is_none() && !actual.is_partly_installed => {}
             None if running => jobs.push(UnitStep::Stop { unit: unit.clone(), request: None }),
             None => files.push(UnitStep::Remove { unit: unit.clone() }),
         }
@@ -246,8 +249,8 @@ fn step_for_request(
     }
     // Restart or reload a running unit only if this machine has handled an earlier request for it. Otherwise leave the
     // unit running.
-    let needs_job =
-        !request.verb.is_start() && completed.is_some_and(|completed| completed.request < request.request);
+    let needs_job = !request.job_type.is_start()
+        && completed.is_some_and(|completed| completed.request < request.request);
     Some(match (request.launched, running) {
         (true, false) => UnitStep::Start { unit, request },
         (true, true) if needs_job => UnitStep::Start { unit, request },
@@ -265,7 +268,7 @@ mod tests {
     }
 
     fn unit_request(generation: u64, request: u64, launched: bool) -> UnitRequest {
-        UnitRequest { generation, request, launched, verb: UnitJobType::Start }
+        UnitRequest { generation, request, launched, job_type: UnitJobType::Start }
     }
 
     /// Plans the steps for `a.service`, with the unit file `new` already fetched.
@@ -334,9 +337,9 @@ mod tests {
 
     #[test]
     fn partially_installed_unit_is_removed() {
-        let half = ObservedUnit { is_partial: true, ..observed_unit(None, false, None) };
+        let half = ObservedUnit { is_partly_installed: true, ..observed_unit(None, false, None) };
         assert_eq!(plan_one(None, half.clone()), [UnitStep::Remove { unit: unit("a.service") }]);
-        assert_eq!(plan_one(None, ObservedUnit { is_partial: false, ..half }), []);
+        assert_eq!(plan_one(None, ObservedUnit { is_partly_installed: false, ..half }), []);
     }
 
     #[test]
@@ -460,7 +463,7 @@ mod tests {
 
     #[test]
     fn a_restart_is_done_once_and_only_where_the_unit_was_started_before() {
-        let needs_job = UnitRequest { verb: UnitJobType::Restart, ..unit_request(7, 2, true) };
+        let needs_job = UnitRequest { job_type: UnitJobType::Restart, ..unit_request(7, 2, true) };
         let start = UnitStep::Start { unit: unit("a.service"), request: needs_job };
         let before = Some(unit_request(7, 1, true));
         assert_eq!(

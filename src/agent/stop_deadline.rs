@@ -15,16 +15,16 @@ use super::files::{AgentFileError, AgentFiles};
 /// Timeout of a systemctl query. It allows for a daemon-reload, during which systemd does not respond.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time between checks while no stop deadline has passed. After a deadline, [`KILL_INTERVAL`] applies.
+/// Interval at which stopping units are checked. Once a unit has exceeded its stop timeout, the shorter
+/// [`KILL_INTERVAL`] is used.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One systemd invocation of an `OnPartition=stop` unit that must end, because the service that holds this machine's
-/// lease has exited.
+/// A running invocation of an `OnPartition=stop` unit that must stop because this machine has lost its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct InvocationToStop {
     invocation: String,
-    group: String,
+    cgroup: String,
     /// Time at which the processes are killed, on systemd's monotonic clock.
     deadline_us: u64,
 }
@@ -54,14 +54,14 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
         orphans.retain(|unit, orphan| {
             // If the unit was started again, a new lease guard protects it.
             systemctl::invocation_id(unit).is_none_or(|invocation| invocation == orphan.invocation)
-                && !systemctl::cgroup_processes(&orphan.group).is_empty()
+                && !systemctl::cgroup_processes(&orphan.cgroup).is_empty()
         });
         if query_succeeded && orphans.is_empty() {
             return Ok(());
         }
         for (unit, orphan) in orphans.iter().filter(|(_, orphan)| orphan.time_left().is_zero()) {
             tracing::warn!(%unit, "stop deadline exceeded after the lease guard ended; killing the unit");
-            systemctl::kill_cgroup(&orphan.group);
+            systemctl::kill_cgroup(&orphan.cgroup);
         }
         let next = orphans.values().map(InvocationToStop::time_left).min().unwrap_or(POLL_INTERVAL);
         tokio::time::sleep(next.clamp(KILL_INTERVAL, POLL_INTERVAL)).await;
@@ -96,17 +96,18 @@ fn invocations_to_stop(
     invocations: &[UnitInvocation],
     stop_timeouts: &BTreeMap<UnitName, u64>,
 ) -> Vec<(UnitName, InvocationToStop)> {
-    let guard = invocations
+    let guard_ended_us = invocations
         .iter()
         .find(|unit| unit.name == partition::LEASE_GUARD_SERVICE)
-        .map_or(0, |guard| guard.ended_us);
+        .map_or(0, |guard_ended_us| guard_ended_us.ended_us);
     let orphan = |unit: &UnitInvocation| {
         let name: UnitName = unit.name.parse().ok()?;
         let stop_timeout = Duration::from_secs(*stop_timeouts.get(&name)?);
-        let deadline_us = guard.saturating_add(u64::try_from(stop_timeout.as_micros()).unwrap_or(u64::MAX));
-        let (invocation, group) = (unit.invocation.clone(), unit.cgroup.clone());
-        (unit.began_us < guard && !group.is_empty())
-            .then_some((name, InvocationToStop { invocation, group, deadline_us }))
+        let deadline_us =
+            guard_ended_us.saturating_add(u64::try_from(stop_timeout.as_micros()).unwrap_or(u64::MAX));
+        let (invocation, cgroup) = (unit.invocation_id.clone(), unit.cgroup.clone());
+        (unit.began_us < guard_ended_us && !cgroup.is_empty())
+            .then_some((name, InvocationToStop { invocation, cgroup, deadline_us }))
     };
     invocations.iter().filter_map(orphan).collect()
 }
@@ -119,7 +120,7 @@ mod tests {
     fn only_units_started_before_the_guard_ended_get_a_deadline() {
         let unit = |name: &str, began_us: u64, ended_us: u64| UnitInvocation {
             name: name.into(),
-            invocation: "1f".into(),
+            invocation_id: "1f".into(),
             cgroup: format!("/system.slice/{name}"),
             began_us,
             ended_us,

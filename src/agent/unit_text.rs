@@ -5,8 +5,10 @@ use crate::ids::UnitName;
 use crate::model::unit::UnitRecord;
 use crate::model::{self, replicas, unitfile};
 
-/// Fetches the unit file with the given `hash` from the store, and verifies it against the unit's record. The hash in an
-/// assignment cannot be trusted, because any machine can write assignments. Only users can write unit records.
+/// Fetches the unit file with the given `hash` from the store, and checks that the unit's record names the same hash.
+///
+/// The check is needed because `hash` comes from a scheduler assignment, which any machine could forge. Only users can
+/// write unit records.
 pub(super) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str) -> Result<String, String> {
     let (text, record) =
         tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));

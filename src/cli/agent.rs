@@ -25,7 +25,7 @@ pub struct Args {}
 
 pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
-    let mut client_settings = context.machine_settings()?;
+    let mut client_settings = context.machine_client_settings()?;
     // Requests must time out early enough to refresh the presence key before it expires.
     client_settings.request_timeout = client_settings.request_timeout.min(settings.presence_ttl / 4);
     logging::init()?;
@@ -36,11 +36,11 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let metrics = AgentMetrics::new().map_err(failure_with_causes)?;
     // A failure to start the API is not fatal: the machine's units matter more.
     let api = sockets::take_inherited_listeners().and_then(|sockets| {
-        let (machine, cli) = (context.machine_settings(), context.client_settings());
+        let (machine, cli) = (context.machine_client_settings(), context.client_settings());
         let [machine, cli] =
             [machine, cli].map(|settings| settings.map_err(|error| io::Error::other(error.message)));
         let (listen, metrics) = (settings.listen.clone(), metrics.clone());
-        AgentApiServer { sockets, listen, machine: machine?, cli: cli?, metrics }.spawn()
+        AgentApiServer { sockets, listen, machine_settings: machine?, cli_settings: cli?, metrics }.spawn()
     });
     if let Err(error) = api {
         tracing::error!(%error, "cannot start the agent's HTTP API; units keep running without it");
@@ -51,7 +51,7 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
         let mut info = facts::gather_machine_info(&settings, format!("{:.0}", wall_time()))
             .map_err(failure_with_causes)?;
         if let Some((url, _)) = &settings.listen {
-            info.api = facts::advertised_url(url, &client_settings.endpoints, &info.addresses).await;
+            info.api_url = facts::advertised_url(url, &client_settings.endpoints, &info.addresses).await;
         }
         let client = Client::new(&client_settings).map_err(failure_with_causes)?;
         client.choose_home_endpoint();

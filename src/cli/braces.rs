@@ -30,8 +30,8 @@ fn expand_braces(text: &str, output: &mut Vec<String>) -> Result<(), Failure> {
     choices.iter().try_for_each(|choice| expand_braces(&format!("{before}{choice}{after}"), output))
 }
 
-/// Expands the text between braces: a comma-separated list or a numeric range. A leading zero pads the numbers to equal
-/// width.
+/// Expands the text between braces, which is a list (`a,b`) or a numeric range (`1..3`). If a bound of the range has a
+/// leading zero, as in `01..10`, all numbers are padded to the same width.
 fn brace_alternatives(inner: &str) -> Option<Vec<String>> {
     if inner.contains(',') {
         return Some(inner.split(',').map(str::to_string).collect());

@@ -109,20 +109,27 @@ async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure>
             found.as_ref().and_then(|node| serde_json::from_str::<Budget>(node.value.as_deref()?).ok());
         let (units, machines) = (units.clone(), metadata.clone());
         let (only, known, holders) = Default::default();
-        let mut after = Budget { units, machines, only, max_unavailable, known, holders };
+        let mut after = Budget {
+            units,
+            machine_metadata: machines,
+            machine_ids: only,
+            max_unavailable,
+            known_machines: known,
+            reserved_slots: holders,
+        };
         if let Some(before) = before {
-            if after.units.is_empty() && after.machines.is_empty() {
-                (after.units, after.machines) = (before.units, before.machines.clone());
+            if after.units.is_empty() && after.machine_metadata.is_empty() {
+                (after.units, after.machine_metadata) = (before.units, before.machine_metadata.clone());
             }
             // The machine filter is unchanged, so keep the machines that it matched earlier. An absent machine publishes
             // no metadata and would not match again.
-            if after.machines == before.machines {
-                after.known = before.known;
+            if after.machine_metadata == before.machine_metadata {
+                after.known_machines = before.known_machines;
             }
-            after.holders = before.holders;
+            after.reserved_slots = before.reserved_slots;
         }
         let cluster = budget_store::read_cluster(client).await?;
-        after.known.extend(budget_store::newly_covered_machines(&cluster, &after));
+        after.known_machines.extend(budget_store::newly_covered_machines(&cluster, &after));
         let index = found.map(|node| node.modified_index);
         let put = PutOptions {
             value: Some(serde_json::to_string(&after)?),
@@ -159,21 +166,22 @@ async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
             Failure::new(budget_store::BudgetError::Unreadable { name: name.clone(), cause })
         })?;
         let membership = budget_store::budget_members(&cluster, &name, &budget);
-        let unavailable = budget.unavailable(&membership);
+        let unavailable = budget.unavailable_members(&membership);
         documents.push(json!({
             "name": name, "budget": budget, "members": membership.members, "down": membership.down, "away": unavailable,
         }));
         let counts = budget.units.iter().cloned();
-        let metadata = budget.machines.iter().map(|(key, value)| format!("{key}={value}"));
+        let metadata = budget.machine_metadata.iter().map(|(key, value)| format!("{key}={value}"));
         let limit = format!("{} of {}", budget.max_unavailable, membership.members.len());
-        let only = (!budget.only.is_empty()).then(|| "machines of a run".to_string());
+        let only = (!budget.machine_ids.is_empty()).then(|| "machines of a run".to_string());
         let counts = counts.chain(metadata).chain(only).collect::<Vec<_>>().join(",");
         let mut details: Vec<Vec<String>> =
-            budget.holders.iter().map(|slot| holder_row(slot, &machines)).collect();
-        let is_held = |member: &String| budget.holders.iter().any(|slot| slot.what == *member);
+            budget.reserved_slots.iter().map(|slot| reserved_slot_row(slot, &machines)).collect();
+        let is_held =
+            |member: &String| budget.reserved_slots.iter().any(|slot| slot.unit_or_machine == *member);
         let down = membership.down.iter().filter(|member| !is_held(member));
         details.extend(down.map(|member| {
-            vec![machines.with_host_names(member), "down".into(), String::new(), String::new()]
+            vec![machines.replace_ids_with_names(member), "down".into(), String::new(), String::new()]
         }));
         if details.is_empty() {
             details.push(vec![String::new(); 4]);
@@ -196,10 +204,10 @@ async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn holder_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String> {
+fn reserved_slot_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String> {
     let machine_suffix =
         slot.machine.as_ref().map(|id| format!(" of {}", machines.display_name(id))).unwrap_or_default();
-    let cause = match slot.by {
+    let cause = match slot.cause {
         DisruptionCause::Reboot => format!("reboot{machine_suffix}"),
         DisruptionCause::Move => "move".into(),
         DisruptionCause::Stop => "user".into(),
@@ -209,7 +217,12 @@ fn holder_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String> {
             .map_or_else(|| "run".to_string(), |id| format!("run on {}", machines.display_name(id))),
     };
     let time = table::format_duration(slot.since.seconds_until(wall_time()));
-    vec![machines.with_host_names(&slot.what), cause, time, machines.with_host_names(&slot.reason)]
+    vec![
+        machines.replace_ids_with_names(&slot.unit_or_machine),
+        cause,
+        time,
+        machines.replace_ids_with_names(&slot.reason),
+    ]
 }
 
 async fn remove_budgets(client: &Client, names: &[String]) -> Result<(), Failure> {
@@ -237,10 +250,10 @@ fn join_quoted(names: &[&str]) -> String {
     names.iter().map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(", ")
 }
 
-/// Reserves budget slots for units that are about to be stopped. Does nothing if `force` is set.
+/// Reserves a slot in the disruption budgets for each unit that is about to be stopped. Does nothing if `force` is set.
 ///
 /// # Errors
-/// A budget would be exceeded.
+/// Fails if more units would be unavailable than a budget allows.
 pub(super) async fn reserve_slots<'a>(
     client: &Client,
     units: impl IntoIterator<Item = &'a crate::ids::UnitName>,
@@ -252,8 +265,8 @@ pub(super) async fn reserve_slots<'a>(
     }
     let since = RecordTime::new(wall_time());
     let slot = |unit: &crate::ids::UnitName| BudgetSlot {
-        what: unit.to_string(),
-        by: DisruptionCause::Stop,
+        unit_or_machine: unit.to_string(),
+        cause: DisruptionCause::Stop,
         machine: None,
         since,
         reason: reason.into(),

@@ -15,7 +15,7 @@ use crate::config::{
 use crate::heartbeat::export::ServiceListFormat;
 
 /// Start of the client's error message when all endpoints are unavailable.
-const UNAVAILABLE_PREFIX: &str = "no store endpoint is available";
+const STORE_UNAVAILABLE_MESSAGE_PREFIX: &str = "no store endpoint is available";
 
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]
@@ -100,8 +100,9 @@ enum OutputFlag {
 }
 
 impl OutputFlag {
-    /// Splits the flag into the general format and the format specific to `muster heartbeat ls`.
-    fn split(self) -> (Format, Option<ServiceListFormat>) {
+    /// Returns the general output format that this `--output` value selects. The second result is the export format,
+    /// such as `hosts`, if the value is one that only `muster heartbeat ls` accepts.
+    fn to_formats(self) -> (Format, Option<ServiceListFormat>) {
         match self {
             Self::Simple => (Format::Simple, None),
             Self::Extended => (Format::Extended, None),
@@ -126,7 +127,7 @@ pub struct Context {
     timeout: Option<Duration>,
     username: Option<String>,
     /// Values of `--cacert`, `--cert` and `--key`, in that order.
-    tls: [Option<PathBuf>; 3],
+    tls_file_flags: [Option<PathBuf>; 3],
     /// Whether the command may prompt for a password.
     may_prompt: bool,
 }
@@ -140,7 +141,7 @@ impl Context {
         let paths = global.config.unwrap_or_else(|| DEFAULT_PATHS.iter().map(PathBuf::from).collect());
         let config = Config::load(&paths, std::env::vars())?;
         let GlobalArgs { output, endpoints, timeout, username, cacert, cert, key, .. } = global;
-        let (output, service_format) = output.split();
+        let (output, service_format) = output.to_formats();
         Ok(Self {
             output,
             service_format,
@@ -148,7 +149,7 @@ impl Context {
             endpoints,
             timeout,
             username,
-            tls: [cacert, cert, key],
+            tls_file_flags: [cacert, cert, key],
             may_prompt: true,
         })
     }
@@ -166,28 +167,32 @@ impl Context {
 
     /// Returns whether a flag or the configuration sets any client TLS option.
     pub fn has_client_tls(&self) -> Result<bool, Failure> {
-        let has_flag = self.tls.iter().any(Option::is_some);
+        let has_flag = self.tls_file_flags.iter().any(Option::is_some);
         Ok(has_flag || self.section::<ClientFragment>()?.tls.is_some())
     }
 
     /// Returns the client settings for daemons, which use the machine's certificate if there is one.
-    pub fn machine_settings(&self) -> Result<ClientSettings, Failure> {
-        self.client_settings_as(ClientTlsFragment::with_machine_certificate)
+    pub fn machine_client_settings(&self) -> Result<ClientSettings, Failure> {
+        self.client_settings_with_identity(ClientTlsFragment::with_machine_certificate)
     }
 
-    /// Returns the client settings for commands. Fails with status 64 on an invalid endpoint or name.
+    /// Returns the store client settings from the configuration and the global flags. Fails with exit status 64 if a
+    /// setting is invalid.
     pub fn client_settings(&self) -> Result<ClientSettings, Failure> {
-        self.client_settings_as(|tls| tls)
+        self.client_settings_with_identity(|tls| tls)
     }
 
     /// Adds a hint to a failure's message. If a setting is invalid, the hint names the file or variable that set it. If
     /// the store is unreachable and no cluster is configured, the hint says so.
     pub fn with_hint(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
-            Some(hint) if failure.message.contains(UNAVAILABLE_PREFIX) && !failure.message.contains(hint) => {
+            Some(hint)
+                if failure.message.contains(STORE_UNAVAILABLE_MESSAGE_PREFIX)
+                    && !failure.message.contains(hint) =>
+            {
                 format!("{}\n{hint}", failure.message)
             }
-            _ if failure.code == EX_USAGE => self.with_source(failure.message),
+            _ if failure.code == EX_USAGE => self.append_setting_source(failure.message),
             _ => failure.message,
         };
         Failure { message, ..failure }
@@ -201,15 +206,15 @@ impl Context {
         (!has_endpoints).then_some("muster: no cluster is configured on this machine: run `muster init` or `muster join`, or pass --endpoints")
     }
 
-    /// Takes a configuration error of the form `section.key: …` and appends the file or environment variable that set
-    /// the key. Leaves the error unchanged if a flag overrides the key.
-    pub fn with_source(&self, error: String) -> String {
+    /// Appends to a configuration error the name of the file or environment variable that holds the invalid setting.
+    /// `error` must start with the setting's name (`section.key: …`). Appends nothing if the value came from a flag.
+    pub fn append_setting_source(&self, error: String) -> String {
         let Some((key, _)) = error.split_once(": ") else { return error };
         let is_overridden = match key {
             "client.endpoints" => self.endpoints.is_some(),
             "client.request_timeout" => self.timeout.is_some(),
             "client.username" => self.username.is_some(),
-            _ if key.starts_with("client.tls.") => self.tls.iter().any(Option::is_some),
+            _ if key.starts_with("client.tls.") => self.tls_file_flags.iter().any(Option::is_some),
             _ => {
                 let flag = format!("--{}", key.rsplit('.').next().unwrap_or(key).replace('_', "-"));
                 std::env::args_os()
@@ -222,7 +227,7 @@ impl Context {
         }
     }
 
-    fn client_settings_as(
+    fn client_settings_with_identity(
         &self,
         identity: impl FnOnce(ClientTlsFragment) -> ClientTlsFragment,
     ) -> Result<ClientSettings, Failure> {
@@ -230,7 +235,7 @@ impl Context {
         fragment.endpoints = self.endpoints.clone().or(fragment.endpoints);
         fragment.request_timeout = self.timeout.map(HumanDuration).or(fragment.request_timeout);
         fragment.tls = fragment.tls.map(identity);
-        let [authority, cert, key] = self.tls.clone();
+        let [authority, cert, key] = self.tls_file_flags.clone();
         if authority.is_some() || cert.is_some() || key.is_some() {
             let tls = fragment.tls.get_or_insert_default();
             tls.trusted_ca_file = authority.or(tls.trusted_ca_file.take());
@@ -243,7 +248,7 @@ impl Context {
         if let Some(given) = &self.username {
             // A client with a user name needs no certificate, so skip a configured key that only root can read.
             if let Some(tls) = &mut fragment.tls
-                && [&self.tls[1], &self.tls[2]].iter().all(|flag| flag.is_none())
+                && [&self.tls_file_flags[1], &self.tls_file_flags[2]].iter().all(|flag| flag.is_none())
                 && tls.key_file.as_ref().is_some_and(|key| is_permission_denied(key))
             {
                 (tls.cert_file, tls.key_file) = (None, None);
@@ -276,7 +281,9 @@ mod tests {
     #[test]
     fn unavailable_prefix_matches_the_client_error() {
         assert!(
-            ClientError::Unavailable { attempts: Vec::new() }.to_string().starts_with(UNAVAILABLE_PREFIX)
+            ClientError::Unavailable { attempts: Vec::new() }
+                .to_string()
+                .starts_with(STORE_UNAVAILABLE_MESSAGE_PREFIX)
         );
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     fragment.domain = args.domain.or(fragment.domain);
     fragment.metrics = args.metrics.or(fragment.metrics);
     let DnsSettings { listen, domain, ttl, stale, metrics } = DnsSettings::try_from(fragment)?;
-    let client_settings = context.machine_settings()?;
+    let client_settings = context.machine_client_settings()?;
     logging::init()?;
     block_on(async {
         let client = Client::new(&client_settings)?;

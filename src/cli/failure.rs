@@ -14,7 +14,8 @@ pub const EX_USAGE: u8 = 64;
 #[derive(Debug)]
 pub struct Failure {
     pub code: u8,
-    /// Error message with the action to take. If empty, nothing is printed.
+    /// Error message for the user, including what to do next. If it is empty, the command fails without printing a
+    /// message.
     pub message: String,
 }
 
@@ -35,11 +36,11 @@ impl Failure {
 }
 
 /// Shells report a process killed by a signal as this value plus the signal number.
-const SIGNAL_STATUS_BASE: i32 = 128;
+const SIGNAL_EXIT_STATUS_OFFSET: i32 = 128;
 
-/// Converts a child's exit status into this command's result, without a message.
-pub(super) fn propagate_status(status: ExitStatus) -> Result<(), Failure> {
-    let code = status.code().unwrap_or_else(|| SIGNAL_STATUS_BASE + status.signal().unwrap_or(0));
+/// Converts a child process's exit status into a result that makes `muster` exit silently with the same status.
+pub(super) fn propagate_exit_status(status: ExitStatus) -> Result<(), Failure> {
+    let code = status.code().unwrap_or_else(|| SIGNAL_EXIT_STATUS_OFFSET + status.signal().unwrap_or(0));
     match u8::try_from(code) {
         Ok(0) => Ok(()),
         Ok(code) => Err(Failure::with_code(code, "")),

@@ -15,7 +15,8 @@ pub(super) enum GoFlagError {
 }
 
 impl GoFlagError {
-    /// Returns whether the unknown flag is `-h` or `-help`, for which Go prints the help.
+    /// Returns whether this error was caused by `-h` or `-help`. Go treats these flags as a request for help even if the
+    /// program does not define them.
     pub fn is_help_request(&self) -> bool {
         matches!(self, Self::Unknown(name) if name == "h" || name == "help")
     }
@@ -30,8 +31,10 @@ pub(super) struct GoFlag<'a, D> {
     pub value: &'a str,
 }
 
-/// Removes the first flag from `arguments` and returns it. Returns `None` if no flags remain, and then also removes a
-/// leading `--`. `find` looks up a flag's definition by name, and `is_boolean` tells whether the flag is boolean.
+/// Parses the flag at the start of `arguments` and advances `arguments` past it. Returns `None` at the end of the flags.
+/// A `--` that ends the flags is consumed.
+///
+/// `find` looks up a flag's definition by name. `is_boolean` returns whether a definition is that of a boolean flag.
 pub(super) fn take_flag<'a, D>(
     arguments: &mut &'a [String],
     find: impl Fn(&'a str) -> Option<D>,

@@ -26,22 +26,23 @@ pub struct Args {
     end: bool,
 }
 
-/// Environment variable that holds the generation of the unit's placement.
-const GENERATION_VARIABLE: &str = "MUSTER_GENERATION";
+/// Environment variable that holds a unit's placement generation, a number that increases each time the scheduler places
+/// the unit.
+const PLACEMENT_GENERATION_ENV_VAR: &str = "MUSTER_GENERATION";
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.end {
         return kill_overdue_units(context);
     }
-    let store = context.machine_settings()?;
+    let store = context.machine_client_settings()?;
     let client = Client::new(&store)?;
     client.choose_home_endpoint();
     let to_failure = |error: facts::FactsError| Failure::new(format_error_chain(&error));
     let machine_id = facts::machine_id().map_err(to_failure)?;
     if let Some(unit) = args.check {
-        let generation = std::env::var(GENERATION_VARIABLE).ok().and_then(|text| text.parse().ok());
+        let generation = std::env::var(PLACEMENT_GENERATION_ENV_VAR).ok().and_then(|text| text.parse().ok());
         let generation =
-            generation.ok_or_else(|| Failure::usage(format!("{GENERATION_VARIABLE} is not set")))?;
+            generation.ok_or_else(|| Failure::usage(format!("{PLACEMENT_GENERATION_ENV_VAR} is not set")))?;
         let check = async {
             let permission = start_permission::request_start(&client, &machine_id, &unit, generation).await;
             permission.map_err(|reason| Failure::new(format!("refusing to start {unit}: {reason}")))

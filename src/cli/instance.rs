@@ -23,9 +23,9 @@ use crate::config::ClientSettings;
 use crate::enrollment::DAEMON_USER;
 use crate::ids::MachineId;
 
-/// Maximum number of attempts to take the single-instance lock, or to identify the process that holds it. The lock is a
-/// Unix socket, so an attempt can fail while the holder is between `bind` and `listen` or is exiting.
-const MAX_ATTEMPTS: usize = 20;
+/// Maximum number of attempts to take the lock that prevents a second instance of a service. An attempt is repeated if
+/// the lock is taken but its holder cannot be identified, which happens while the holder is starting or exiting.
+const MAX_LOCK_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Ensures that only one instance of `service` runs for this machine ID and cluster. The lock is held until the process
@@ -77,21 +77,21 @@ pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Fail
     failure
 }
 
-/// Takes the lock that prevents a second instance of `service`. If another instance holds the lock, fails with exit
-/// status 1. systemd retries after that status, so the service starts once a manually started instance has exited.
+/// Takes the lock that prevents a second instance of `service`. Fails with exit status 1 if another instance holds the
+/// lock. That status makes systemd retry, so the service starts after the other instance exits.
 fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Failure> {
     let to_failure =
         |error| Failure::new(format!("cannot check whether {service} is already running: {error}"));
     let name = socket_name(service, key);
     let address = SocketAddr::from_abstract_name(&name).map_err(to_failure)?;
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_LOCK_ATTEMPTS {
         match UnixListener::bind_addr(&address) {
             Ok(listener) => return hold_lock_socket(listener).map_err(to_failure),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
             Err(error) => return Err(to_failure(error)),
         }
         match holder_credentials(&name) {
-            Ok(holder) if is_trusted(holder.uid()) => {
+            Ok(holder) if is_trusted_uid(holder.uid()) => {
                 let pid = holder.pid();
                 return Err(Failure::new(format!(
                     "{service} is already running {scope} as process {pid} (systemctl status {pid}); if that process was \
@@ -139,7 +139,7 @@ fn holder_credentials(name: &str) -> io::Result<UnixCredentials> {
     Ok(getsockopt(&socket, PeerCredentials)?)
 }
 
-fn is_trusted(uid: u32) -> bool {
+fn is_trusted_uid(uid: u32) -> bool {
     let is_service_user =
         || User::from_name(DAEMON_USER).ok().flatten().is_some_and(|user| user.uid.as_raw() == uid);
     uid == 0 || uid == geteuid().as_raw() || is_service_user()

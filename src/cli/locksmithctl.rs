@@ -18,7 +18,7 @@ use crate::reboot::semaphore::SemaphoreChange;
 use crate::systemd::{self, Bus, login1, systemd1};
 
 /// Exit status of an unknown command or flag.
-const USAGE_STATUS: u8 = 2;
+const USAGE_EXIT_STATUS: u8 = 2;
 
 const HELP: &str = "\
 NAME:
@@ -57,7 +57,7 @@ Run \"locksmithctl help <command>\" for more details on a specific command.
 
 const COMMANDS: [&str; 7] = ["help", "lock", "reboot", "send-need-reboot", "set-max", "status", "unlock"];
 
-const VALUE_FLAGS: [&str; 7] =
+const FLAGS_WITH_VALUE: [&str; 7] =
     ["endpoint", "etcd-cafile", "etcd-certfile", "etcd-keyfile", "etcd-password", "etcd-username", "group"];
 
 /// Entry point of the `locksmithctl` emulation. Returns the same exit statuses as locksmithctl.
@@ -80,7 +80,7 @@ pub(super) fn main() -> ExitCode {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct LocksmithFlags {
     values: Vec<(String, String)>,
-    version: bool,
+    show_version: bool,
 }
 
 impl LocksmithFlags {
@@ -114,24 +114,24 @@ fn env_var_name(flag: &str) -> String {
 /// Parses the flags before the command. Also returns the remaining arguments.
 fn parse_global_flags(argv: &[String]) -> Result<(LocksmithFlags, &[String]), Failure> {
     let (mut flags, mut rest) = (LocksmithFlags::default(), argv);
-    let find = |name| VALUE_FLAGS.iter().chain(&["debug", "version"]).find(|known| **known == name);
+    let find = |name| FLAGS_WITH_VALUE.iter().chain(&["debug", "version"]).find(|known| **known == name);
     loop {
-        match take_flag(&mut rest, find, |name| !VALUE_FLAGS.contains(name)) {
+        match take_flag(&mut rest, find, |name| !FLAGS_WITH_VALUE.contains(name)) {
             Ok(None) => return Ok((flags, rest)),
-            Ok(Some(flag)) if flag.name == "version" => flags.version = flag.value != "false",
+            Ok(Some(flag)) if flag.name == "version" => flags.show_version = flag.value != "false",
             Ok(Some(flag)) if flag.name == "debug" => {}
             Ok(Some(flag)) => flags.values.push((flag.name.into(), flag.value.into())),
             Err(error) if error.is_help_request() => {
-                return Err(Failure::with_code(USAGE_STATUS, HELP.trim_end()));
+                return Err(Failure::with_code(USAGE_EXIT_STATUS, HELP.trim_end()));
             }
-            Err(error) => return Err(Failure::with_code(USAGE_STATUS, error)),
+            Err(error) => return Err(Failure::with_code(USAGE_EXIT_STATUS, error)),
         }
     }
 }
 
 fn run(argv: &[String]) -> Result<(), Failure> {
     let (flags, rest) = parse_global_flags(argv)?;
-    if flags.version {
+    if flags.show_version {
         outln!("locksmithctl version 0.6.2");
         return Ok(());
     }
@@ -158,12 +158,13 @@ fn run(argv: &[String]) -> Result<(), Failure> {
         )),
         _ => {
             outln!("locksmithctl: unknown subcommand: \"{command}\"\nRun 'locksmithctl help' for usage.");
-            Err(Failure::with_code(USAGE_STATUS, ""))
+            Err(Failure::with_code(USAGE_EXIT_STATUS, ""))
         }
     }
 }
 
-/// Opens the lock and reboot records of the selected group. Without an endpoint, uses this machine's configuration.
+/// Connects to the store and returns the reboot lock and reboot records of the group given by `--group`. Without
+/// `--endpoint`, takes the endpoints from this machine's Muster configuration.
 fn open_reboot_group(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
     let to_failure =
         |reason: &dyn std::fmt::Display| Failure::new(format!("Error initializing etcd client: {reason}"));
@@ -255,7 +256,7 @@ async fn dispatch(
 /// lock after the boot, as locksmithd does.
 async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
     let to_failure = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
-    if let Some(other) = records.other_group(id).await.map_err(|error| to_failure(&error))? {
+    if let Some(other) = records.machine_group_if_different(id).await.map_err(|error| to_failure(&error))? {
         return Err(to_failure(&format!("this machine is in reboot group {other}; use -group {other}")));
     }
     acquire_slot(lock, id).await?;
@@ -269,8 +270,8 @@ async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &Machin
             phase: RebootPhase::Leaving,
             took_lock: true,
             request_index: request.map(|(_, index)| index),
-            system_before: systemd1::system_state(&Bus::system()).await.ok(),
-            left: Some(now),
+            system_state_before: systemd1::system_state(&Bus::system()).await.ok(),
+            shutdown_started_at: Some(now),
             hostname: members.get(id).map(|(member, _)| member.hostname.clone()),
             ..RebootRecord::new(now, boot_id, "locksmithctl reboot".into())
         };
@@ -296,8 +297,8 @@ fn target_machine_id(arguments: &[String]) -> Result<MachineId, Failure> {
     text.trim().parse().map_err(|error| Failure::new(format!("Cannot use machine-id: {error}")))
 }
 
-/// Acquires a slot of the reboot lock. Like locksmith, fails if all slots are taken, even if the machine itself holds
-/// one.
+/// Acquires a slot of the reboot lock for machine `id`. Like locksmith, fails if no slot is free or if the machine
+/// already holds one.
 async fn acquire_slot(lock: &RebootLock, id: &MachineId) -> Result<(), Failure> {
     let to_failure = |reason: &dyn std::fmt::Display| Failure::new(format!("Error locking: {reason}"));
     let semaphore = lock.read().await.map_err(|error| to_failure(&error))?.semaphore;
@@ -343,7 +344,11 @@ mod tests {
         let comma = words("-etcd-password=a,b status");
         assert_eq!(parse_global_flags(&comma).unwrap().0.last_value("etcd-password").as_deref(), Some("a,b"));
         for bad in ["-nope lock", "-group"] {
-            assert_eq!(parse_global_flags(&words(bad)).map(drop).unwrap_err().code, USAGE_STATUS, "{bad}");
+            assert_eq!(
+                parse_global_flags(&words(bad)).map(drop).unwrap_err().code,
+                USAGE_EXIT_STATUS,
+                "{bad}"
+            );
         }
     }
 }

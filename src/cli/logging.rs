@@ -19,11 +19,11 @@ use super::terminal::say::strip_controls_per_line;
 use crate::store::audit::AUDIT_LOG_TARGET;
 use crate::store::log_level;
 
-const LEVEL_VARIABLE: &str = "MUSTER_LOG";
+const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogOutput {
-    /// The journal if standard error is connected to it, otherwise plain standard error.
+    /// Log to the systemd journal if the process is connected to it, otherwise to standard error.
     Journal,
     Stderr,
     Stdout,
@@ -39,23 +39,23 @@ pub(super) fn init() -> Result<(), Failure> {
 /// # Errors
 /// Fails with status 64 if `MUSTER_LOG` is invalid.
 pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Failure> {
-    let filter = match std::env::var(LEVEL_VARIABLE) {
+    let filter = match std::env::var(LOG_LEVEL_ENV_VAR) {
         Ok(directives) if !directives.is_empty() => parse_levels(&directives)?,
         Ok(_) | Err(VarError::NotPresent) => filter_for_level(level),
         Err(error @ VarError::NotUnicode(_)) => return Err(invalid_levels_failure(error)),
     };
     let (filter, handle) = reload::Layer::new(filter);
-    log_level::install(move |level| {
+    log_level::install_setter(move |level| {
         handle.reload(self::filter_for_level(level)).map_err(|error| error.to_string())
     });
     let to_journal = output == LogOutput::Journal && connected_to_journal();
     let journal = tracing_journald::layer().ok().filter(|_| to_journal);
     let registry = tracing_subscriber::registry().with(filter);
-    let (audit, rest) = (filter_fn(is_audit), filter_fn(|event| !is_audit(event)));
+    let (audit, rest) = (filter_fn(is_audit_event), filter_fn(|event| !is_audit_event(event)));
     match (journal, output) {
         (Some(audit_layer), _) => {
             let log = layer()
-                .fmt_fields(PrintableFields)
+                .fmt_fields(SanitizingFieldFormatter)
                 .event_format(JournalLogFormat)
                 .with_writer(std::io::stderr)
                 .with_ansi(false);
@@ -65,7 +65,7 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
         }
         (None, LogOutput::Stdout) => {
             let lines = layer()
-                .fmt_fields(PrintableFields)
+                .fmt_fields(SanitizingFieldFormatter)
                 .with_ansi(std::io::stdout().is_terminal())
                 .with_filter(rest);
             registry.with(lines).with(layer().event_format(JsonAuditFormat).with_filter(audit)).init();
@@ -73,7 +73,7 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
         (None, LogOutput::Journal | LogOutput::Stderr) => {
             let colours = std::io::stderr().is_terminal();
             let lines = layer()
-                .fmt_fields(PrintableFields)
+                .fmt_fields(SanitizingFieldFormatter)
                 .with_writer(std::io::stderr)
                 .with_ansi(colours)
                 .with_filter(rest);
@@ -85,11 +85,11 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
     Ok(())
 }
 
-/// Log field formatter that strips terminal escape sequences. The default formatter would write `%value` fields
-/// unfiltered.
-struct PrintableFields;
+/// Log field formatter that strips terminal escape sequences. The default formatter of `tracing` lets them through in
+/// fields that are logged with `Display`.
+struct SanitizingFieldFormatter;
 
-impl<'writer> FormatFields<'writer> for PrintableFields {
+impl<'writer> FormatFields<'writer> for SanitizingFieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
@@ -97,7 +97,7 @@ impl<'writer> FormatFields<'writer> for PrintableFields {
     }
 }
 
-fn is_audit(event: &Metadata<'_>) -> bool {
+fn is_audit_event(event: &Metadata<'_>) -> bool {
     event.target() == AUDIT_LOG_TARGET
 }
 
@@ -123,7 +123,7 @@ fn parse_levels(directives: &str) -> Result<Targets, Failure> {
 
 fn invalid_levels_failure(error: impl std::fmt::Display) -> Failure {
     let expected = "expected levels such as debug or info,muster::raft=trace";
-    Failure::usage(format!("{LEVEL_VARIABLE}: {expected}: {error}"))
+    Failure::usage(format!("{LOG_LEVEL_ENV_VAR}: {expected}: {error}"))
 }
 
 /// Returns the filter for `level`, with noisy dependencies turned down. Openraft logs every step at `debug` and every
@@ -156,7 +156,7 @@ mod tests {
     fn log_fields_lose_escape_sequences() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let log = layer()
-            .fmt_fields(PrintableFields)
+            .fmt_fields(SanitizingFieldFormatter)
             .event_format(JournalLogFormat)
             .with_writer(file.reopen().unwrap());
         tracing::subscriber::with_default(tracing_subscriber::registry().with(log), || {

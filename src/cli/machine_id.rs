@@ -9,28 +9,29 @@ use crate::ids::MachineId;
 use crate::model::builtin_roles;
 use crate::trust::Certificate;
 
-/// A mismatch between the machine's ID and its certificate. The store denies every write under the new ID.
+/// A mismatch between `/etc/machine-id` and the ID in this machine's certificate. The certificate grants no write access
+/// to the keys of the new ID.
 #[derive(Debug)]
 pub(super) struct MachineIdChange {
-    enrolled: MachineId,
-    current: MachineId,
+    certificate_id: MachineId,
+    current_id: MachineId,
 }
 
 impl MachineIdChange {
-    /// Compares `/etc/machine-id` with the ID in the machine's certificate. Returns `None` if they match or if either is
-    /// unreadable. Read errors are left to the code that needs the file.
+    /// Compares `/etc/machine-id` with the ID in this machine's certificate and returns the mismatch. Returns `None` if
+    /// the IDs match or if either file cannot be read.
     pub fn detect() -> Option<Self> {
         let pem = EnrollmentDir::system().ok()?.read(EnrollmentFile::Machine).ok()??;
         let name = Certificate::from_pem(&pem).ok()?.common_name?;
         let enrolled: MachineId = name.strip_prefix(builtin_roles::MACHINE_USER_PREFIX)?.parse().ok()?;
         let current = facts::machine_id().ok()?;
-        (enrolled != current).then_some(Self { enrolled, current })
+        (enrolled != current).then_some(Self { certificate_id: enrolled, current_id: current })
     }
 
     pub fn description(&self) -> String {
         format!(
             "/etc/machine-id has changed from {} to {} since this machine joined its cluster",
-            self.enrolled, self.current
+            self.certificate_id, self.current_id
         )
     }
 
@@ -42,8 +43,8 @@ impl MachineIdChange {
     }
 }
 
-/// Fails if the machine's ID has changed.
-pub(super) fn require_unchanged() -> Result<(), Failure> {
+/// Fails if `/etc/machine-id` has changed since this machine joined its cluster.
+pub(super) fn require_unchanged_machine_id() -> Result<(), Failure> {
     MachineIdChange::detect().map_or(Ok(()), |change| Err(change.to_failure()))
 }
 
@@ -57,6 +58,6 @@ pub(super) fn require_matching_certificate(id: &MachineId, settings: &ClientSett
     if settings.credentials.is_some() || !certificate_path(settings).is_some_and(is_enrolled) {
         return Ok(());
     }
-    let change = MachineIdChange::detect().filter(|change| change.current == *id);
+    let change = MachineIdChange::detect().filter(|change| change.current_id == *id);
     change.map_or(Ok(()), |change| Err(change.to_failure()))
 }

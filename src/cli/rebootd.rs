@@ -36,7 +36,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     fragment.group = args.group.or(fragment.group);
     let settings = RebootdSettings::try_from(fragment)?;
     let id = this_machine::machine_id_or_local(args.machine)?;
-    let client_settings = context.machine_settings()?;
+    let client_settings = context.machine_client_settings()?;
     logging::init()?;
     machine_id::require_matching_certificate(&id, &client_settings)?;
     instance::ensure_single_instance("muster-rebootd", &id, &client_settings)?;
@@ -86,7 +86,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     })
 }
 
-/// Runs the coordinator. If the machine has an unfinished reboot in another group, finishes that reboot first.
+/// Runs the reboot coordinator. If the machine changed its reboot group during a reboot, first finishes that reboot in
+/// the previous group.
 async fn run_coordinator(
     driver: &RebootCoordinator<SystemdRebootHost>,
     coordinator_for: impl Fn(RebootGroup) -> RebootCoordinator<SystemdRebootHost>,
@@ -101,8 +102,10 @@ async fn run_coordinator(
     }
 }
 
-/// Converts a startup error of the FleetLock server into a command failure. A bind error gets exit status 1, so that
-/// systemd retries until the address exists. A certificate error gets status 64, which systemd does not retry.
+/// Converts a startup error of the FleetLock server into a command failure.
+///
+/// A bind error may be temporary, so it gets exit status 1 and systemd restarts the service. A certificate error gets
+/// status 64, which prevents a restart.
 fn listen_failure(error: HttpServerError) -> Failure {
     match error {
         HttpServerError::Listen { .. } => Failure::new(error),

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use url::Url;
 
-use super::failure::propagate_status;
+use super::failure::propagate_exit_status;
 use super::unit::{ClusterView, unit_name};
 use super::{Context, Failure, block_on};
 use crate::client::Client;
@@ -46,7 +46,7 @@ pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     // it.
     ssh.arg("--").arg(address).args((!args.command.is_empty()).then_some("--")).args(&args.command);
     let status = ssh.stdin(Stdio::inherit()).status();
-    propagate_status(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
+    propagate_exit_status(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
 }
 
 /// Returns the machine named `target`. If there is none, treats `target` as a unit name and returns that unit's machine.
@@ -66,7 +66,7 @@ fn resolve_target(view: &ClusterView, target: &str) -> Result<MachineId, Failure
 /// Returns the host of the machine's agent API, or else its first address.
 fn ssh_address(view: &ClusterView, machine: &MachineId) -> Option<String> {
     let info = view.machines.get(machine)?;
-    let api = info.api.as_deref().and_then(|text| Url::parse(text).ok());
+    let api = info.api_url.as_deref().and_then(|text| Url::parse(text).ok());
     let host = api.and_then(|url| Some(url.host_str()?.trim_matches(['[', ']']).to_string()));
     host.or_else(|| info.addresses.first().cloned()).filter(|host| is_host(host))
 }

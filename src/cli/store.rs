@@ -24,21 +24,21 @@ const MAX_WATCHER_THREADS: usize = 4;
 /// Limit on threads that send large responses. More threads would not speed up a single response.
 const MAX_RESPONSE_THREADS: usize = 2;
 
-/// Nice value (setpriority(2)) that gives each response thread about a tenth of a processor on a busy machine.
+/// Nice value (setpriority(2)) of the threads that send large responses. On a busy machine, each thread gets about a
+/// tenth of a processor.
 const RESPONSE_THREAD_NICE: i32 = 10;
 
 /// Limit on threads for TLS handshakes, which are busy when many clients connect at once.
 const MAX_HANDSHAKE_THREADS: usize = 2;
 
-/// Nice value that gives each handshake thread about a quarter of a processor on a busy machine, enough for hundreds of
-/// handshakes per second.
+/// Nice value of the TLS handshake threads. On a busy machine, each thread gets about a quarter of a processor, which is
+/// enough for hundreds of handshakes per second.
 const HANDSHAKE_THREAD_NICE: i32 = 5;
 
 /// Exit status of a node that was removed from its cluster and should not be restarted.
-const REMOVED_STATUS: u8 = 3;
+const MEMBER_REMOVED_EXIT_STATUS: u8 = 3;
 
-/// Exit status if the node's data directory differs from the data directory that the cluster has recorded for this
-/// member. An operator must intervene.
+/// Exit status of a node that was started with the wrong data directory for its member. An operator must intervene.
 const WRONG_DATA_DIR_STATUS: u8 = 4;
 
 /// Run a node of the replicated store, which serves the etcd v2 HTTP API.
@@ -60,8 +60,8 @@ pub struct Args {
     tls: StoreTlsFlags,
 }
 
-/// Returns the TLS settings for the request to join a cluster. Uses the node's peer certificate instead of the client
-/// certificate if the client key is unreadable, for example because root owns it.
+/// Returns the TLS settings with which a store node asks to join a cluster. These are normally the `client` settings. If
+/// the client's private key is unreadable, the certificate and key come from the node's peer settings, `member`.
 fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
     let is_key_readable = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
     if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }
@@ -70,24 +70,24 @@ fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let fragment = args.tls.merge_over(args.settings.merge_over(context.section()?));
     if fragment.listen_client_urls.is_none() {
-        require_no_cluster()?;
+        reject_second_store()?;
     }
     let mut settings = StoreSettings::try_from(fragment)?;
     if context.has_client_tls()? {
         settings.join_tls = tls_settings_for_join(settings.join_tls, context.client_settings()?.tls);
     }
     // Send credentials only to a cluster that the operator named, never to one found by discovery.
-    if settings.join.is_some() && settings.join_credentials.is_none() {
+    if settings.join_urls.is_some() && settings.join_credentials.is_none() {
         settings.join_credentials = context.client_settings()?.credentials;
     }
-    require_own_data_dir(&settings.data_dir)?;
+    reject_root_in_service_data_dir(&settings.data_dir)?;
     logging::init()?;
     run_node(settings)
 }
 
-/// Refuses to run as root in the service user's data directory, because the service could not open the files that root
-/// creates.
-fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
+/// Fails if this process runs as root and the data directory belongs to the `muster` user. Root would create files there
+/// that `muster-store.service` could not open later.
+fn reject_root_in_service_data_dir(data_dir: &Path) -> Result<(), Failure> {
     // If the directory does not exist yet, check its nearest existing ancestor.
     let absolute = std::path::absolute(data_dir)?;
     let existing =
@@ -95,7 +95,7 @@ fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
     let Some((data_dir, ancestor)) = existing else { return Ok(()) };
     let service = User::from_name(DAEMON_USER).ok().flatten();
     if Uid::effective().is_root() && service.is_some_and(|user| user.uid.as_raw() == ancestor.uid()) {
-        if is_in_use(&absolute) {
+        if is_data_dir_in_use(&absolute) {
             return Err(Failure::usage(format!(
                 "a store node is already running in {} (systemctl status muster-store); to run it manually, stop it \
                  and prefix this command with `runuser -u {DAEMON_USER} --`",
@@ -113,14 +113,14 @@ fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
 
 /// Returns whether a store node is running in `data_dir`, by testing the exclusive flock(2) that sled holds on its
 /// database file. Creates no files.
-fn is_in_use(data_dir: &Path) -> bool {
+fn is_data_dir_in_use(data_dir: &Path) -> bool {
     File::open(data_dir.join("state/db"))
         .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Fails if this machine belongs to a cluster but is not a store member. A node started here would bootstrap a second,
 /// separate store.
-fn require_no_cluster() -> Result<(), Failure> {
+fn reject_second_store() -> Result<(), Failure> {
     // Without the service user, this machine cannot have joined a cluster.
     let Ok(directory) = EnrollmentDir::system() else { return Ok(()) };
     let has = |file| directory.read(file).is_ok_and(|text| text.is_some());
@@ -134,16 +134,16 @@ fn require_no_cluster() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reports the node's phase to systemd. Signals readiness even before the node serves, because a start job that waited
-/// for a quorum would delay the machine's boot.
+/// Reports the store node's startup phase to systemd and marks the service as ready. Readiness is reported even before
+/// the node has a quorum, so that waiting for other members does not delay the machine's boot.
 fn notify_systemd(phase: store::StoreNodePhase) {
-    notify::status(phase.status());
+    notify::status(phase.systemd_status_line());
     notify::ready();
 }
 
 /// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
 pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
-    let limits = ClientLimits::for_process(settings.max_connections)?;
+    let limits = ClientLimits::from_open_file_limit(settings.max_connections)?;
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     // Leave one processor for Raft.
     let clients = thread_pool("clients", processors.saturating_sub(1).max(1))?;
@@ -170,7 +170,7 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
             responses: responses.handle().clone(),
         };
         store::run(settings, limits, &threads, stop, notify_systemd).await.map_err(|error| match error {
-            StoreNodeError::Removed { .. } => Failure::with_code(REMOVED_STATUS, error),
+            StoreNodeError::Removed { .. } => Failure::with_code(MEMBER_REMOVED_EXIT_STATUS, error),
             error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_DIR_STATUS, error),
             error => Failure::new(error),
         })
@@ -220,9 +220,9 @@ mod tests {
     #[test]
     fn a_data_directory_is_in_use_while_its_database_is_open() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(!is_in_use(directory.path()));
+        assert!(!is_data_dir_in_use(directory.path()));
         let _database = sled::open(directory.path().join("state")).unwrap();
-        assert!(is_in_use(directory.path()));
+        assert!(is_data_dir_in_use(directory.path()));
     }
 
     #[test]

@@ -102,7 +102,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 (_, true) => JoinRole::Helper,
                 _ => JoinRole::Auto,
             };
-            let spec = TokenSpec { role, machines: create.machines.0, lifetime: create.ttl.0 };
+            let spec = TokenSpec { role, max_machines: create.machines.0, lifetime: create.ttl.0 };
             // Fails if the service user does not exist, in which case this machine has not joined a cluster.
             let directory = EnrollmentDir::system().map_err(|_| {
                 Failure::new("create tokens on a machine that was set up with `muster init` or `muster join`")
@@ -124,7 +124,7 @@ pub(super) struct TokenSpec {
     /// Determines whether joining machines become store members.
     pub role: JoinRole,
     /// Number of machines that may join; `None` for unlimited.
-    pub machines: Option<u32>,
+    pub max_machines: Option<u32>,
     /// Time until the token expires, or `None` if it is valid until revoked.
     pub lifetime: Option<Duration>,
 }
@@ -136,18 +136,19 @@ pub(super) struct NewToken {
 }
 
 impl NewToken {
-    /// Returns the command to run on the joining machine. The shell's built-in `echo` keeps the token out of the process
-    /// list.
+    /// Returns the shell command that joins a machine with this token. The command pipes the token from the shell's
+    /// built-in `echo`, so the token does not appear in the process list.
     pub fn join_command(&self) -> String {
         format!("echo {} | muster join -", self.text)
     }
 
     pub fn to_json(&self) -> serde_json::Value {
-        json!({ "token": self.text, "id": self.id, "until": self.record.until, "machines": self.record.machines })
+        json!({ "token": self.text, "id": self.id, "until": self.record.expires_at, "machines": self.record.max_uses })
     }
 }
 
-/// Creates and records a join token that pins the CA trusted by this machine.
+/// Creates a join token and records it in the store. The token contains the fingerprint of the cluster's CA, with which
+/// a joining machine verifies the cluster.
 pub(super) async fn create_token(
     client: &Client,
     directory: &EnrollmentDir,
@@ -169,12 +170,12 @@ pub(super) async fn create_token(
     let until = spec.lifetime.map(|lifetime| now.checked_add(lifetime)).transpose();
     let until = until.map_err(|_| Failure::usage("the token's TTL is too long"))?;
     let record = JoinToken {
-        part: spec.role,
-        machines: spec.machines,
-        since: RecordTime::new(now),
-        until: until.map(RecordTime::new),
+        role: spec.role,
+        max_uses: spec.max_machines,
+        created_at: RecordTime::new(now),
+        expires_at: until.map(RecordTime::new),
         revoked: false,
-        used: Vec::new(),
+        uses: Vec::new(),
     };
     let value = Some(serde_json::to_string(&record)?);
     let ttl = spec.lifetime.map(|lifetime| lifetime.as_secs() + TOKEN_RETENTION_SECONDS);
@@ -199,19 +200,19 @@ async fn list_tokens(client: &Client, format: Format) -> Result<(), Failure> {
     }
     let now = wall_time();
     let row = |(id, token): &(String, JoinToken)| {
-        let role = match token.part {
+        let role = match token.role {
             JoinRole::Auto => "store (up to 3 members)",
             JoinRole::Store => "store",
             JoinRole::Helper => "no store",
         };
         let uses_left = token.remaining_uses().map_or("unlimited".into(), |uses_left| uses_left.to_string());
-        let state = match token.until {
+        let state = match token.expires_at {
             _ if token.revoked => "revoked".into(),
             None => "never".into(),
             Some(until) if until.seconds_until(now) > 0 => "expired".into(),
             Some(until) => table::format_duration(RecordTime::new(now).seconds_until(until.into())),
         };
-        let users: Vec<String> = token.used.iter().map(|user| user.hostname.clone()).collect();
+        let users: Vec<String> = token.uses.iter().map(|user| user.hostname.clone()).collect();
         vec![id.get(..ID_PREFIX_LEN).unwrap_or(id).into(), role.into(), uses_left, state, users.join(",")]
     };
     let rows: Vec<_> = tokens.iter().map(row).collect();
@@ -230,23 +231,23 @@ async fn revoke_token(client: &Client, text: &str) -> Result<(), Failure> {
         [] => return Err(Failure::new("token not found: run `muster token ls` to list the tokens")),
         _ => return Err(Failure::new("several tokens match this prefix: use a longer ID")),
     };
-    revoke_record(client, &records::key(id)).await?;
+    mark_token_revoked(client, &records::key(id)).await?;
     outln!("token {} revoked", id.get(..ID_PREFIX_LEN).unwrap_or(id));
     Ok(())
 }
 
-/// Revokes all tokens. Called after a CA rotation, because they pin the old CA.
-pub(super) async fn revoke_all(client: &Client) -> Result<(), Failure> {
+/// Revokes all join tokens. Called after a CA rotation, because existing tokens contain the old CA's fingerprint.
+pub(super) async fn revoke_all_tokens(client: &Client) -> Result<(), Failure> {
     for (id, token) in load_tokens(client).await? {
         if !token.revoked {
-            revoke_record(client, &records::key(&id)).await?;
+            mark_token_revoked(client, &records::key(&id)).await?;
         }
     }
     Ok(())
 }
 
 /// Marks a token as revoked instead of deleting it, so that a later join attempt gets a specific error.
-async fn revoke_record(client: &Client, key: &str) -> Result<(), Failure> {
+async fn mark_token_revoked(client: &Client, key: &str) -> Result<(), Failure> {
     loop {
         let node = client.get(key, &GetOptions::linearizable()).await?.node;
         let mut token: JoinToken = serde_json::from_str(&node.value.unwrap_or_default())?;

@@ -22,7 +22,7 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
              contact with the cluster",
         ));
     }
-    let client_settings = context.machine_settings()?;
+    let client_settings = context.machine_client_settings()?;
     let client = Client::new(&client_settings)?;
     logging::init()?;
     instance::ensure_single_instance(

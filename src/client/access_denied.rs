@@ -51,7 +51,9 @@ impl Client {
             return Ok((reply, endpoint.clone()));
         }
         let error = self.access_denied_error(request, reply.to_error(endpoint));
-        if let Some(before) = self.denials.should_log(&format!("{} {}", request.method, request.path)) {
+        if let Some(before) =
+            self.denial_log_throttle.should_log(&format!("{} {}", request.method, request.path))
+        {
             tracing::warn!(before, %error, "the store denied a request");
         }
         Err(error)

@@ -8,9 +8,9 @@ use url::Url;
 const KEY_NOT_FOUND: u32 = 100;
 const COMPARE_FAILED: u32 = 101;
 const KEY_EXISTS: u32 = 105;
-/// The requested watch index is older than the event history.
+/// etcd error code for a watch whose start index is older than the event history.
 pub(super) const EVENT_INDEX_CLEARED: u32 = 401;
-/// An election is in progress, so the write was not proposed.
+/// etcd error code for a write that was rejected because a leader election is in progress.
 const LEADER_ELECTION_ERROR_CODE: u32 = 301;
 
 /// Error body of the etcd v2 API.
@@ -30,7 +30,7 @@ pub struct EtcdError {
 
 impl EtcdError {
     /// Returns whether this error guarantees that the write was not applied.
-    pub(super) fn is_not_applied(&self) -> bool {
+    pub(super) fn guarantees_not_applied(&self) -> bool {
         self.code == LEADER_ELECTION_ERROR_CODE || self.cause.ends_with("no leader")
     }
 }
@@ -45,14 +45,14 @@ impl fmt::Display for EtcdError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedAttempt {
     pub endpoint: Url,
-    pub problem: Box<str>,
+    pub message: Box<str>,
     /// Whether the connection failed, as opposed to a timeout or an error response.
-    pub disconnected: bool,
+    pub connection_failed: bool,
 }
 
 impl fmt::Display for FailedAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.endpoint.as_str().trim_end_matches('/'), self.problem)
+        write!(f, "{}: {}", self.endpoint.as_str().trim_end_matches('/'), self.message)
     }
 }
 
@@ -66,7 +66,7 @@ pub enum ClientError {
     /// watch from the new index.
     #[error("{refusal}")]
     HistoryCleared {
-        /// etcd error with code 401.
+        /// The underlying etcd error, whose `errorCode` is 401 (event index cleared).
         refusal: EtcdError,
     },
 
@@ -84,7 +84,8 @@ pub enum ClientError {
     AccessDenied {
         /// Error message that names the user and the denied operation, and suggests a fix.
         text: Box<str>,
-        /// The server's error: `Api` for keys, `Http` for other routes.
+        /// The original error from the server. It is `ClientError::Api` for key requests and `ClientError::Http` for
+        /// other requests.
         refusal: Box<ClientError>,
     },
 

@@ -5,7 +5,8 @@ use tower::util::MapFutureLayer;
 
 use crate::trust;
 
-/// Starts a client without a proxy. If it `uses_tls`, it reloads changed certificate files before each new connection.
+/// Returns an HTTP client builder with proxies disabled. If `uses_tls` is set, the client reloads changed certificate
+/// files before each new connection.
 pub(super) fn builder(tls: &trust::TlsClient, uses_tls: bool) -> ClientBuilder {
     let builder = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.config());
     if !uses_tls {

@@ -68,9 +68,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval of TCP keep-alive probes on watch connections.
 ///
-/// Watches use a shorter interval and timeout than other requests, so that they fail over quickly if their node becomes
-/// unreachable. Otherwise they would see key expirations later than other clients. The short limits are safe because
-/// watch requests are small.
+/// It is shorter than on other connections, so that a watch quickly detects an unreachable server and switches to
+/// another one. A slow switch would delay events such as key expirations.
 const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const WATCH_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of redirects to follow. Servers older than etcd 2.0 redirect requests to their leader.
@@ -91,11 +90,11 @@ pub struct Client {
     /// Name of the user that this client's requests act as; `None` if the client is anonymous.
     user_name: Option<Arc<str>>,
     /// Throttles log lines about denied requests.
-    denials: Arc<LogThrottle<String>>,
+    denial_log_throttle: Arc<LogThrottle<String>>,
     /// Set once the store is known to lack the batch API.
     batch_unsupported: Arc<AtomicBool>,
-    /// Idle time after which a watch replaces its long poll with a new one. The client adds a random delay to this time,
-    /// so that the server can end the poll first.
+    /// Idle time after which a watch replaces its long-poll request with a new one. Normally the server ends the idle
+    /// request after this time. The client waits slightly longer before it ends the request itself.
     poll_renewal_interval: Duration,
 }
 
@@ -156,7 +155,7 @@ impl Client {
             endpoints,
             pool_factory: ConnectionPoolFactory(Arc::new(build_http)),
             user_name,
-            denials: Arc::default(),
+            denial_log_throttle: Arc::default(),
             batch_unsupported: Arc::default(),
             timeout: settings.request_timeout,
             attempt_timeout: settings.request_timeout,
@@ -212,20 +211,21 @@ impl Client {
         self.send_key_request(request, options.is_idempotent()).await
     }
 
-    /// Creates an in-order key below `dir`, named after its 20-digit creation index.
+    /// Creates a key with a generated name in the directory `dir`. The name is the 20-digit store index of the write, so
+    /// names sort in creation order.
     ///
     /// # Errors
-    /// As [`Client::put`]; code 104 if `dir` is a file.
+    /// As [`Client::put`], or etcd error code 104 if `dir` is a file.
     pub async fn post(&self, dir: &str, value: &str, ttl: Option<u64>) -> Result<KeyResponse, ClientError> {
         let form = options::encode_form(Some(value), ttl);
         self.send_key_request(EndpointRequest::for_key(Method::POST, dir, String::new(), Some(form)), false)
             .await
     }
 
-    /// Removes a key, if the conditions hold.
+    /// Deletes a key if the conditions in `options` hold.
     ///
     /// # Errors
-    /// As [`Client::put`]; 108 when a directory is not empty.
+    /// As [`Client::put`], or etcd error code 108 if the key is a directory that is not empty.
     pub async fn delete(&self, key: &str, options: &DeleteOptions) -> Result<KeyResponse, ClientError> {
         self.send_key_request(
             EndpointRequest::for_key(Method::DELETE, key, options.query_string(), None),
@@ -253,8 +253,8 @@ impl Client {
         Ok((reply.status, String::from_utf8_lossy(&reply.body).into_owned()))
     }
 
-    /// Returns an endpoint's time from its `Date` header (RFC 9110), in whole seconds; `None` without a response or the
-    /// header.
+    /// Returns the current time of the server at `endpoint`, read from the HTTP `Date` header with a precision of one
+    /// second. Returns `None` if the server does not respond or omits the header.
     pub async fn server_time(&self, endpoint: &Url) -> Option<Timestamp> {
         let response = self.version_response(endpoint).await?;
         let date = response.headers().get(reqwest::header::DATE)?.to_str().ok()?;
@@ -287,9 +287,9 @@ impl Client {
         let (reply, endpoint) = if is_idempotent {
             self.send_idempotent(&request).await?
         } else {
-            self.send_once(&request).await?
+            self.send_at_most_once(&request).await?
         };
-        reply.key_response(&endpoint)
+        reply.parse_key_response(&endpoint)
     }
 }
 

@@ -49,9 +49,9 @@ pub struct PutOptions {
     pub refresh: bool,
     /// Requires that the key exists (`true`) or does not exist (`false`).
     pub prev_exist: Option<bool>,
-    /// Required current value; must not be empty.
+    /// If set, the write succeeds only if the key currently has this value. The string must not be empty.
     pub prev_value: Option<String>,
-    /// Required current `modified_index`.
+    /// If set, the write succeeds only if the key's `modified_index` equals this index.
     pub prev_index: Option<u64>,
 }
 
@@ -73,24 +73,23 @@ impl PutOptions {
         encode_form(value, self.ttl)
     }
 
-    /// Returns whether the write can safely be sent twice, even if other clients write the same key. Only TTL refreshes
-    /// qualify. A refresh with a `prev_index` condition is excluded, because the first attempt changes the index and the
-    /// second would fail.
+    /// Returns whether the write can safely be sent twice. This is true only for a TTL refresh without a `prev_index`
+    /// condition. With that condition, the first attempt would change the key's index and the second attempt would fail.
     pub(super) fn is_idempotent(&self) -> bool {
         self.refresh && self.prev_exist != Some(false) && self.prev_index.is_none()
     }
 }
 
-/// Options for deleting a key. The API ignores `dir` and `recursive` if a condition is set.
+/// Options for deleting a key. The server ignores `dir` and `recursive` if `prev_value` or `prev_index` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
     /// Removes a directory with everything below.
     pub recursive: bool,
     /// Allows deleting an empty directory.
     pub dir: bool,
-    /// Required current value; must not be empty.
+    /// If set, the key is deleted only if it currently has this value. The string must not be empty.
     pub prev_value: Option<String>,
-    /// Required current `modified_index`.
+    /// If set, the key is deleted only if its `modified_index` equals this index.
     pub prev_index: Option<u64>,
 }
 

@@ -12,7 +12,7 @@ use super::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailedAttempt};
 use super::response::{KeyResponse, WatchEvent};
 use crate::trust;
 
-/// An HTTP request that is not tied to an endpoint.
+/// An HTTP request without a host, so that it can be sent to any of the store's endpoints.
 #[derive(Clone, Debug)]
 pub(super) struct EndpointRequest {
     pub method: Method,
@@ -20,15 +20,19 @@ pub(super) struct EndpointRequest {
     pub path: String,
     /// The query without `?`; empty for none.
     pub query: String,
-    pub form: Option<String>,
-    pub with_json: Option<String>,
+    pub form_body: Option<String>,
+    pub json_body: Option<String>,
     /// Binary body; never logged.
     pub raw_body: Option<Bytes>,
 }
 
 impl EndpointRequest {
     pub fn for_key(method: Method, key: &str, query: String, form: Option<String>) -> Self {
-        Self { query, form, ..Self::without_body(method, &format!("/v2/keys{}", key_path(key))) }
+        Self {
+            query,
+            form_body: form,
+            ..Self::without_body(method, &format!("/v2/keys{}", encode_key_path(key)))
+        }
     }
 
     pub fn get(path: &str) -> Self {
@@ -36,11 +40,18 @@ impl EndpointRequest {
     }
 
     pub fn without_body(method: Method, path: &str) -> Self {
-        Self { method, path: path.into(), query: String::new(), form: None, with_json: None, raw_body: None }
+        Self {
+            method,
+            path: path.into(),
+            query: String::new(),
+            form_body: None,
+            json_body: None,
+            raw_body: None,
+        }
     }
 
     pub fn with_json(method: Method, path: &str, json: String) -> Self {
-        Self { with_json: Some(json), ..Self::without_body(method, path) }
+        Self { json_body: Some(json), ..Self::without_body(method, path) }
     }
 
     /// Sends the request and waits for the response headers.
@@ -50,10 +61,10 @@ impl EndpointRequest {
         url.set_query(Some(self.query.as_str()).filter(|query| !query.is_empty()));
         self.log_as_curl(&url);
         let mut builder = http.request(self.method.clone(), url);
-        if let Some(form) = &self.form {
+        if let Some(form) = &self.form_body {
             builder = builder.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.clone());
         }
-        if let Some(json) = &self.with_json {
+        if let Some(json) = &self.json_body {
             builder = builder.header(CONTENT_TYPE, "application/json").body(json.clone());
         }
         if let Some(bytes) = &self.raw_body {
@@ -63,7 +74,7 @@ impl EndpointRequest {
     }
 
     fn log_as_curl(&self, url: &Url) {
-        let body = self.form.as_ref().or(self.with_json.as_ref()).filter(|body| !body.is_empty());
+        let body = self.form_body.as_ref().or(self.json_body.as_ref()).filter(|body| !body.is_empty());
         // The body of a user request may contain a password.
         let data = match body {
             Some(_) if self.path.starts_with("/v2/auth/users") => " -d …".into(),
@@ -96,9 +107,9 @@ impl EndpointRequest {
 pub(super) struct RequestFailure {
     pub text: String,
     /// Whether the server may have received and applied the request.
-    pub sent: bool,
+    pub may_be_applied: bool,
     /// Whether the connection failed, as opposed to a timeout or an error response.
-    pub disconnected: bool,
+    pub connection_failed: bool,
 }
 
 impl RequestFailure {
@@ -109,14 +120,18 @@ impl RequestFailure {
         );
         Self {
             text: format!("timed out after {}", humantime::format_duration(timeout)),
-            sent: true,
-            disconnected: false,
+            may_be_applied: true,
+            connection_failed: false,
         }
     }
 
-    /// Returns the failure for a long poll that either side ended without an event.
-    pub fn poll_ended() -> Self {
-        Self { text: "the poll ended without an event".into(), sent: true, disconnected: false }
+    /// Returns the failure that is reported when a watch's long-poll request ends without delivering an event.
+    pub fn long_poll_ended() -> Self {
+        Self {
+            text: "the poll ended without an event".into(),
+            may_be_applied: true,
+            connection_failed: false,
+        }
     }
 
     /// Classifies a transport error. The request counts as sent unless it failed before the connection was established.
@@ -127,7 +142,7 @@ impl RequestFailure {
         let error = error.without_url();
         if let Some(text) = trust::describe_tls_error(&error) {
             // A TLS error shows that the server is running.
-            return Self { text, sent, disconnected: false };
+            return Self { text, may_be_applied: sent, connection_failed: false };
         }
         let mut text = String::new();
         let mut cause: Option<&dyn std::error::Error> = Some(&error);
@@ -140,14 +155,14 @@ impl RequestFailure {
             }
             cause = next.source();
         }
-        Self { text, sent, disconnected }
+        Self { text, may_be_applied: sent, connection_failed: disconnected }
     }
 
     pub fn into_attempt(self, endpoint: &Url) -> FailedAttempt {
         let mut endpoint = endpoint.clone();
         // Strip credentials because the URL is displayed. This fails only for URLs that cannot have any.
         let _ = endpoint.set_username("").and_then(|()| endpoint.set_password(None));
-        FailedAttempt { endpoint, problem: self.text.into(), disconnected: self.disconnected }
+        FailedAttempt { endpoint, message: self.text.into(), connection_failed: self.connection_failed }
     }
 }
 
@@ -181,7 +196,10 @@ impl HttpReply {
     }
 
     /// Like `parse`, for a body of concatenated JSON documents.
-    pub fn parse_all<T: serde::de::DeserializeOwned>(&self, endpoint: &Url) -> Result<Vec<T>, ClientError> {
+    pub fn parse_json_stream<T: serde::de::DeserializeOwned>(
+        &self,
+        endpoint: &Url,
+    ) -> Result<Vec<T>, ClientError> {
         if !(200..300).contains(&self.status) {
             return Err(self.to_error(endpoint));
         }
@@ -191,19 +209,19 @@ impl HttpReply {
             .map_err(|error| self.malformed_error(endpoint, &error.to_string()))
     }
 
-    pub fn key_response(&self, endpoint: &Url) -> Result<KeyResponse, ClientError> {
+    pub fn parse_key_response(&self, endpoint: &Url) -> Result<KeyResponse, ClientError> {
         let WatchEvent { action, node, prev_node, .. } = self.parse(endpoint)?;
         let (index, raft_index, raft_term) = (
-            self.header_number("x-etcd-index"),
-            self.header_number("x-raft-index"),
-            self.header_number("x-raft-term"),
+            self.numeric_header("x-etcd-index"),
+            self.numeric_header("x-raft-index"),
+            self.numeric_header("x-raft-term"),
         );
         Ok(KeyResponse { action, node, prev_node, index, raft_index, raft_term })
     }
 
     /// Parses a numeric header; 0 if it is missing or invalid.
-    pub fn header_number(&self, header: &str) -> u64 {
-        header_number(&self.headers, header)
+    pub fn numeric_header(&self, header: &str) -> u64 {
+        parse_numeric_header(&self.headers, header)
     }
 
     pub fn to_error(&self, endpoint: &Url) -> ClientError {
@@ -223,8 +241,8 @@ impl HttpReply {
         ClientError::Malformed {
             attempt: FailedAttempt {
                 endpoint: endpoint.clone(),
-                problem: problem.into(),
-                disconnected: false,
+                message: problem.into(),
+                connection_failed: false,
             },
         }
     }
@@ -232,13 +250,15 @@ impl HttpReply {
     /// Converts a 5xx response to a request failure. Such a response usually reports a missing quorum or leader.
     pub fn to_failure(&self) -> RequestFailure {
         match serde_json::from_slice::<EtcdError>(&self.body) {
-            Ok(api) => {
-                RequestFailure { text: api.to_string(), sent: !api.is_not_applied(), disconnected: false }
-            }
+            Ok(etcd_error) => RequestFailure {
+                text: etcd_error.to_string(),
+                may_be_applied: !etcd_error.guarantees_not_applied(),
+                connection_failed: false,
+            },
             Err(_) => RequestFailure {
                 text: format!("status {}: {}", self.status, self.body_excerpt()),
-                sent: true,
-                disconnected: false,
+                may_be_applied: true,
+                connection_failed: false,
             },
         }
     }
@@ -252,13 +272,13 @@ impl HttpReply {
 }
 
 /// Parses a numeric header; 0 if it is missing or invalid.
-pub(super) fn header_number(headers: &HeaderMap, name: &str) -> u64 {
+pub(super) fn parse_numeric_header(headers: &HeaderMap, name: &str) -> u64 {
     headers.get(name).and_then(|value| value.to_str().ok()).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Converts a key to a percent-encoded absolute path. Like etcd's client, it drops empty components and resolves `.` and
 /// `..`. A trailing slash is kept, because access control checks the path as requested.
-fn key_path(key: &str) -> String {
+fn encode_key_path(key: &str) -> String {
     let mut components: Vec<&str> = Vec::new();
     for component in key.split('/') {
         match component {
@@ -281,7 +301,7 @@ fn key_path(key: &str) -> String {
 }
 
 /// Percent-encodes `name` as one path segment.
-pub(super) fn path_segment(name: &str) -> String {
+pub(super) fn encode_path_segment(name: &str) -> String {
     let mut path = String::new();
     percent_encode_into(name, &mut path);
     path
@@ -323,24 +343,24 @@ mod tests {
 
     #[test]
     fn key_path_is_percent_encoded() {
-        assert_eq!(key_path("/a/b"), "/a/b");
-        assert_eq!(key_path("a/b/"), "/a/b/");
-        assert_eq!(key_path("/"), "/");
-        assert_eq!(key_path(""), "");
-        assert_eq!(key_path("//a///b"), "/a/b");
-        assert_eq!(key_path("/sp ace/?q#f%41+&;@:="), "/sp%20ace/%3Fq%23f%2541%2B%26%3B%40%3A%3D");
-        assert_eq!(key_path("/gr\u{fc}n/\u{1F980}\n\0"), "/gr%C3%BCn/%F0%9F%A6%80%0A%00");
-        assert_eq!(key_path("/.../a.b"), "/.../a.b");
+        assert_eq!(encode_key_path("/a/b"), "/a/b");
+        assert_eq!(encode_key_path("a/b/"), "/a/b/");
+        assert_eq!(encode_key_path("/"), "/");
+        assert_eq!(encode_key_path(""), "");
+        assert_eq!(encode_key_path("//a///b"), "/a/b");
+        assert_eq!(encode_key_path("/sp ace/?q#f%41+&;@:="), "/sp%20ace/%3Fq%23f%2541%2B%26%3B%40%3A%3D");
+        assert_eq!(encode_key_path("/gr\u{fc}n/\u{1F980}\n\0"), "/gr%C3%BCn/%F0%9F%A6%80%0A%00");
+        assert_eq!(encode_key_path("/.../a.b"), "/.../a.b");
         for key in ["/gr\u{fc}n/a b%41", "/%", "/a%4"] {
-            assert_eq!(percent_decode(&key_path(key)), key);
+            assert_eq!(percent_decode(&encode_key_path(key)), key);
             assert_eq!(percent_decode(key), key.replace("%41", "A"));
         }
     }
 
     #[test]
     fn dot_segments_are_resolved() {
-        assert_eq!(key_path("/a/./b/../c"), "/a/c");
-        assert_eq!(key_path("/../../x"), "/x");
+        assert_eq!(encode_key_path("/a/./b/../c"), "/a/c");
+        assert_eq!(encode_key_path("/../../x"), "/x");
     }
 
     fn reply(status: u16, body: &str) -> HttpReply {
@@ -382,12 +402,12 @@ mod tests {
     #[test]
     fn timeout_counts_as_sent_but_no_leader_does_not() {
         let timed_out = r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: request timed out","index":0}"#;
-        assert!(reply(500, timed_out).to_failure().sent);
+        assert!(reply(500, timed_out).to_failure().may_be_applied);
         let no_leader =
             r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: no leader","index":0}"#;
-        assert!(!reply(500, no_leader).to_failure().sent);
+        assert!(!reply(500, no_leader).to_failure().may_be_applied);
         let election = r#"{"errorCode":301,"message":"During Leader Election","index":0}"#;
-        assert!(!reply(500, election).to_failure().sent);
-        assert!(reply(502, "bad gateway").to_failure().sent);
+        assert!(!reply(500, election).to_failure().may_be_applied);
+        assert!(reply(502, "bad gateway").to_failure().may_be_applied);
     }
 }

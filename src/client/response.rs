@@ -94,14 +94,15 @@ pub struct MemberStatus {
     pub running: Option<bool>,
     /// Number of log entries by which the member is behind, as known to the leader.
     pub lag: Option<u64>,
-    /// Highest version that the member supported at its last start; `None` if it has never started.
+    /// Highest cluster version that the member supports, as reported at its last start. `None` if the member has never
+    /// started.
     #[serde(default)]
     pub version: Option<String>,
-    /// Whether the responding node could reach this member with its latest ping. It is `None` in the responding node's
-    /// own entry.
+    /// Result of the latest ping to this member, sent by the server that returned this status. `None` if the member is
+    /// that server itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reachability: Option<Reachability>,
-    /// Typical round-trip time between the responding node and this member, in milliseconds.
+    /// Typical round-trip time to this member in milliseconds, measured by the server that returned this status.
     #[serde(default, rename = "roundTripMs", skip_serializing_if = "Option::is_none")]
     pub round_trip_ms: Option<u64>,
 }
@@ -113,7 +114,7 @@ pub enum Reachability {
     Reachable,
     /// The member's machine refuses the connection: nothing listens on the port.
     Refused,
-    /// No usable reply arrives; the member may or may not run.
+    /// The member sends no valid reply, so it is unknown whether the member is running.
     Unreachable,
 }
 
@@ -125,7 +126,7 @@ pub struct MemberStatuses {
     /// Cluster version, which all members support.
     #[serde(default)]
     pub version: Option<String>,
-    /// The answering node's `election_timeout`, in milliseconds.
+    /// Raft election timeout of the server that sent this response, in milliseconds.
     #[serde(default, rename = "electionTimeoutMs")]
     pub election_timeout_ms: Option<u64>,
 }

@@ -11,18 +11,19 @@ use url::Url;
 #[derive(Clone, Debug)]
 pub(super) enum ScriptedReply {
     /// Responds with this status, `X-Etcd-Index` and body.
-    Answer(u16, u64, String),
+    Respond(u16, u64, String),
     /// Reads the request and keeps the connection open without responding.
-    Silence,
+    NoResponse,
     /// Reads the request and closes the connection.
     HangUp,
-    /// Accepts a long poll at this index and sends no event.
-    Accept(u64),
-    /// Accepts a poll at this index, then closes the connection.
+    /// Sends the response headers for a watch request, with this `X-Etcd-Index`, but never sends an event.
+    AcceptWatch(u64),
+    /// Sends the response headers for a watch request, with this `X-Etcd-Index`, and then closes the connection.
     AcceptThenHangUp(u64),
 }
 
-/// Listens on a free port and stops responding when the script is exhausted.
+/// HTTP test server that answers each request with the next reply from a fixed list. It stops responding when the list
+/// is used up.
 pub(super) struct ScriptedServer {
     pub url: Url,
     requests: Arc<Mutex<Vec<String>>>,
@@ -65,17 +66,17 @@ async fn serve(
     while let Some(request) = read_request(&mut stream).await {
         let reply = {
             requests.lock().expect("no test panicked").push(request);
-            script.lock().expect("no test panicked").pop_front().unwrap_or(ScriptedReply::Silence)
+            script.lock().expect("no test panicked").pop_front().unwrap_or(ScriptedReply::NoResponse)
         };
         let head = |status: u16, index: u64| format!("HTTP/1.1 {status} x\r\nX-Etcd-Index: {index}\r\n");
         let text = match &reply {
-            ScriptedReply::Answer(status, index, body) => {
+            ScriptedReply::Respond(status, index, body) => {
                 format!("{}Content-Length: {}\r\n\r\n{body}", head(*status, *index), body.len())
             }
-            ScriptedReply::Accept(index) | ScriptedReply::AcceptThenHangUp(index) => {
+            ScriptedReply::AcceptWatch(index) | ScriptedReply::AcceptThenHangUp(index) => {
                 format!("{}Transfer-Encoding: chunked\r\n\r\n", head(200, *index))
             }
-            ScriptedReply::Silence | ScriptedReply::HangUp => String::new(),
+            ScriptedReply::NoResponse | ScriptedReply::HangUp => String::new(),
         };
         if stream.get_mut().write_all(text.as_bytes()).await.is_err()
             || stream.get_mut().flush().await.is_err()
@@ -83,10 +84,10 @@ async fn serve(
             return;
         }
         match reply {
-            ScriptedReply::Answer(..) => {}
+            ScriptedReply::Respond(..) => {}
             ScriptedReply::HangUp | ScriptedReply::AcceptThenHangUp(_) => return,
             // Wait until the client closes the connection.
-            ScriptedReply::Silence | ScriptedReply::Accept(_) => {
+            ScriptedReply::NoResponse | ScriptedReply::AcceptWatch(_) => {
                 let _ = stream.read_u8().await;
                 return;
             }

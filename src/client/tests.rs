@@ -27,23 +27,27 @@ fn get_reply(value: &str) -> ScriptedReply {
     let body = format!(
         r#"{{"action":"get","node":{{"key":"/k","value":"{value}","modifiedIndex":3,"createdIndex":3}}}}"#
     );
-    ScriptedReply::Answer(200, 3, body)
+    ScriptedReply::Respond(200, 3, body)
 }
 
 fn event(index: u64) -> ScriptedReply {
     let body = format!(
         r#"{{"action":"set","node":{{"key":"/k","value":"v","modifiedIndex":{index},"createdIndex":{index}}}}}"#
     );
-    ScriptedReply::Answer(200, index, body)
+    ScriptedReply::Respond(200, index, body)
 }
 
 fn no_quorum() -> ScriptedReply {
     let body = r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: request timed out","index":0}"#;
-    ScriptedReply::Answer(500, 0, body.into())
+    ScriptedReply::Respond(500, 0, body.into())
 }
 
 fn error_reply(status: u16, code: u32) -> ScriptedReply {
-    ScriptedReply::Answer(status, 9, format!(r#"{{"errorCode":{code},"message":"m","cause":"c","index":9}}"#))
+    ScriptedReply::Respond(
+        status,
+        9,
+        format!(r#"{{"errorCode":{code},"message":"m","cause":"c","index":9}}"#),
+    )
 }
 
 fn put_options() -> PutOptions {
@@ -89,7 +93,7 @@ async fn reads_fail_over_to_learned_endpoints() {
         r#"{{"members":[{{"id":"1","name":"a","peerURLs":[],"clientURLs":["https://127.0.0.1:1","{}"]}}]}}"#,
         url(&other.url)
     );
-    let given = ScriptedServer::start([ScriptedReply::Answer(200, 0, members), ScriptedReply::HangUp]).await;
+    let given = ScriptedServer::start([ScriptedReply::Respond(200, 0, members), ScriptedReply::HangUp]).await;
     let client = client(&[&given.url], REQUEST_TIMEOUT);
     client.refresh_endpoints().await.expect("members");
     assert_eq!(
@@ -112,7 +116,7 @@ async fn unavailable_error_lists_each_endpoint_failure() {
 
 #[tokio::test]
 async fn writes_fail_over_if_unsent_or_without_leader() {
-    let election = ScriptedReply::Answer(
+    let election = ScriptedReply::Respond(
         500,
         0,
         r#"{"errorCode":301,"message":"During Leader Election","index":0}"#.into(),
@@ -126,7 +130,7 @@ async fn writes_fail_over_if_unsent_or_without_leader() {
 
 #[tokio::test]
 async fn write_with_unknown_outcome_is_not_retried() {
-    for reply in [ScriptedReply::HangUp, ScriptedReply::Silence, no_quorum()] {
+    for reply in [ScriptedReply::HangUp, ScriptedReply::NoResponse, no_quorum()] {
         let (bad, healthy) =
             (ScriptedServer::start([reply.clone()]).await, ScriptedServer::start([get_reply("v")]).await);
         let client = client(&[&bad.url, &healthy.url], Duration::from_millis(500));
@@ -212,7 +216,7 @@ async fn watch_resumes_on_another_endpoint_after_its_last_event() {
 
 #[tokio::test]
 async fn a_waiting_watch_leaves_an_endpoint_that_fails_other_requests() {
-    let partitioned = ScriptedServer::start([ScriptedReply::Accept(4), no_quorum()]).await;
+    let partitioned = ScriptedServer::start([ScriptedReply::AcceptWatch(4), no_quorum()]).await;
     let healthy = ScriptedServer::start([get_reply("v"), event(8)]).await;
     let client = client(&[&partitioned.url, &healthy.url], REQUEST_TIMEOUT);
     let mut watch = client.watch("/k", false, Some(4));
@@ -224,9 +228,9 @@ async fn a_waiting_watch_leaves_an_endpoint_that_fails_other_requests() {
 #[tokio::test]
 async fn idle_poll_is_renewed_unless_history_is_cleared() {
     let server = ScriptedServer::start([
-        ScriptedReply::Accept(50),
+        ScriptedReply::AcceptWatch(50),
         error_reply(400, 401),
-        ScriptedReply::Accept(90),
+        ScriptedReply::AcceptWatch(90),
         ScriptedReply::AcceptThenHangUp(95),
         event(100),
     ])
@@ -249,7 +253,7 @@ async fn watch_reports_denied_access_and_cleared_history() {
     let server = ScriptedServer::start([
         error_reply(401, 110),
         error_reply(400, 401),
-        ScriptedReply::Answer(200, 1, "<html>".into()),
+        ScriptedReply::Respond(200, 1, "<html>".into()),
     ])
     .await;
     let client = client(&[&server.url], REQUEST_TIMEOUT);
@@ -261,7 +265,7 @@ async fn watch_reports_denied_access_and_cleared_history() {
 
 #[tokio::test]
 async fn mirror_backs_off_if_its_watch_keeps_failing() {
-    let listed = ScriptedReply::Answer(200, 7, r#"{"action":"get","node":{"key":"/d","dir":true}}"#.into());
+    let listed = ScriptedReply::Respond(200, 7, r#"{"action":"get","node":{"key":"/d","dir":true}}"#.into());
     let script = (0..50).flat_map(|_| [listed.clone(), error_reply(400, 401)]);
     let server = ScriptedServer::start(script).await;
     let started = Instant::now();
@@ -300,24 +304,24 @@ async fn write_fails_over_after_the_connect_timeout() {
 
 #[tokio::test]
 async fn a_daemon_returns_to_its_home_endpoint_once_that_is_healthy() {
-    let health = |status| ScriptedReply::Answer(status, 0, "{}".into());
+    let health = |status| ScriptedReply::Respond(status, 0, "{}".into());
     let home = ScriptedServer::start([health(503), health(200)]).await;
     let members =
-        ScriptedReply::Answer(200, 0, format!(r#"{{"members":[{{"clientURLs":["{}"]}}]}}"#, home.url));
+        ScriptedReply::Respond(200, 0, format!(r#"{{"members":[{{"clientURLs":["{}"]}}]}}"#, home.url));
     let other = ScriptedServer::start([members]).await;
     let client = client(&[&other.url, &home.url], Duration::from_secs(60));
     let members = client.with_endpoint(other.url.clone()).members().await.expect("the members");
-    client.endpoints.set_home(1);
+    client.endpoints.set_home_index(1);
     client.endpoints.record_failure(1);
     for (members, preferred) in [(&[][..], 0), (&members[..], 0), (&members[..], 1)] {
         client.return_to_home_endpoint(members).await;
-        assert_eq!(client.endpoints.preferred(), preferred);
+        assert_eq!(client.endpoints.preferred_index(), preferred);
     }
 }
 
 #[tokio::test]
 async fn an_idle_event_advances_the_watch_and_is_not_reported() {
-    let idle = ScriptedReply::Answer(200, 4, r#"{"action":"idle","node":{"modifiedIndex":70}}"#.into());
+    let idle = ScriptedReply::Respond(200, 4, r#"{"action":"idle","node":{"modifiedIndex":70}}"#.into());
     let server = ScriptedServer::start([idle, event(80)]).await;
     let mut watch = client(&[&server.url], Duration::from_secs(60)).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 80);

@@ -60,18 +60,18 @@ pub struct AgentSettings {
     /// TTL of the machine's registration in the store, in whole seconds. The machine counts as absent if the agent does
     /// not refresh the registration in time.
     pub presence_ttl: Duration,
-    /// Whether this machine may run the scheduling engine.
-    pub engine: bool,
+    /// Whether this machine's agent may become the cluster's scheduler.
+    pub may_run_scheduler: bool,
     /// TTL of the lease that makes one agent the cluster's scheduler, in whole seconds.
     pub lease_ttl: Duration,
     /// Delay between two automatic unit moves that even out the load. `None` means that units are rebalanced only on
     /// request.
-    pub rebalance: Option<Duration>,
+    pub rebalance_interval: Option<Duration>,
     /// Labels by which units and users select machines.
     pub metadata: BTreeMap<String, String>,
     /// Local systemd units for which the agent sends heartbeats.
     pub heartbeat_units: Vec<UnitName>,
-    /// Network listener, in addition to the local Unix socket.
+    /// Network address on which the agent serves its API, in addition to the local Unix socket.
     pub listen: Option<ListenAddress>,
     /// Whether the machine reboots itself after it loses contact with the cluster.
     pub machine_watchdog: bool,
@@ -109,9 +109,9 @@ impl TryFrom<AgentFragment> for AgentSettings {
         }
         let gentle = fragment.rebalance.unwrap_or_default() == RebalancePolicy::Gentle;
         Ok(Self {
-            rebalance: gentle.then(|| Duration::from_secs(60) / moves),
+            rebalance_interval: gentle.then(|| Duration::from_secs(60) / moves),
             presence_ttl: validate_ttl("presence_ttl", fragment.presence_ttl, 10)?,
-            engine: fragment.engine.unwrap_or(true),
+            may_run_scheduler: fragment.engine.unwrap_or(true),
             lease_ttl: validate_ttl("lease_ttl", fragment.lease_ttl, 5)?,
             metadata,
             heartbeat_units: parse_unit_names(fragment.beats.unwrap_or_default())?,
@@ -139,8 +139,10 @@ impl TryFrom<AgentFragment> for AgentSettings {
     }
 }
 
-/// Parses `agent.listen`. The listener must either use HTTPS and require client certificates, or use plain HTTP on a
-/// loopback address. Other listeners are rejected because the API can change units.
+/// Parses the `agent.listen` setting.
+///
+/// The agent's API can change units, so only two kinds of listener are allowed: HTTPS that requires client certificates,
+/// and plain HTTP on a loopback address.
 fn parse_secure_listener(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,
@@ -162,8 +164,12 @@ fn parse_secure_listener(
 }
 
 /// Validates a TTL. The store supports only whole seconds.
-fn validate_ttl(key: &str, given: Option<HumanDuration>, default: u64) -> Result<Duration, ConfigError> {
-    let ttl = given.map_or(Duration::from_secs(default), |span| span.0);
+fn validate_ttl(
+    key: &str,
+    given: Option<HumanDuration>,
+    default_seconds: u64,
+) -> Result<Duration, ConfigError> {
+    let ttl = given.map_or(Duration::from_secs(default_seconds), |span| span.0);
     if ttl.subsec_nanos() != 0 || ttl < Duration::from_secs(2) {
         return Err(ConfigError::for_key("agent", key, "expected whole seconds, at least 2s"));
     }
@@ -202,12 +208,16 @@ mod tests {
         let settings = settings("").unwrap();
         assert_eq!(settings.presence_ttl, Duration::from_secs(10));
         assert_eq!(settings.lease_ttl, Duration::from_secs(5));
-        assert!(settings.engine && settings.metadata.is_empty() && settings.rebalance.is_none());
+        assert!(
+            settings.may_run_scheduler
+                && settings.metadata.is_empty()
+                && settings.rebalance_interval.is_none()
+        );
     }
 
     #[test]
     fn rebalance_interval_follows_the_move_rate() {
-        let pause = |text: &str| settings(text).unwrap().rebalance.map(|pause| pause.as_secs());
+        let pause = |text: &str| settings(text).unwrap().rebalance_interval.map(|pause| pause.as_secs());
         assert_eq!(pause("rebalance = 'gentle'"), Some(10));
         assert_eq!(pause("rebalance = 'gentle'\nrebalance_moves = 2"), Some(30));
         assert_eq!(pause("rebalance = 'off'\nrebalance_moves = 2"), None);

@@ -10,7 +10,8 @@ use super::lists::string_list;
 use super::store::urls::{host_and_port, parse_url, redact_userinfo};
 use super::{ClientTls, ClientTlsFragment, ConfigError, ConfigSection, HumanDuration};
 
-/// Endpoint used if none is configured. It has no scheme, so the client uses TLS if certificates are configured.
+/// Store endpoint that is used if none is configured. The scheme is left out on purpose: it becomes `https` if TLS is
+/// configured, and `http` otherwise.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 const DEFAULT_PORT: u16 = 2379;

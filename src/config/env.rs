@@ -5,8 +5,8 @@ use toml::{Table, Value};
 use super::sources::KeySources;
 use super::{ConfigError, ConfigSection};
 
-/// Puts every variable that belongs to section `T` into `merged`.
-pub(super) fn apply_variables<T: ConfigSection>(
+/// Applies the environment variables of configuration section `T` to the `merged` configuration.
+pub(super) fn apply_environment_variables<T: ConfigSection>(
     merged: &mut Table,
     sources: &mut KeySources,
     environment: &[(String, String)],
@@ -21,14 +21,14 @@ pub(super) fn apply_variables<T: ConfigSection>(
         .iter()
         .filter_map(|(name, text)| Some((name.as_str(), key_of_variable::<T>(name)?, text.as_str())));
     for (name, key, text) in aliases.chain(native) {
-        let value = parse_value::<T>(&key, text).map_err(|e| ConfigError::Value {
+        let value = parse_setting_value::<T>(&key, text).map_err(|e| ConfigError::Value {
             origin: format!("environment variable {name}"),
             message: format!("\"{text}\": {}", e.message()),
         })?;
         sources.record(format!("{}.{key}", T::NAME), format!("environment variable {name}"));
         let section = merged.entry(T::NAME).or_insert_with(|| Value::Table(Table::new()));
         if let Value::Table(table) = section {
-            set_key(table, &key, value);
+            set_dotted_key(table, &key, value);
         }
     }
     Ok(())
@@ -45,7 +45,7 @@ pub fn key_of_variable<T: ConfigSection>(variable: &str) -> Option<String> {
     Some(nested_key.unwrap_or(key))
 }
 
-/// An unparsed value for a key.
+/// A configuration key and its unparsed value, from a flag or an environment variable.
 pub struct SettingAssignment {
     /// The flag or variable that gave the value, for error messages.
     pub origin: String,
@@ -53,15 +53,15 @@ pub struct SettingAssignment {
     pub text: String,
 }
 
-/// Builds a section from assignments. A later assignment to the same key wins.
-pub fn section_from_strings<T: ConfigSection>(texts: &[SettingAssignment]) -> Result<T, ConfigError> {
+/// Builds a configuration section from key-value pairs. If a key occurs twice, the later value wins.
+pub fn section_from_strings<T: ConfigSection>(assignments: &[SettingAssignment]) -> Result<T, ConfigError> {
     let mut table = Table::new();
-    for SettingAssignment { origin, key, text } in texts {
-        let value = parse_value::<T>(key, text).map_err(|e| ConfigError::Value {
+    for SettingAssignment { origin, key, text } in assignments {
+        let value = parse_setting_value::<T>(key, text).map_err(|e| ConfigError::Value {
             origin: origin.clone(),
             message: format!("\"{text}\": {}", e.message()),
         })?;
-        set_key(&mut table, key, value);
+        set_dotted_key(&mut table, key, value);
     }
     T::deserialize(table)
         .map_err(|e| ConfigError::Value { origin: format!("[{}]", T::NAME), message: e.message().into() })
@@ -77,7 +77,7 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
 }
 
 /// Sets a dotted key such as `tls.cert_file`, creating nested tables as needed.
-fn set_key(table: &mut Table, key: &str, value: Value) {
+fn set_dotted_key(table: &mut Table, key: &str, value: Value) {
     match key.split_once('.') {
         None => {
             table.insert(key.into(), value);
@@ -85,18 +85,18 @@ fn set_key(table: &mut Table, key: &str, value: Value) {
         Some((inner, key)) => {
             let inner = table.entry(inner).or_insert_with(|| Value::Table(Table::new()));
             if let Value::Table(inner) = inner {
-                set_key(inner, key, value);
+                set_dotted_key(inner, key, value);
             }
         }
     }
 }
 
-/// Tries `text` as a string, TOML literal, boolean and comma-separated list, and returns the first form that the key's
-/// type accepts.
-fn parse_value<T: ConfigSection>(key: &str, text: &str) -> Result<Value, toml::de::Error> {
+/// Converts `text` to a TOML value of the type that the setting `key` expects. Tries these types in order: string, TOML
+/// literal, boolean, comma-separated list.
+fn parse_setting_value<T: ConfigSection>(key: &str, text: &str) -> Result<Value, toml::de::Error> {
     let accepts = |value: &Value| {
         let mut table = Table::new();
-        set_key(&mut table, key, value.clone());
+        set_dotted_key(&mut table, key, value.clone());
         T::deserialize(table).map(drop)
     };
     let string = Value::String(text.into());

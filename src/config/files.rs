@@ -25,7 +25,8 @@ struct KnownSections {
     client: Option<IgnoredAny>,
 }
 
-/// Builds a check that deserializes one section from the file's text, so that errors carry a line number.
+/// Builds a function that validates one section of a configuration file. The function parses the file's original text,
+/// so that its errors include a line number.
 macro_rules! only {
     ($name:ident: $fragment:ty) => {{
         #[derive(Deserialize)]
@@ -72,8 +73,8 @@ pub(super) fn read_config_file(path: &Path) -> Result<ParsedConfigFile, ConfigEr
     parse(path, &text)
 }
 
-/// Parses a file's text. Errors within a section are collected, so that they affect only the commands that use the
-/// section.
+/// Parses the text of a configuration file. An invalid section does not fail the whole file. Its error is saved in the
+/// result, and is reported only by commands that use that section.
 pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigError> {
     let to_error = |e: toml::de::Error| {
         let line = e.span().map_or(1, |span| 1 + text[..span.start.min(text.len())].matches('\n').count());

@@ -32,11 +32,16 @@ fn parse_variables(text: &str) -> Option<Table> {
     let pairs = text.lines().filter_map(|line| line.split_once('='));
     let environment: Vec<_> = pairs.map(|(name, value)| (name.into(), value.into())).collect();
     let mut merged = Table::new();
-    env::apply_variables::<StoreFragment>(&mut merged, &mut Default::default(), &environment).ok()?;
-    env::apply_variables::<AgentFragment>(&mut merged, &mut Default::default(), &environment).ok()?;
-    env::apply_variables::<RebootdFragment>(&mut merged, &mut Default::default(), &environment).ok()?;
-    env::apply_variables::<HeartbeatFragment>(&mut merged, &mut Default::default(), &environment).ok()?;
-    env::apply_variables::<ClientFragment>(&mut merged, &mut Default::default(), &environment).ok()?;
+    env::apply_environment_variables::<StoreFragment>(&mut merged, &mut Default::default(), &environment)
+        .ok()?;
+    env::apply_environment_variables::<AgentFragment>(&mut merged, &mut Default::default(), &environment)
+        .ok()?;
+    env::apply_environment_variables::<RebootdFragment>(&mut merged, &mut Default::default(), &environment)
+        .ok()?;
+    env::apply_environment_variables::<HeartbeatFragment>(&mut merged, &mut Default::default(), &environment)
+        .ok()?;
+    env::apply_environment_variables::<ClientFragment>(&mut merged, &mut Default::default(), &environment)
+        .ok()?;
     Some(merged)
 }
 

@@ -4,12 +4,15 @@ use serde::{Deserialize, Deserializer};
 
 /// Deserializes a list from `["a", "b"]` or `"a,b"`.
 pub fn string_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
-    list_or_split(deserializer, |text| text.split(',').map(|part| part.trim().to_string()).collect())
+    deserialize_list_or_string(deserializer, |text| {
+        text.split(',').map(|part| part.trim().to_string()).collect()
+    })
 }
 
-/// Like [`string_list`] for calendar dates. A comma within one expression, as in `12-24,31` or `Sat,Sun`, does not split it.
+/// Deserializes a list of calendar dates from an array or a comma-separated string. A comma inside a date expression, as
+/// in `12-24,31` or `Sat,Sun`, is not treated as a separator.
 pub fn date_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
-    list_or_split(deserializer, split_dates)
+    deserialize_list_or_string(deserializer, split_dates)
 }
 
 fn split_dates(text: &str) -> Vec<String> {
@@ -28,7 +31,7 @@ fn split_dates(text: &str) -> Vec<String> {
     entries
 }
 
-fn list_or_split<'de, D: Deserializer<'de>>(
+fn deserialize_list_or_string<'de, D: Deserializer<'de>>(
     deserializer: D,
     split: fn(&str) -> Vec<String>,
 ) -> Result<Option<Vec<String>>, D::Error> {

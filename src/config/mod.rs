@@ -68,8 +68,8 @@ pub trait ConfigSection: DeserializeOwned + Default {
     /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
     const TABLES: &'static [&'static str] = &[];
 
-    /// Returns generated pairs of an environment variable and the configuration key that it sets. They take precedence
-    /// over the fixed pairs in [`Self::ALIASES`].
+    /// Returns more `(environment variable, configuration key)` pairs like those in [`Self::ALIASES`], but computed at
+    /// run time. If both lists set the same key, this list wins.
     fn derived_aliases() -> impl Iterator<Item = (String, &'static str)> {
         std::iter::empty()
     }
@@ -85,8 +85,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Loads the paths in `MUSTER_CONFIG`, or [`DEFAULT_PATHS`] if it is unset. For programs without a configuration
-    /// flag.
+    /// Loads the configuration from the paths in `MUSTER_CONFIG`, or from [`DEFAULT_PATHS`] if that variable is unset.
+    /// Used by programs that have no flag for the configuration path.
     pub fn load_default() -> Result<Self, ConfigError> {
         let paths: Vec<PathBuf> = match std::env::var("MUSTER_CONFIG") {
             Ok(text) if !text.is_empty() => text.split(':').map(PathBuf::from).collect(),
@@ -95,8 +95,8 @@ impl Config {
         Self::load(&paths, std::env::vars())
     }
 
-    /// Reads the existing files in `paths`, then `environment`. Errors within a section are deferred to
-    /// [`Config::section`].
+    /// Loads the configuration from the files in `paths`, and then applies the variables in `environment`. Missing files
+    /// are skipped. An invalid section is reported later, by [`Config::section`].
     ///
     /// # Errors
     /// A file is unreadable, is not valid TOML, or has an unknown section.
@@ -128,7 +128,9 @@ impl Config {
     }
 
     fn apply_environment<T: ConfigSection>(&mut self, environment: &[(String, String)]) {
-        if let Err(error) = env::apply_variables::<T>(&mut self.merged, &mut self.sources, environment) {
+        if let Err(error) =
+            env::apply_environment_variables::<T>(&mut self.merged, &mut self.sources, environment)
+        {
             self.errors.entry(T::NAME).or_insert(error);
         }
     }

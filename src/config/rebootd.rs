@@ -59,7 +59,8 @@ pub struct RebootdFragment {
     pub settle: Option<HumanDuration>,
     #[serde(default, deserialize_with = "command_words")]
     pub notify_command: Option<Vec<String>>,
-    /// Whether to `hold` or `release` the reboot lock slot of a machine that is still down after `lost_after`.
+    /// Action to take if a machine holds the reboot lock and stays offline for the time `lost_after`. `hold` lets the
+    /// machine keep the lock, and `release` frees the lock.
     pub on_lost_holder: Option<String>,
     pub lost_after: Option<HumanDuration>,
     pub listen: Option<String>,
@@ -112,48 +113,49 @@ pub struct RebootdSettings {
     pub group: RebootGroup,
     pub strategy: RebootStrategy,
     /// Files whose existence requests a reboot.
-    pub sentinels: Vec<PathBuf>,
+    pub sentinel_files: Vec<PathBuf>,
     /// Periodic check for a needed reboot, as `(command, exit status, interval)`. A reboot is requested when the command
     /// exits with that status.
     pub trigger: Option<(Vec<String>, i32, Duration)>,
-    /// Times at which a reboot is requested regardless of other triggers.
+    /// Calendar schedule for periodic reboots, which happen even if no update requires them.
     pub schedule: Option<CalendarSpec>,
-    /// Method used to reboot. `None` selects the fastest method that is sufficient.
+    /// Method used to reboot. `None` selects the fastest method that applies the pending updates.
     pub method: Option<RebootMethod>,
     /// Command to run for `method = "command"`.
     pub method_command: Vec<String>,
     /// Times at which reboots are allowed; empty means always.
     pub windows: Vec<TimeWindow>,
-    /// Dates on which all windows are closed.
+    /// Dates on which reboots are not allowed, even during a reboot window.
     pub blackout_dates: Vec<CalendarSpec>,
     /// Command that must succeed before the machine may reboot.
     pub block_command: Option<Vec<String>>,
     /// Prometheus server and a query that blocks the reboot while it returns any series.
     pub prometheus: Option<(Url, String)>,
     /// Whether the FleetLock listener also serves Prometheus metrics.
-    pub metrics: bool,
-    /// Maximum time to wait for logged-in users.
+    pub serves_metrics: bool,
+    /// Maximum time to wait for users to log out before a reboot.
     pub users_wait: Duration,
     /// Timeout for moving units to other machines; `None` disables draining.
-    pub drain: Option<Duration>,
+    pub drain_timeout: Option<Duration>,
     /// Directory that contains `pre-reboot.d` and `post-reboot.d`.
-    pub hooks: PathBuf,
+    pub hooks_dir: PathBuf,
     /// Command that must succeed before the rebooted machine counts as healthy.
     pub health_command: Option<Vec<String>>,
-    /// Time after which a machine that is still unhealthy marks the rollout as stalled.
+    /// Time that a machine has to become healthy after its reboot. After this time, it is marked as stuck and blocks the
+    /// other reboots in its group.
     pub health_timeout: Duration,
     /// Time for which the rebooted machine must stay healthy without interruption.
-    pub settle: Duration,
-    /// Command to run when a rollout stalls.
+    pub settle_time: Duration,
+    /// Command to run when this machine stays unhealthy after a reboot and so blocks the other reboots in its group.
     pub notify_command: Option<Vec<String>>,
-    /// Time after which a machine that is still down loses its reboot lock slot. With `None`, the machine keeps the slot
-    /// indefinitely.
+    /// Time after which the reboot lock is taken from a holder that has stayed offline. `None` means that the holder
+    /// keeps the lock indefinitely.
     pub lost_after: Option<Duration>,
     /// FleetLock listener; `None` disables it.
     pub listen: Option<ListenAddress>,
     /// Secret path prefix of the FleetLock listener.
     pub listen_secret: Option<String>,
-    /// Polling interval for files, systemd's state and the store's members.
+    /// Interval at which rebootd polls the sentinel files, systemd's state and the health of the store members.
     pub check_interval: Duration,
     /// Whether a reboot is postponed if the store would lose quorum.
     pub keep_quorum: bool,
@@ -179,26 +181,29 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
         let interval = duration_or_default(fragment.trigger_interval, 60 * 60);
         let method_command = validate_command("method_command", fragment.method_command.clone())?;
         Ok(Self {
-            method: parse_method(fragment.method.as_deref(), method_command.is_some())?,
+            method: parse_reboot_method(fragment.method.as_deref(), method_command.is_some())?,
             method_command: method_command.unwrap_or_default(),
             strategy: parse_strategy(fragment.strategy.as_deref())?,
-            sentinels: parse_sentinels(fragment.sentinels.clone())?,
+            sentinel_files: parse_sentinel_paths(fragment.sentinels.clone())?,
             schedule: parse_schedule(fragment.schedule.as_deref())?,
             trigger: trigger.map(|command| (command, status, interval.max(check_interval))),
             windows: parse_windows(&fragment)?,
             blackout_dates: parse_blackout_dates(&fragment.blackout_dates.unwrap_or_default())?,
             block_command: validate_command("block_command", fragment.block_command)?,
             prometheus: parse_prometheus(fragment.prometheus_url, fragment.prometheus_query)?,
-            metrics: validate_metrics(fragment.metrics.unwrap_or_default(), fragment.listen.is_some())?,
+            serves_metrics: validate_metrics_setting(
+                fragment.metrics.unwrap_or_default(),
+                fragment.listen.is_some(),
+            )?,
             users_wait: duration_or_default(fragment.users_wait, 0),
-            drain: fragment
+            drain_timeout: fragment
                 .drain
                 .unwrap_or(true)
                 .then(|| duration_or_default(fragment.drain_timeout, 5 * 60)),
-            hooks: validate_hooks_dir(fragment.hooks)?,
+            hooks_dir: validate_hooks_dir(fragment.hooks)?,
             health_command: validate_command("health_command", fragment.health_command)?,
             health_timeout: duration_or_default(fragment.health_timeout, 10 * 60),
-            settle: duration_or_default(fragment.settle, 0),
+            settle_time: duration_or_default(fragment.settle, 0),
             notify_command: validate_command("notify_command", fragment.notify_command)?,
             lost_after: parse_lock_release_timeout(
                 fragment.on_lost_holder.as_deref(),
@@ -244,7 +249,7 @@ fn parse_strategy(text: Option<&str>) -> Result<RebootStrategy, ConfigError> {
     }
 }
 
-fn parse_method(text: Option<&str>, has_command: bool) -> Result<Option<RebootMethod>, ConfigError> {
+fn parse_reboot_method(text: Option<&str>, has_command: bool) -> Result<Option<RebootMethod>, ConfigError> {
     let method = match text {
         None => Some(if has_command { RebootMethod::Command } else { RebootMethod::Reboot }),
         Some("auto") => None,
@@ -283,7 +288,7 @@ fn parse_blackout_dates(texts: &[String]) -> Result<Vec<CalendarSpec>, ConfigErr
     texts.iter().filter(|text| !text.is_empty()).map(parse).collect()
 }
 
-fn parse_sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
+fn parse_sentinel_paths(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
     let all = given.unwrap_or_else(|| DEFAULT_SENTINEL_FILES.map(Into::into).to_vec());
     let path = |text: String| {
         let path = PathBuf::from(&text);
@@ -323,7 +328,7 @@ fn parse_prometheus(
     }
 }
 
-fn validate_metrics(enabled: bool, has_listener: bool) -> Result<bool, ConfigError> {
+fn validate_metrics_setting(enabled: bool, has_listener: bool) -> Result<bool, ConfigError> {
     if enabled && !has_listener {
         Err(setting_error("metrics", "requires rebootd.listen, the address on which metrics are served"))
     } else {

@@ -13,7 +13,8 @@ impl KeySources {
         self.0.insert(key, source);
     }
 
-    /// Records all keys of `table`; `prefix` is empty or ends with a dot.
+    /// Records `source` as the origin of every key in `table`. `prefix` is prepended to each key, and must be empty or
+    /// end with a dot.
     pub fn record_table(&mut self, prefix: &str, table: &Table, source: &str) {
         for (key, value) in table {
             match value {
@@ -25,8 +26,8 @@ impl KeySources {
         }
     }
 
-    /// Returns the files or environment variables that set `key`, as text for an error message. If `key` itself is
-    /// unset, returns the sources of the closest enclosing table, because another key in that table caused the error.
+    /// Returns the files or environment variables that set `key`, as text for an error message. If nothing sets `key`,
+    /// returns the sources of the table that contains it.
     pub fn describe(&self, key: &str) -> Option<String> {
         let prefix = format!("{key}.");
         let matching = self.0.iter().filter(|(name, _)| *name == key || name.starts_with(&prefix));

@@ -21,7 +21,7 @@ pub fn is_plaintext_remote(url: &Url) -> bool {
     url.scheme() == "http" && !on_this_machine
 }
 
-/// Unvalidated TLS settings of a listener; see [`ListenerTls`]. The names are etcd's flags with `_` for `-`.
+/// Unvalidated TLS settings of a listener; see [`ListenerTls`]. The fields are named after etcd's flags.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListenerTlsFragment {
@@ -137,7 +137,7 @@ pub struct ListenerTls {
     /// alone requires client certificates but does not enable this.
     pub common_name_is_user: bool,
     pub crl_file: Option<PathBuf>,
-    pub allowed: Option<AllowedCertificateName>,
+    pub allowed_name: Option<AllowedCertificateName>,
     /// Accept client certificates that do not list the client's address.
     pub skip_address_check: bool,
     /// IANA names of the allowed cipher suites. An empty list allows all supported suites.
@@ -187,33 +187,36 @@ impl ListenerTlsFragment {
         self.cert_file.is_some() || self.key_file.is_some() || self.auto_tls == Some(true)
     }
 
-    /// Validates the settings. Returns `None` if no certificate is configured. `directory` is the directory for a
-    /// self-signed certificate.
+    /// Validates a listener's TLS settings. Returns `None` if no certificate is configured. If a self-signed certificate
+    /// is requested, it will be kept in `directory`.
     pub fn validate(
         self,
         listener: ListenerKind,
         directory: PathBuf,
     ) -> Result<Option<ListenerTls>, ConfigError> {
         let table = listener.table();
-        let bad = |key: &str, message: &str| {
+        let reject = |key: &str, message: &str| {
             Err(ConfigError::for_key(listener.section(), &format!("{table}.{key}"), message))
         };
         let years = self.self_signed_cert_validity.unwrap_or(1);
         let identity = match (self.cert_file, self.key_file, self.auto_tls.unwrap_or_default()) {
             (Some(cert), Some(key), _) => CertificateSource::Files(KeyPairFiles { cert, key }),
-            (Some(_), None, _) => return bad("key_file", "is required if cert_file is set"),
+            (Some(_), None, _) => return reject("key_file", "is required if cert_file is set"),
             (None, Some(_), _) => {
-                return bad("cert_file", "is required if key_file is set");
+                return reject("cert_file", "is required if key_file is set");
             }
             (None, None, true) => CertificateSource::SelfSigned { dir: directory, years },
             (None, None, false) => return Ok(None),
         };
         if self.self_signed_cert_validity == Some(0) {
-            return bad("self_signed_cert_validity", "must be at least a year");
+            return reject("self_signed_cert_validity", "must be at least a year");
         }
         let allowed = match (self.allowed_cn, self.allowed_hostname) {
             (Some(_), Some(_)) => {
-                return bad("allowed_cn", "cannot be combined with allowed_hostname; set only one of them");
+                return reject(
+                    "allowed_cn",
+                    "cannot be combined with allowed_hostname; set only one of them",
+                );
             }
             (Some(name), None) => Some(AllowedCertificateName::CommonName(name)),
             (None, Some(name)) => Some(AllowedCertificateName::Hostname(name)),
@@ -223,11 +226,11 @@ impl ListenerTlsFragment {
             None => MinTlsVersion::default(),
             Some("1.2" | "TLS1.2") => MinTlsVersion::Tls12,
             Some("1.3" | "TLS1.3") => MinTlsVersion::Tls13,
-            Some(_) => return bad("min_version", "must be \"1.2\" or \"1.3\""),
+            Some(_) => return reject("min_version", "must be \"1.2\" or \"1.3\""),
         };
         let renewal_grace = self.renewal_grace.map_or(Duration::ZERO, |span| span.0);
         if renewal_grace > Duration::from_secs(MAX_RENEWAL_GRACE_SECONDS) {
-            return bad(
+            return reject(
                 "renewal_grace",
                 "must be at most 60 days, because a revocation is kept for only 60 days after the certificate expires",
             );
@@ -235,7 +238,7 @@ impl ListenerTlsFragment {
         let common_name_is_user =
             matches!(self.client_cert_auth, Some(ClientCertAuth::Required | ClientCertAuth::Optional));
         if !renewal_grace.is_zero() && !common_name_is_user {
-            return bad(
+            return reject(
                 "renewal_grace",
                 "requires client_cert_auth, because a client must present its certificate to renew it",
             );
@@ -250,7 +253,7 @@ impl ListenerTlsFragment {
             trusted_ca_file: self.trusted_ca_file,
             auth,
             crl_file: self.crl_file,
-            allowed,
+            allowed_name: allowed,
             skip_address_check: self.skip_client_san_verification.unwrap_or_default(),
             cipher_suites: self.cipher_suites.unwrap_or_default(),
             min_version,
@@ -288,12 +291,14 @@ pub struct ClientTls {
     /// IANA names of the allowed cipher suites. An empty list allows all supported suites.
     pub cipher_suites: Vec<String>,
     pub crl_file: Option<PathBuf>,
-    /// Additional name that the server's certificate must have.
-    pub allowed: Option<AllowedCertificateName>,
+    /// Name that the server's certificate must contain. It is checked in addition to the normal certificate
+    /// verification.
+    pub allowed_name: Option<AllowedCertificateName>,
 }
 
 impl ListenerTls {
-    /// Derives the settings for connecting to peers that are configured like this listener.
+    /// Returns client TLS settings for outgoing peer connections, with the same certificate files and CAs as this
+    /// listener.
     pub fn client_tls(&self) -> ClientTls {
         let (identity, skip_verification) = match &self.identity {
             CertificateSource::Files(files) => (Some(files.clone()), false),
@@ -307,7 +312,7 @@ impl ListenerTls {
             min_version: self.min_version,
             cipher_suites: self.cipher_suites.clone(),
             crl_file: self.crl_file.clone(),
-            allowed: self.allowed.clone(),
+            allowed_name: self.allowed_name.clone(),
         }
     }
 }

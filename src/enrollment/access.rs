@@ -11,7 +11,8 @@ use crate::trust::authority::STORE_DNS_NAME;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl EnrollmentDir {
-    /// Returns settings that trust the cluster's CA and present the certificate `certificate`, if given.
+    /// Returns store client settings that trust the cluster's CA. If `certificate` is given, the client authenticates
+    /// with it.
     pub fn client_settings(
         &self,
         endpoints: Vec<Url>,
@@ -39,7 +40,7 @@ impl EnrollmentDir {
 
 /// Returns settings that skip server verification, for use before the CA is known. Do not trust the responses or send
 /// secrets.
-pub fn unverified_settings(endpoints: Vec<Url>) -> ClientSettings {
+pub fn insecure_client_settings(endpoints: Vec<Url>) -> ClientSettings {
     let tls = ClientTls { skip_verification: true, ..ClientTls::default() };
     ClientSettings { endpoints, request_timeout: REQUEST_TIMEOUT, credentials: None, on_behalf_of: None, tls }
 }

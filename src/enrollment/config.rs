@@ -3,10 +3,11 @@
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 use crate::trust::authority::STORE_DNS_NAME;
 
-/// Start of a generated file's first line, which ends with the CRC-32 of the remaining lines.
+/// Prefix of the first line of a generated configuration file. It is followed by the CRC-32 of the rest of the file,
+/// which reveals manual edits.
 const CHECKSUM_LINE_PREFIX: &str = "# Written by muster, checksum ";
 
-/// etcd's standard ports.
+/// etcd's standard client port.
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
@@ -15,9 +16,9 @@ const AGENT_PORT: u16 = 2390;
 /// Time after expiry during which a certificate can still be renewed.
 const RENEWAL_GRACE_PERIOD: &str = "60days";
 
-/// Comment in the generated configuration file. It marks that the store listens for clients only on loopback, because
-/// access control is not enabled yet.
-const LOCAL_ONLY_COMMENT: &str = "# until access control is on";
+/// Marker comment in the generated configuration file. It is present while the store accepts clients only on loopback,
+/// which lasts until access control is enabled.
+const LOOPBACK_ONLY_MARKER: &str = "# until access control is on";
 
 pub const STORE_DATA_DIR: &str = "/var/lib/muster/store";
 
@@ -42,7 +43,7 @@ pub struct FirstMemberConfig {
     /// Advertised host name or address; IPv6 addresses are in brackets.
     pub host: String,
     /// Distinguishes this cluster from others bootstrapped at the same address.
-    pub token: String,
+    pub cluster_token: String,
     /// Listen for clients only on loopback, because access control is not enabled yet.
     pub is_local_only: bool,
 }
@@ -54,8 +55,8 @@ pub struct JoiningMemberConfig {
     /// Advertised host name or address; IPv6 addresses are in brackets.
     pub host: String,
     /// Client URLs of the other members.
-    pub members: Vec<String>,
-    /// Join without a vote, because the store has fewer than three members.
+    pub join_urls: Vec<String>,
+    /// Whether this node joins as a non-voting read replica. It does so while the store has fewer than three members.
     pub is_read_replica: bool,
 }
 
@@ -78,7 +79,7 @@ impl GeneratedConfig {
     /// # Errors
     /// The existing file was written or edited by hand, or I/O fails.
     pub fn write(&self, directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
-        require_generated(directory)?;
+        check_config_unedited(directory)?;
         let text = self.to_toml(directory);
         let text = format!("{CHECKSUM_LINE_PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()));
         if directory.read(EnrollmentFile::Config)?.as_ref() == Some(&text) {
@@ -93,7 +94,12 @@ impl GeneratedConfig {
             "# Do not edit. To override these settings, add a file to the muster.toml.d directory next to this file.\n"
                 .to_string();
         match &self.role {
-            MachineRole::FirstMember(FirstMemberConfig { name, host, token, is_local_only }) => {
+            MachineRole::FirstMember(FirstMemberConfig {
+                name,
+                host,
+                cluster_token: token,
+                is_local_only,
+            }) => {
                 text += &store_section(name, host, *is_local_only);
                 text += &format!(
                     "initial_cluster = {}\n",
@@ -102,7 +108,7 @@ impl GeneratedConfig {
                 text += &format!("initial_cluster_token = {}\n", toml_string(token));
                 text += &store_tls_sections(&path, *is_local_only);
             }
-            MachineRole::Member(JoiningMemberConfig { name, host, members, is_read_replica }) => {
+            MachineRole::Member(JoiningMemberConfig { name, host, join_urls: members, is_read_replica }) => {
                 text += &store_section(name, host, false);
                 text += &format!("join = {}\n", toml_array(members));
                 if *is_read_replica {
@@ -142,7 +148,7 @@ impl GeneratedConfig {
 ///
 /// # Errors
 /// The file was written or edited by hand, or is unreadable.
-pub fn require_generated(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
+pub fn check_config_unedited(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
     let Some(text) = directory.read(EnrollmentFile::Config)? else { return Ok(false) };
     let checksum_and_body = text.strip_prefix(CHECKSUM_LINE_PREFIX).and_then(|rest| rest.split_once('\n'));
     match checksum_and_body {
@@ -155,14 +161,14 @@ pub fn require_generated(directory: &EnrollmentDir) -> Result<bool, EnrollmentEr
 
 /// Returns whether the newly bootstrapped store still listens for clients only on loopback.
 pub fn is_store_local_only(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
-    Ok(directory.read(EnrollmentFile::Config)?.is_some_and(|text| text.contains(LOCAL_ONLY_COMMENT)))
+    Ok(directory.read(EnrollmentFile::Config)?.is_some_and(|text| text.contains(LOOPBACK_ONLY_MARKER)))
 }
 
 fn store_section(name: &str, host: &str, is_local_only: bool) -> String {
     let urls = |port: u16| format!("[\"https://{host}:{port}\"]");
     let loopback_url = format!("\"https://127.0.0.1:{CLIENT_PORT}\"");
     let listen = if is_local_only {
-        format!("[{loopback_url}] {LOCAL_ONLY_COMMENT}")
+        format!("[{loopback_url}] {LOOPBACK_ONLY_MARKER}")
     } else {
         format!("[\"https://{host}:{CLIENT_PORT}\", {loopback_url}]")
     };
@@ -228,13 +234,13 @@ mod tests {
         let first = FirstMemberConfig {
             name: "m\"1".into(),
             host: "10.0.0.1".into(),
-            token: "t".into(),
+            cluster_token: "t".into(),
             is_local_only: true,
         };
         let config = write(&directory, MachineRole::FirstMember(first.clone()));
         assert!(is_store_local_only(&directory).unwrap());
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
-        assert_eq!(store.listen_client.len(), 1);
+        assert_eq!(store.listen_client_urls.len(), 1);
         assert_eq!(
             store.tls.unwrap().auth,
             ClientCertAuth::Required,
@@ -245,7 +251,7 @@ mod tests {
         assert!(!is_store_local_only(&directory).unwrap());
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
         assert_eq!((store.name.as_str(), store.is_new_cluster), ("m\"1", true));
-        assert_eq!(store.advertise_client, ["https://10.0.0.1:2379"]);
+        assert_eq!(store.advertise_client_urls, ["https://10.0.0.1:2379"]);
         assert_eq!(store.tls.unwrap().auth, ClientCertAuth::Optional, "others join");
         let client: ClientSettings = config.section::<ClientFragment>().unwrap().try_into().unwrap();
         assert_eq!(client.endpoints[1].as_str(), "https://[fd00::1]:2379/");
@@ -253,10 +259,11 @@ mod tests {
 
         let host = "[fd00::2]".to_string();
         let members = vec!["https://10.0.0.1:2379".into()];
-        let member = JoiningMemberConfig { name: "m2".into(), host, members, is_read_replica: true };
+        let member =
+            JoiningMemberConfig { name: "m2".into(), host, join_urls: members, is_read_replica: true };
         let config = write(&directory, MachineRole::Member(member));
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
-        assert!(store.read_replica && store.join.is_some());
+        assert!(store.read_replica && store.join_urls.is_some());
 
         let config = write(&directory, MachineRole::Helper);
         let client: ClientSettings = config.section::<ClientFragment>().unwrap().try_into().unwrap();

@@ -50,7 +50,8 @@ pub enum EnrollmentError {
     Record(#[source] serde_json::Error),
     #[error(transparent)]
     Store(Box<ClientError>),
-    /// The file was sealed on another machine, or this machine has lost its sealing key.
+    /// systemd-creds cannot decrypt the CA key. The key was encrypted on another machine, or this machine has lost its
+    /// decryption key.
     #[error("cannot unseal {} on this machine: {cause}", path.display())]
     Seal {
         path: PathBuf,

@@ -16,8 +16,8 @@ const CONFIG_DIR: &str = "/etc/muster";
 /// User that the store node and heartbeat senders run as.
 pub const DAEMON_USER: &str = "muster";
 
-/// Group that may read the daemons' keys. It is separate from the `muster` group, whose members may only restart
-/// services.
+/// Unix group that may read the daemons' private keys. The `muster` group is not used for this, because its members
+/// should only be able to restart services.
 const KEYS_GROUP: &str = "muster-keys";
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,14 +58,14 @@ enum FileAccess {
 /// Directory of the enrollment files, normally `/etc/muster`.
 #[derive(Clone, Debug)]
 pub struct EnrollmentDir {
-    etc: PathBuf,
+    config_dir: PathBuf,
     /// uid of the daemon user and gid of the keys group. `None` in tests, where the caller owns all files.
     daemon_ids: Option<(u32, u32)>,
 }
 
 impl EnrollmentFile {
     /// All certificate, key and configuration files, in the order in which `muster leave` removes them. The files that
-    /// are needed to repeat an interrupted `muster leave` come last.
+    /// `muster leave` itself needs come last, so that it can be run again after an interruption.
     pub const ALL: [Self; 10] = [
         Self::AuthorityKey,
         Self::SealedKey,
@@ -112,18 +112,19 @@ impl EnrollmentDir {
     pub fn system() -> Result<Self, EnrollmentError> {
         let user = User::from_name(DAEMON_USER).ok().flatten().ok_or(EnrollmentError::NoUser)?;
         let group = Group::from_name(KEYS_GROUP).ok().flatten().ok_or(EnrollmentError::NoUser)?;
-        Ok(Self { etc: CONFIG_DIR.into(), daemon_ids: Some((user.uid.as_raw(), group.gid.as_raw())) })
+        Ok(Self { config_dir: CONFIG_DIR.into(), daemon_ids: Some((user.uid.as_raw(), group.gid.as_raw())) })
     }
 
-    /// Uses the directory `etc`, with all files owned by the caller.
+    /// Creates an enrollment directory handle for the path `etc`. Files written through it are owned by the current
+    /// user.
     pub fn at(etc: impl Into<PathBuf>) -> Self {
-        Self { etc: etc.into(), daemon_ids: None }
+        Self { config_dir: etc.into(), daemon_ids: None }
     }
 
     pub fn path(&self, file: EnrollmentFile) -> PathBuf {
-        match (file.path_and_access().0.strip_prefix("../"), self.etc.parent()) {
+        match (file.path_and_access().0.strip_prefix("../"), self.config_dir.parent()) {
             (Some(sibling), Some(parent)) => parent.join(sibling),
-            _ => self.etc.join(file.path_and_access().0),
+            _ => self.config_dir.join(file.path_and_access().0),
         }
     }
 
@@ -175,7 +176,8 @@ impl EnrollmentDir {
         }
     }
 
-    /// Loads the key in `file`, or generates and saves one, so that a retried certificate request uses the same key.
+    /// Loads the private key from `file`. If the file is missing, generates a key and saves it there, so that a retried
+    /// certificate request uses the same key.
     pub fn load_or_create_key(&self, file: EnrollmentFile) -> Result<PrivateKey, EnrollmentError> {
         // During a renewal the file holds two keys; the first belongs to the current certificate.
         if let Some(text) = self.read(file)? {
@@ -190,22 +192,22 @@ impl EnrollmentDir {
     }
 
     /// Atomically writes a file outside the enrollment directory, such as a user's key.
-    pub fn export(path: &Path, text: &str, mode: u32) -> Result<(), EnrollmentError> {
+    pub fn write_external_file(path: &Path, text: &str, mode: u32) -> Result<(), EnrollmentError> {
         replace_atomically(path, text.as_bytes(), mode, None)
             .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
     }
 
     /// Blocks until it holds the exclusive lock on the local CA keys. Dropping the returned file releases the lock.
-    pub fn lock_keys(&self) -> Result<fs::File, EnrollmentError> {
-        let path = self.path(EnrollmentFile::Authority).parent().unwrap_or(&self.etc).to_path_buf();
+    pub fn lock_ca_keys(&self) -> Result<fs::File, EnrollmentError> {
+        let path = self.path(EnrollmentFile::Authority).parent().unwrap_or(&self.config_dir).to_path_buf();
         let locked = fs::File::open(&path).and_then(|directory| directory.lock().map(|()| directory));
         locked.map_err(|cause| EnrollmentError::Read { path, cause })
     }
 
     /// Waits for the exclusive lock on certificate renewal. Dropping the returned file releases the lock.
     pub(super) async fn lock_certificates(&self) -> Result<fs::File, EnrollmentError> {
-        let read_error = |cause| EnrollmentError::Read { path: self.etc.clone(), cause };
-        let directory = fs::File::open(&self.etc).map_err(read_error)?;
+        let read_error = |cause| EnrollmentError::Read { path: self.config_dir.clone(), cause };
+        let directory = fs::File::open(&self.config_dir).map_err(read_error)?;
         loop {
             match directory.try_lock() {
                 Ok(()) => return Ok(directory),
@@ -217,14 +219,14 @@ impl EnrollmentDir {
     }
 
     /// Writes a secret to `path`, readable only by the store node's user.
-    pub(super) fn write_for_store(&self, path: &Path, text: &str) -> Result<(), EnrollmentError> {
+    pub(super) fn write_store_secret(&self, path: &Path, text: &str) -> Result<(), EnrollmentError> {
         let access = FileAccess::Store;
         replace_atomically(path, text.as_bytes(), self.mode(access), self.owner(access))
             .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
     }
 
     /// Returns whether this is the machine's real directory and not a test directory.
-    pub(super) fn is_system(&self) -> bool {
+    pub(super) fn is_system_directory(&self) -> bool {
         self.daemon_ids.is_some()
     }
 

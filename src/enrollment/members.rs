@@ -6,13 +6,13 @@
 use serde::Deserialize;
 
 use super::config::{
-    GeneratedConfig, JoiningMemberConfig, MachineRole, is_store_local_only, require_generated,
+    GeneratedConfig, JoiningMemberConfig, MachineRole, check_config_unedited, is_store_local_only,
 };
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 use crate::client::MemberInfo;
 use crate::model::token::DEFAULT_STORE_MEMBER_COUNT;
 
-/// The part of the generated configuration that is read back.
+/// The fields that are read from the existing configuration file in order to regenerate it.
 #[derive(Deserialize)]
 struct ExistingConfig {
     store: Option<ExistingStoreSection>,
@@ -24,10 +24,10 @@ struct ExistingStoreSection {
     advertise_client_urls: Vec<String>,
 }
 
-/// Writes the current members into the generated configuration, for processes that start later. Returns whether the file
-/// changed. A file edited by hand is left alone.
+/// Writes the client URLs of the store's current members into the generated configuration file. Returns whether the file
+/// changed. Does nothing if the file was edited by hand.
 pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Result<bool, EnrollmentError> {
-    if !matches!(require_generated(directory), Ok(true)) || is_store_local_only(directory)? {
+    if !matches!(check_config_unedited(directory), Ok(true)) || is_store_local_only(directory)? {
         return Ok(false);
     }
     let text = directory.read(EnrollmentFile::Config)?.unwrap_or_default();
@@ -47,7 +47,12 @@ pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Re
                 return Ok(false);
             }
             urls.insert(0, GeneratedConfig::client_url(host));
-            MachineRole::Member(JoiningMemberConfig { name, host: host.into(), members, is_read_replica })
+            MachineRole::Member(JoiningMemberConfig {
+                name,
+                host: host.into(),
+                join_urls: members,
+                is_read_replica,
+            })
         }
     };
     if urls.is_empty() {
@@ -84,7 +89,7 @@ mod tests {
         let first_member = FirstMemberConfig {
             name: "m1".into(),
             host: "10.0.0.1".into(),
-            token: "t".into(),
+            cluster_token: "t".into(),
             is_local_only: false,
         };
         let first = GeneratedConfig {
@@ -104,9 +109,9 @@ mod tests {
             assert_eq!(endpoints(&directory)[..2], ["10.0.0.1", "10.0.0.2"], "its own node is asked first");
             let config = Config::load(&[directory.path(EnrollmentFile::Config)], []).unwrap();
             let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
-            assert_eq!(store.advertise_client, ["https://10.0.0.1:2379"]);
+            assert_eq!(store.advertise_client_urls, ["https://10.0.0.1:2379"]);
             assert_eq!(
-                store.join.map(|urls| urls.len()),
+                store.join_urls.map(|urls| urls.len()),
                 Some(hosts.len() - 1),
                 "after data loss the member joins instead of bootstrapping"
             );

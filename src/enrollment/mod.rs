@@ -14,14 +14,14 @@ mod rotation;
 mod sealed;
 mod sync;
 
-pub use access::unverified_settings;
+pub use access::insecure_client_settings;
 pub use config::{
     FirstMemberConfig, GeneratedConfig, JoiningMemberConfig, MachineRole, STORE_DATA_DIR,
-    is_store_local_only, require_generated,
+    check_config_unedited, is_store_local_only,
 };
 pub use error::EnrollmentError;
 pub use files::{DAEMON_USER, EnrollmentDir, EnrollmentFile};
 pub use members::update_endpoints;
-pub use renewal::{LocalCertificate, RenewalReason, renew, sign_locally};
+pub use renewal::{LocalCertificate, RenewalReason, renew, renew_with_local_ca};
 pub use rotation::{CaRotation, CertificateHolder, RotationProgress, RotationStatus};
 pub use sync::{fetch_ca_keys, fingerprint_strings, sync_certificates};

@@ -95,7 +95,7 @@ pub async fn renew(
     if !LocalCertificate::load_all(directory)?.iter().any(|now| now.certificate == local.certificate) {
         return Ok(());
     }
-    let new_key = next_key(directory, local)?;
+    let new_key = prepare_renewal_key(directory, local)?;
     let path = directory.path(local.file);
     let advice = if local.certificate.is_expired(now.as_second()) { EXPIRED_CERTIFICATE_HINT } else { "" };
     let renewal_error =
@@ -127,10 +127,15 @@ pub async fn renew(
     }
 }
 
-/// Returns the private key for the renewed certificate. The key is appended to the current key file, so that the file
-/// contains a matching key both before and after the certificate is replaced.
-fn next_key(directory: &EnrollmentDir, local: &LocalCertificate) -> Result<PrivateKey, EnrollmentError> {
-    let mut keys = load_keys(directory, local)?;
+/// Returns the private key for the renewed certificate.
+///
+/// The new key is saved in the key file next to the current key. The file therefore works with both the old and the new
+/// certificate.
+fn prepare_renewal_key(
+    directory: &EnrollmentDir,
+    local: &LocalCertificate,
+) -> Result<PrivateKey, EnrollmentError> {
+    let mut keys = load_private_keys(directory, local)?;
     // Reuse a key from an earlier attempt, because the store may already have signed it.
     let new_key = if keys.len() > 1 { keys.remove(1) } else { PrivateKey::generate()? };
     directory.write(local.file.key_file(), &format!("{}{}", keys[0].to_pem(), new_key.to_pem()))?;
@@ -139,7 +144,7 @@ fn next_key(directory: &EnrollmentDir, local: &LocalCertificate) -> Result<Priva
 
 /// Loads the private keys from a certificate's key file. The key that matches the certificate comes first. The result is
 /// never empty.
-fn load_keys(
+fn load_private_keys(
     directory: &EnrollmentDir,
     local: &LocalCertificate,
 ) -> Result<Vec<PrivateKey>, EnrollmentError> {
@@ -157,7 +162,7 @@ fn load_keys(
 }
 
 /// Renews a certificate with the local CA key, without contacting the store.
-pub async fn sign_locally(
+pub async fn renew_with_local_ca(
     directory: &EnrollmentDir,
     authority: &CertificateAuthority,
     local: &LocalCertificate,
@@ -188,7 +193,7 @@ fn sign_renewed_certificate(
     now: Timestamp,
 ) -> Result<String, EnrollmentError> {
     let request = SigningRequest::from_pem(&build_signing_request(
-        &load_keys(directory, local)?[0],
+        &load_private_keys(directory, local)?[0],
         local,
         addresses,
     )?)?;

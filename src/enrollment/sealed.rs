@@ -16,9 +16,9 @@ const CREDENTIAL_NAME_ARG: &str = "--name=muster-authority.key";
 
 /// Argument for systemd-creds that disables binding to TPM PCRs, so that the key can still be unsealed after a firmware
 /// update.
-const NO_PCRS_ARG: &str = "--tpm2-pcrs=";
+const DISABLE_TPM_PCRS_ARG: &str = "--tpm2-pcrs=";
 
-/// Path at which the store node reads the unsealed keys. systemd keeps the directory only while the node runs.
+/// File from which the store node reads the decrypted CA keys. systemd removes its directory when the node stops.
 const RUNTIME_KEY_PATH: &str = "/run/muster-store/authority.key";
 
 impl EnrollmentDir {
@@ -53,14 +53,14 @@ impl EnrollmentDir {
         }
     }
 
-    /// Replaces the saved CA keys, sealing them if possible, and passes them to the store node if it is running. The old
-    /// keys remain until the new ones are durable.
+    /// Replaces the CA private keys on disk, encrypted with systemd-creds if possible. The old keys remain until the new
+    /// ones are durable. If the store node is running, its copy of the keys is updated too.
     pub fn save_authority_keys<'a>(
         &self,
         keys: impl IntoIterator<Item = &'a PrivateKey>,
     ) -> Result<(), EnrollmentError> {
         let text: String = keys.into_iter().map(PrivateKey::to_pem).collect();
-        if self.is_system() && self.seal_keys(&text).is_ok() {
+        if self.is_system_directory() && self.seal_keys(&text).is_ok() {
             self.remove(EnrollmentFile::AuthorityKey)?;
         } else {
             self.write(EnrollmentFile::AuthorityKey, &text)?;
@@ -69,7 +69,8 @@ impl EnrollmentDir {
         self.write_runtime_keys(&text)
     }
 
-    /// Unseals the CA keys for the starting or running store node. Returns false if there are no sealed keys.
+    /// Decrypts the CA keys and writes them to the store node's runtime directory. Returns false if this machine has no
+    /// encrypted keys.
     pub fn unseal_keys_for_store(&self) -> Result<bool, EnrollmentError> {
         let Some(text) = self.unseal_keys()? else { return Ok(false) };
         self.write_runtime_keys(&text).map(|()| true)
@@ -78,7 +79,11 @@ impl EnrollmentDir {
     fn write_runtime_keys(&self, text: &str) -> Result<(), EnrollmentError> {
         let path = Path::new(RUNTIME_KEY_PATH);
         let is_store_running = path.parent().is_some_and(Path::exists);
-        if self.is_system() && is_store_running { self.write_for_store(path, text) } else { Ok(()) }
+        if self.is_system_directory() && is_store_running {
+            self.write_store_secret(path, text)
+        } else {
+            Ok(())
+        }
     }
 
     fn unseal_keys(&self) -> Result<Option<String>, EnrollmentError> {
@@ -90,13 +95,19 @@ impl EnrollmentDir {
         decrypted.map(Some).map_err(|cause| EnrollmentError::Seal { path: sealed, cause })
     }
 
-    /// Seals `keys` and verifies that they unseal before replacing the old file.
+    /// Encrypts the CA keys with systemd-creds and saves them. The old file is replaced only after a test decryption has
+    /// succeeded.
     fn seal_keys(&self, keys: &str) -> io::Result<()> {
         let sealed = self.path(EnrollmentFile::SealedKey);
         let (directory, new) =
             (sealed.parent().ok_or(ErrorKind::InvalidInput)?, sealed.with_extension("new"));
         std::fs::create_dir_all(directory)?;
-        run_systemd_creds(&["encrypt", CREDENTIAL_NAME_ARG, NO_PCRS_ARG], Path::new("-"), &new, keys)?;
+        run_systemd_creds(
+            &["encrypt", CREDENTIAL_NAME_ARG, DISABLE_TPM_PCRS_ARG],
+            Path::new("-"),
+            &new,
+            keys,
+        )?;
         if run_systemd_creds(&["decrypt", CREDENTIAL_NAME_ARG], &new, Path::new("-"), "")? != keys {
             return Err(io::Error::other("the unsealed CA keys differ from the originals"));
         }

@@ -9,7 +9,7 @@ use url::Url;
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, renew};
 use crate::client::{Client, MemberInfo};
 use crate::model::certificate::HolderCaState;
-use crate::trust::authority::{AuthorityError, PrivateKey, match_keys};
+use crate::trust::authority::{AuthorityError, PrivateKey, pair_cas_with_keys};
 use crate::trust::fingerprint::Fingerprint;
 
 /// Updates the trusted CAs from the store, renews certificates that are due, and reports the result to the store.
@@ -30,7 +30,7 @@ pub async fn sync_certificates(
         }
     }
     let trusted = trusted?;
-    let authorities = local_authorities(directory)?;
+    let authorities = read_local_ca_state(directory)?;
     // Report once with each certificate, so that the store learns which keys are in use.
     for local in LocalCertificate::load_all(directory)? {
         Client::new(&directory.client_settings(endpoints.to_vec(), Some(local.file)))?
@@ -52,9 +52,11 @@ async fn update_trusted_cas(directory: &EnrollmentDir, endpoints: &[Url]) -> Res
     Ok(trusted)
 }
 
-/// Ensures that this store member has the private key of each CA in `certificates` (PEM), and no other CA keys. Fetches
-/// missing keys from `members`. Returns the CAs whose keys this member now has, together with an error if a key is still
-/// missing.
+/// Fetches the CA private keys that this store member lacks from the other `members`. `certificates` lists the trusted
+/// CAs as PEM. Keys of all other CAs are dropped.
+///
+/// Returns the fingerprints of the CAs whose keys this member now has. The second value is an error if a key could not
+/// be fetched.
 ///
 /// # Errors
 /// The keys cannot be saved. The previous keys then remain.
@@ -73,15 +75,15 @@ pub async fn fetch_ca_keys(
     let mut keys = local_keys;
     let urls = members.iter().flat_map(|member| &member.client_urls);
     for member in urls.filter_map(|url| Url::parse(url).ok()) {
-        if match_keys(certificates, &keys)?.iter().all(|(_, key)| key.is_some()) {
+        if pair_cas_with_keys(certificates, &keys)?.iter().all(|(_, key)| key.is_some()) {
             break;
         }
-        match fetch_keys_from(directory, &member).await {
+        match fetch_ca_keys_from_member(directory, &member).await {
             Ok(more) => keys.extend(more),
             Err(error) => errors.push(error.to_string()),
         }
     }
-    let wanted = match_keys(certificates, &keys)?;
+    let wanted = pair_cas_with_keys(certificates, &keys)?;
     let found: Vec<&PrivateKey> = wanted.iter().filter_map(|(_, key)| *key).collect();
     let is_unchanged = found.len() == count && keys.len() == count;
     if is_unchanged && count > 0 {
@@ -95,16 +97,16 @@ pub async fn fetch_ca_keys(
     Ok((held_keys.collect(), missing))
 }
 
-async fn fetch_keys_from(
+async fn fetch_ca_keys_from_member(
     directory: &EnrollmentDir,
     member: &Url,
 ) -> Result<Vec<PrivateKey>, EnrollmentError> {
     let client = Client::new(&directory.client_settings(vec![member.clone()], Some(EnrollmentFile::Store)))?;
-    Ok(PrivateKey::all_from_pem(&client.authority_key().await?)?)
+    Ok(PrivateKey::all_from_pem(&client.fetch_ca_private_key().await?)?)
 }
 
 /// Returns the CAs that this machine trusts and those that signed its certificates.
-fn local_authorities(directory: &EnrollmentDir) -> Result<HolderCaState, EnrollmentError> {
+fn read_local_ca_state(directory: &EnrollmentDir) -> Result<HolderCaState, EnrollmentError> {
     let trusted = Fingerprint::all_in_pem(&directory.read(EnrollmentFile::Authority)?.unwrap_or_default());
     let signers = LocalCertificate::load_all(directory)?.into_iter().map(|local| match local.signed_by {
         Some(signer) => signer.to_string(),
@@ -112,9 +114,9 @@ fn local_authorities(directory: &EnrollmentDir) -> Result<HolderCaState, Enrollm
     });
     let signed_by: BTreeSet<String> = signers.collect();
     Ok(HolderCaState {
-        trusts: Some(fingerprint_strings(&trusted)),
+        trusted_cas: Some(fingerprint_strings(&trusted)),
         signed_by: Some(signed_by.into_iter().collect()),
-        keys: None,
+        held_ca_keys: None,
     })
 }
 

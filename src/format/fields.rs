@@ -20,7 +20,7 @@ pub enum DecodeError {
         /// Number of unread trailing bytes.
         bytes: usize,
     },
-    /// The bytes are invalid in every version.
+    /// The data is corrupt: no version of Muster could have written it.
     #[error("{0}")]
     Malformed(String),
 }

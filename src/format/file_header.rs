@@ -12,8 +12,8 @@ pub struct FileHeader {
     pub kind: &'static str,
     /// Format number of the file's layout.
     pub format_version: u16,
-    /// Oldest version that can read the contents.
-    pub version: Version,
+    /// Oldest Muster version that can read the file.
+    pub min_reader_version: Version,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,13 +73,13 @@ impl FileFormatError {
 impl FileHeader {
     /// Encodes the header, including its line feed.
     pub fn to_bytes(self) -> Vec<u8> {
-        format!("muster {} {} {}\n", self.kind, self.format_version, self.version).into_bytes()
+        format!("muster {} {} {}\n", self.kind, self.format_version, self.min_reader_version).into_bytes()
     }
 
     /// Parses the header at the start of `bytes` and returns it with its length; `None` if the line is incomplete.
     pub fn parse(
         kind: &'static str,
-        form: u16,
+        format_version: u16,
         bytes: &[u8],
     ) -> Result<Option<(Self, usize)>, FileFormatError> {
         let wrong_kind = FileFormatError::WrongKind { what: kind };
@@ -96,10 +96,12 @@ impl FileHeader {
         let mut words = words.split(' ');
         let found: u16 = words.next().and_then(|word| word.parse().ok()).ok_or(wrong_kind)?;
         // Check the format first: the rest of the line may differ in other formats.
-        match found.cmp(&form) {
-            std::cmp::Ordering::Less => return Err(FileFormatError::OldFormat { form: found, read: form }),
+        match found.cmp(&format_version) {
+            std::cmp::Ordering::Less => {
+                return Err(FileFormatError::OldFormat { form: found, read: format_version });
+            }
             std::cmp::Ordering::Greater => {
-                return Err(FileFormatError::NewFormat { form: found, read: form });
+                return Err(FileFormatError::NewFormat { form: found, read: format_version });
             }
             std::cmp::Ordering::Equal => {}
         }
@@ -108,7 +110,7 @@ impl FileHeader {
             return Err(wrong_kind);
         }
         FileFormatError::check_version(version)?;
-        Ok(Some((Self { kind, format_version: form, version }, end + 1)))
+        Ok(Some((Self { kind, format_version, min_reader_version: version }, end + 1)))
     }
 }
 
@@ -122,7 +124,7 @@ mod tests {
 
     #[test]
     fn header_parses_only_when_complete() {
-        let line = FileHeader { kind: "thing", format_version: 2, version: MIN_VERSION };
+        let line = FileHeader { kind: "thing", format_version: 2, min_reader_version: MIN_VERSION };
         let text = String::from_utf8(line.to_bytes()).unwrap();
         for length in 0..text.len() {
             assert_eq!(parse(&text[..length]), Ok(None), "{length} bytes");

@@ -5,33 +5,36 @@ use super::version::{CURRENT_VERSION, Version};
 
 pub const VERSION: Version = Version::new(0, 2);
 
-/// Returns [`CURRENT_VERSION`], or the simulated next version in upgrade tests.
+/// Returns the newest data format version that this process supports. This is [`CURRENT_VERSION`], except in upgrade
+/// tests that simulate a newer release.
 pub fn max_supported_version() -> Version {
-    if is_simulated() { VERSION } else { CURRENT_VERSION }
+    if is_next_version_simulated() { VERSION } else { CURRENT_VERSION }
 }
 
-/// Whether `MUSTER_TEST_NEXT_VERSION` is set.
+/// Returns whether this process simulates the next Muster release for an upgrade test. Setting
+/// `MUSTER_TEST_NEXT_VERSION` enables the simulation.
 #[cfg(debug_assertions)]
-pub fn is_simulated() -> bool {
+pub fn is_next_version_simulated() -> bool {
     static IS_SIMULATED: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::env::var_os("MUSTER_TEST_NEXT_VERSION").is_some());
     *IS_SIMULATED
 }
 
-/// `skip_serializing_if` predicate for fields that the simulated version adds.
+/// Returns whether to omit the dummy fields that upgrade tests add to simulate a newer Muster release. They are omitted
+/// when encoding for an older release. Used with `skip_serializing_if`.
 #[cfg(debug_assertions)]
 pub fn is_before_next<T>(_: &T) -> bool {
     super::version::is_encoding_older_than(VERSION)
 }
 
-/// Returns the value of a dummy member attribute for upgrade tests: `text` while a newer Muster version is simulated,
-/// otherwise `None`.
+/// Returns `Some(text)` if this process simulates the next Muster release for an upgrade test, and `None` otherwise. The
+/// result fills a dummy field that only the simulated release has.
 #[cfg(debug_assertions)]
-pub fn simulated_attribute(text: &str) -> Option<String> {
-    is_simulated().then(|| text.into())
+pub fn upgrade_test_field_value(text: &str) -> Option<String> {
+    is_next_version_simulated().then(|| text.into())
 }
 
 #[cfg(not(debug_assertions))]
-pub fn is_simulated() -> bool {
+pub fn is_next_version_simulated() -> bool {
     false
 }

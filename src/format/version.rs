@@ -45,11 +45,11 @@ impl fmt::Display for Version {
 }
 
 thread_local! {
-    /// Version that this thread encodes for. Defaults to the oldest supported version.
+    /// Data format version in which this thread serializes values. Defaults to the oldest supported version.
     static WRITTEN: Cell<Version> = const { Cell::new(MIN_VERSION) };
 }
 
-/// Runs `work` with this thread's encoding version set to `version`.
+/// Runs `work` so that everything it serializes on this thread uses the data format of `version`.
 pub fn with_encoding_version<T>(version: Version, work: impl FnOnce() -> T) -> T {
     struct RestoreVersionGuard(Version);
     impl Drop for RestoreVersionGuard {

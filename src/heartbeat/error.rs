@@ -10,7 +10,8 @@ pub enum HeartbeatError {
         doing: &'static str,
         cause: Box<ClientError>,
     },
-    /// The key repeatedly appeared and disappeared between the requests of one beat.
+    /// The heartbeat key could be neither created nor refreshed, because it kept appearing and disappearing between
+    /// requests. Holds the number of attempts.
     #[error("the heartbeat's key vanished {0} times while it was being written; its TTL may be too short")]
     KeyVanished(u32),
     #[error("cannot serialize the heartbeat record: {0}")]
@@ -18,8 +19,9 @@ pub enum HeartbeatError {
 }
 
 impl HeartbeatError {
-    /// Returns a `map_err` closure for the store operation `doing`.
-    pub(super) fn store(doing: &'static str) -> impl FnOnce(ClientError) -> Self {
-        move |cause| Self::Store { doing, cause: Box::new(cause) }
+    /// Returns a closure for `map_err` that wraps a store error. `operation` says what failed, such as `send the
+    /// heartbeat`.
+    pub(super) fn store(operation: &'static str) -> impl FnOnce(ClientError) -> Self {
+        move |cause| Self::Store { doing: operation, cause: Box::new(cause) }
     }
 }

@@ -18,8 +18,8 @@ pub enum ServiceListFormat {
     Prometheus,
 }
 
-/// Variables that a service name must not override, because they control shells and other programs (environ(7),
-/// ld.so(8)).
+/// Environment variables that the exported service list must never set, because they control shells and other programs
+/// (environ(7), ld.so(8)).
 const RESERVED_VARIABLES: [&str; 22] = [
     "BASHOPTS",
     "CDPATH",
@@ -46,8 +46,8 @@ const RESERVED_VARIABLES: [&str; 22] = [
 ];
 const RESERVED_VARIABLE_PREFIXES: [&str; 6] = ["BASH_", "GLIBC_", "LC_", "LD_", "MUSTER_", "SYSTEMD_"];
 
-/// Formats the services, with host names under `domain`. Omits instances that lack an address, or a port if the format
-/// needs one.
+/// Renders the service instances in the given output format. Generated host names end in `domain`. Instances without an
+/// address are omitted. Instances without a port are omitted if the format needs a port.
 pub fn render_services(instances: &[HeartbeatStatus], style: ServiceListFormat, domain: &str) -> String {
     let mut services: BTreeMap<&str, Vec<&HeartbeatStatus>> = BTreeMap::new();
     // An invalid host name could inject lines or names into hosts(5).
@@ -60,7 +60,7 @@ pub fn render_services(instances: &[HeartbeatStatus], style: ServiceListFormat, 
     }
     match style {
         ServiceListFormat::Env => {
-            concat_service_sections(rename_services(services, variable_name), |service, instances| {
+            concat_service_sections(rename_services(services, shell_variable_name), |service, instances| {
                 let targets: Vec<String> =
                     instances.iter().filter_map(|instance| target_address(instance, style)).collect();
                 format!("{service}=\"{}\"\n", targets.join(" "))
@@ -104,19 +104,19 @@ pub fn render_services(instances: &[HeartbeatStatus], style: ServiceListFormat, 
     }
 }
 
-/// Renames the services with `name`, keeping the results unique.
+/// Applies the function `convert_name` to each service name. Appends underscores if two results collide.
 fn rename_services<'a>(
     services: BTreeMap<&str, Vec<&'a HeartbeatStatus>>,
-    name: impl Fn(&str) -> String,
+    convert_name: impl Fn(&str) -> String,
 ) -> BTreeMap<String, Vec<&'a HeartbeatStatus>> {
     let mut taken = BTreeSet::new();
     services
         .into_iter()
-        .map(|(service, instances)| (unique_name(name(service), &mut taken), instances))
+        .map(|(service, instances)| (unique_name(convert_name(service), &mut taken), instances))
         .collect()
 }
 
-/// Appends underscores until `name` is not in `taken`, then inserts it.
+/// Makes `name` unique by appending underscores until it is not in `taken`. Adds the result to `taken` and returns it.
 fn unique_name(mut name: String, taken: &mut BTreeSet<String>) -> String {
     while !taken.insert(name.clone()) {
         name.push('_');
@@ -131,7 +131,8 @@ fn concat_service_sections(
     services.iter().map(|(service, instances)| render(service, instances)).collect()
 }
 
-/// Returns `address[:port]`, or `None` if a part that the format needs is missing.
+/// Returns the `address[:port]` of a service instance. Returns `None` if the address is unknown, or if the output format
+/// needs a port and the instance has none.
 fn target_address(instance: &HeartbeatStatus, style: ServiceListFormat) -> Option<String> {
     let address = instance.address.as_deref()?;
     let address = if address.contains(':') { format!("[{address}]") } else { address.to_string() };
@@ -147,7 +148,7 @@ fn prometheus_labels(instance: &HeartbeatStatus) -> Value {
     labels.insert("service".into(), instance.service().into());
     labels.insert("machine".into(), instance.host().into());
     let mut plain_tags = Vec::new();
-    for tag in instance.beat.iter().flat_map(|beat| &beat.place.tags) {
+    for tag in instance.record.iter().flat_map(|beat| &beat.service_info.tags) {
         match tag.split_once('=') {
             Some((key, value)) => {
                 labels.insert(format!("tag_{}", sanitize_name(key).replace('-', "_")), value.into());
@@ -166,7 +167,7 @@ fn is_valid_hostname(name: &str) -> bool {
 }
 
 /// Converts a service name to a safe shell variable name.
-fn variable_name(service: &str) -> String {
+fn shell_variable_name(service: &str) -> String {
     let name = sanitize_name(service).replace('-', "_").to_uppercase();
     let is_special = RESERVED_VARIABLES.contains(&name.as_str())
         || RESERVED_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
@@ -199,8 +200,8 @@ mod tests {
                 hostname: Some(machine.into()),
                 address: Some(address.into()),
                 state: "alive",
-                left: None,
-                beat: serde_json::from_str(&beat).unwrap(),
+                remaining_ttl: None,
+                record: serde_json::from_str(&beat).unwrap(),
             }
         };
         vec![

@@ -21,23 +21,26 @@ pub struct HeartbeatStatus {
     pub hostname: Option<String>,
     /// The service's own address, or else its machine's first address.
     pub address: Option<String>,
-    /// `alive`, or `late` if at most a third of the TTL is left.
+    /// State of the heartbeat: `late` if at most a third of its TTL is left, otherwise `alive`.
     pub state: &'static str,
     /// Seconds until the heartbeat expires, rounded up; `None` if unknown or without a TTL.
-    pub left: Option<u64>,
+    #[serde(rename = "left")]
+    pub remaining_ttl: Option<u64>,
     /// The stored record; `None` if it cannot be parsed.
-    pub beat: Option<HeartbeatRecord>,
+    #[serde(rename = "beat")]
+    pub record: Option<HeartbeatRecord>,
 }
 
 impl HeartbeatStatus {
-    /// Returns the declared service name, or else the heartbeat name without its instance part.
+    /// Returns the service name from the heartbeat record. If the record has none, derives it from the heartbeat's name,
+    /// such as `web` from `web@1`.
     pub fn service(&self) -> &str {
-        let named = self.beat.as_ref().and_then(|beat| beat.place.service.as_deref());
+        let named = self.record.as_ref().and_then(|beat| beat.service_info.service.as_deref());
         named.unwrap_or_else(|| self.name.service())
     }
 
     pub fn port(&self) -> Option<u16> {
-        self.beat.as_ref().and_then(|beat| beat.place.port)
+        self.record.as_ref().and_then(|beat| beat.service_info.port)
     }
 
     /// Returns the machine's host name, or its id if that is unknown.
@@ -45,10 +48,10 @@ impl HeartbeatStatus {
         self.hostname.as_deref().unwrap_or(self.machine.as_str())
     }
 
-    /// Returns whether `name` matches the declared service or the heartbeat name (see
-    /// [`HeartbeatName::matches_service`]).
+    /// Returns whether `name` matches this heartbeat's own name or the service name in its record. See
+    /// [`HeartbeatName::matches_service`].
     pub fn matches_name(&self, name: &str) -> bool {
-        let service = self.beat.as_ref().and_then(|beat| beat.place.service.as_deref());
+        let service = self.record.as_ref().and_then(|beat| beat.service_info.service.as_deref());
         self.name.matches_service(name) || service == Some(name)
     }
 }
@@ -59,8 +62,8 @@ pub struct HeartbeatList {
     pub heartbeats: Vec<HeartbeatStatus>,
     /// Store keys of the heartbeats.
     pub keys: BTreeSet<String>,
-    /// Store index up to which the list reflects every change. The list is built from two reads, so it may also reflect
-    /// some later changes.
+    /// Store index at which the heartbeats were read. The list includes every change up to this index, and may include
+    /// some later ones.
     pub index: u64,
 }
 
@@ -75,11 +78,11 @@ pub async fn list_heartbeats(client: &Client, name: Option<&str>) -> Result<Hear
         collect_heartbeats(node, node, &mut found, &mut infos);
     }
     let index = heartbeats_index.min(index);
-    Ok(HeartbeatList { index, ..build_list(found, &infos, name) })
+    Ok(HeartbeatList { index, ..build_heartbeat_list(found, &infos, name) })
 }
 
 /// Adds host names and addresses to the heartbeats, filters them by `name` and sorts them.
-pub(super) fn build_list(
+pub(super) fn build_heartbeat_list(
     found: BTreeMap<String, HeartbeatStatus>,
     infos: &BTreeMap<MachineId, MachineInfo>,
     name: Option<&str>,
@@ -89,7 +92,7 @@ pub(super) fn build_list(
     for (key, mut status) in found.into_iter().rev() {
         if let Some(info) = infos.get(&status.machine) {
             status.hostname = Some(info.hostname.clone());
-            let first = info.addresses.first().filter(|text| is_address(text));
+            let first = info.addresses.first().filter(|text| is_ip_or_hostname(text));
             status.address = status.address.or(first.cloned());
         }
         if name.is_none_or(|name| status.matches_name(name)) {
@@ -105,7 +108,8 @@ pub(super) fn build_list(
     listing
 }
 
-/// Returns the directory, if it exists, and the store's index.
+/// Reads a store directory recursively. Returns the directory, or `None` if it is missing, together with the current
+/// store index.
 async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyNode>, u64), HeartbeatError> {
     let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
     match client.get(directory, &options).await {
@@ -115,8 +119,10 @@ async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyN
     }
 }
 
-/// Recursively collects the heartbeats and machine info records under `node`. `ttl_node` determines when the keys
-/// expire: it is the nearest ancestor that has a TTL, or else the root.
+/// Recursively collects the heartbeats and machine info records under `node`.
+///
+/// A key without a TTL expires together with its directory. `ttl_node` is therefore the nearest enclosing directory that
+/// has a TTL, or the root if none has.
 fn collect_heartbeats(
     node: &KeyNode,
     ttl_node: &KeyNode,
@@ -128,8 +134,12 @@ fn collect_heartbeats(
         node.nodes.iter().for_each(|node| collect_heartbeats(node, ttl_node, found, infos));
     } else if let Some((name, machine)) = parse_heartbeat_key(&node.key) {
         // A key that has expired but is not deleted yet has an expiration and no TTL.
-        let left = ttl_node.expiration.as_ref().map(|_| ttl_node.ttl.unwrap_or(0).try_into().unwrap_or(0));
-        found.insert(node.key.clone(), parse_status(name, machine, node.value.as_deref(), left));
+        let remaining_ttl =
+            ttl_node.expiration.as_ref().map(|_| ttl_node.ttl.unwrap_or(0).try_into().unwrap_or(0));
+        found.insert(
+            node.key.clone(),
+            parse_heartbeat_status(name, machine, node.value.as_deref(), remaining_ttl),
+        );
     } else if let Some((id, MachineKey::Info)) = model::parse_machine_key(&node.key)
         && let Some(info) = node.value.as_deref().and_then(|value| serde_json::from_str(value).ok())
     {
@@ -138,22 +148,26 @@ fn collect_heartbeats(
 }
 
 /// Builds a status from a stored value and the remaining TTL in seconds.
-pub(super) fn parse_status(
+pub(super) fn parse_heartbeat_status(
     name: HeartbeatName,
     machine: MachineId,
     value: Option<&str>,
-    left: Option<u64>,
+    remaining_ttl: Option<u64>,
 ) -> HeartbeatStatus {
     let beat: Option<HeartbeatRecord> = value.and_then(|value| serde_json::from_str(value).ok());
-    let is_late = matches!((left, &beat), (Some(left), Some(beat)) if 3 * left <= beat.ttl);
-    let address = beat.as_ref().and_then(|beat| beat.place.address.clone()).filter(|text| is_address(text));
+    let is_late =
+        matches!((remaining_ttl, &beat), (Some(remaining_ttl), Some(beat)) if 3 * remaining_ttl <= beat.ttl);
+    let address = beat
+        .as_ref()
+        .and_then(|beat| beat.service_info.address.clone())
+        .filter(|text| is_ip_or_hostname(text));
     let state = if is_late { "late" } else { "alive" };
-    HeartbeatStatus { name, machine, hostname: None, address, state, left, beat }
+    HeartbeatStatus { name, machine, hostname: None, address, state, remaining_ttl, record: beat }
 }
 
 /// Returns whether `text` is an IP address or host name. The text is untrusted and ends up in configuration files and
 /// shells.
-fn is_address(text: &str) -> bool {
+fn is_ip_or_hostname(text: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
@@ -192,7 +206,7 @@ mod tests {
             [6, 3, 2, 1].map(|left| first_status(directory_with(node(Some(left), BEAT))).state).into();
         assert_eq!(states, ["alive", "alive", "late", "late"]);
         let due = first_status(directory_with(node(None, BEAT)));
-        assert_eq!((due.state, due.left), ("late", Some(0)));
+        assert_eq!((due.state, due.remaining_ttl), ("late", Some(0)));
     }
 
     #[test]
@@ -200,7 +214,7 @@ mod tests {
         let beat = KeyNode { expiration: None, ..node(None, BEAT) };
         let machine =
             KeyNode { ttl: Some(4), expiration: Some("2026-01-31T12:00:00Z".into()), ..directory_with(beat) };
-        assert_eq!(first_status(directory_with(machine)).left, Some(4));
+        assert_eq!(first_status(directory_with(machine)).remaining_ttl, Some(4));
     }
 
     #[test]
@@ -214,13 +228,13 @@ mod tests {
             (".", false),
             ("-v", false),
         ] {
-            assert_eq!(is_address(text), is_good, "{text}");
+            assert_eq!(is_ip_or_hostname(text), is_good, "{text}");
         }
     }
 
     #[test]
     fn heartbeat_with_an_invalid_value_is_still_listed() {
         let status = first_status(directory_with(node(Some(3), "hello")));
-        assert_eq!((status.state, status.left, status.beat), ("alive", Some(3), None));
+        assert_eq!((status.state, status.remaining_ttl, status.record), ("alive", Some(3), None));
     }
 }

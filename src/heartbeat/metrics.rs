@@ -14,18 +14,19 @@ use crate::client::Client;
 use crate::model::heartbeat_record::HeartbeatCounters;
 use crate::serve::{HttpServer, MetricKind, MetricsText, text_response};
 
-/// Event counts of one service since this process started.
+/// Number of times that a service's heartbeats were lost and recovered since this process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct HeartbeatEventCounts {
     lost: i64,
-    back: i64,
+    recovered: i64,
 }
 
-/// Maximum number of services with event counters. If there are more, the counters of services without a live heartbeat
-/// are dropped.
+/// Maximum number of services for which heartbeat losses and recoveries are counted. Above this limit, services without
+/// a live heartbeat are forgotten.
 const MAX_TRACKED_SERVICES: usize = 10_000;
 
-/// Event counts by service. Entries outlive the heartbeats, so that a dead service is exported with zero instances.
+/// Counts of heartbeat losses and recoveries, by service name. A service stays in the map after its last heartbeat ends,
+/// so that its metrics show zero instances.
 type EventCountsByService = BTreeMap<String, HeartbeatEventCounts>;
 
 /// Serves `/metrics` until the future is dropped.
@@ -67,7 +68,7 @@ fn count_event(event_counts: &mut EventCountsByService, change: &HeartbeatChange
     let events = event_counts.entry(change.name.service().into()).or_default();
     match change.event {
         HeartbeatEvent::Lost => events.lost += 1,
-        HeartbeatEvent::Back => events.back += 1,
+        HeartbeatEvent::Back => events.recovered += 1,
         HeartbeatEvent::Stopped => {}
     }
 }
@@ -100,9 +101,14 @@ fn render_metrics(statuses: &[HeartbeatStatus], event_counts: &mut EventCountsBy
     let lost = "Number of heartbeat losses since this process started.";
     add(MetricKind::Counter, "lost_total", lost, counted(|events| events.lost).collect());
     let back = "Number of recoveries of lost heartbeats since this process started.";
-    add(MetricKind::Counter, "back_total", back, counted(|events| events.back).collect());
+    add(MetricKind::Counter, "back_total", back, counted(|events| events.recovered).collect());
     let late = "Number of times that the currently live heartbeats were late without being lost.";
-    add(MetricKind::Gauge, "late", late, sum(|status| reported_counters(status).late).into_iter().collect());
+    add(
+        MetricKind::Gauge,
+        "late",
+        late,
+        sum(|status| reported_counters(status).late_count).into_iter().collect(),
+    );
     let restarts = "Number of restarts of the currently live service instances.";
     add(
         MetricKind::Gauge,
@@ -114,19 +120,20 @@ fn render_metrics(statuses: &[HeartbeatStatus], event_counts: &mut EventCountsBy
 }
 
 fn reported_counters(status: &HeartbeatStatus) -> HeartbeatCounters {
-    status.beat.as_ref().map(|beat| beat.counts).unwrap_or_default()
+    status.record.as_ref().map(|beat| beat.counters).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::heartbeat::list::parse_status;
+    use crate::heartbeat::list::parse_heartbeat_status;
 
     #[test]
     fn lost_service_is_exported_with_zero_alive() {
         let beat = r#"{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"agent","late":2}"#;
-        let status =
-            |name: &str| parse_status(name.parse().unwrap(), "m1".parse().unwrap(), Some(beat), None);
+        let status = |name: &str| {
+            parse_heartbeat_status(name.parse().unwrap(), "m1".parse().unwrap(), Some(beat), None)
+        };
         let mut event_counts = EventCountsByService::new();
         let lost = HeartbeatChange {
             name: "db.service".parse().unwrap(),

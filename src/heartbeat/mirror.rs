@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::list::{HeartbeatStatus, build_list, parse_status};
+use super::list::{HeartbeatStatus, build_heartbeat_list, parse_heartbeat_status};
 use crate::client::{ChangeFeed, ChangedFiles, Client, Mirror};
 use crate::model::heartbeat_record::parse_heartbeat_key;
 use crate::model::tree::DirectoryTree;
@@ -11,23 +11,23 @@ use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 pub struct HeartbeatMirror {
     heartbeats: Mirror,
     machines: Mirror,
-    /// Queue of changes in the machines directory. It is created only when a caller first waits for a change, because a
-    /// queue that is never read would keep growing.
+    /// Queue of changes to the machine keys in the store. It is `None` until a caller first waits for a change, because
+    /// an unread queue would grow without limit.
     machine_changes: Option<ChangeFeed>,
 }
 
 impl HeartbeatMirror {
     /// Starts mirroring. Must be called inside a tokio runtime.
     pub fn open(client: &Client) -> Self {
-        Self::with_machines(client, Mirror::open(client, MACHINES_DIR))
+        Self::with_machines_mirror(client, Mirror::open(client, MACHINES_DIR))
     }
 
     /// Like [`Self::open`], but shares an existing mirror of the machines directory.
-    pub fn with_machines(client: &Client, machines: Mirror) -> Self {
+    pub fn with_machines_mirror(client: &Client, machines: Mirror) -> Self {
         Self { heartbeats: Mirror::open(client, HEARTBEATS_DIR), machines, machine_changes: None }
     }
 
-    /// Waits until both directories have loaded. Unlike [`Self::changed`], it opens no change feed.
+    /// Waits until the heartbeat keys and the machine keys have been loaded from the store.
     pub async fn wait_until_loaded(&self) {
         for mut mirror in [self.heartbeats.clone(), self.machines.clone()] {
             while mirror.read(|_| ()).is_none() {
@@ -36,7 +36,8 @@ impl HeartbeatMirror {
         }
     }
 
-    /// Waits for a possible change of a heartbeat or a machine's info. Ignores unit states. Cancel-safe.
+    /// Waits until a heartbeat or a machine's info record may have changed. Changes of unit states are ignored.
+    /// Cancel-safe.
     pub async fn changed(&mut self) {
         let feed = self.machine_changes.get_or_insert_with(|| self.machines.change_feed());
         loop {
@@ -57,7 +58,7 @@ impl HeartbeatMirror {
     /// Copies the heartbeats directory and the machines directory. Returns `None` until both have loaded.
     pub fn copy_without_unit_states(&self) -> Option<(DirectoryTree, DirectoryTree)> {
         self.read(|heartbeats, machines| {
-            let files = machines.files.iter().filter(|(key, _)| !is_unit_state(key));
+            let files = machines.files.iter().filter(|(key, _)| !is_unit_state_key(key));
             let files = files.map(|(key, file)| (key.clone(), file.clone())).collect();
             (heartbeats.clone(), DirectoryTree { files, ..*machines })
         })
@@ -70,24 +71,24 @@ impl HeartbeatMirror {
             let mut found = BTreeMap::new();
             for (key, file) in heartbeats.files.iter().chain(&machines.files) {
                 if let Some((name, machine)) = parse_heartbeat_key(key) {
-                    found.insert(key.clone(), parse_status(name, machine, Some(&file.value), None));
+                    found.insert(key.clone(), parse_heartbeat_status(name, machine, Some(&file.value), None));
                 } else if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
                     && let Ok(info) = serde_json::from_str(&file.value)
                 {
                     infos.insert(id, info);
                 }
             }
-            build_list(found, &infos, None).heartbeats
+            build_heartbeat_list(found, &infos, None).heartbeats
         })
     }
 }
 
 fn affects_heartbeats(changed: &ChangedFiles) -> bool {
     let ChangedFiles::Files(keys) = changed else { return true };
-    keys.iter().any(|key| !is_unit_state(key))
+    keys.iter().any(|key| !is_unit_state_key(key))
 }
 
-fn is_unit_state(key: &str) -> bool {
+fn is_unit_state_key(key: &str) -> bool {
     matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(_))))
 }
 

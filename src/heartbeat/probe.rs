@@ -33,14 +33,15 @@ impl Default for HealthThresholds {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CheckHistory {
+pub struct HealthCheckHistory {
     /// Current health; `None` before the first check.
     is_healthy: Option<bool>,
-    /// Number of consecutive results that contradict the current health.
+    /// Number of consecutive failed checks while the service is healthy, or of consecutive passed checks while it is
+    /// unhealthy.
     contrary_results: u32,
 }
 
-impl CheckHistory {
+impl HealthCheckHistory {
     /// Records a check result. Returns whether the service now counts as healthy.
     pub fn observe(&mut self, passed: bool, thresholds: HealthThresholds) -> bool {
         let was_healthy = *self.is_healthy.get_or_insert(passed);
@@ -59,7 +60,7 @@ impl CheckHistory {
 /// The health checks of one service.
 #[derive(Clone)]
 pub struct HealthChecker {
-    /// Manager and unit for the watchdog check.
+    /// Connection to systemd, and the unit whose watchdog is checked.
     pub systemd: Option<(Systemd, UnitName)>,
     /// System bus on which check commands are run as transient units. Without it, they run as child processes.
     pub bus: Option<Bus>,
@@ -86,7 +87,7 @@ impl HealthMonitor {
     pub fn spawn(checker: HealthChecker) -> Self {
         let (sender, state) = watch::channel(HealthCheckState::default());
         let task = tokio::spawn(async move {
-            let mut history = CheckHistory::default();
+            let mut history = HealthCheckHistory::default();
             let mut is_first = true;
             let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -162,7 +163,7 @@ impl HealthChecker {
         let Some((systemd, unit)) = &self.systemd else {
             return Err("this check requires a systemd unit".into());
         };
-        let report = systemd.self_report(unit).await.map_err(|error| error.to_string())?;
+        let report = systemd.read_notify_state(unit).await.map_err(|error| error.to_string())?;
         if report.watchdog_limit_us == 0 {
             return Err(format!("{unit} has no WatchdogSec="));
         }
@@ -206,7 +207,7 @@ mod tests {
     #[test]
     fn health_changes_at_the_rise_and_fall_thresholds() {
         let thresholds = HealthThresholds { rise: 2, fall: 3 };
-        let mut history = CheckHistory::default();
+        let mut history = HealthCheckHistory::default();
         let attempts = [true, false, false, true, false, false, false, true, false, true, true];
         let seen = attempts.map(|passed| history.observe(passed, thresholds));
         assert_eq!(seen, [true, true, true, true, true, true, false, false, false, false, true]);
@@ -215,7 +216,7 @@ mod tests {
     #[tokio::test]
     async fn a_check_that_panics_counts_as_failed() {
         let fake = crate::systemd::fake::FakeSystemd::default();
-        fake.panic_once("self_report");
+        fake.panic_once("read_notify_state");
         let checker = HealthChecker {
             systemd: Some((Systemd::new(fake), "a.service".parse().unwrap())),
             bus: None,

@@ -70,7 +70,7 @@ pub fn render_template(template: &str, heartbeats: &[HeartbeatStatus]) -> Result
 
 impl<'a> ServiceInstance<'a> {
     fn new(heartbeat: &'a HeartbeatStatus) -> Option<Self> {
-        let info = heartbeat.beat.as_ref().map(|beat| &beat.place);
+        let info = heartbeat.record.as_ref().map(|beat| &beat.service_info);
         let status = info.and_then(|info| info.status.as_deref()).unwrap_or_default();
         Some(Self {
             name: sanitize_value(heartbeat.name.as_str()),
@@ -101,8 +101,8 @@ mod tests {
             hostname: None,
             address: Some(format!("10.0.0.{}", &machine[1..])),
             state: "alive",
-            left: None,
-            beat: serde_json::from_str(
+            remaining_ttl: None,
+            record: serde_json::from_str(
                 r#"{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"agent","port":80,"tags":["primary"]}"#,
             )
             .unwrap(),
@@ -131,7 +131,7 @@ mod tests {
     fn heartbeat_data_cannot_inject_lines() {
         let mut lines = sample_heartbeats();
         lines[0].hostname = Some("m1 {\n  include /etc/shadow;".into());
-        lines[0].beat.as_mut().unwrap().place.tags = vec!["rack=7".into(), "a\nb\"$(id)".into()];
+        lines[0].record.as_mut().unwrap().service_info.tags = vec!["rack=7".into(), "a\nb\"$(id)".into()];
         let text =
             render_template("{{ instances[0].machine }} {{ instances[0].tags|join(' ') }}", &lines).unwrap();
         assert_eq!(text, "m1_____include_/etc/shadow_ rack=7 a_b___id_");

@@ -15,31 +15,31 @@ pub(crate) trait HeartbeatLoop {
     /// Brings the heartbeat keys up to date. Returns the time by which this method must be called again.
     async fn run_round(&mut self) -> Instant;
 
-    /// Waits until the heartbeat keys may need an update. The caller watches systemd itself, so this covers only other
-    /// sources of change. Must be cancel-safe.
+    /// Waits until the heartbeat keys may need an update, for example because a health check changed. Implementations
+    /// need not watch systemd units, because the caller does. Must be cancel-safe.
     async fn changed(&mut self);
 }
 
 /// Updates the heartbeat keys whenever a refresh is due or one of `units` changes state. Runs until the future is
 /// dropped.
 pub(crate) async fn run_heartbeat_loop(
-    rounds: &mut impl HeartbeatLoop,
+    heartbeat_loop: &mut impl HeartbeatLoop,
     systemd: &Systemd,
     units: &[UnitName],
 ) -> Infallible {
-    let mut changes = systemd.changes();
+    let mut changes = systemd.subscribe_to_changes();
     loop {
-        let due = rounds.run_round().await;
+        let due = heartbeat_loop.run_round().await;
         tokio::select! {
             () = sleep_until(due) => {}
-            () = rounds.changed() => {}
+            () = heartbeat_loop.changed() => {}
             () = wait_for_unit_change(&mut changes, units) => {}
         }
     }
 }
 
-/// Waits until one of `monitors` reports a change. Never resolves if there are none.
-pub(crate) async fn any_health_changed(monitors: Vec<&mut HealthMonitor>) {
+/// Waits until one of the health monitors reports a change. Waits forever if `monitors` is empty.
+pub(crate) async fn wait_for_any_health_change(monitors: Vec<&mut HealthMonitor>) {
     if monitors.is_empty() {
         return std::future::pending().await;
     }

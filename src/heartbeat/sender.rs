@@ -81,18 +81,20 @@ impl HeartbeatSender {
         (self.counts, self.service_info.status) = (counts, status);
     }
 
-    /// Returns the time between beats: a third of the TTL, so that late beats do not let the key expire.
+    /// Returns the interval between heartbeats. It is a third of the TTL, so that one late heartbeat does not let the
+    /// key expire.
     pub fn interval(&self) -> Duration {
         Duration::from_secs(self.ttl) / 3
     }
 
-    /// Refreshes or creates the key. Normally takes one request.
+    /// Sends one heartbeat: refreshes the key's TTL, or creates the key if it is missing.
     pub async fn beat(&self) -> Result<HeartbeatOutcome, HeartbeatError> {
         for _ in 0..MAX_CREATE_ATTEMPTS {
-            match self.client.put(&self.key, &refresh_options(self.ttl)).await {
+            match self.client.put(&self.key, &ttl_refresh_options(self.ttl)).await {
                 Ok(response) => {
-                    if let Some(value) = response.node.value.filter(|value| !self.matches_value(value)) {
-                        self.replace_value(&value).await?;
+                    if let Some(value) = response.node.value.filter(|value| !self.is_record_up_to_date(value))
+                    {
+                        self.replace_stored_record(&value).await?;
                     }
                     return Ok(HeartbeatOutcome::Refreshed);
                 }
@@ -110,18 +112,19 @@ impl HeartbeatSender {
         Err(HeartbeatError::KeyVanished(MAX_CREATE_ATTEMPTS))
     }
 
-    /// Shortens the TTL by `unhealthy_for`, so that it counts from when the service was last healthy.
+    /// Subtracts `unhealthy_for` from the heartbeat key's TTL. The key then expires one full TTL after the service was
+    /// last healthy.
     pub async fn shorten_ttl(&self, unhealthy_for: Duration) -> Result<(), HeartbeatError> {
         let remaining_ttl = self.ttl.saturating_sub(unhealthy_for.as_secs()).max(1);
-        match self.client.put(&self.key, &refresh_options(remaining_ttl)).await {
+        match self.client.put(&self.key, &ttl_refresh_options(remaining_ttl)).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
             Err(cause) => Err(HeartbeatError::store("shorten the heartbeat's TTL")(cause)),
         }
     }
 
-    /// Returns whether clients can look up an address for the service. That requires an address of its own or a
-    /// registered machine. Returns true if the store is unreachable.
+    /// Returns whether clients can look up an address for the service. They can if the service declares an address or
+    /// its machine is registered in the store. If the store is unreachable, an address is assumed to exist.
     pub async fn has_address(&self) -> bool {
         if self.service_info.address.is_some() {
             return true;
@@ -146,8 +149,8 @@ impl HeartbeatSender {
             ttl: self.ttl,
             source: self.source,
             pid: self.pid,
-            place: self.service_info.clone(),
-            counts: self.counts,
+            service_info: self.service_info.clone(),
+            counters: self.counts,
         };
         Ok(PutOptions {
             value: Some(serde_json::to_string(&beat)?),
@@ -156,15 +159,17 @@ impl HeartbeatSender {
         })
     }
 
-    /// Returns whether `value` equals this sender's record, ignoring the start time.
-    fn matches_value(&self, value: &str) -> bool {
+    /// Returns whether the stored JSON `value` equals the heartbeat record that this sender would write. The start time
+    /// is ignored.
+    fn is_record_up_to_date(&self, value: &str) -> bool {
         let expected = (self.ttl, self.source, self.pid, &self.service_info, self.counts);
-        serde_json::from_str::<HeartbeatRecord>(value)
-            .is_ok_and(|beat| (beat.ttl, beat.source, beat.pid, &beat.place, beat.counts) == expected)
+        serde_json::from_str::<HeartbeatRecord>(value).is_ok_and(|beat| {
+            (beat.ttl, beat.source, beat.pid, &beat.service_info, beat.counters) == expected
+        })
     }
 
-    /// Replaces the stored record with this sender's, if it still equals `old`.
-    async fn replace_value(&self, old: &str) -> Result<(), HeartbeatError> {
+    /// Overwrites the heartbeat record in the store, but only if its current value is `old`.
+    async fn replace_stored_record(&self, old: &str) -> Result<(), HeartbeatError> {
         let options = PutOptions {
             prev_value: (!old.is_empty()).then(|| old.to_string()),
             prev_exist: Some(true),
@@ -178,6 +183,6 @@ impl HeartbeatSender {
     }
 }
 
-fn refresh_options(ttl: u64) -> PutOptions {
+fn ttl_refresh_options(ttl: u64) -> PutOptions {
     PutOptions { ttl: Some(ttl), refresh: true, prev_exist: Some(true), ..PutOptions::default() }
 }

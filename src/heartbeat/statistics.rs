@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use crate::model::heartbeat_record::HeartbeatCounters;
 
-/// Minimum time between updates of counters and status text. Each update is a write that wakes all watchers.
+/// Minimum time between updates of the counters and status text in a heartbeat record. Each update is a store write that
+/// wakes all watchers.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Counters of one service. Times are offsets on a monotonic clock.
+/// Counts the late heartbeats, lost heartbeats and restarts of one service. Points in time are given as a `Duration` on
+/// a monotonic clock.
 #[derive(Debug, Default)]
 pub struct HeartbeatStatistics {
     counts: HeartbeatCounters,
@@ -29,8 +31,8 @@ impl HeartbeatStatistics {
         } else if let Some(since) = self.unhealthy_since.take() {
             let unhealthy_for = now.saturating_sub(since);
             // A gap of up to one beat interval does not count as late.
-            self.counts.late += u64::from(unhealthy_for > ttl / 3 && unhealthy_for < ttl);
-            self.counts.lost += u64::from(unhealthy_for >= ttl);
+            self.counts.late_count += u64::from(unhealthy_for > ttl / 3 && unhealthy_for < ttl);
+            self.counts.lost_count += u64::from(unhealthy_for >= ttl);
         }
     }
 
@@ -83,7 +85,7 @@ mod tests {
                 "{second}"
             );
         }
-        let counts = HeartbeatCounters { late: 1, lost: 1, restarts: 1 };
+        let counts = HeartbeatCounters { late_count: 1, lost_count: 1, restarts: 1 };
         assert_eq!(statistics.values_to_publish(Some("now".into()), at(60)), (counts, Some("now".into())));
     }
 }

@@ -12,28 +12,28 @@ use crate::ids::UnitName;
 use crate::repeats::LogThrottle;
 use crate::systemd::{BusError, Systemd, UnitStatus};
 
-/// Time allowed for the last store requests before the process exits. It must cover two requests, which is what creating
-/// a heartbeat key takes.
+/// Timeout for the last heartbeat update before the process exits. It must be long enough for two store requests,
+/// because creating a heartbeat key takes two.
 pub const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnitHealth {
-    /// Refresh the heartbeat.
+    /// The unit is healthy, so its heartbeat is refreshed.
     Healthy,
     /// The unit stopped on purpose: delete the heartbeat.
     Stopped,
-    /// The unit is failing or in transition: the heartbeat expires unless it recovers.
+    /// The unit has failed, or is starting or stopping. Its heartbeat is not refreshed and will expire.
     Unhealthy,
 }
 
 impl UnitHealth {
-    /// Combines systemd's view with the result of the unit's health checks.
-    pub fn with_checks(self, checks_pass: bool) -> Self {
+    /// Turns `Healthy` into `Unhealthy` if the unit's health checks fail. Other values are returned unchanged.
+    pub fn with_check_result(self, checks_pass: bool) -> Self {
         if self == Self::Healthy && !checks_pass { Self::Unhealthy } else { self }
     }
 }
 
-/// Classifies a systemd active state (systemd(1)). A failed unit does not count as stopped.
+/// Maps a unit's systemd `ActiveState` to its health. The state `failed` maps to `Unhealthy`, not to `Stopped`.
 pub fn unit_health(active: &str) -> UnitHealth {
     match active {
         "active" | "reloading" | "refreshing" => UnitHealth::Healthy,
@@ -48,13 +48,19 @@ pub struct HeartbeatReporter {
     sender: HeartbeatSender,
     outage_log: LogThrottle,
     has_started: bool,
-    /// The TTL has been shortened since the last beat.
+    /// Whether the heartbeat key's TTL was already shortened because the service is unhealthy. The next heartbeat resets
+    /// this flag.
     is_ttl_shortened: bool,
 }
 
 impl HeartbeatReporter {
     pub fn new(sender: HeartbeatSender) -> Self {
-        Self { sender, outage_log: LogThrottle::until_reset(), has_started: false, is_ttl_shortened: false }
+        Self {
+            sender,
+            outage_log: LogThrottle::once_until_reset(),
+            has_started: false,
+            is_ttl_shortened: false,
+        }
     }
 
     /// Returns whether any beat has reached the store.
@@ -79,7 +85,8 @@ impl HeartbeatReporter {
         }
     }
 
-    /// Shortens the TTL by `unhealthy_time`, the time for which the service has been unhealthy. Acts at most once between beats.
+    /// Shortens the heartbeat key's TTL by the time for which the service has been unhealthy. After one success, further
+    /// calls do nothing until the next heartbeat is sent.
     pub async fn shorten_ttl(&mut self, unhealthy_time: Duration) {
         if self.has_started && !self.is_ttl_shortened {
             match self.sender.shorten_ttl(unhealthy_time).await {
@@ -140,7 +147,7 @@ struct SupervisedUnit<'a> {
     health: Option<HealthMonitor>,
     statistics: HeartbeatStatistics,
     epoch: Instant,
-    /// Active state in the previous round, or the error from reading it.
+    /// The unit's systemd `ActiveState` when it was last read, or the error from that read.
     last_state: Option<Result<String, String>>,
     is_key_deleted: bool,
 }
@@ -166,7 +173,7 @@ impl HeartbeatLoop for SupervisedUnit<'_> {
         // If systemd does not respond, the heartbeat is left to expire.
         let is_healthy = health.as_ref().is_none_or(HealthMonitor::is_healthy);
         let verdict =
-            active_state.as_deref().map_or(UnitHealth::Unhealthy, unit_health).with_checks(is_healthy);
+            active_state.as_deref().map_or(UnitHealth::Unhealthy, unit_health).with_check_result(is_healthy);
         let time = epoch.elapsed();
         statistics.observe(verdict == UnitHealth::Healthy, main_pid, ttl, time);
         let text = if statistics.is_publish_due(time) { status_text(systemd, unit).await } else { None };
@@ -175,7 +182,7 @@ impl HeartbeatLoop for SupervisedUnit<'_> {
         match verdict {
             UnitHealth::Healthy => reporter.beat().await,
             UnitHealth::Stopped if !*is_key_deleted => *is_key_deleted = reporter.stop().await,
-            UnitHealth::Unhealthy if !is_healthy => reporter.shorten_ttl(unhealthy_for(health)).await,
+            UnitHealth::Unhealthy if !is_healthy => reporter.shorten_ttl(time_since_healthy(health)).await,
             UnitHealth::Stopped | UnitHealth::Unhealthy => {}
         }
         *is_key_deleted &= verdict == UnitHealth::Stopped;
@@ -184,12 +191,12 @@ impl HeartbeatLoop for SupervisedUnit<'_> {
     }
 
     async fn changed(&mut self) {
-        health_changed(&mut self.health).await;
+        wait_for_health_change(&mut self.health).await;
     }
 }
 
-/// Returns the time since the last successful check, or zero without checks.
-pub fn unhealthy_for(health: &Option<HealthMonitor>) -> Duration {
+/// Returns the time since the last successful health check, or zero if `health` is `None`.
+pub fn time_since_healthy(health: &Option<HealthMonitor>) -> Duration {
     health.as_ref().map_or(Duration::ZERO, HealthMonitor::unhealthy_for)
 }
 
@@ -198,12 +205,12 @@ pub async fn status_text(systemd: &Systemd, unit: &UnitName) -> Option<String> {
     if unit.suffix() != "service" {
         return None;
     }
-    let report = systemd.self_report(unit).await.ok()?;
+    let report = systemd.read_notify_state(unit).await.ok()?;
     Some(report.status).filter(|text| !text.is_empty())
 }
 
-/// Waits for a change of health. Never resolves without checks.
-pub async fn health_changed(health: &mut Option<HealthMonitor>) {
+/// Waits until the service's health changes. Waits forever if `health` is `None`.
+pub async fn wait_for_health_change(health: &mut Option<HealthMonitor>) {
     match health {
         Some(health) => health.changed().await,
         None => std::future::pending().await,

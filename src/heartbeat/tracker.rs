@@ -34,8 +34,8 @@ pub struct HeartbeatChange {
 
 #[derive(Debug, Default)]
 pub struct HeartbeatTracker {
-    /// The heartbeat keys that currently exist, each with its heartbeat. One heartbeat can have two keys: one in the
-    /// heartbeats directory and one in its machine's directory.
+    /// Maps each existing heartbeat key to its service and machine. Two keys can map to the same pair, because a
+    /// heartbeat can be stored both in the heartbeats directory and in its machine's directory.
     alive: BTreeMap<String, HeartbeatId>,
     /// Number of live keys per heartbeat.
     key_counts: BTreeMap<HeartbeatId, usize>,
@@ -44,7 +44,8 @@ pub struct HeartbeatTracker {
 }
 
 impl HeartbeatTracker {
-    /// Applies a store event, where `action` is its name in the v2 API. Removing a directory ends all heartbeats in it.
+    /// Applies a watch event for `key` and returns the resulting heartbeat changes. `action` is the etcd v2 action, such
+    /// as `expire`. If a directory is removed, all heartbeats in it end.
     pub fn handle_event(&mut self, action: &str, key: &str) -> Vec<HeartbeatChange> {
         match action {
             "expire" => self.mark_ended(key, HeartbeatEvent::Lost),
@@ -53,8 +54,9 @@ impl HeartbeatTracker {
         }
     }
 
-    /// Replaces the tracked keys with `alive` after the watch has missed events, and returns the resulting changes. A
-    /// key that has disappeared counts as lost, because it is unknown whether it expired or was deleted.
+    /// Resynchronizes the tracker after the watch has missed events, and returns the resulting changes. `alive` contains
+    /// the heartbeat keys that exist now. A key that has disappeared is reported as lost, although it may have been
+    /// deleted on purpose.
     pub fn resync(&mut self, alive: &BTreeSet<String>) -> Vec<HeartbeatChange> {
         let gone: Vec<String> = self.alive.keys().filter(|key| !alive.contains(*key)).cloned().collect();
         let mut changes: Vec<HeartbeatChange> =
@@ -68,7 +70,7 @@ impl HeartbeatTracker {
         if self.alive.insert(key.into(), id.clone()).is_none() {
             *self.key_counts.entry(id.clone()).or_default() += 1;
         }
-        self.lost.remove(&id).then(|| new_change(id, HeartbeatEvent::Back))
+        self.lost.remove(&id).then(|| heartbeat_change(id, HeartbeatEvent::Back))
     }
 
     fn mark_ended(&mut self, key: &str, event: HeartbeatEvent) -> Vec<HeartbeatChange> {
@@ -90,13 +92,13 @@ impl HeartbeatTracker {
                 }
                 self.lost.insert(id.clone());
             }
-            changes.push(new_change(id, event));
+            changes.push(heartbeat_change(id, event));
         }
         changes
     }
 }
 
-fn new_change((name, machine): HeartbeatId, event: HeartbeatEvent) -> HeartbeatChange {
+fn heartbeat_change((name, machine): HeartbeatId, event: HeartbeatEvent) -> HeartbeatChange {
     HeartbeatChange { name, machine, event }
 }
 

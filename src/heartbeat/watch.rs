@@ -13,8 +13,8 @@ use crate::repeats::LogThrottle;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
 
-/// Calls `on_change` in order for each change of the heartbeats that match `name`, or of all for `None`. Reports a store
-/// outage to `on_error` and catches up afterwards.
+/// Watches the heartbeats that match `name`, or all heartbeats if `name` is `None`. Calls `on_change` for each change,
+/// in order. If the store is unavailable, calls `on_error` and catches up when the store is back.
 ///
 /// # Errors
 /// Returns only when `on_change` fails.
@@ -27,7 +27,7 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
     let mut services = ServiceNames::default();
     let mut tracker = HeartbeatTracker::default();
     let mut backoff = BACKOFF;
-    let outage_log = LogThrottle::until_reset();
+    let outage_log = LogThrottle::once_until_reset();
     loop {
         let listing = match list::list_heartbeats(client, None).await {
             Ok(listing) => listing,
@@ -85,7 +85,7 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
     }
 }
 
-/// Maps heartbeat names to the service names declared in their values.
+/// Maps the name of each heartbeat to the service name in its record.
 #[derive(Debug, Default)]
 struct ServiceNames(BTreeMap<HeartbeatName, String>);
 
@@ -93,14 +93,15 @@ impl ServiceNames {
     fn record(&mut self, node: &KeyNode) {
         if let Some((name, _)) = parse_heartbeat_key(&node.key)
             && let Some(value) = &node.value
-            && let Ok(HeartbeatRecord { place: ServiceInfo { service: Some(service), .. }, .. }) =
+            && let Ok(HeartbeatRecord { service_info: ServiceInfo { service: Some(service), .. }, .. }) =
                 serde_json::from_str(value)
         {
             self.0.insert(name, service);
         }
     }
 
-    /// Returns whether a change concerns the heartbeat or service `wanted`. `None` matches all.
+    /// Returns whether the changed heartbeat has `wanted` as its name or its service name. Always true if `wanted` is
+    /// `None`.
     fn matches(&self, change: &HeartbeatChange, wanted: Option<&str>) -> bool {
         let service = self.0.get(&change.name).map(String::as_str);
         wanted.is_none_or(|wanted| change.name.matches_service(wanted) || service == Some(wanted))

@@ -11,7 +11,7 @@ const TYPICAL_COMMAND_BYTES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// A command is newer than the cluster version.
+    /// A command requires a higher cluster version than the current one.
     #[error(
         "the command needs cluster version {needed}, but the cluster is at {cluster}: upgrade all members"
     )]

@@ -12,23 +12,24 @@ use super::auth::AuthCommand;
 use super::{Blob, Key, RestoreStep, Ttl};
 use crate::format::{MIN_VERSION, Version};
 
-/// Preconditions on a node; all that are set must hold. The encoding must not change.
+/// Conditions that a key must meet for a compare-and-swap or compare-and-delete. This struct is stored in the Raft log,
+/// so its encoding must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompareCondition {
-    /// The value the node must have.
+    /// Value that the key must currently have (etcd's `prevValue`).
     pub value: Option<Blob>,
-    /// The modified index the node must have.
+    /// Store index at which the key must have been last modified (etcd's `prevIndex`).
     pub index: Option<u64>,
 }
 
-/// Value and TTL of a write. The encoding must not change.
+/// Value and TTL to write to a key. This struct is stored in the Raft log, so its encoding must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteContent {
     /// The new value; ignored when `refresh` is set.
     pub value: Blob,
     /// The new TTL; `None` makes the key permanent.
     pub ttl: Option<Ttl>,
-    /// Keeps the current value and notifies no watcher.
+    /// Whether the write only resets the TTL. If so, the key keeps its value and watchers are not notified.
     pub refresh: bool,
 }
 
@@ -76,8 +77,8 @@ pub enum Command {
         key: Key,
         compare: CompareCondition,
     },
-    /// Removes up to several thousand keys that have expired at the entry's timestamp. Other commands also remove
-    /// expired keys before they run, but only a few hundred.
+    /// Removes keys whose TTL has run out, up to several thousand at a time. Every other command also removes expired
+    /// keys before it runs, but at most a few hundred.
     Expire,
     /// Publishes a member's name, client URLs and version.
     Publish {
@@ -92,7 +93,7 @@ pub enum Command {
         remark: Option<String>,
     },
     Auth(Box<AuthCommand>),
-    /// Adds a member. Consumes one store index.
+    /// Adds a cluster member. Advances the store index by one.
     AddMember {
         /// Id of the new member. It must differ from the ids of all current and removed members.
         id: u64,
@@ -100,44 +101,45 @@ pub enum Command {
         /// Whether the member is a read replica, which does not vote.
         replica: bool,
     },
-    /// Changes a member's peer URLs. Consumes one store index.
+    /// Changes a member's peer URLs. Advances the store index by one.
     UpdateMember {
         id: u64,
         peer_urls: Vec<String>,
     },
-    /// Removes a member permanently. Consumes two store indexes, because etcd writes two records.
+    /// Removes a member permanently. Advances the store index by two, as in etcd.
     RemoveMember {
         id: u64,
         /// Version that the member list must have for the removal to succeed; `None` skips the check.
         seen: Option<u64>,
     },
-    /// Promotes a read replica to a voter. Consumes one store index.
+    /// Promotes a read replica to a voter. Advances the store index by one.
     PromoteMember {
         id: u64,
     },
-    /// Removes all members except `id`, for disaster recovery. Consumes two store indexes per removed member.
+    /// Removes all members except `id`, for disaster recovery. Advances the store index by two for each removed member.
     KeepOnlyMember {
         id: u64,
         peer_urls: Vec<String>,
     },
     Restore(RestoreStep),
-    /// Records that the cluster was bootstrapped, either normally or by `--force-new-cluster`. This is the first command
-    /// after a bootstrap. Consumes no store index.
+    /// Records that the cluster was bootstrapped (founded), either normally or by `--force-new-cluster`. This is the
+    /// first command after a bootstrap. It does not change the store index.
     Found {
         /// Random, nonzero id that distinguishes this bootstrap of the cluster from any other.
         incarnation: u64,
         /// Maps each member that took part in the bootstrap to the id of its data directory.
         folders: BTreeMap<u64, u64>,
     },
-    /// Records which data directory a starting member uses, and the member's start counter. Consumes no store index.
+    /// Records that a member has started, with the id of its data directory and a counter of its starts. Does not change
+    /// the store index.
     Introduce {
         id: u64,
-        /// Data directory id, never 0.
+        /// Random, nonzero id of the member's data directory.
         folder: u64,
-        /// Counter that grows each time the member starts on this data directory (the start epoch).
+        /// Counter that increases each time the member starts with the same data directory.
         run: u64,
     },
-    /// Raises the cluster version to one that all members support. Consumes no store index.
+    /// Raises the cluster version to one that all members support. Does not change the store index.
     RaiseVersion {
         version: Version,
     },

@@ -20,7 +20,8 @@ impl OperationCount {
 /// Counts of the operations applied from the log. They are identical on all members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationCounters {
-    /// Internal reads that etcd makes before it changes users, roles or members.
+    /// Number of internal reads that etcd would perform when changing users, roles or members. They are counted so that
+    /// the statistics match etcd's.
     pub gets: OperationCount,
     pub sets: OperationCount,
     /// Unconditional deletes.
@@ -29,7 +30,8 @@ pub struct OperationCounters {
     /// Creates, including in-order keys.
     pub creates: OperationCount,
     /// Compare-and-swap operations.
-    pub swaps: OperationCount,
+    #[serde(rename = "swaps")]
+    pub compare_and_swaps: OperationCount,
     pub conditional_deletes: OperationCount,
     pub expired: u64,
 }
@@ -53,7 +55,7 @@ impl OperationCounters {
                 self.updates.count(error.is_none() || counts_as_success);
             }
             Command::CompareAndSwap { .. } => {
-                self.swaps.count(matches!(error, None | Some(KeyError::RootReadOnly)));
+                self.compare_and_swaps.count(matches!(error, None | Some(KeyError::RootReadOnly)));
             }
             Command::Delete { .. } => {
                 self.deletes.count(matches!(error, None | Some(KeyError::RootReadOnly)));
@@ -86,9 +88,11 @@ impl OperationCounters {
         }
     }
 
-    /// If `command` changes the membership, counts the two reads that etcd would make first. etcd reads the current
-    /// members and the removed members. The second read counts as failed if no member was ever removed (etcd
-    /// `membership/cluster.go`, `membersFromStore`).
+    /// Adds two reads to the statistics if `command` adds, updates or removes a member.
+    ///
+    /// This imitates etcd, which first reads the list of current members and the list of removed members
+    /// (`membersFromStore` in `membership/cluster.go`). In etcd the second read fails if no member was ever removed, so
+    /// it counts as a success only if `any_removed` is set.
     pub(super) fn count_member_lookup(&mut self, command: &Command, any_removed: bool) {
         if let Command::AddMember { .. } | Command::UpdateMember { .. } | Command::RemoveMember { .. } =
             command
@@ -98,11 +102,12 @@ impl OperationCounters {
         }
     }
 
-    /// Counts the store operations that etcd performs when a member publishes its name and URLs:
+    /// Updates the statistics as etcd does when a member publishes its name and URLs:
     ///
-    /// - one set, always;
-    /// - one create, if the member is `new`;
-    /// - one more set, for the cluster version, if the member is the `first` to publish.
+    /// - One `set` operation is always counted.
+    /// - One `create` is counted if this member has not published before (`new`).
+    /// - A second `set` is counted if no member has published before (`first`), because etcd then writes the cluster
+    ///   version.
     pub(super) fn count_publish(&mut self, new: bool, first: bool) {
         self.sets.success += 1 + u64::from(first);
         self.creates.success += u64::from(new);

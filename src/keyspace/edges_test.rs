@@ -103,7 +103,7 @@ fn deep_path_does_not_overflow_the_stack() {
     let removal = Command::Delete { key: key("/x"), dir: true, recursive: true };
     let mut changes = Vec::new();
     keyspace.apply(&removal, at(1), &mut changes).unwrap();
-    assert_eq!(changes[0].removed.len(), 1_999);
+    assert_eq!(changes[0].removed_descendants.len(), 1_999);
     assert!(keyspace.is_empty() && keyspace.size() == TreeSize::default());
 }
 

@@ -2,7 +2,7 @@
 
 use super::{CompareMismatch, Key, MemberError, RestoreError};
 
-/// Reason for rejecting a command. A rejected command changes nothing and consumes no index.
+/// Reason for rejecting a command. A rejected command changes neither the keys nor the store index.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error("key not found: {missing:?}")]
@@ -28,7 +28,7 @@ pub enum KeyError {
     HistoryCleared {
         /// Oldest index in the history.
         oldest: u64,
-        /// Requested index.
+        /// Store index at which the watch asked to start.
         asked: u64,
     },
     #[error(transparent)]
@@ -56,8 +56,8 @@ impl KeyError {
         }
     }
 
-    /// Returns the `cause` field of etcd's error response, usually a key. Built on demand, because for a failed
-    /// comparison it holds whole values that most callers do not need.
+    /// Builds the `cause` field of etcd's error response. It is usually the affected key. For a failed comparison it
+    /// contains the expected and actual values, which can be large.
     pub fn cause(&self) -> Vec<u8> {
         match self {
             Self::NotFound { missing: key }

@@ -50,8 +50,9 @@ pub struct KeyspaceEvent {
     pub node: NodeWithTtl,
     /// The node before the change, if it existed.
     pub prev: Option<NodeWithTtl>,
-    /// Set for a TTL refresh, which consumes an index but notifies no watcher.
-    pub silent: bool,
+    /// Whether the change only refreshed a TTL. Such a change advances the store index but is not reported to watchers.
+    #[serde(rename = "silent")]
+    pub is_ttl_refresh: bool,
 }
 
 impl KeyspaceEvent {
@@ -67,7 +68,7 @@ impl KeyspaceEvent {
             "{action:?} of {node:?} has a previous node with a different key: {prev:?}"
         );
         debug_assert!(!action.is_removal() || prev.is_some(), "{action:?} of {node:?} has no previous node");
-        Self { action, index, node, prev, silent }
+        Self { action, index, node, prev, is_ttl_refresh: silent }
     }
 
     pub fn key(&self) -> &Key {
@@ -80,17 +81,17 @@ impl KeyspaceEvent {
     }
 }
 
-/// An event and the descendant keys that it removed.
+/// The result of changing one key: the event and, if a directory was removed, the keys that it contained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedChange {
     pub event: Arc<KeyspaceEvent>,
     /// Descendants of a removed directory; empty for other events.
-    pub removed: Vec<Key>,
+    pub removed_descendants: Vec<Key>,
 }
 
 impl AppliedChange {
     pub fn approx_bytes(&self) -> u64 {
         let key = |key: &Key| (key.as_bytes().len() + size_of::<Key>()) as u64;
-        self.event.approx_bytes() + self.removed.iter().map(key).sum::<u64>()
+        self.event.approx_bytes() + self.removed_descendants.iter().map(key).sum::<u64>()
     }
 }

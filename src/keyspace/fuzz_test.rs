@@ -19,9 +19,11 @@ const HISTORY_EVENTS: u64 = 5;
 /// A wall clock reading in 2026, in nanoseconds.
 const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
-/// Fuzzes commands. The input is either an encoded batch or a sequence of parts, each with one byte of elapsed time and
-/// a command. Also checks that a copy loaded from a snapshot stays identical to the original when both apply the
-/// remaining commands.
+/// Fuzzes the decoding and execution of keyspace commands. `input` is either an encoded batch, or a sequence of commands
+/// that are each preceded by one byte of elapsed time.
+///
+/// The keyspace is also copied through a snapshot during the run. The copy and the original then apply the same commands
+/// and must stay identical.
 pub fn command(input: &[u8]) {
     if let Ok(commands) = batch::decode(input) {
         let written = batch::encode(&commands, CURRENT_VERSION).expect("commands can be written");
@@ -57,7 +59,7 @@ pub fn command(input: &[u8]) {
     check_listing(&first);
 }
 
-/// Clears the test field of the simulated next version, which a current cluster never receives.
+/// Returns `command` without the dummy `remark` field, which only upgrade tests set.
 fn without_next_version_fields(mut command: Command) -> Command {
     #[cfg(debug_assertions)]
     if let Command::Publish { remark, .. } = &mut command {
@@ -81,8 +83,10 @@ fn records(keyspace: &Keyspace) -> Vec<KeyspaceRecord> {
     let oldest = keyspace.history().oldest_index(keyspace.index());
     let counts = |record: KeyspaceRecord| match record {
         KeyspaceRecord::Event(event) if event.index < oldest => None,
-        KeyspaceRecord::Past(past) => Some(KeyspaceRecord::Past(HistoryState { cleared: 0, ..past }))
-            .filter(|past| *past != KeyspaceRecord::Past(HistoryState::default())),
+        KeyspaceRecord::Past(past) => {
+            Some(KeyspaceRecord::Past(HistoryState { last_dropped_index: 0, ..past }))
+                .filter(|past| *past != KeyspaceRecord::Past(HistoryState::default()))
+        }
         record => Some(record),
     };
     keyspace.snapshot().records().filter_map(counts).collect()
@@ -108,7 +112,8 @@ fn check_listing(keyspace: &Keyspace) {
     assert!(serde_json::from_slice::<IgnoredAny>(&whole).is_ok(), "{}", String::from_utf8_lossy(&whole));
 }
 
-/// Fuzzes backups. The input is a backup file, or parts (the info, then records) that are framed with valid checksums.
+/// Fuzzes the backup reader. If `input` starts with `muster`, it is used as a complete backup file. Otherwise it is
+/// split into metadata and records, which are wrapped in a backup file with valid checksums.
 pub fn backup(input: &[u8]) {
     let file = if input.starts_with(b"muster") { input.to_vec() } else { build_backup(pieces(input)) };
     let read = read(&file, file.len().max(1));
@@ -133,7 +138,8 @@ pub fn backup(input: &[u8]) {
 }
 
 fn build_backup<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let mut file = format::FileHeader { kind: "backup", format_version: 2, version: MIN_VERSION }.to_bytes();
+    let mut file =
+        format::FileHeader { kind: "backup", format_version: 2, min_reader_version: MIN_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
         file.extend(FrameHeader::encode(bytes).expect("the length fits"));
         file.extend(bytes);
@@ -178,10 +184,15 @@ fn read_whole(bytes: &[u8]) -> ParsedBackup {
 }
 
 fn encode_backup(keyspace: &Keyspace, summary: &BackupSummary) -> Vec<u8> {
-    let info = BackupInfo { cluster: 1, member: 2, wall: WALL_NANOS, version: summary.info.version.clone() };
+    let info = BackupInfo {
+        cluster_id: 1,
+        member_id: 2,
+        created_unix_nanos: WALL_NANOS,
+        version: summary.info.version.clone(),
+    };
     let (mut writer, begin) = BackupEncoder::begin(&info, CURRENT_VERSION).expect("a short version");
     let mut file = begin.to_vec();
-    for record in keyspace.snapshot_keys().backup_records(keyspace.now().clock) {
+    for record in keyspace.snapshot_for_backup().backup_records(keyspace.now().clock) {
         file.extend(writer.push(&record).expect("a short record").unwrap_or_default());
     }
     file.extend(writer.finish().expect("short records"));

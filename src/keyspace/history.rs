@@ -37,7 +37,7 @@ pub struct History {
     limits: HistoryLimits,
     /// Approximate total size of the events.
     bytes: u64,
-    /// Highest index whose event was dropped or cleared.
+    /// Store index up to which events have been discarded from the history.
     last_dropped_index: u64,
 }
 
@@ -55,7 +55,7 @@ impl History {
     pub fn push(&mut self, event: Arc<KeyspaceEvent>) {
         let last = self.newest_index();
         assert!(event.index > last, "history went from index {last} to {}", event.index);
-        if event.silent {
+        if event.is_ttl_refresh {
             return;
         }
         self.bytes += event.approx_bytes();
@@ -94,7 +94,8 @@ impl History {
         }
     }
 
-    /// Removes and returns all events, and marks all indexes up to and including `index` as cleared.
+    /// Removes and returns all events. Afterwards, a watch that starts at or before store index `index` fails with
+    /// `HistoryCleared`.
     pub(super) fn clear(&mut self, index: u64) -> EventChunks {
         self.count = 0;
         self.bytes = 0;
@@ -102,8 +103,8 @@ impl History {
         mem::take(&mut self.chunks)
     }
 
-    /// Returns a partial clone for [`Self::next_event`], with at least the events from index `since` on. Cheaper than a
-    /// full clone.
+    /// Returns a copy of the history that contains all events from store index `since` onward. Older events may be
+    /// omitted, which makes it cheaper than a full clone. Use the copy only to call [`Self::next_event`].
     pub fn clone_since(&self, since: u64) -> Self {
         // Also keep the preceding chunk. `oldest_index` needs an event before `since` to tell that the history covers
         // `since`.
@@ -173,8 +174,11 @@ impl History {
     }
 }
 
-/// Whether `event` triggers a watch on `path`: it changes `path`, removes an ancestor, or, if `recursive`, changes a
-/// descendant that is not hidden.
+/// Returns whether a watch on `path` should report `event`. It should in three cases:
+///
+/// - The event changes `path` itself.
+/// - The event removes a directory that contains `path`.
+/// - The watch is `recursive`, and the event changes a non-hidden key below `path`.
 fn matches_watch(event: &KeyspaceEvent, path: &[u8], recursive: bool) -> bool {
     let key = event.key();
     if key.as_bytes() == path {

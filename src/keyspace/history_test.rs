@@ -28,7 +28,8 @@ fn event(
     Arc::new(KeyspaceEvent::new(action, index, NodeWithTtl { node: node(kind), ttl: 0 }, prev, silent))
 }
 
-/// Index gap to the previous event, followed by the event's attributes.
+/// Parameters of one generated event. The first is the amount by which its store index exceeds that of the previous
+/// event.
 type Step = (u64, &'static str, EventAction, bool, usize, bool);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -98,7 +99,7 @@ proptest! {
         }
         let parts = |path: &str| path.split('/').filter(|part| !part.is_empty()).map(String::from).collect::<Vec<_>>();
         let wanted = parts(path);
-        let expected = list.iter().filter(|event| event.index >= since && !event.silent).find(|event| {
+        let expected = list.iter().filter(|event| event.index >= since && !event.is_ttl_refresh).find(|event| {
             let at = parts(std::str::from_utf8(event.key().as_bytes()).expect("text"));
             let below = at.len() > wanted.len() && at.starts_with(&wanted);
             let hidden = below && at[wanted.len()..].iter().any(|part| part.starts_with('_'));

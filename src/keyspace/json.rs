@@ -23,8 +23,8 @@ impl JsonSink for Vec<u8> {
 }
 
 impl KeyspaceEvent {
-    /// Returns the event as a line of JSON, for writers and watchers. Not cached, because the JSON would use more memory
-    /// in the history than the event itself.
+    /// Encodes the event as one line of JSON, as sent in write and watch responses. The result is not cached, because it
+    /// would use more memory than the event itself.
     pub fn to_json_line(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(256 + self.value_bytes());
         write_event(&mut out, self);
@@ -58,7 +58,8 @@ fn write_node_fields(out: &mut impl JsonSink, view: &NodeWithTtl) {
     write_index_fields(out.raw_buffer(), &view.node);
 }
 
-/// Writes the fields that precede `nodes`. `ttl` is the remaining TTL in seconds.
+/// Writes the JSON fields of `node` that come before its list of children: the key, the value or directory flag, and the
+/// expiry. `ttl` is the remaining TTL in seconds.
 pub(super) fn write_leading_fields(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
     write_key_field(out.raw_buffer(), node);
     match &node.kind {
@@ -89,7 +90,7 @@ pub(super) fn write_ttl_fields(out: &mut Vec<u8>, node: &TreeNode, ttl: i64) {
     }
 }
 
-/// Writes `modifiedIndex` and `createdIndex`, which follow `nodes`.
+/// Writes the last two JSON fields of `node`: `modifiedIndex` and `createdIndex`.
 pub(super) fn write_index_fields(out: &mut Vec<u8>, node: &TreeNode) {
     let _ = write!(out, ",\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
 }

@@ -8,69 +8,72 @@ use super::json::{self, JsonSink};
 use super::mismatch::{CompareMismatch, ErrorCauseSegment};
 use super::{Blob, KeyspaceEvent};
 
-/// Minimum size of a value whose encoding is deferred. Shorter values are encoded immediately.
-const MIN_DEFERRED_VALUE_BYTES: usize = 4 << 10;
+/// Values of at least this size are JSON-escaped only when the response is sent. Shorter values are escaped immediately.
+const LAZY_ENCODING_THRESHOLD_BYTES: usize = 4 << 10;
 
-/// Bytes of a value that are encoded per step. Escaping can expand them sixfold.
+/// Number of bytes of a large value that are JSON-escaped at a time. The escaped output can be six times as long.
 const ENCODE_CHUNK_BYTES: usize = 16 << 10;
 
-/// A JSON document that is consumed in chunks.
+/// A JSON document that is produced in chunks. Large values are escaped only when their chunk is requested.
 #[derive(Debug, Default)]
 pub struct LazyJson {
-    /// Pairs of encoded text and the unencoded value that follows it.
+    /// Pending output, in order. Each pair holds finished JSON text, followed by a large value that still has to be
+    /// escaped.
     parts: VecDeque<(Vec<u8>, Blob)>,
-    /// Bytes of the first value that have been consumed.
+    /// Number of bytes already output from the first value in `parts`.
     offset: usize,
-    /// Encoded text after the last value.
-    end: Vec<u8>,
+    /// Finished JSON text that ends the document. It is output after everything in `parts`.
+    trailing_text: Vec<u8>,
 }
 
 impl JsonSink for LazyJson {
     fn raw_buffer(&mut self) -> &mut Vec<u8> {
-        &mut self.end
+        &mut self.trailing_text
     }
 
     fn write_value(&mut self, value: &Blob) {
-        self.end.push(b'"');
+        self.trailing_text.push(b'"');
         self.push_escaped(value);
-        self.end.push(b'"');
+        self.trailing_text.push(b'"');
     }
 }
 
 impl LazyJson {
     /// Appends text without escaping it.
     pub fn push(&mut self, text: &[u8]) {
-        self.end.extend_from_slice(text);
+        self.trailing_text.extend_from_slice(text);
     }
 
     /// Appends the cause of a failed comparison as a JSON string.
     pub fn push_mismatch(&mut self, mismatch: &CompareMismatch) {
-        self.end.push(b'"');
+        self.trailing_text.push(b'"');
         for part in mismatch.cause_parts() {
             match part {
-                ErrorCauseSegment::Text(text) => json::write_escaped(&mut self.end, text.as_bytes()),
+                ErrorCauseSegment::Text(text) => {
+                    json::write_escaped(&mut self.trailing_text, text.as_bytes())
+                }
                 ErrorCauseSegment::Value(value) => self.push_escaped(value),
             }
         }
-        self.end.push(b'"');
+        self.trailing_text.push(b'"');
     }
 
     fn push_escaped(&mut self, value: &Blob) {
-        if value.len() < MIN_DEFERRED_VALUE_BYTES {
-            json::write_escaped(&mut self.end, value);
+        if value.len() < LAZY_ENCODING_THRESHOLD_BYTES {
+            json::write_escaped(&mut self.trailing_text, value);
         } else {
-            self.parts.push_back((mem::take(&mut self.end), value.clone()));
+            self.parts.push_back((mem::take(&mut self.trailing_text), value.clone()));
         }
     }
 
     /// Returns a lower bound on the remaining output, in bytes.
     pub fn len(&self) -> usize {
         let parts = self.parts.iter().map(|(text, value)| text.len() + value.len());
-        parts.sum::<usize>() - self.offset + self.end.len()
+        parts.sum::<usize>() - self.offset + self.trailing_text.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.parts.is_empty() && self.end.is_empty()
+        self.parts.is_empty() && self.trailing_text.is_empty()
     }
 
     /// Encodes the whole document at once. Use only for small documents.
@@ -83,7 +86,7 @@ impl LazyJson {
         let mut out = Vec::new();
         while out.len() < bytes {
             let Some((text, value)) = self.parts.front_mut() else {
-                out.append(&mut self.end);
+                out.append(&mut self.trailing_text);
                 break;
             };
             out.append(text);

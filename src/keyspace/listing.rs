@@ -7,18 +7,20 @@ use std::sync::Arc;
 use super::json;
 use super::{KeyTree, TreeNode};
 
-/// Limit on the nodes visited per chunk, including hidden ones that produce no output.
+/// Maximum number of tree nodes visited while rendering one chunk of a directory listing. Hidden keys count too,
+/// although they are not listed.
 const MAX_NODES_PER_CHUNK: usize = 4096;
 
-/// Bytes of a value that are written per step. Escaping can expand them sixfold.
+/// Maximum number of bytes of a large value that are JSON-escaped at a time. The escaped output can be six times as
+/// long.
 const VALUE_CHUNK_BYTES: usize = 16 << 10;
 
 const MAX_PREALLOCATED_BYTES: usize = 128 << 10;
 
-/// Incremental JSON renderer for the response to a get.
+/// Renders the JSON response to a GET request for a key or directory, one chunk at a time.
 #[derive(Debug)]
 pub struct ListingRenderer {
-    /// Snapshot of the whole tree; empty if a file was requested.
+    /// Snapshot of the key tree from which a directory is listed. It is left empty if the request is for a single key.
     tree: KeyTree,
     state: RenderState,
 }
@@ -27,9 +29,9 @@ pub struct ListingRenderer {
 #[derive(Debug)]
 enum RenderStage {
     Begin,
-    /// A file's value, from this byte offset.
+    /// The rest of this node's value is written next, starting at the given byte offset.
     Value(Arc<TreeNode>, usize),
-    /// The nodes after the cursor.
+    /// The remaining entries of the directory listing are written next.
     Nodes,
     End,
 }
@@ -37,16 +39,17 @@ enum RenderStage {
 #[derive(Debug)]
 struct RenderState {
     /// The requested node; `None` for the root.
-    requested: Option<Arc<TreeNode>>,
+    requested_node: Option<Arc<TreeNode>>,
     recursive: bool,
     /// Cluster clock time used to compute remaining TTLs.
     clock: i64,
     stage: RenderStage,
-    /// Last visited node, and whether to skip its descendants; `None` before the first node.
+    /// Position at which the listing resumes: the last visited node, and whether to skip that node's descendants. `None`
+    /// before the first node.
     cursor: Option<(Arc<TreeNode>, bool)>,
-    /// Directories between the requested one and the cursor, outermost first.
+    /// Subdirectories whose JSON objects have been started but not closed yet, outermost first.
     open_directories: Vec<Arc<TreeNode>>,
-    /// True until a child of the innermost open directory has been written.
+    /// Whether the next node will be the first child written for the current directory.
     is_first_child: bool,
     /// Whether the `nodes` array of the requested directory has been opened.
     has_nodes_array: bool,
@@ -60,7 +63,7 @@ impl ListingRenderer {
         let tree = if is_file { KeyTree::default() } else { tree.clone() };
         let cursor = requested.clone().map(|node| (node, false));
         let state = RenderState {
-            requested,
+            requested_node: requested,
             recursive,
             clock,
             stage: RenderStage::Begin,
@@ -98,7 +101,7 @@ impl RenderState {
     /// Returns the expected size of the next chunk, or `usize::MAX` if unknown.
     fn capacity_hint(&self) -> usize {
         match &self.stage {
-            RenderStage::Begin => 256 + self.requested.as_ref().map_or(0, |node| node.value().len()),
+            RenderStage::Begin => 256 + self.requested_node.as_ref().map_or(0, |node| node.value().len()),
             RenderStage::Value(..) | RenderStage::Nodes => usize::MAX,
             RenderStage::End => 0,
         }
@@ -106,7 +109,7 @@ impl RenderState {
 
     fn write_start(&mut self, out: &mut Vec<u8>, limit: usize) {
         out.extend_from_slice(b"{\"action\":\"get\",\"node\":{");
-        self.stage = match self.requested.clone() {
+        self.stage = match self.requested_node.clone() {
             None => {
                 out.extend_from_slice(b"\"dir\":true");
                 RenderStage::Nodes
@@ -119,7 +122,8 @@ impl RenderState {
         };
     }
 
-    /// Writes a file node. Stops before a long value, which is then written in steps.
+    /// Writes a file node as JSON. If its value is long, writes only the text before the value. Later calls to
+    /// `write_value_part` write the rest.
     fn write_file(&mut self, node: Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
         if node.value().len() <= value_chunk_bytes(limit) {
             json::write_leading_fields(out, &node, node.seconds_left(self.clock));
@@ -147,16 +151,18 @@ impl RenderState {
         json::write_index_fields(out, node);
         out.push(b'}');
         self.stage = RenderStage::Nodes;
-        if self.requested.as_ref().is_some_and(|requested| !requested.is_dir()) {
+        if self.requested_node.as_ref().is_some_and(|requested| !requested.is_dir()) {
             out.extend_from_slice(b"}\n");
             self.stage = RenderStage::End;
         }
     }
 
-    /// Writes nodes until the chunk is full or a long value follows. Iterative, so deep trees cannot overflow the stack.
+    /// Appends the next entries of the directory listing to `out`. Stops when `out` reaches `limit` bytes, when
+    /// `node_budget` runs out, or at a value that is too long to write at once. Uses no recursion, so deep trees cannot
+    /// overflow the stack.
     fn write_nodes(&mut self, tree: &KeyTree, out: &mut Vec<u8>, limit: usize, node_budget: &mut usize) {
         self.stage = RenderStage::Nodes;
-        let requested = self.requested.clone();
+        let requested = self.requested_node.clone();
         let dir = requested.as_ref().map_or(&b""[..], |node| node.key.as_bytes());
         let start = self.cursor.take();
         let mut cursor = start.as_ref().map(|(node, skip_subtree)| (node, *skip_subtree));
@@ -190,7 +196,8 @@ impl RenderState {
         self.cursor = cursor.map(|(node, skip_subtree)| (node.clone(), skip_subtree));
     }
 
-    /// Writes one child node. In a recursive listing a directory stays open for its children.
+    /// Writes one entry of the directory listing. In a recursive listing, a subdirectory's JSON object is left unclosed
+    /// so that its children can follow.
     fn write_child(&mut self, node: &Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
         out.extend_from_slice(if self.is_first_child { b",\"nodes\":[{" } else { b",{" });
         self.is_first_child = false;
@@ -226,7 +233,7 @@ impl RenderState {
         if self.has_nodes_array {
             out.push(b']');
         }
-        if let Some(requested) = &self.requested {
+        if let Some(requested) = &self.requested_node {
             json::write_index_fields(out, requested);
         }
         out.extend_from_slice(b"}}\n");

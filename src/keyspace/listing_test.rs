@@ -79,7 +79,8 @@ fn nodes(keyspace: &Keyspace) -> Vec<Arc<TreeNode>> {
         .collect()
 }
 
-/// Generates paths from few names, so that directories fill up. Includes bytes that sort near the slash.
+/// Generates key paths from a small set of names, so that many paths share a directory. Some names contain bytes that
+/// sort before `/`, to test the key order.
 fn path() -> impl Strategy<Value = String> {
     let name =
         prop_oneof![Just("a"), Just("b"), Just("a!"), Just("_h"), Just("ä"), Just("x_"), Just("\u{1}")];

@@ -13,7 +13,8 @@ enum MemberOp {
     Publish(u64, &'static str),
     Add(u64, Vec<&'static str>, bool),
     Update(u64, Vec<&'static str>),
-    /// Member id, and optionally how many versions behind the caller's list is.
+    /// Removes the member with this id. `Some(n)` makes the request expect a member list version that is `n` below the
+    /// current one.
     Remove(u64, Option<u64>),
     Promote(u64),
     KeepOnly(u64, Vec<&'static str>),

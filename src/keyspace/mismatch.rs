@@ -8,17 +8,17 @@ use super::{Blob, CompareCondition, Key, TreeNode};
 /// avoid copying them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareMismatch {
-    /// Expected value, if it differs from the node's.
-    value: Option<Blob>,
-    /// Expected index, if it differs from the node's.
-    index: Option<u64>,
+    /// Value that the request expected. Set only if the key has a different value.
+    expected_value: Option<Blob>,
+    /// `modifiedIndex` that the request expected. Set only if the key has a different one.
+    expected_index: Option<u64>,
     node: Arc<TreeNode>,
 }
 
 /// A segment of the `cause` text of a failed comparison.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ErrorCauseSegment<'a> {
-    /// Punctuation and indexes.
+    /// Literal text of the error message, such as brackets and index numbers.
     Text(String),
     Value(&'a Blob),
 }
@@ -28,7 +28,11 @@ impl CompareMismatch {
     pub(super) fn detect(compare: &CompareCondition, node: &Arc<TreeNode>) -> Option<Self> {
         let value = compare.value.as_ref().filter(|value| Some(*value) != node.blob()).cloned();
         let index = compare.index.filter(|index| *index != node.modified);
-        (value.is_some() || index.is_some()).then(|| Self { value, index, node: node.clone() })
+        (value.is_some() || index.is_some()).then(|| Self {
+            expected_value: value,
+            expected_index: index,
+            node: node.clone(),
+        })
     }
 
     pub fn key(&self) -> &Key {
@@ -39,13 +43,14 @@ impl CompareMismatch {
     /// bytes.
     pub fn cause_parts(&self) -> impl Iterator<Item = ErrorCauseSegment<'_>> {
         let text = |text: &str| ErrorCauseSegment::Text(text.into());
-        let values = self.value.iter().flat_map(move |expected| {
+        let values = self.expected_value.iter().flat_map(move |expected| {
             let actual = self.node.blob().map(ErrorCauseSegment::Value);
             let begin = [text("["), ErrorCauseSegment::Value(expected), text(" != ")];
             begin.into_iter().chain(actual).chain([text("]")])
         });
-        let separator = if self.value.is_some() { " " } else { "" };
-        let indexes = self.index.map(|expected| format!("{separator}[{expected} != {}]", self.node.modified));
+        let separator = if self.expected_value.is_some() { " " } else { "" };
+        let indexes =
+            self.expected_index.map(|expected| format!("{separator}[{expected} != {}]", self.node.modified));
         values.chain(indexes.map(ErrorCauseSegment::Text))
     }
 

@@ -56,8 +56,9 @@ use backup::{DeferredDrops, StagedRestore};
 use overwritten::OverwrittenBytes;
 use tree::Deadlines;
 
-/// Largest tree for which debug builds check the deadline index after every command.
-const MAX_DEBUG_CHECK_NODES: usize = 1000;
+/// Debug builds verify after every command that the expiry index matches the key tree. The check is skipped if the tree
+/// has more nodes than this.
+const MAX_NODES_FOR_DEBUG_CHECK: usize = 1000;
 
 /// Maximum number of keys that one [`Command::Expire`] removes. The limit bounds the time needed to apply a log entry.
 /// If expired keys remain, the leader proposes another `Expire`.
@@ -67,7 +68,7 @@ const MAX_EXPIRED_PER_SWEEP: usize = 8192;
 /// entry can hold hundreds of commands.
 const MAX_EXPIRED_PER_COMMAND: usize = 512;
 
-/// Number of digits in the name of an in-order key.
+/// Number of digits in the key names that the store generates for POST requests (etcd's "in-order keys").
 pub const IN_ORDER_KEY_DIGITS: usize = 20;
 
 /// The replicated state: keys, event history, members, users and roles.
@@ -82,11 +83,12 @@ pub struct Keyspace {
     member_list: MemberList,
     index: u64,
     now: LogTimestamp,
-    staging: Option<StagedRestore>,
-    restored: Option<CompletedRestore>,
-    /// Cluster time at which the backup was taken, if this keyspace was just built from a backup. The next applied log
-    /// entry uses it to restart the TTLs, and then clears it.
-    ttl_base: Option<i64>,
+    staged_restore: Option<StagedRestore>,
+    last_restore: Option<CompletedRestore>,
+    /// Cluster time at which the restored backup was taken, in nanoseconds. It is needed to compute the remaining TTLs
+    /// of the restored keys. It is set only between building this keyspace from a backup and applying the first log
+    /// entry.
+    backup_clock: Option<i64>,
     version: Version,
     deferred_drops: DeferredDrops,
     overwritten_bytes: OverwrittenBytes,
@@ -116,9 +118,9 @@ impl Keyspace {
             member_list: MemberList::default(),
             index: 0,
             now: LogTimestamp::default(),
-            staging: None,
-            restored: None,
-            ttl_base: None,
+            staged_restore: None,
+            last_restore: None,
+            backup_clock: None,
             version: MIN_VERSION,
             deferred_drops: DeferredDrops::default(),
             overwritten_bytes: OverwrittenBytes::default(),
@@ -140,8 +142,8 @@ impl Keyspace {
         self.version
     }
 
-    /// Returns the highest version that all members support, if it exceeds the cluster version. `None` while any member
-    /// has not published its version.
+    /// Returns the version to which the cluster can be upgraded: the highest one that all members support. Returns
+    /// `None` if the cluster already has that version, or if a member has not reported its version yet.
     pub fn next_version(&self) -> Option<Version> {
         let members = self.member_list.members().keys();
         let supported = members.map(|id| self.members.get(*id).map(|attributes| attributes.version));
@@ -178,9 +180,10 @@ impl Keyspace {
         &self.history
     }
 
-    /// Returns the next time at which a key or a staged restore expires, in nanoseconds on the cluster clock.
+    /// Returns the next time at which a key expires or an unfinished backup restore times out, in nanoseconds on the
+    /// cluster clock.
     pub fn next_expiry(&self) -> Option<i64> {
-        let staging = self.staging.as_ref().map(StagedRestore::deadline);
+        let staging = self.staged_restore.as_ref().map(StagedRestore::deadline);
         self.deadlines.earliest_deadline().into_iter().chain(staging).min()
     }
 
@@ -193,14 +196,16 @@ impl Keyspace {
         self.tree.size()
     }
 
-    /// Returns a running total of the overwritten bytes that [directory listings in progress](Self::track_listing) may
-    /// still reference. The growth of this total since a listing began is an upper bound on the old data that the
-    /// listing keeps in memory.
+    /// Returns a running total of the bytes in overwritten or deleted keys that a tree snapshot may still reference.
+    ///
+    /// A [directory listing](Self::track_listing) holds such a snapshot while it is being sent. To estimate how much old
+    /// data a listing keeps in memory, subtract the total at its start from the current total.
     pub fn overwritten_bytes(&self) -> u64 {
         self.overwritten_bytes.bytes()
     }
 
-    /// Records that a listing holds a snapshot of the tree at `index`.
+    /// Records that a directory listing holds a snapshot of the tree at store index `index`. [`Self::overwritten_bytes`]
+    /// then counts the old data that this snapshot keeps in memory.
     pub fn track_listing(&self, index: u64) {
         self.overwritten_bytes.track_snapshot(index);
     }
@@ -219,11 +224,11 @@ impl Keyspace {
         Some(std::mem::take(&mut self.deferred_drops)).filter(|drops| !drops.is_empty())
     }
 
-    /// Applies a committed command at the leader's timestamp `at`, after expiring a bounded number of due keys. Appends
-    /// all events, including expiries, to `changes` in order.
+    /// Applies a committed command. `at` is the timestamp of its log entry. A limited number of expired keys is removed
+    /// first. The events of these removals and of the command are appended to `changes`, in order.
     ///
     /// # Errors
-    /// The command was rejected. The preceding expiries still take effect.
+    /// The command was rejected. The expired keys stay removed.
     pub fn apply(
         &mut self,
         command: &Command,
@@ -248,7 +253,7 @@ impl Keyspace {
         );
         self.counters.count_command(command, &result);
         debug_assert!(
-            self.tree.len() > MAX_DEBUG_CHECK_NODES
+            self.tree.len() > MAX_NODES_FOR_DEBUG_CHECK
                 || self.deadlines.count() == self.tree.iter().filter(|n| n.deadline.is_some()).count(),
             "deadlines and tree disagree after {command:?}"
         );
@@ -274,7 +279,7 @@ impl Keyspace {
                 self.index += self.change_members(command)?;
                 return Ok(self.command_result(None));
             }
-            Command::Restore(step) => return Ok(self.run_restore(step)?),
+            Command::Restore(step) => return Ok(self.apply_restore_step(step)?),
             Command::RaiseVersion { version } => {
                 self.raise_version(*version);
                 return Ok(self.command_result(None));
@@ -318,19 +323,20 @@ impl Keyspace {
         AppliedCommand { event, index: self.index, auth: None }
     }
 
-    /// Applies an auth command. The cluster's first auth command can advance the store index even if it is rejected.
+    /// Applies a command that changes users, roles or the auth setting. The cluster's first such command also
+    /// initializes the auth state. That advances the store index even if the command is then rejected.
     fn change_auth(&mut self, command: &AuthCommand) -> Result<AuthChange, AuthError> {
         let before = self.auth.clone();
         let outcome = Arc::make_mut(&mut self.auth).apply(command, &mut self.counters);
-        if outcome.consumed_indexes == 0 {
+        if outcome.index_increment == 0 {
             self.auth = before;
         }
-        self.index += outcome.consumed_indexes;
+        self.index += outcome.index_increment;
         outcome.result
     }
 
-    /// Applies a membership command and returns the number of store indexes it consumes. The numbers match etcd, which
-    /// stores members as keys.
+    /// Applies a membership command and returns the amount by which the store index must advance. The amounts match
+    /// etcd, which stores members as keys.
     fn change_members(&mut self, command: &Command) -> Result<u64, KeyError> {
         self.counters.count_member_lookup(command, self.member_list.has_removed_members());
         match command {
@@ -399,8 +405,8 @@ impl Keyspace {
         changes.push(change);
     }
 
-    /// Returns a renderer for a get of `key` at cluster time `clock`. It holds its own snapshot, so it needs no lock and
-    /// ignores later writes.
+    /// Returns a renderer for the JSON response to a GET request for `key`. Remaining TTLs are computed at cluster time
+    /// `clock`. The renderer holds a snapshot of the tree, so it needs no lock and does not see later writes.
     ///
     /// # Errors
     /// `NotFound` or `NotDirectory`.

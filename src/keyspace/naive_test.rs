@@ -150,7 +150,7 @@ impl KeyspaceModel {
         self.items.insert(path.clone(), item);
     }
 
-    /// A new node at the next index.
+    /// Builds a node whose created and modified indexes are the next store index.
     fn new_node(&self, dir: bool, value: &str, with: &ModelContent) -> ModelNode {
         let (created, modified) = (self.index + 1, self.index + 1);
         let value = (!dir).then(|| value.to_string());
@@ -495,9 +495,12 @@ fn step(
     prop_assert_eq!(changes.len(), model_event.len());
     for (change, model_event) in changes.iter().zip(model_event) {
         prop_assert_eq!(event_line(&change.event), model.event_json(model_event));
-        prop_assert_eq!((change.event.index, change.event.silent), (model_event.index, model_event.silent));
+        prop_assert_eq!(
+            (change.event.index, change.event.is_ttl_refresh),
+            (model_event.index, model_event.silent)
+        );
         let removed: Vec<Key> = model_event.removed.iter().map(|path| key(path)).collect();
-        prop_assert_eq!(&change.removed, &removed);
+        prop_assert_eq!(&change.removed_descendants, &removed);
     }
     // Compare the listings.
     let (path, recursive, back) = probe;

@@ -153,7 +153,7 @@ impl Keyspace {
             Some(self.node_view(&old)),
             false,
         );
-        AppliedChange { event: Arc::new(event), removed }
+        AppliedChange { event: Arc::new(event), removed_descendants: removed }
     }
 
     /// Replaces a file's value and TTL but keeps its created index.
@@ -223,7 +223,7 @@ impl Keyspace {
         silent: bool,
     ) -> AppliedChange {
         let event = KeyspaceEvent::new(action, self.index + 1, self.node_view(node), prev, silent);
-        AppliedChange { event: Arc::new(event), removed: Vec::new() }
+        AppliedChange { event: Arc::new(event), removed_descendants: Vec::new() }
     }
 }
 

@@ -7,8 +7,10 @@ use super::{KeyTree, TreeNode};
 /// Approximate memory use of a node, excluding its key and value.
 const NODE_OVERHEAD_BYTES: u64 = 200;
 
-/// Running total of the bytes in replaced or removed nodes that a tree snapshot may still reference. The growth of this
-/// total since a snapshot was taken is an upper bound on the old data that the snapshot keeps in memory.
+/// Running total of the bytes in replaced or removed nodes that a tree snapshot may still reference.
+///
+/// It is used to estimate how much old data a snapshot keeps in memory. That amount is at most the current total minus
+/// the total when the snapshot was taken.
 #[derive(Debug, Default)]
 pub struct OverwrittenBytes {
     bytes: u64,
@@ -38,7 +40,8 @@ impl OverwrittenBytes {
         self.bytes += NODE_OVERHEAD_BYTES + (old.key.as_bytes().len() + value) as u64;
     }
 
-    /// Counts a tree that was replaced as a whole.
+    /// Adds the size of all nodes in `tree` to the total of overwritten bytes. Called when a backup restore replaces the
+    /// whole tree.
     pub fn count_tree(&mut self, tree: &KeyTree) {
         self.bytes += tree.size().bytes + tree.len() as u64 * NODE_OVERHEAD_BYTES;
     }

@@ -16,11 +16,14 @@ use crate::format::Version;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryState {
     /// Highest index whose event was dropped from the history; 0 if none was.
-    pub cleared: u64,
-    pub restored: Option<CompletedRestore>,
-    /// Cluster time at which the restored backup was taken. It is set only until the TTLs of the restored keys have been
-    /// restarted.
-    pub base: Option<i64>,
+    #[serde(rename = "cleared")]
+    pub last_dropped_index: u64,
+    #[serde(rename = "restored")]
+    pub last_restore: Option<CompletedRestore>,
+    /// Cluster time at which the restored backup was taken, in nanoseconds. It is used to compute new expiry times for
+    /// the restored keys, and is `None` once that is done.
+    #[serde(rename = "base")]
+    pub backup_clock: Option<i64>,
 }
 
 /// One record of a snapshot or backup, encoded as in [`crate::format`]. Append new variants and fields at the end.
@@ -45,8 +48,8 @@ pub enum KeyspaceRecord {
     Past(HistoryState),
     /// Header of a restore in progress.
     Staging(StagedRestoreHeader),
-    /// One record of a backup that is being restored. It is stored as encoded bytes, because a directly nested record
-    /// would allow unbounded recursion during decoding.
+    /// One record that an unfinished backup restore has received. It is kept as encoded bytes instead of a nested
+    /// `KeyspaceRecord`, so that malformed input cannot cause unbounded recursion in the decoder.
     Staged(Blob),
     Version(Version),
 }

@@ -26,7 +26,7 @@ pub struct KeyspaceSnapshot {
     now: LogTimestamp,
     history_state: HistoryState,
     version: Version,
-    staging: Option<(StagedRestoreHeader, Option<Box<KeyspaceSnapshot>>)>,
+    staged_restore: Option<(StagedRestoreHeader, Option<Box<KeyspaceSnapshot>>)>,
 }
 
 impl KeyspaceSnapshot {
@@ -35,7 +35,7 @@ impl KeyspaceSnapshot {
     pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {
         let history_state = Some(KeyspaceRecord::Past(self.history_state.clone()))
             .filter(|_| self.history_state != HistoryState::default());
-        let staging = self.staging.iter().flat_map(|(head, snapshot)| {
+        let staging = self.staged_restore.iter().flat_map(|(head, snapshot)| {
             let head = KeyspaceRecord::Staging(head.clone());
             let keys = snapshot.iter().flat_map(|snapshot| snapshot.state_records(snapshot.now));
             std::iter::once(head)
@@ -65,14 +65,15 @@ impl KeyspaceSnapshot {
     /// requests a dropped event gets a "history cleared" error.
     pub fn shorten_history(&mut self, bytes: u64) {
         self.history.shrink_to_bytes(bytes);
-        self.history_state.cleared = self.history.last_dropped_index();
+        self.history_state.last_dropped_index = self.history.last_dropped_index();
     }
 
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Returns the empty directories without a TTL directly below `path`. Does not traverse the non-empty ones.
+    /// Returns the direct subdirectories of `path` that are empty and have no TTL. The contents of other subdirectories
+    /// are not scanned.
     pub fn empty_directories<'a>(&'a self, path: &'a str) -> impl Iterator<Item = Key> + use<'a> {
         let path = path.as_bytes();
         let next = move |node: &&'a Arc<TreeNode>| {
@@ -88,7 +89,7 @@ impl KeyspaceSnapshot {
         children.filter(is_empty).map(|node| node.key.clone())
     }
 
-    /// Returns the head, node and auth records.
+    /// Returns the records that snapshots and backups have in common: the header, all keys, and the users and roles.
     fn state_records(&self, now: LogTimestamp) -> impl Iterator<Item = KeyspaceRecord> {
         let head = KeyspaceRecord::Head { index: self.index, now, members: self.members.clone() };
         std::iter::once(head)
@@ -102,21 +103,21 @@ impl Keyspace {
         KeyspaceSnapshot {
             history: self.history.clone(),
             history_state: HistoryState {
-                cleared: self.history.last_dropped_index(),
-                restored: self.restored,
-                base: self.ttl_base,
+                last_dropped_index: self.history.last_dropped_index(),
+                last_restore: self.last_restore,
+                backup_clock: self.backup_clock,
             },
-            staging: self
-                .staging
+            staged_restore: self
+                .staged_restore
                 .as_ref()
-                .map(|staging| (staging.head.clone(), snapshot_staged_keys(staging).map(Box::new))),
-            ..self.snapshot_keys()
+                .map(|staging| (staging.header.clone(), snapshot_staged_keys(staging).map(Box::new))),
+            ..self.snapshot_for_backup()
         }
     }
 
     /// Takes a snapshot for a [backup](KeyspaceSnapshot::backup_records). The snapshot omits the event history and any
     /// unfinished restore, so that it does not keep them in memory.
-    pub fn snapshot_keys(&self) -> KeyspaceSnapshot {
+    pub fn snapshot_for_backup(&self) -> KeyspaceSnapshot {
         KeyspaceSnapshot {
             tree: self.tree.clone(),
             history: History::new(HistoryLimits::from(0)),
@@ -128,14 +129,14 @@ impl Keyspace {
             now: self.now,
             history_state: HistoryState::default(),
             version: self.version,
-            staging: None,
+            staged_restore: None,
         }
     }
 
     /// Loads the next snapshot record into a keyspace created by [`Keyspace::new`].
     ///
     /// # Errors
-    /// A staged record is invalid, or events are out of order.
+    /// The events are out of order, or the snapshot contains an unfinished backup restore with an invalid record.
     pub fn load_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
         match record {
             KeyspaceRecord::Head { index, now, members } => {
@@ -158,18 +159,24 @@ impl Keyspace {
             }
             KeyspaceRecord::Auth(auth) => self.auth = auth,
             KeyspaceRecord::Counters(counters) => self.counters = counters,
-            KeyspaceRecord::Past(HistoryState { cleared, restored, base }) => {
+            KeyspaceRecord::Past(HistoryState {
+                last_dropped_index: cleared,
+                last_restore: restored,
+                backup_clock,
+            }) => {
                 self.history.clear(cleared);
-                self.restored = restored;
-                self.ttl_base = base;
+                self.last_restore = restored;
+                self.backup_clock = backup_clock;
             }
-            KeyspaceRecord::Staging(head) => self.staging = Some(StagedRestore::new(head)),
+            KeyspaceRecord::Staging(head) => self.staged_restore = Some(StagedRestore::new(head)),
             KeyspaceRecord::Staged(bytes) => {
                 let damaged =
                     |detail: &dyn std::fmt::Display| BackupError::Damaged { what: detail.to_string() };
                 let record = format::decode(&bytes).map_err(|e| damaged(&e))?;
-                let staging =
-                    self.staging.as_mut().ok_or_else(|| damaged(&"a staged record has no staging header"))?;
+                let staging = self
+                    .staged_restore
+                    .as_mut()
+                    .ok_or_else(|| damaged(&"a staged record has no staging header"))?;
                 staging.add_record(record)?;
             }
             KeyspaceRecord::Version(version) => self.version = version,
@@ -183,7 +190,8 @@ fn snapshot_staged_keys(staging: &StagedRestore) -> Option<KeyspaceSnapshot> {
     staging.validator.index().map(|_| staging.keyspace.snapshot())
 }
 
-/// Encodes a staged record. Cannot fail, because the record was decoded from the log.
+/// Encodes a record of an unfinished backup restore, for storage in a snapshot. Encoding cannot fail, because the record
+/// was decoded from the same format earlier.
 fn encode_staged_record(record: &KeyspaceRecord) -> Blob {
     format::encode(record).unwrap_or_default().into()
 }

@@ -176,7 +176,7 @@ fn keys_expire_in_deadline_order_with_their_descendants() {
             (EventAction::Expire, key("/d"), 7)
         ]
     );
-    assert_eq!(f.changes[2].removed, [key("/d/x")]);
+    assert_eq!(f.changes[2].removed_descendants, [key("/d/x")]);
     assert!(f.keyspace.is_empty() && f.keyspace.next_expiry().is_none());
 }
 
@@ -337,7 +337,7 @@ fn empty_directories_are_found() {
     let found = |f: &Fixture, path| {
         let names = f
             .keyspace
-            .snapshot_keys()
+            .snapshot_for_backup()
             .empty_directories(path)
             .map(|key| format!("{key:?}"))
             .collect::<Vec<_>>();

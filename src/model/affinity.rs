@@ -18,14 +18,16 @@ pub struct Affinity {
     pub max_per_machine: Option<u32>,
     /// Metadata keys, such as `rack`, in order of priority. Instances are spread evenly across the values of each key.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub spread: Vec<String>,
+    #[serde(rename = "spread")]
+    pub spread_keys: Vec<String>,
     /// `Prefer=` and `Avoid=` rules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub wishes: Vec<AffinityRule>,
+    #[serde(rename = "wishes")]
+    pub rules: Vec<AffinityRule>,
 }
 
-/// A `Prefer=` or `Avoid=` rule. The scheduler ranks a machine that has the metadata `key=value` as if it ran `weight`
-/// fewer units.
+/// A `Prefer=` or `Avoid=` rule, which applies to machines that have the metadata `key=value`. The scheduler subtracts
+/// `weight` from the unit count of such a machine when it looks for the least loaded machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AffinityRule {
     pub key: String,
@@ -50,15 +52,15 @@ impl Affinity {
                 let count = value.parse().ok().filter(|count| *count > 0);
                 self.max_per_machine = Some(count.ok_or("expected a positive integer")?);
             }
-            ("Spread", "") => self.spread.clear(),
-            ("Spread", key) if is_metadata_key(key) => self.spread.push(key.into()),
+            ("Spread", "") => self.spread_keys.clear(),
+            ("Spread", key) if is_metadata_key(key) => self.spread_keys.push(key.into()),
             ("Spread", _) => return Err("expected a machine metadata key, such as rack".into()),
-            ("Prefer", "") => self.wishes.retain(|rule| rule.weight < 0),
-            ("Avoid", "") => self.wishes.retain(|rule| rule.weight > 0),
+            ("Prefer", "") => self.rules.retain(|rule| rule.weight < 0),
+            ("Avoid", "") => self.rules.retain(|rule| rule.weight > 0),
             _ => {
                 let AffinityRule { key, value, weight } = parse_rule(value)?;
                 let weight = if option == "Avoid" { -weight } else { weight };
-                self.wishes.push(AffinityRule { key, value, weight });
+                self.rules.push(AffinityRule { key, value, weight });
             }
         }
         Ok(())
@@ -67,8 +69,8 @@ impl Affinity {
     /// Formats the options as unit file lines.
     pub fn to_unit_file_lines(&self) -> Vec<String> {
         let max_per_machine = self.max_per_machine.map(|count| format!("MaxPerMachine={count}"));
-        let spread = self.spread.iter().map(|key| format!("Spread={key}"));
-        let rules = self.wishes.iter().map(|AffinityRule { key, value, weight }| {
+        let spread = self.spread_keys.iter().map(|key| format!("Spread={key}"));
+        let rules = self.rules.iter().map(|AffinityRule { key, value, weight }| {
             let option = if *weight < 0 { "Avoid" } else { "Prefer" };
             format!("{option}={key}={value}:{}", weight.abs())
         });
@@ -76,9 +78,9 @@ impl Affinity {
     }
 
     /// Returns the amount to add to a machine's unit count when ranking it; negative for preferred machines.
-    pub fn penalty(&self, metadata: &BTreeMap<String, String>) -> i64 {
+    pub fn load_penalty(&self, metadata: &BTreeMap<String, String>) -> i64 {
         let applies = |rule: &&AffinityRule| metadata.get(&rule.key) == Some(&rule.value);
-        -self.wishes.iter().filter(applies).map(|rule| rule.weight).sum::<i64>()
+        -self.rules.iter().filter(applies).map(|rule| rule.weight).sum::<i64>()
     }
 }
 
@@ -128,7 +130,7 @@ mod tests {
     fn penalties_are_summed() {
         let affinity = parse_affinity(&["Prefer=disk=ssd:5", "Avoid=spot=yes:20"]).unwrap();
         let on = |pairs: &[(&str, &str)]| {
-            affinity.penalty(&pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect())
+            affinity.load_penalty(&pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect())
         };
         assert_eq!(on(&[]), 0);
         assert_eq!(on(&[("disk", "ssd")]), -5);

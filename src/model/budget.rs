@@ -17,32 +17,39 @@ pub const BUDGETS_DIR: &str = "/muster/budgets";
 /// Disruption budget, stored at `/muster/budgets/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Budget {
-    /// Patterns of the covered units. Units can also opt in with `Budget=`.
+    /// Name patterns of the units to which this budget applies. A unit can also name the budget in its `Budget=` option.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub units: Vec<String>,
     /// Metadata filter. The budget covers each machine that has all of these key-value pairs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub machines: BTreeMap<String, String>,
-    /// Machines that are covered regardless of their metadata.
+    #[serde(rename = "machines")]
+    pub machine_metadata: BTreeMap<String, String>,
+    /// Ids of machines to which this budget applies, in addition to the machines that match its metadata filter.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub only: BTreeSet<MachineId>,
+    #[serde(rename = "only")]
+    pub machine_ids: BTreeSet<MachineId>,
     pub max_unavailable: MaxUnavailable,
-    /// All machines that have matched this budget so far. They are stored because an offline machine publishes no
-    /// metadata, but must still count as unavailable.
+    /// Machines to which this budget applies, including offline ones. An offline machine must count as unavailable, but
+    /// it publishes no metadata to match against. The list is therefore stored.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub known: BTreeSet<MachineId>,
+    #[serde(rename = "known")]
+    pub known_machines: BTreeSet<MachineId>,
     /// Slots reserved for current or imminent disruptions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub holders: Vec<BudgetSlot>,
+    #[serde(rename = "holders")]
+    pub reserved_slots: Vec<BudgetSlot>,
 }
 
 /// Reservation for one planned disruption.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BudgetSlot {
-    /// Unit name or machine id.
-    pub what: String,
-    pub by: DisruptionCause,
-    /// The machine that reboots, or that the unit leaves.
+    /// Name of the unit, or id of the machine, that will be unavailable.
+    #[serde(rename = "what")]
+    pub unit_or_machine: String,
+    #[serde(rename = "by")]
+    pub cause: DisruptionCause,
+    /// The machine on which the disruption happens, such as the rebooting machine or the machine that a unit moves away
+    /// from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineId>,
     pub since: RecordTime,
@@ -65,7 +72,8 @@ pub enum DisruptionCause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaxUnavailable {
     Count(u32),
-    /// Percentage of the covered units or machines, rounded down but at least one.
+    /// Limit as a percentage of the budget's units and machines. The resulting count is rounded down, but is at least
+    /// one.
     Percent(u8),
 }
 
@@ -84,7 +92,7 @@ pub struct BudgetMembers {
 
 impl MaxUnavailable {
     /// Returns the limit as a count, for a budget with `total` members.
-    pub fn resolve(self, total: usize) -> usize {
+    pub fn to_count(self, total: usize) -> usize {
         match self {
             Self::Count(count) => count as usize,
             Self::Percent(percent) => (total * usize::from(percent) / 100).max(1),
@@ -149,14 +157,18 @@ impl Budget {
 
     pub fn covers_machine(&self, id: &MachineId, metadata: &BTreeMap<String, String>) -> bool {
         let has = |(key, value): (&String, &String)| metadata.get(key) == Some(value);
-        self.only.contains(id) || !self.machines.is_empty() && self.machines.iter().all(has)
+        self.machine_ids.contains(id)
+            || !self.machine_metadata.is_empty() && self.machine_metadata.iter().all(has)
     }
 
     /// Returns the units and machines that count against the budget, because they are down or are reserved for a planned
     /// disruption.
-    pub fn unavailable(&self, covered: &BudgetMembers) -> BTreeSet<String> {
-        let reserved =
-            self.holders.iter().map(|slot| &slot.what).filter(|what| covered.members.contains(*what));
+    pub fn unavailable_members(&self, covered: &BudgetMembers) -> BTreeSet<String> {
+        let reserved = self
+            .reserved_slots
+            .iter()
+            .map(|slot| &slot.unit_or_machine)
+            .filter(|member| covered.members.contains(*member));
         covered.down.iter().chain(reserved).cloned().collect()
     }
 
@@ -167,14 +179,14 @@ impl Budget {
     /// Returns a human-readable message if the limit would be exceeded. The budget is then unchanged.
     pub fn reserve_slots(&mut self, covered: &BudgetMembers, slots: &[BudgetSlot]) -> Result<bool, String> {
         let counted: Vec<&BudgetSlot> =
-            slots.iter().filter(|slot| covered.members.contains(&slot.what)).collect();
+            slots.iter().filter(|slot| covered.members.contains(&slot.unit_or_machine)).collect();
         if counted.is_empty() {
             return Ok(false);
         }
-        let unavailable = self.unavailable(covered);
+        let unavailable = self.unavailable_members(covered);
         let mut unavailable_after = unavailable.clone();
-        unavailable_after.extend(counted.iter().map(|slot| slot.what.clone()));
-        let limit = self.max_unavailable.resolve(covered.members.len());
+        unavailable_after.extend(counted.iter().map(|slot| slot.unit_or_machine.clone()));
+        let limit = self.max_unavailable.to_count(covered.members.len());
         // Reserving a member that is already unavailable is always allowed.
         if unavailable_after.len() > limit && unavailable_after != unavailable {
             let names = unavailable.iter().cloned().collect::<Vec<_>>().join(", ");
@@ -189,11 +201,14 @@ impl Budget {
             ));
         }
         let is_new = |slot: &&BudgetSlot| {
-            !self.holders.iter().any(|held| (&held.what, held.by) == (&slot.what, slot.by))
+            !self
+                .reserved_slots
+                .iter()
+                .any(|held| (&held.unit_or_machine, held.cause) == (&slot.unit_or_machine, slot.cause))
         };
         let new: Vec<BudgetSlot> = counted.into_iter().filter(is_new).cloned().collect();
         let changed = !new.is_empty();
-        self.holders.extend(new);
+        self.reserved_slots.extend(new);
         Ok(changed)
     }
 }
@@ -213,7 +228,7 @@ mod tests {
 
     fn slot(what: &str, by: DisruptionCause) -> BudgetSlot {
         let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
-        BudgetSlot { what: what.into(), by, machine: None, since, reason: "r".into() }
+        BudgetSlot { unit_or_machine: what.into(), cause: by, machine: None, since, reason: "r".into() }
     }
 
     fn budget_members(members: &[&str], down: &[&str]) -> BudgetMembers {
@@ -234,7 +249,7 @@ mod tests {
                 .reserve_slots(&budget_members(&total, &["c"]), &[slot("a", DisruptionCause::Move)])
                 .is_err()
         );
-        assert!(budget.holders.is_empty(), "nothing was taken");
+        assert!(budget.reserved_slots.is_empty(), "nothing was taken");
         // A member that is already down can always be reserved.
         assert_eq!(
             budget.reserve_slots(&budget_members(&total, &["c"]), &[slot("c", DisruptionCause::Stop)]),
@@ -259,7 +274,7 @@ mod tests {
         ];
         assert_eq!(budget.reserve_slots(&budget_members(&total, &[]), &both), Ok(true));
         assert_eq!(
-            (budget.reserve_slots(&budget_members(&total, &[]), &both), budget.holders.len()),
+            (budget.reserve_slots(&budget_members(&total, &[]), &both), budget.reserved_slots.len()),
             (Ok(false), 2)
         );
         assert_eq!(
@@ -281,8 +296,8 @@ mod tests {
     fn limits_are_numbers_or_percentages() {
         assert_eq!(
             (
-                "25%".parse::<MaxUnavailable>().unwrap().resolve(9),
-                "10%".parse::<MaxUnavailable>().unwrap().resolve(3)
+                "25%".parse::<MaxUnavailable>().unwrap().to_count(9),
+                "10%".parse::<MaxUnavailable>().unwrap().to_count(3)
             ),
             (2, 1)
         );

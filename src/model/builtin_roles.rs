@@ -30,7 +30,8 @@ pub const OPERATOR: &str = "operator";
 /// Name of the read-only role and its user.
 pub const VIEWER: &str = "viewer";
 
-/// Header with which a root client impersonates a user. Agents set it for callers that present a certificate.
+/// HTTP header with which a client that has the root role acts as another user. An agent sets it when it makes a store
+/// request for a caller that has presented a client certificate.
 pub const ON_BEHALF_OF_HEADER: &str = "muster-on-behalf-of";
 
 /// A user's access to a unit record: the response to `GET /muster/v1/rights?user=ann&unit=web.service`.
@@ -79,7 +80,7 @@ impl BuiltinRole {
     }
 }
 
-/// Returns the name of a machine's user, which is also the name of its own role.
+/// Returns the user name under which a machine accesses the store, `machine:ID`. The machine's role has the same name.
 pub fn machine_user_name(id: &MachineId) -> String {
     format!("{MACHINE_USER_PREFIX}{id}")
 }
@@ -155,7 +156,7 @@ fn all_machines_role() -> BuiltinRole {
     )
 }
 
-/// Returns the role that may write one machine's own keys.
+/// Returns the role of machine `id`. The role grants write access to the store keys that belong to that machine.
 pub fn machine_role(id: &MachineId) -> BuiltinRole {
     let reboots =
         ["holders", "requests", "answered", "members"].map(|name| format!("{REBOOT_DIR}/*/{name}/{id}"));
@@ -213,12 +214,13 @@ fn viewer_role() -> BuiltinRole {
     BuiltinRole::new(VIEWER, subtrees.into_iter().chain(other_keys).chain(reboot_lock_patterns()), [])
 }
 
-/// Returns the patterns for locksmith's semaphores.
+/// Returns the key patterns that match the reboot locks of all groups.
 fn reboot_lock_patterns() -> [String; 2] {
     [format!("{LOCKSMITH_DIR}/semaphore"), format!("{LOCKSMITH_DIR}/groups/*")]
 }
 
-/// Returns a pattern for a directory and its contents, as recursive reads and watches require.
+/// Returns a key pattern that matches both `directory` itself and all keys below it. Recursive reads and watches need
+/// permission for both.
 fn subtree_pattern(directory: &str) -> String {
     format!("{directory}*")
 }

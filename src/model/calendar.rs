@@ -23,8 +23,8 @@ pub struct CalendarSpec {
     /// Bit N is set if month N matches. Days, hours, minutes and seconds use the same encoding.
     months: u64,
     days: u64,
-    /// Days are counted from the end of the month: 1 is the last one.
-    from_end: bool,
+    /// Whether days of the month are counted backwards, so that day 1 is the last day of the month.
+    days_from_month_end: bool,
     hours: u64,
     minutes: u64,
     seconds: u64,
@@ -121,7 +121,7 @@ impl CalendarSpec {
                 let at = TimeZone::UTC.to_datetime(Timestamp::from_second(seconds.parse().ok()?).ok()?);
                 let (date, time) = (at.date().to_string(), at.time().to_string());
                 let words = [&words[..words.len() - 1], &[date.as_str(), time.as_str()]].concat();
-                return parse_words(text, &words, TimeZone::UTC);
+                return parse_calendar_words(text, &words, TimeZone::UTC);
             }
             let expand_shorthand = |word: &str| {
                 SHORTHANDS
@@ -133,7 +133,7 @@ impl CalendarSpec {
                 [word] if expand_shorthand(word).is_some() => expand_shorthand(word)?.split(' ').collect(),
                 _ => words,
             };
-            parse_words(text, &words, named_zone.unwrap_or(default_zone))
+            parse_calendar_words(text, &words, named_zone.unwrap_or(default_zone))
         };
         parsed().ok_or_else(|| ParseCalendarError(text.into()))
     }
@@ -175,7 +175,7 @@ impl CalendarSpec {
         (self.hours, self.minutes, self.seconds) == (1, 1, 1)
     }
 
-    /// Returns the start of the next day if the date of `now` matches the expression.
+    /// Returns the next midnight if today's date matches this calendar expression, and otherwise `None`.
     pub fn end_of_matching_day(&self, now: Timestamp) -> Option<Timestamp> {
         let today = Some(self.zone.to_datetime(now).date()).filter(|date| self.matches_date(*date))?;
         self.zone.to_timestamp(today.tomorrow().ok()?.at(0, 0, 0, 0)).ok()
@@ -192,7 +192,7 @@ impl CalendarSpec {
     }
 
     fn matches_date(&self, date: Date) -> bool {
-        let day = if self.from_end { date.days_in_month() - date.day() + 1 } else { date.day() };
+        let day = if self.days_from_month_end { date.days_in_month() - date.day() + 1 } else { date.day() };
         let weekday = date.weekday().to_monday_zero_offset();
         has_bit(self.months, date.month())
             && has_bit(self.days, day)
@@ -202,11 +202,11 @@ impl CalendarSpec {
 
     /// Returns the matching times of day at or after `from`, in order.
     fn times_of_day(&self, from: Time) -> impl Iterator<Item = Time> {
-        let hours = set_bits(self.hours).filter(move |hour| *hour >= from.hour());
+        let hours = set_bit_positions(self.hours).filter(move |hour| *hour >= from.hour());
         let all = hours.flat_map(move |hour| {
-            let minutes = set_bits(self.minutes);
+            let minutes = set_bit_positions(self.minutes);
             minutes.flat_map(move |minute| {
-                set_bits(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
+                set_bit_positions(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
             })
         });
         all.filter(move |time| *time >= from)
@@ -233,7 +233,7 @@ fn has_bit(set: u64, value: i8) -> bool {
     set & (1 << value) != 0
 }
 
-fn set_bits(set: u64) -> impl Iterator<Item = i8> {
+fn set_bit_positions(set: u64) -> impl Iterator<Item = i8> {
     (0..64).filter(move |value| has_bit(set, *value))
 }
 
@@ -243,7 +243,7 @@ fn zone_name(word: &str) -> Option<&str> {
     (is_name && parse_weekday(word).is_none() && !word.contains("..")).then_some(word)
 }
 
-fn parse_words(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpec> {
+fn parse_calendar_words(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpec> {
     let (mut rest, mut weekdays) = (words, 0b111_1111);
     if let Some((first, tail)) = rest.split_first()
         && first.starts_with(|first: char| first.is_ascii_alphabetic())
@@ -258,10 +258,21 @@ fn parse_words(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpe
         [date, time] if time.contains(':') => (Some(*date), Some(*time)),
         _ => return None,
     };
-    let DateFields { years, months, days, from_end } = parse_date(date.unwrap_or("*-*-*"))?;
+    let DateFields { years, months, days, days_from_month_end } = parse_date(date.unwrap_or("*-*-*"))?;
     let TimeFields { hours, minutes, seconds } = parse_time(time.unwrap_or("00:00"))?;
     let text = text.into();
-    Some(CalendarSpec { text, weekdays, years, months, days, from_end, hours, minutes, seconds, zone })
+    Some(CalendarSpec {
+        text,
+        weekdays,
+        years,
+        months,
+        days,
+        days_from_month_end,
+        hours,
+        minutes,
+        seconds,
+        zone,
+    })
 }
 
 /// The date fields of a [`CalendarSpec`].
@@ -269,7 +280,7 @@ struct DateFields {
     years: YearSet,
     months: u64,
     days: u64,
-    from_end: bool,
+    days_from_month_end: bool,
 }
 
 /// The time fields of a [`CalendarSpec`].
@@ -280,7 +291,7 @@ struct TimeFields {
 }
 
 fn parse_date(text: &str) -> Option<DateFields> {
-    let (before, day, from_end) = match text.split_once('~') {
+    let (before, day, days_from_month_end) = match text.split_once('~') {
         Some((before, day)) => (before, day, true),
         None => {
             let (before, day) = text.rsplit_once('-')?;
@@ -290,12 +301,12 @@ fn parse_date(text: &str) -> Option<DateFields> {
     let (year, month) = before.split_once('-').map_or(("*", before), |(year, month)| (year, month));
     let years =
         if year == "*" { YearSet::All } else { YearSet::Listed(CalendarField::Year.parse_list(year)?) };
-    let days = if from_end { CalendarField::DayFromEnd } else { CalendarField::Day };
+    let days = if days_from_month_end { CalendarField::DayFromEnd } else { CalendarField::Day };
     Some(DateFields {
         years,
         months: CalendarField::Month.parse_bit_set(month)?,
         days: days.parse_bit_set(day)?,
-        from_end,
+        days_from_month_end,
     })
 }
 
@@ -325,14 +336,14 @@ impl CalendarField {
 
     /// Returns the factor that converts a number in a calendar expression to its internal unit. Seconds are stored as
     /// microseconds, so their factor is 1,000,000. All other fields have the factor 1.
-    fn scale(self) -> i64 {
+    fn scale_factor(self) -> i64 {
         if self == Self::Microsecond { MICROS_PER_SECOND } else { 1 }
     }
 
     /// Parses a list such as `1,4..8` into a bit set in which bit N is set if the value N matches. Fractions of a second
     /// are dropped.
     fn parse_bit_set(self, text: &str) -> Option<u64> {
-        let (list, scale) = (self.parse_list(text)?, self.scale());
+        let (list, scale) = (self.parse_list(text)?, self.scale_factor());
         let is_listed = |bit: &i64| {
             list.iter().filter_map(|item| item.at_or_after(bit * scale)).any(|value| value / scale == *bit)
         };
@@ -343,7 +354,7 @@ impl CalendarField {
     fn parse_list(self, text: &str) -> Option<Vec<SteppedRange>> {
         if text == "*" {
             let (first, last) = self.bounds();
-            return Some(vec![SteppedRange { first, last, step: self.scale() }]);
+            return Some(vec![SteppedRange { first, last, step: self.scale_factor() }]);
         }
         text.split(',').map(|item| self.parse_stepped_range(item)).collect()
     }
@@ -354,7 +365,7 @@ impl CalendarField {
             Some((range, step)) => (range, Some(self.parse_number(step).filter(|step| *step > 0)?)),
             None => (text, None),
         };
-        let step = repeat.unwrap_or(self.scale());
+        let step = repeat.unwrap_or(self.scale_factor());
         let (first, last) = match (range.split_once(".."), repeat) {
             (Some((first, last)), _) => (self.parse_value(first)?, self.parse_value(last)?),
             (None, None) => (self.parse_value(range)?, self.parse_value(range)?),
@@ -389,7 +400,7 @@ impl CalendarField {
         }
         // The seventh digit rounds to microseconds.
         let micros = (format!("{fraction:0<7.7}").parse::<i64>().ok()? + 5) / 10;
-        Some(i64::from(whole.parse::<i32>().ok()?) * self.scale() + micros)
+        Some(i64::from(whole.parse::<i32>().ok()?) * self.scale_factor() + micros)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::ids::{AdmissionId, MachineId};
 /// Directory with one [`AdmissionRecord`] for each time a machine or user was admitted to the cluster.
 pub const ADMISSIONS_DIR: &str = "/muster/certificates/admissions";
 
-/// Longest time after expiry during which a certificate can be renewed.
+/// Maximum number of seconds for which an expired certificate can still be renewed.
 pub const MAX_RENEWAL_GRACE_SECONDS: u64 = 60 * 24 * 60 * 60;
 
 /// TTL of the records of issued and revoked certificates. It is the certificate lifetime of 30 days, plus the time for
@@ -26,7 +26,7 @@ pub const ADMISSION_TTL_SECONDS: u64 = 30 * 24 * 60 * 60 + MAX_RENEWAL_GRACE_SEC
 /// Revocation reason for a machine that an operator removed. The machine may still have its keys.
 pub const REASON_REMOVED: &str = "it was removed";
 
-/// Revocation reason for a machine or user that was skipped during a CA rotation.
+/// Reason that is recorded if certificates are revoked because a CA rotation proceeded without their machine or user.
 pub const REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
 
 pub fn admission_record_key(admission: &AdmissionId) -> String {
@@ -43,8 +43,7 @@ pub fn parse_admission_key(key: &str) -> Option<AdmissionId> {
     name.strip_prefix('/')?.parse().ok()
 }
 
-/// Takes the store key of an [`AdmissionRecord`], which lists issued certificates, and returns the key at which their
-/// revocation is stored.
+/// Converts the store key of an [`AdmissionRecord`] to the store key of the corresponding [`RevocationRecord`].
 pub fn revocation_key_for(key: &str) -> Option<String> {
     parse_admission_key(key).map(|admission| revocation_key(&admission))
 }
@@ -53,7 +52,8 @@ pub fn revocation_key_for(key: &str) -> Option<String> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionRecord {
     /// Common names of the certificates.
-    pub names: Vec<String>,
+    #[serde(rename = "names")]
+    pub common_names: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<IssuedKeys>,
     /// Id of the machine that the certificates were issued to; `None` if they were issued to a user.
@@ -64,32 +64,37 @@ pub struct AdmissionRecord {
     /// Time at which the machine or user was admitted to the cluster.
     pub since: RecordTime,
     /// Expiry time of the latest certificate.
-    pub until: RecordTime,
+    #[serde(rename = "until")]
+    pub expires_at: RecordTime,
     #[serde(default, skip_serializing_if = "HolderCaState::is_empty")]
-    pub holds: HolderCaState,
+    #[serde(rename = "holds")]
+    pub ca_state: HolderCaState,
 }
 
 /// Public keys for which certificates were issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedKeys {
-    /// Id of the cluster that recorded the keys. A cluster restored from a backup ignores the recorded keys, because
-    /// machines may have changed their keys after the backup.
-    pub cluster: String,
-    /// Keys by common name. After a renewal, both the old and the new key are listed until the new one is first used.
-    pub of: BTreeMap<String, Vec<String>>,
+    /// Id of the cluster that recorded these public keys. A cluster that was restored from a backup has a different id
+    /// and ignores them, because machines may have changed their keys since the backup.
+    #[serde(rename = "cluster")]
+    pub cluster_id: String,
+    /// Valid public keys for each certificate common name. After a renewal, the old key stays in the list until the new
+    /// key is first used.
+    #[serde(rename = "of")]
+    pub by_common_name: BTreeMap<String, Vec<String>>,
 }
 
 impl AdmissionRecord {
     /// Returns whether this record lists a certificate with the common name `name` and the public key `key`.
     ///
-    /// Returns `None` if the record cannot decide: `name` is not listed, but this machine or user could have received
-    /// it. A machine can have received the name `root` only if it is listed as a store node.
+    /// Returns `None` (unknown) if `name` is not listed, but is a name that this machine or user is entitled to. A
+    /// machine is entitled to the name `root` only if it runs a store node.
     pub fn has_issued(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
-        let keys = self.keys.as_ref().filter(|keys| keys.cluster == cluster);
-        if let Some(keys) = keys.and_then(|keys| keys.of.get(name)) {
+        let keys = self.keys.as_ref().filter(|keys| keys.cluster_id == cluster);
+        if let Some(keys) = keys.and_then(|keys| keys.by_common_name.get(name)) {
             return Some(keys.iter().any(|known| known == key));
         }
-        let is_named = |name: &str| self.names.iter().any(|known| known == name);
+        let is_named = |name: &str| self.common_names.iter().any(|known| known == name);
         let is_plausible = match &self.machine {
             None => is_named(ROOT),
             Some(id) => {
@@ -103,30 +108,33 @@ impl AdmissionRecord {
     /// Records that a certificate with the public key `current` was renewed with the key `new`. Both keys stay valid,
     /// because the client may never receive the new certificate.
     pub fn record_issued_key(&mut self, cluster: &str, name: &str, current: &str, new: &str) {
-        let keys = self.keys_of(cluster, name);
+        let keys = self.public_keys_mut(cluster, name);
         *keys = vec![current.into(), new.into()];
         keys.dedup();
     }
 
-    /// Records that `key` is in use. If it is the newest key, the previous one becomes invalid.
+    /// Records that a client has used the certificate with the public key `key`. If that is the client's newest key, its
+    /// previous key becomes invalid.
     pub fn record_used_key(&mut self, cluster: &str, name: &str, key: &str) {
-        let keys = self.keys_of(cluster, name);
+        let keys = self.public_keys_mut(cluster, name);
         if keys.last().is_none_or(|last| last == key) {
             *keys = vec![key.into()];
         }
     }
 
-    fn keys_of(&mut self, cluster: &str, name: &str) -> &mut Vec<String> {
-        if !self.names.iter().any(|known| known == name) {
-            self.names.push(name.into());
+    fn public_keys_mut(&mut self, cluster: &str, name: &str) -> &mut Vec<String> {
+        if !self.common_names.iter().any(|known| known == name) {
+            self.common_names.push(name.into());
             self.machine = self.machine.take().or_else(|| parse_machine_or_store_user(name));
         }
-        let keys =
-            self.keys.get_or_insert_with(|| IssuedKeys { cluster: cluster.into(), of: BTreeMap::new() });
-        if keys.cluster != cluster {
-            *keys = IssuedKeys { cluster: cluster.into(), of: BTreeMap::new() };
+        let keys = self.keys.get_or_insert_with(|| IssuedKeys {
+            cluster_id: cluster.into(),
+            by_common_name: BTreeMap::new(),
+        });
+        if keys.cluster_id != cluster {
+            *keys = IssuedKeys { cluster_id: cluster.into(), by_common_name: BTreeMap::new() };
         }
-        keys.of.entry(name.into()).or_default()
+        keys.by_common_name.entry(name.into()).or_default()
     }
 }
 
@@ -136,15 +144,17 @@ impl AdmissionRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HolderCaState {
-    /// CAs that the holder trusts.
+    /// Fingerprints of the CAs that the machine or user trusts.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub trusts: Option<Vec<String>>,
-    /// CAs that signed the holder's certificates.
+    #[serde(rename = "trusts")]
+    pub trusted_cas: Option<Vec<String>>,
+    /// Fingerprints of the CAs that signed the certificates of the machine or user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signed_by: Option<Vec<String>>,
-    /// CAs whose private key the holder has.
+    /// Fingerprints of the CAs whose private key the machine or user has.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub keys: Option<Vec<String>>,
+    #[serde(rename = "keys")]
+    pub held_ca_keys: Option<Vec<String>>,
 }
 
 impl HolderCaState {
@@ -155,9 +165,9 @@ impl HolderCaState {
     /// Overwrites the fields that are set in `update`.
     pub fn merge(&mut self, update: &Self) {
         for (known, new) in [
-            (&mut self.trusts, &update.trusts),
+            (&mut self.trusted_cas, &update.trusted_cas),
             (&mut self.signed_by, &update.signed_by),
-            (&mut self.keys, &update.keys),
+            (&mut self.held_ca_keys, &update.held_ca_keys),
         ] {
             if new.is_some() {
                 known.clone_from(new);
@@ -171,7 +181,8 @@ impl HolderCaState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationRecord {
     /// Common names of the revoked certificates.
-    pub names: Vec<String>,
+    #[serde(rename = "names")]
+    pub common_names: Vec<String>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
     /// Human-readable reason.
@@ -188,18 +199,22 @@ pub struct AuthorityRecord {
     pub since: RecordTime,
     /// The CA rotation in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub change: Option<RotationRecord>,
+    #[serde(rename = "change")]
+    pub rotation: Option<RotationRecord>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationRecord {
     pub stage: RotationStage,
-    /// Creation time of the new CA. From then on, any store member may have its key.
+    /// Time at which the new CA was created. After this time, any store member may have a copy of the new CA's private
+    /// key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub made: Option<RecordTime>,
+    #[serde(rename = "made")]
+    pub new_ca_created_at: Option<RecordTime>,
     /// Common names of the machines and users that the rotation does not wait for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub without: Vec<String>,
+    #[serde(rename = "without")]
+    pub skipped_names: Vec<String>,
 }
 
 /// Stages of a CA rotation, in order.
@@ -208,7 +223,7 @@ pub struct RotationRecord {
 pub enum RotationStage {
     /// The old CA still signs. Machines start trusting the new CA, and store members fetch its key.
     Trust,
-    /// The new CA signs, and all holders renew their certificates.
+    /// The new CA signs certificates. All machines and users renew their certificates.
     Renew,
     /// Machines stop trusting the old CA and destroy its key.
     Forget,
@@ -233,11 +248,11 @@ pub struct JoinRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateRequests {
-    /// Request for the daemons' certificate.
+    /// Signing request for the client certificate that the machine's daemons use.
     pub machine: String,
     /// Request for the store node's certificate; contains the machine's addresses.
     pub store: String,
-    /// Request for the certificate of commands run by root.
+    /// Signing request for the client certificate that `muster` commands use when root runs them.
     pub root: String,
 }
 
@@ -271,10 +286,11 @@ pub struct JoinResponse {
 pub struct StoreCertificates {
     /// The node's certificate in PEM.
     pub store: String,
-    /// Certificate for commands run by root, as PEM.
+    /// PEM client certificate that `muster` commands use when root runs them.
     pub root: String,
     /// Number of store members, excluding the joining machine.
-    pub members: usize,
+    #[serde(rename = "members")]
+    pub member_count: usize,
 }
 
 /// Body of `POST /muster/v1/renew`. The certificate to renew is the connection's client certificate.

@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use super::machine::MachineInfo;
 
-/// Extra time to wait for a presence key to expire after its TTL has elapsed.
+/// Extra time to wait for the store to delete a machine's registration key after the key's TTL has elapsed.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Maximum latency of a read that is used to detect a duplicate machine id. A slower read restarts the detection,
-/// because it may indicate a Raft election, during which keys do not expire. Normal reads from a distant store take up
-/// to 1.5 s.
+/// If a read of the machine's registration takes this long, the check for a duplicate machine id starts over. A slow
+/// read may indicate a Raft election. Keys do not expire during an election, so an old registration could look alive.
+/// Normal reads from a distant store take up to 1.5 s.
 const MAX_READ_LATENCY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PresenceOwner {
-    /// No machine owns the id. Either the previous agent stopped cleanly, or the registration lacks its machine info or
-    /// its TTL.
+    /// No machine is using this machine id. Its registration is missing or incomplete, or was left by an agent that
+    /// stopped cleanly.
     Unowned,
     ThisBoot,
     /// The id is registered with a different boot id, either by this machine's previous boot or by another running
@@ -37,7 +37,7 @@ pub fn presence_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_id:
     }
 }
 
-/// One read of a machine's registration key that was written with a boot id other than the reader's.
+/// Result of reading the registration for this machine's id, if that registration has a different boot id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PresenceObservation<'a> {
     pub boot_id: &'a str,
@@ -56,11 +56,11 @@ pub struct DuplicateIdDetector {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ObservedBoot {
     boot_id: String,
-    /// Time of the first observation.
-    since: Duration,
-    /// Largest remaining TTL observed.
+    /// Monotonic time at which a registration with this boot id was first read.
+    first_seen_at: Duration,
+    /// Largest remaining TTL that any read of the registration has returned.
     max_remaining_ttl: Duration,
-    /// Expiration time at the first observation.
+    /// Expiration time that the registration had when it was first read.
     expires: String,
 }
 
@@ -68,8 +68,8 @@ impl DuplicateIdDetector {
     /// Records one read of the machine's registration key. Returns true once it is certain that another running machine
     /// owns the key. `sent_at` and `now` are the monotonic times of the request and the response.
     ///
-    /// The key must have outlived its TTL and must also have been refreshed. Outliving the TTL is not enough, because
-    /// the store's clock may have been paused.
+    /// Two conditions must hold: the key still exists after its TTL has elapsed, and its expiration time has changed.
+    /// The second is needed because keys do not expire while the store has no leader.
     pub fn confirms_duplicate(
         &mut self,
         observation: &PresenceObservation<'_>,
@@ -82,13 +82,14 @@ impl DuplicateIdDetector {
         match &mut self.observed {
             Some(observed) if observed.boot_id == observation.boot_id => {
                 observed.max_remaining_ttl = observed.max_remaining_ttl.max(observation.remaining_ttl);
-                let expiry_deadline = observed.since + observed.max_remaining_ttl + EXPIRY_GRACE_PERIOD;
+                let expiry_deadline =
+                    observed.first_seen_at + observed.max_remaining_ttl + EXPIRY_GRACE_PERIOD;
                 sent_at >= expiry_deadline && observed.expires != observation.expires
             }
             _ => {
                 self.observed = Some(ObservedBoot {
                     boot_id: observation.boot_id.into(),
-                    since: now,
+                    first_seen_at: now,
                     max_remaining_ttl: observation.remaining_ttl,
                     expires: observation.expires.into(),
                 });
@@ -97,8 +98,8 @@ impl DuplicateIdDetector {
         }
     }
 
-    /// Discards all observations. Call this after a failed read, because the store's clock may have been paused during
-    /// the failure.
+    /// Restarts the check for a duplicate machine id. Call this after a failed store read, because keys may not have
+    /// expired on time during the outage.
     pub fn reset(&mut self) {
         self.observed = None;
     }

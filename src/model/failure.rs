@@ -98,12 +98,15 @@ impl fmt::Display for OnHeartbeatLost {
 /// A unit's recent failures that led to a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailureHistory {
-    /// Generation of the unit record that the failures belong to. A new generation resets the count.
-    pub request: u64,
+    /// Generation of the unit's record when the failures occurred. Each user request for the unit raises the generation,
+    /// which resets the failure count.
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
     /// Number of consecutive failures.
     pub count: u32,
     /// Machines on which the unit failed.
-    pub on: BTreeSet<MachineId>,
+    #[serde(rename = "on")]
+    pub machines: BTreeSet<MachineId>,
 }
 
 impl FailureHistory {
@@ -111,22 +114,23 @@ impl FailureHistory {
         self.count == 0
     }
 
-    /// Returns the number of failures if this history belongs to generation `request` of the unit's record, and
-    /// otherwise 0.
-    pub fn count_for(&self, request: u64) -> u32 {
-        if self.request == request { self.count } else { 0 }
+    /// Returns the number of consecutive failures, or 0 if they were recorded for a generation of the unit other than
+    /// `unit_generation`.
+    pub fn count_for_generation(&self, unit_generation: u64) -> u32 {
+        if self.unit_generation == unit_generation { self.count } else { 0 }
     }
 
-    /// Returns whether the unit has failed on `machine` while its record had the generation number `request`.
-    pub fn has_failed_on(&self, request: u64, machine: &MachineId) -> bool {
-        self.request == request && self.on.contains(machine)
+    /// Returns whether the unit has failed on `machine`. Failures count only if they were recorded for
+    /// `unit_generation`.
+    pub fn has_failed_on(&self, unit_generation: u64, machine: &MachineId) -> bool {
+        self.unit_generation == unit_generation && self.machines.contains(machine)
     }
 
-    pub fn with_failure_on(&self, request: u64, machine: &MachineId) -> Self {
-        let before = if self.request == request { self.clone() } else { Self::default() };
-        let mut on = before.on;
-        on.insert(machine.clone());
-        Self { request, count: before.count.saturating_add(1), on }
+    pub fn with_failure_on(&self, unit_generation: u64, machine: &MachineId) -> Self {
+        let before = if self.unit_generation == unit_generation { self.clone() } else { Self::default() };
+        let mut machines = before.machines;
+        machines.insert(machine.clone());
+        Self { unit_generation, count: before.count.saturating_add(1), machines }
     }
 
     pub fn restart_delay(&self) -> Duration {
@@ -160,7 +164,11 @@ mod tests {
         }
         assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60]);
         assert_eq!(
-            (failures.count_for(3), failures.count_for(4), failures.with_failure_on(4, &machine).count),
+            (
+                failures.count_for_generation(3),
+                failures.count_for_generation(4),
+                failures.with_failure_on(4, &machine).count
+            ),
             (8, 0, 1)
         );
         assert_eq!(FailureHistory { count: u32::MAX, ..failures }.restart_delay(), MAX_RESTART_DELAY);

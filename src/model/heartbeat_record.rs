@@ -17,8 +17,8 @@ pub struct HeartbeatName(Box<str>);
 
 const MAX_NAME_BYTES: usize = 255;
 
-/// Value of a heartbeat key. The sender rewrites it only when it changes. Otherwise a heartbeat only refreshes the key's
-/// TTL, which does not wake watchers.
+/// Value of a heartbeat key. Most heartbeats only refresh the key's TTL, which does not wake watchers. The value is
+/// written again only if it has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatRecord {
     /// Start of the current uninterrupted series of heartbeats.
@@ -30,9 +30,9 @@ pub struct HeartbeatRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
     #[serde(flatten)]
-    pub place: ServiceInfo,
+    pub service_info: ServiceInfo,
     #[serde(flatten)]
-    pub counts: HeartbeatCounters,
+    pub counters: HeartbeatCounters,
 }
 
 /// Counters kept by the heartbeat sender, published at most once a minute.
@@ -41,10 +41,12 @@ pub struct HeartbeatRecord {
 pub struct HeartbeatCounters {
     /// Number of times that heartbeats resumed after a gap longer than a third of the TTL.
     #[serde(skip_serializing_if = "is_zero")]
-    pub late: u64,
+    #[serde(rename = "late")]
+    pub late_count: u64,
     /// Number of times that heartbeats resumed after a gap longer than the TTL.
     #[serde(skip_serializing_if = "is_zero")]
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub lost_count: u64,
     /// Number of times the main process changed.
     #[serde(skip_serializing_if = "is_zero")]
     pub restarts: u64,
@@ -57,10 +59,10 @@ fn is_zero(count: &u64) -> bool {
 /// Service discovery data published with a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceInfo {
-    /// Service name, if it does not follow from the heartbeat name.
+    /// Name of the service. If it is `None`, the name is derived from the heartbeat's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// Address, if it differs from the machine's.
+    /// Network address of the service. If it is `None`, the machine's address applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -91,13 +93,13 @@ pub fn validate_tag(tag: &str) -> Result<(), String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HeartbeatSource {
-    /// `muster heartbeat --unit`, while the unit is active.
+    /// `muster heartbeat --unit` sends the heartbeats while the unit is active.
     Unit,
-    /// `muster heartbeat -- COMMAND`, while the command runs.
+    /// `muster heartbeat -- COMMAND` sends the heartbeats while the command runs.
     Command,
-    /// The service itself, calling `muster heartbeat beat` for each heartbeat.
+    /// The service sends each heartbeat itself, by running `muster heartbeat beat`.
     Beat,
-    /// The machine's agent, for a unit.
+    /// The machine's agent sends the heartbeats on behalf of a unit.
     Agent,
 }
 
@@ -146,7 +148,8 @@ impl HeartbeatName {
         short.split_once('@').map_or(short, |(template, _)| template)
     }
 
-    /// Returns whether `name` is this name or its template's name, with or without `.service`.
+    /// Returns whether this heartbeat belongs to the service `name`. For example, the heartbeat `web@1.service` matches
+    /// both `web@1` and `web`. The `.service` suffix is optional.
     pub fn matches_service(&self, name: &str) -> bool {
         let short =
             |name: &str| name.strip_suffix(".service").unwrap_or(name).trim_end_matches('@').to_string();
@@ -200,7 +203,8 @@ impl fmt::Display for HeartbeatSource {
     }
 }
 
-/// Returns the store directory for the heartbeats named `name` that have their own TTL. It has one key per machine.
+/// Returns the store directory `/muster/heartbeats/NAME`. It has one key for each machine that sends this heartbeat, and
+/// each key has its own TTL.
 pub fn heartbeats_dir(name: &HeartbeatName) -> String {
     format!("{HEARTBEATS_DIR}/{}", name.to_key_component())
 }

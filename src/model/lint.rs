@@ -6,8 +6,8 @@ use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const FLEET_SECTION: &str = "X-Fleet";
 
-/// Maximum edit distance at which a section name counts as a misspelling of `X-Fleet` or `X-Muster`. It applies only if
-/// the section contains a cluster option.
+/// Maximum edit distance at which a section name counts as a misspelling of `X-Fleet` or `X-Muster`. Only sections that
+/// contain a fleet or Muster option are compared this way.
 const MAX_TYPO_DISTANCE: usize = 2;
 
 /// Rejects a unit file whose cluster options would be ignored or cannot work.
@@ -18,14 +18,18 @@ const MAX_TYPO_DISTANCE: usize = 2;
 pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
     for entry in entries.iter().filter(|entry| ![FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section)) {
-        if let Some(intended) = intended_section(entry) {
+        if let Some(intended) = suggest_section_name(entry) {
             return Err(
                 entry.error(format!("has no effect in [{}]: did you mean [{intended}]?", entry.section))
             );
         }
     }
     let policy = entries.iter().rfind(|entry| entry.key == "OnPartition");
-    if policy.is_some_and(|entry| entry.value == "stop") { start_check::validate(&entries) } else { Ok(()) }
+    if policy.is_some_and(|entry| entry.value == "stop") {
+        start_check::validate_sandbox_options(&entries)
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns warnings about values that are accepted only for compatibility with fleet.
@@ -42,7 +46,7 @@ pub fn compatibility_warnings(text: &str) -> Vec<String> {
     unitfile::parse(text).unwrap_or_default().iter().filter(is_misread).map(warning).collect()
 }
 
-fn intended_section(entry: &UnitFileEntry) -> Option<&'static str> {
+fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
     if entry.key.eq_ignore_ascii_case("OnPartition") {
         return Some(MUSTER_SECTION);
     }

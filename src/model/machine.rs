@@ -13,7 +13,7 @@ use crate::ids::MachineId;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineInfo {
     pub id: MachineId,
-    #[serde(deserialize_with = "sanitized_string")]
+    #[serde(deserialize_with = "deserialize_sanitized")]
     pub hostname: String,
     /// IP addresses of the machine, excluding loopback and link-local addresses.
     #[serde(default)]
@@ -31,20 +31,23 @@ pub struct MachineInfo {
     /// Registration time (RFC 3339).
     #[serde(default)]
     pub since: String,
-    /// Id that Zincati sends to FleetLock servers for this machine. It does not reveal the machine id.
+    /// Id by which the Zincati update agent identifies this machine when it requests a reboot lock. It is a hash of the
+    /// machine id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fleetlock_id: Option<MachineId>,
     /// URL of the agent's network listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub api: Option<String>,
-    /// The agent has claimed the id but does not know its unit states yet. No new units are placed on the machine.
+    #[serde(rename = "api")]
+    pub api_url: Option<String>,
+    /// Whether the agent is still starting up and has not reported the states of its units yet. No new units are placed
+    /// on the machine meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub registering: bool,
     /// Whether the agent stopped cleanly. If so, the next agent with this machine id can register without waiting for
     /// this record to expire.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub agent_stopped: bool,
-    /// Set by `muster leave`. The machine's units move to other machines if they fit there.
+    /// Whether the machine is leaving the cluster (`muster leave`). Its units then move to other machines if possible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
 }
@@ -53,7 +56,7 @@ pub struct MachineInfo {
 /// `/muster/refused/ID/BOOT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedMachineRecord {
-    #[serde(deserialize_with = "sanitized_string")]
+    #[serde(deserialize_with = "deserialize_sanitized")]
     pub hostname: String,
     #[serde(default)]
     pub addresses: Vec<String>,
@@ -63,7 +66,7 @@ pub struct RefusedMachineRecord {
 
 /// Deserializes a string and replaces control characters, so that a machine cannot inject terminal escapes or newlines
 /// into output.
-fn sanitized_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn deserialize_sanitized<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     String::deserialize(deserializer).map(|text| text.replace(char::is_control, "\u{fffd}"))
 }
 
@@ -81,7 +84,7 @@ pub struct MachineSettings {
     /// No new units are placed on the machine; existing units stay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub cordon: bool,
-    /// Units move off the machine if they fit elsewhere. Global units stay.
+    /// Whether the machine's units should move to other machines if possible. Global units do not move.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub drain: bool,
     /// Overrides the configured metadata. An empty value removes the key.

@@ -45,7 +45,7 @@ use crate::ids::{MachineId, UnitName};
 /// Root of all Muster keys except locksmith's semaphores.
 pub const ROOT: &str = "/muster";
 
-/// Directory with one subdirectory per present machine.
+/// Store directory with one subdirectory for each registered machine.
 pub const MACHINES_DIR: &str = "/muster/machines";
 
 /// Directory of certificate records. It contains no secrets.
@@ -88,16 +88,18 @@ pub const REFUSED_MACHINES_DIR: &str = "/muster/refused";
 
 pub const HEARTBEATS_DIR: &str = "/muster/heartbeats";
 
-/// Directory of application locks.
+/// Store directory of the distributed locks that applications take with `muster lock`.
 pub const LOCKS_DIR: &str = "/muster/locks";
 
 /// Directory of rebootd's records.
 pub const REBOOT_DIR: &str = "/muster/reboot";
 
-/// locksmith's directory. The default group's lock is the key `semaphore` in it.
+/// Store directory of the reboot locks. CoreOS's reboot manager locksmith uses the same path. The default group's lock
+/// is the key `semaphore` in this directory.
 pub const LOCKSMITH_DIR: &str = "/coreos.com/updateengine/rebootlock";
 
-/// Returns a machine's presence directory. It has a TTL, and all keys below it expire with it.
+/// Returns the store directory of a machine's registration. The directory has a TTL, and all keys below it expire with
+/// it.
 pub fn machine_dir(id: &MachineId) -> String {
     format!("{MACHINES_DIR}/{id}")
 }
@@ -138,7 +140,7 @@ pub fn lease_guard_key(id: &MachineId) -> String {
     format!("{LEASE_GUARDS_DIR}/{id}")
 }
 
-/// Returns the machine id in a lease guard's key.
+/// Extracts the machine id from the store key of a machine's lease, `/muster/guards/ID`.
 pub fn parse_lease_guard_key(key: &str) -> Option<MachineId> {
     key.strip_prefix(LEASE_GUARDS_DIR)?.strip_prefix('/')?.parse().ok()
 }
@@ -172,7 +174,7 @@ pub fn parse_refused_machine_key(key: &str) -> Option<MachineId> {
     id.parse().ok()
 }
 
-/// Kind of a key below a machine's presence directory.
+/// Kind of a store key below `/muster/machines/ID`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MachineKey {
     Info,

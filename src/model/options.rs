@@ -25,7 +25,8 @@ pub struct UnitOptions {
     /// `MachineMetadata=`: for every key, the machine must have one of its values.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub machine_metadata: BTreeMap<String, Vec<String>>,
-    /// `Conflicts=`: patterns of units that must not share a machine with this one. Applies in both directions.
+    /// `Conflicts=`: patterns of units that must not share a machine with this unit. It is enough for one of two units
+    /// to declare the conflict.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
     /// `Global=`: run on every eligible machine.
@@ -37,8 +38,10 @@ pub struct UnitOptions {
     #[serde(skip_serializing_if = "OnFailure::is_give_up")]
     pub on_failure: OnFailure,
     #[serde(skip_serializing_if = "OnHeartbeatLost::is_nothing")]
-    pub on_lost: OnHeartbeatLost,
-    /// `Budget=`: budgets that cover the unit, in addition to those whose patterns match it.
+    #[serde(rename = "on_lost")]
+    pub on_heartbeat_lost: OnHeartbeatLost,
+    /// `Budget=`: names of disruption budgets that apply to this unit. A budget can also select the unit by a name
+    /// pattern.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub budgets: Vec<String>,
     /// `FailureLimit=`: maximum number of consecutive restarts.
@@ -49,7 +52,8 @@ pub struct UnitOptions {
     pub replicas: Option<u32>,
     /// Preferences among the eligible machines.
     #[serde(skip_serializing_if = "Affinity::is_none")]
-    pub taste: Affinity,
+    #[serde(rename = "taste")]
+    pub affinity: Affinity,
 }
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
@@ -126,8 +130,8 @@ impl UnitOptions {
             OnFailure::Restart => push_option("OnFailure", "restart"),
             OnFailure::Move => push_option("OnFailure", "move"),
         }
-        if !self.on_lost.is_nothing() {
-            push_option(ON_HEARTBEAT_LOST, &self.on_lost.to_string());
+        if !self.on_heartbeat_lost.is_nothing() {
+            push_option(ON_HEARTBEAT_LOST, &self.on_heartbeat_lost.to_string());
         }
         self.budgets.iter().for_each(|name| push_option("Budget", name));
         if let Some(limit) = self.failure_limit {
@@ -137,7 +141,7 @@ impl UnitOptions {
             );
         }
         lines.extend(self.replicas.map(|count| format!("{REPLICAS_OPTION}={count}")));
-        lines.extend(self.taste.to_unit_file_lines());
+        lines.extend(self.affinity.to_unit_file_lines());
         lines
     }
 
@@ -191,7 +195,7 @@ impl UnitOptions {
                 options.set_option(option, &value).map_err(|problem| value_error(&problem))?;
             }
         }
-        options.validate_combination()?;
+        options.check_option_conflicts()?;
         match specifier_error.filter(|_| options.replicas.is_some()) {
             Some(value_error) => Err(value_error),
             None => Ok(options),
@@ -225,7 +229,7 @@ impl UnitOptions {
                     _ => return Err("expected restart, move or give-up".into()),
                 };
             }
-            ON_HEARTBEAT_LOST => self.on_lost = value.trim().parse()?,
+            ON_HEARTBEAT_LOST => self.on_heartbeat_lost = value.trim().parse()?,
             "FailureLimit" => {
                 self.failure_limit = match (value, value.parse()) {
                     ("", _) => None,
@@ -244,13 +248,13 @@ impl UnitOptions {
                 let count = value.parse().ok().filter(|count| *count <= MAX_REPLICAS);
                 self.replicas = Some(count.ok_or(format!("expected a number from 0 to {}", MAX_REPLICAS))?);
             }
-            _ if Affinity::OPTIONS.contains(&option) => self.taste.set_option(option, value)?,
+            _ if Affinity::OPTIONS.contains(&option) => self.affinity.set_option(option, value)?,
             _ => {}
         }
         Ok(())
     }
 
-    fn validate_combination(&self) -> Result<(), OptionsError> {
+    fn check_option_conflicts(&self) -> Result<(), OptionsError> {
         let given = [
             ("MachineID", self.machine_id.is_some()),
             ("MachineOf", !self.machine_of.is_empty()),
@@ -258,11 +262,11 @@ impl UnitOptions {
             ("Global", self.global),
             ("Replaces", !self.replaces.is_empty()),
             ("OnFailure", !self.on_failure.is_give_up()),
-            (ON_HEARTBEAT_LOST, !self.on_lost.is_nothing()),
+            (ON_HEARTBEAT_LOST, !self.on_heartbeat_lost.is_nothing()),
             (REPLICAS_OPTION, self.replicas.is_some()),
-            ("MaxPerMachine", self.taste.max_per_machine.is_some()),
-            ("Spread", !self.taste.spread.is_empty()),
-            ("Prefer", !self.taste.wishes.is_empty()),
+            ("MaxPerMachine", self.affinity.max_per_machine.is_some()),
+            ("Spread", !self.affinity.spread_keys.is_empty()),
+            ("Prefer", !self.affinity.rules.is_empty()),
         ];
         let exclusive = [
             ("MachineID", "MachineOf"),
@@ -311,7 +315,8 @@ impl UnitOptions {
 pub struct UnitPatterns(Vec<NamePattern>);
 
 impl UnitPatterns {
-    /// Compiles `texts`, skipping invalid patterns. [`UnitOptions::parse`] has already rejected those in unit files.
+    /// Compiles the glob patterns in `texts` and skips invalid ones. Patterns from unit files are always valid, because
+    /// [`UnitOptions::parse`] checks them.
     pub fn new(texts: &[String]) -> Self {
         Self(texts.iter().filter_map(|text| text.parse().ok()).collect())
     }

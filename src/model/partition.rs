@@ -23,9 +23,9 @@ pub const LEASE_GUARD_SERVICE: &str = "muster-guard.service";
 
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// `WatchdogSec=` of the service that holds this machine's lease. The service also stops pinging the watchdog this long
-/// after its last successful lease refresh. `OnPartition=stop` units therefore survive a store outage that is shorter
-/// than this timeout minus [`REFRESH_INTERVAL`].
+/// `WatchdogSec=` of `muster-guard.service`, which refreshes this machine's lease in the store. If no refresh has
+/// succeeded for this long, the service stops pinging systemd's watchdog. systemd then stops the service and all
+/// `OnPartition=stop` units. A store outage is harmless if it is shorter than this timeout minus [`REFRESH_INTERVAL`].
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub const LEASE_TTL: Duration = Duration::from_secs(20);
@@ -104,9 +104,9 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
     Ok((PartitionPolicy::Stop, Some(total.as_secs() + u64::from(total.subsec_nanos() > 0))))
 }
 
-/// Returns how many times `TimeoutStopSec=` can elapse while the service stops (systemd.service(5)). The timeout applies
-/// to each `ExecStop=` and `ExecStopPost=` command. It also applies to the SIGTERM and the SIGKILL that follow each of
-/// those two command lists.
+/// Returns the number of phases in stopping the service. Each phase can take up to `TimeoutStopSec=`
+/// (systemd.service(5)). Every `ExecStop=` or `ExecStopPost=` command is one phase. Four more phases are the waits for
+/// SIGTERM and SIGKILL, which systemd sends after `ExecStop=` and again after `ExecStopPost=`.
 fn stop_phase_count(entries: &[UnitFileEntry]) -> u32 {
     let is_command = |entry: &&UnitFileEntry| {
         &*entry.section == "Service"

@@ -10,7 +10,7 @@ use super::unit::UnitRecord;
 
 /// Returns a template's replica count, or `None` if the unit is not a replicated template.
 pub fn count(unit: &UnitName, record: &UnitRecord) -> Option<u32> {
-    record.scale.or(record.options.replicas).filter(|_| unit.is_template())
+    record.replicas_override.or(record.options.replicas).filter(|_| unit.is_template())
 }
 
 /// Returns the names of instances 1 to `count`.
@@ -20,7 +20,8 @@ pub fn instance_names(template: &UnitName, count: u32) -> impl Iterator<Item = U
     (1..=count.min(MAX_REPLICAS)).filter_map(move |number| format!("{prefix}@{number}.{suffix}").parse().ok())
 }
 
-/// Adds a record for each replica, unless the instance already has its own.
+/// Adds the instances of each template with `Replicas=` to `units`. Each instance gets a copy of the template's record.
+/// Instances that are already in `units` are left unchanged.
 pub fn expand_templates(units: &mut BTreeMap<UnitName, UnitRecord>) {
     let counted =
         |(unit, record): (&UnitName, &UnitRecord)| Some((unit.clone(), record.clone(), count(unit, record)?));
@@ -54,7 +55,7 @@ mod tests {
         assert_eq!(names, ["db@.service", "web@.service", "web@1.service", "web@2.service", "web@3.service"]);
         assert_eq!(all[&"web@2.service".parse().unwrap()].generation, 1, "it has a record of its own");
         let mut fewer = units(&[("web@.service", r#""replicas":3"#)]);
-        fewer.values_mut().for_each(|record| record.scale = Some(0));
+        fewer.values_mut().for_each(|record| record.replicas_override = Some(0));
         expand_templates(&mut fewer);
         assert_eq!(fewer.len(), 1);
     }

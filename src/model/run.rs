@@ -14,13 +14,13 @@ use super::budget::{Budget, MaxUnavailable};
 use super::{ASSIGNMENTS_DIR, RecordTime};
 use crate::ids::{MachineId, UnitName};
 
-/// Directory with one subdirectory per run.
+/// Store directory with one subdirectory for each `muster run` command.
 pub const RUNS_DIR: &str = "/muster/runs";
 
 pub const RUN_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 
-/// Prefix that is put before a run's id to form its assignment key and its budget name. The key cannot collide with a
-/// unit's assignment, because unit names end in a suffix such as `.service`.
+/// Prefix of the name `run-ID`, under which the assignments and the budget of a `muster run` command are stored. This
+/// name cannot collide with a unit name, because unit names have a suffix such as `.service`.
 const RUN_KEY_PREFIX: &str = "run-";
 
 const RUN_ID_DIGITS: usize = 8;
@@ -36,42 +36,49 @@ pub struct RunRecord {
     /// The program and its arguments.
     pub command: Vec<String>,
     pub machines: BTreeSet<MachineId>,
-    /// Selected machines that were absent when the run was created.
+    /// Machines that were selected to run the command, but were offline when it was submitted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub absent: BTreeSet<MachineId>,
+    #[serde(rename = "absent")]
+    pub offline_machines: BTreeSet<MachineId>,
     pub since: RecordTime,
     /// The requesting user, for display.
     #[serde(default)]
-    pub by: String,
-    /// Whether a machine counts as unavailable while it runs the command. If so, disruption budgets and the store's
-    /// quorum limit how many machines run it at once.
+    #[serde(rename = "by")]
+    pub requested_by: String,
+    /// Whether a machine counts as unavailable while it runs the command. If so, the scheduler starts the command on a
+    /// machine only if the disruption budgets allow it and the store keeps its quorum.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub careful: bool,
+    #[serde(rename = "careful")]
+    pub is_disruptive: bool,
     /// Maximum number of the run's machines that may be unavailable at once (`--max-away`). The scheduler enforces it
     /// through a dedicated budget.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_away: Option<MaxUnavailable>,
-    /// No further machine starts after a failure.
+    #[serde(rename = "max_away")]
+    pub max_unavailable: Option<MaxUnavailable>,
+    /// Whether to stop starting the command on more machines once it has failed on one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_fast: bool,
     /// Timeout per machine, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub limit: Option<u64>,
+    #[serde(rename = "limit")]
+    pub timeout_seconds: Option<u64>,
     /// User that the command runs as; defaults to root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// A user has requested that the run stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub stopped: bool,
+    #[serde(rename = "stopped")]
+    pub stop_requested: bool,
 }
 
 /// `/muster/runs/ID/machines/MACHINE`: the execution of a run on one machine. Written before the command starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecutionRecord {
-    /// Boot in which the execution started.
+    /// Kernel boot id of the machine when the command started.
     pub boot_id: String,
     /// Identifies the agent process that started the execution.
-    pub agent: String,
+    #[serde(rename = "agent")]
+    pub agent_instance: String,
     /// Start time.
     pub since: RecordTime,
     /// Result of the command; `None` while it is running.
@@ -79,10 +86,12 @@ pub struct ExecutionRecord {
     pub outcome: Option<ExecutionOutcome>,
     /// Duration in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub took: Option<u64>,
+    #[serde(rename = "took")]
+    pub duration_ms: Option<u64>,
     /// Last lines of output, for users that cannot read the machine's journal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub last_words: Vec<String>,
+    #[serde(rename = "last_words")]
+    pub output_tail: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +110,8 @@ pub enum ExecutionOutcome {
     Unknown(String),
 }
 
-/// `/muster/assignments/MACHINE/run-ID`: instructs a machine to execute a run.
+/// Record with which the scheduler tells a machine to execute a `muster run` command. It is stored at
+/// `/muster/assignments/MACHINE/run-ID`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunAssignment {
     /// The machine must stop the command at once.
@@ -149,12 +159,13 @@ impl RunId {
         format!("{RUNS_DIR}/{self}/machines/{machine}")
     }
 
-    /// Returns the key at which the scheduler records an outcome for a machine that cannot report one itself.
+    /// Returns the store key at which the scheduler records the command's outcome for `machine`, if that machine is
+    /// offline and cannot report it.
     pub fn abandoned_execution_key(&self, machine: &MachineId) -> String {
         format!("{RUNS_DIR}/{self}/given-up/{machine}")
     }
 
-    /// Returns the key of the human-readable reason why the next machine cannot start.
+    /// Returns the store key of the message that explains why the command cannot start on the next machine yet.
     pub fn blocked_reason_key(&self) -> String {
         format!("{RUNS_DIR}/{self}/obstacle")
     }
@@ -198,12 +209,12 @@ impl RunRecord {
     /// Returns the disruption budget that enforces this run's `--max-away` limit, or `None` without such a limit. Other
     /// disruptions of the same machines, such as reboots, also count against this budget.
     pub fn dedicated_budget(&self) -> Option<Budget> {
-        let max_unavailable = self.max_away?;
-        let (units, machines, holders) = Default::default();
+        let max_unavailable = self.max_unavailable?;
+        let (units, machine_metadata, reserved_slots) = Default::default();
         // Absent machines may start later, but do not count as unavailable until then.
-        let only = self.machines.union(&self.absent).cloned().collect();
-        let known = self.machines.clone();
-        Some(Budget { units, machines, only, max_unavailable, known, holders })
+        let machine_ids = self.machines.union(&self.offline_machines).cloned().collect();
+        let known_machines = self.machines.clone();
+        Some(Budget { units, machine_metadata, machine_ids, max_unavailable, known_machines, reserved_slots })
     }
 }
 
@@ -218,7 +229,8 @@ impl ExecutionOutcome {
         *self == Self::Exited(0)
     }
 
-    /// Returns the exit status for this outcome, following shells, timeout(1) and container engines.
+    /// Returns the exit status for this outcome. It follows common conventions, such as 128 + N for signal N and 124 for
+    /// a timeout.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Exited(status) => u8::try_from(*status).unwrap_or(u8::MAX),
@@ -249,7 +261,7 @@ impl fmt::Display for ExecutionOutcome {
 pub enum RunKey {
     Run,
     Execution(MachineId),
-    /// An execution record written on behalf of a machine that reported no outcome.
+    /// Key of the outcome that the scheduler recorded for an offline machine.
     AbandonedExecution(MachineId),
     BlockedReason,
 }
@@ -276,10 +288,10 @@ pub fn parse_run_assignment_key(key: &str) -> Option<(MachineId, RunId)> {
 pub struct RunProgress {
     pub run: RunRecord,
     pub executions: BTreeMap<MachineId, ExecutionRecord>,
-    /// Human-readable reason why the next machine cannot start.
+    /// Human-readable reason why the command cannot start on the next machine yet.
     pub blocked_reason: Option<String>,
-    /// Machines whose result the scheduler has stopped waiting for, although their own record says that the command is
-    /// still running.
+    /// Machines that the scheduler gave up on because they went offline. According to their last report, they are still
+    /// running the command.
     pub abandoned_but_running: BTreeSet<MachineId>,
 }
 
@@ -331,13 +343,12 @@ impl RunProgress {
         self.executions.iter().filter(|(_, execution)| !execution.is_finished()).map(|(machine, _)| machine)
     }
 
-    /// Returns the machines that have not started.
+    /// Returns the machines on which the command has not started yet.
     pub fn pending_machines(&self) -> impl Iterator<Item = &MachineId> {
         self.run.machines.iter().filter(|machine| !self.executions.contains_key(*machine))
     }
 
-    /// Returns whether `machine` still has work to do for this run. This is the case if its command is still running, or
-    /// if the command has not started there and still may.
+    /// Returns whether `machine` is running the command or may still have to start it.
     pub fn has_work_for(&self, machine: &MachineId) -> bool {
         let has_begun = self.abandoned_but_running.contains(machine);
         let may_begin = match self.executions.get(machine) {
@@ -347,20 +358,22 @@ impl RunProgress {
         self.run.machines.contains(machine) && (has_begun || may_begin)
     }
 
-    /// Returns whether `machine`, which has just written its execution record, may start the command. It may not if the
-    /// run allows no more starts, or if the scheduler has already recorded an outcome for the machine.
+    /// Returns whether `machine` may start the command. The machine's agent calls this after writing its
+    /// [`ExecutionRecord`]. Returns false if the run was stopped or has failed with `fail_fast`, or if the scheduler has
+    /// given up on the machine.
     pub fn may_start(&self, machine: &MachineId) -> bool {
         !self.forbids_new_starts() && self.running_machines().any(|running| running == machine)
     }
 
-    /// Returns whether no further machine may start: the run was stopped, or has failed with `fail_fast`.
+    /// Returns whether the command must not start on any more machines. This is the case if a user stopped the run, or
+    /// if `fail_fast` is set and the command has failed on some machine.
     pub fn forbids_new_starts(&self) -> bool {
         let has_failed = || {
             self.executions
                 .values()
                 .any(|execution| execution.outcome.as_ref().is_some_and(|it| !it.is_success()))
         };
-        self.run.stopped || self.run.fail_fast && has_failed()
+        self.run.stop_requested || self.run.fail_fast && has_failed()
     }
 
     /// Returns whether no execution is running and none will start.
@@ -420,22 +433,22 @@ mod tests {
             command: vec!["true".into()],
             machines: ["m1", "m2", "m3"].map(machine).into(),
             since,
-            absent: BTreeSet::new(),
-            by: String::new(),
-            careful: false,
-            max_away: None,
+            offline_machines: BTreeSet::new(),
+            requested_by: String::new(),
+            is_disruptive: false,
+            max_unavailable: None,
             fail_fast,
-            limit: None,
+            timeout_seconds: None,
             user: None,
-            stopped: false,
+            stop_requested: false,
         };
         let execution = |outcome: &Option<ExecutionOutcome>| ExecutionRecord {
             boot_id: "b".into(),
-            agent: "a".into(),
+            agent_instance: "a".into(),
             since,
             outcome: outcome.clone(),
-            took: None,
-            last_words: Vec::new(),
+            duration_ms: None,
+            output_tail: Vec::new(),
         };
         let executions =
             executions.iter().map(|(name, outcome)| (machine(name), execution(outcome))).collect();
@@ -461,7 +474,7 @@ mod tests {
         let (m1, m2, m4) = (machine("m1"), machine("m2"), machine("m4"));
         let mut state = progress(true, &[("m1", None)]);
         assert!(state.has_work_for(&m1) && state.has_work_for(&m2) && !state.has_work_for(&m4));
-        state.run.stopped = true;
+        state.run.stop_requested = true;
         assert!(state.has_work_for(&m1) && !state.has_work_for(&m2), "a running execution must be stopped");
         let failed = progress(true, &[("m1", Some(ExecutionOutcome::Exited(1)))]);
         assert!(!failed.has_work_for(&m1) && !failed.has_work_for(&m2));
@@ -476,9 +489,9 @@ mod tests {
     #[test]
     fn run_budget_counts_an_absent_machine_only_after_it_returns() {
         let (m4, mut run) = (machine("m4"), progress(false, &[]).run);
-        (run.max_away, run.absent) = (Some(MaxUnavailable::Count(1)), [m4.clone()].into());
+        (run.max_unavailable, run.offline_machines) = (Some(MaxUnavailable::Count(1)), [m4.clone()].into());
         let budget = run.dedicated_budget().unwrap();
-        assert!(budget.covers_machine(&m4, &BTreeMap::new()) && !budget.known.contains(&m4));
+        assert!(budget.covers_machine(&m4, &BTreeMap::new()) && !budget.known_machines.contains(&m4));
     }
 
     #[test]

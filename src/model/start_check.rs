@@ -11,13 +11,13 @@ const MUSTER_BINARY_PATH: &str = "/usr/bin/muster";
 
 /// Command prefix that runs a command in a transient unit, outside the calling service's sandbox, and waits for the
 /// result. The output appears in the journal of the calling service.
-const SYSTEMD_RUN: &str = "systemd-run --quiet --collect --service-type=oneshot \
+const SYSTEMD_RUN_PREFIX: &str = "systemd-run --quiet --collect --service-type=oneshot \
     \"--description=Muster start check of %n\" -p DefaultDependencies=no -p PartOf=%n \
     -p LogExtraFields=OBJECT_SYSTEMD_UNIT=%n \
     -E MUSTER_GENERATION=${MUSTER_GENERATION} -E MUSTER_ENDPOINTS=${MUSTER_ENDPOINTS} -- ";
 
-/// systemd options that can prevent a service from reaching the store. `Slice=` counts too, because a slice can have its
-/// own IP filter.
+/// systemd options that can block a service's network access to the store. The list includes `Slice=`, because a slice
+/// can have its own IP filter.
 const NETWORK_OPTIONS: [&str; 8] = [
     "IPAddressDeny",
     "IPIngressFilterPath",
@@ -28,8 +28,8 @@ const NETWORK_OPTIONS: [&str; 8] = [
     "BindNetworkInterface",
     "Slice",
 ];
-const ROOT_OPTIONS: [&str; 2] = ["RootDirectory", "RootImage"];
-const BIND_OPTIONS: [&str; 2] = ["BindPaths", "BindReadOnlyPaths"];
+const ROOT_DIR_OPTIONS: [&str; 2] = ["RootDirectory", "RootImage"];
+const BIND_MOUNT_OPTIONS: [&str; 2] = ["BindPaths", "BindReadOnlyPaths"];
 const MOUNT_OPTIONS: [&str; 2] = ["TemporaryFileSystem", "MountImages"];
 
 /// Command options that run outside the service's root directory if `RootDirectoryStartOnly=yes` is set.
@@ -51,15 +51,16 @@ pub fn drop_in_directives(entries: &[UnitFileEntry]) -> String {
     let can_reach_systemd = (leaves_root || sandbox.root_dir_option().is_none())
         && sandbox.tmpfs_hiding_path("/run/systemd").is_none();
     let is_isolated = sandbox.restricts_network()
-        || sandbox.bind_with_destination().is_some()
+        || sandbox.find_remapping_bind_mount().is_some()
         || sandbox.first_effective_entry(&MOUNT_OPTIONS).is_some();
     let root = if leaves_root { "RootDirectoryStartOnly=yes\n" } else { "" };
-    let wrapper = if is_isolated && can_reach_systemd { SYSTEMD_RUN } else { "" };
+    let wrapper = if is_isolated && can_reach_systemd { SYSTEMD_RUN_PREFIX } else { "" };
     format!("{root}ExecCondition=+{wrapper}{MUSTER_BINARY_PATH} guard --check %n\n")
 }
 
-/// Rejects a unit whose sandbox options would break the `ExecCondition=` command that asks the store before each start.
-pub(super) fn validate(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+/// Checks that the sandbox options of an `OnPartition=stop` service do not block its start check. The start check is an
+/// `ExecCondition=` command that asks the store whether the service may start.
+pub(super) fn validate_sandbox_options(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
     let sandbox = SandboxOptions(entries);
     if let (Some(root), Some(other)) = (sandbox.root_dir_option(), sandbox.option_using_root_dir()) {
         return Err(root.error(format!(
@@ -105,20 +106,21 @@ impl SandboxOptions<'_> {
     /// to `ExecStart=`.
     fn root_dir_option(&self) -> Option<&UnitFileEntry> {
         let is_start_only = unitfile::is_enabled(self.0, "Service", "RootDirectoryStartOnly");
-        self.first_effective_entry(&ROOT_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
+        self.first_effective_entry(&ROOT_DIR_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
     }
 
-    /// Returns an option that makes it unsafe to add `RootDirectoryStartOnly=yes`, if there is one. Such an option would
-    /// then run a command or create a mount point on the host, instead of inside the service's root directory.
+    /// Returns an option that depends on the service's `RootDirectory=`, such as `ExecStartPre=` or a mount option. If
+    /// there is one, Muster must not add `RootDirectoryStartOnly=yes`, because the option would then act on the host's
+    /// file system.
     fn option_using_root_dir(&self) -> Option<&UnitFileEntry> {
         self.first_effective_entry(&CONTROL_COMMANDS)
             .or(self.first_effective_entry(&MOUNT_OPTIONS))
-            .or(self.bind_with_destination())
+            .or(self.find_remapping_bind_mount())
     }
 
     /// Returns the first bind mount option of the form `SOURCE:DESTINATION`, if there is one.
-    fn bind_with_destination(&self) -> Option<&UnitFileEntry> {
-        self.effective_entries(&BIND_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
+    fn find_remapping_bind_mount(&self) -> Option<&UnitFileEntry> {
+        self.effective_entries(&BIND_MOUNT_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
     }
 
     /// Returns the `TemporaryFileSystem=` that covers `path`, unless a bind mount restores the path.
@@ -127,7 +129,7 @@ impl SandboxOptions<'_> {
             let mut mounts = entry.value.split_whitespace().filter_map(|word| word.split(':').next());
             mounts.any(|mount| Path::new(path).starts_with(mount.trim_matches(['"', '\'', '-'])))
         };
-        let is_restored = self.effective_entries(&BIND_OPTIONS).iter().any(covers);
+        let is_restored = self.effective_entries(&BIND_MOUNT_OPTIONS).iter().any(covers);
         self.effective_entries(&["TemporaryFileSystem"]).into_iter().find(covers).filter(|_| !is_restored)
     }
 }
@@ -154,7 +156,7 @@ mod tests {
             ("RootImage=/a.raw\nPrivateNetwork=1", true, true),
             ("RootDirectory=/srv\nExecStop=/a\nRootDirectoryStartOnly=y", false, false),
         ] {
-            assert_eq!(validate(&service(lines)), Ok(()), "{lines}");
+            assert_eq!(validate_sandbox_options(&service(lines)), Ok(()), "{lines}");
             let text = drop_in_directives(&service(lines));
             assert_eq!(
                 (text.contains("systemd-run"), text.contains("StartOnly")),
@@ -172,7 +174,7 @@ mod tests {
             ("TemporaryFileSystem=/:ro", "add BindReadOnlyPaths=/usr/bin"),
             ("TemporaryFileSystem=/run\nIPAddressDeny=any", "add BindReadOnlyPaths=/run/systemd"),
         ] {
-            let error = validate(&service(lines)).unwrap_err().to_string();
+            let error = validate_sandbox_options(&service(lines)).unwrap_err().to_string();
             assert!(error.starts_with("line 2") && error.contains(advice), "{error}");
             assert_eq!(
                 drop_in_directives(&service(lines)),

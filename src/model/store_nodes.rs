@@ -18,7 +18,8 @@ pub struct StoreNodes(pub BTreeMap<MachineId, StoreNodeEntry>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreNodeEntry {
     pub admission: AdmissionId,
-    /// Peer URL of the node. It identifies the node in the member list, where names need not be unique.
+    /// Peer URL of the store node. It is used to find the node in the Raft member list, because member names may not be
+    /// unique.
     pub peer_url: String,
 }
 
@@ -28,13 +29,14 @@ pub struct StoreNodeEntry {
 pub struct StoreNodeExists;
 
 impl StoreNodes {
-    /// Records the joining `machine` as a store node, if the token's `role` makes it one. Returns the number of other
-    /// store nodes, or `None` if the machine does not become a node. First removes the nodes whose certificates are in
-    /// `revoked`.
+    /// Records the joining `machine` as a store node, if the `role` of its join token calls for that. Returns the number
+    /// of other store nodes, or `None` if the machine does not become a store node. Nodes whose certificates are in
+    /// `revoked` are removed first.
     ///
     /// # Errors
-    /// See [`StoreNodeExists`]. A token with the role `store` may replace the existing node.
-    pub fn assign_node(
+    /// Returns [`StoreNodeExists`] if the machine would replace a store node with the same machine id and its token does
+    /// not allow that. A token with the role `store` always allows it.
+    pub fn add_joining_machine(
         &mut self,
         role: JoinRole,
         machine: &MachineId,
@@ -71,8 +73,9 @@ mod tests {
             peer_url: format!("https://m{number}:2380"),
         };
         let machine = |number: u64| format!("m{number}").parse::<MachineId>().unwrap();
-        let mut assign =
-            |number, role, revoked: &_| nodes.assign_node(role, &machine(number), entry(number), revoked);
+        let mut assign = |number, role, revoked: &_| {
+            nodes.add_joining_machine(role, &machine(number), entry(number), revoked)
+        };
         let given = [1, 2, 3, 4].map(|n| assign(n, JoinRole::Auto, &revoked));
         assert_eq!(given, [Some(0), Some(1), Some(2), None].map(Ok));
         assert_eq!(assign(2, JoinRole::Auto, &revoked), Ok(Some(2)), "it asks again");
@@ -90,8 +93,9 @@ mod tests {
             peer_url: "https://m:2380".into(),
         };
         let machine = |name: &str| name.parse::<MachineId>().unwrap();
-        let mut assign =
-            |name, number, role, revoked: &_| nodes.assign_node(role, &machine(name), entry(number), revoked);
+        let mut assign = |name, number, role, revoked: &_| {
+            nodes.add_joining_machine(role, &machine(name), entry(number), revoked)
+        };
         assert_eq!(assign("a", 1, JoinRole::Auto, &revoked), Ok(Some(0)));
         assert_eq!(
             assign("a", 2, JoinRole::Auto, &revoked),

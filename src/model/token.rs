@@ -8,14 +8,16 @@ use crate::ids::{AdmissionId, MachineId};
 /// Directory of join tokens, keyed by the SHA-256 of the secret.
 pub const TOKENS_DIR: &str = "/muster/tokens";
 
-/// Highest use limit of a token. Each use adds about 200 bytes to the record.
+/// Maximum value for the number of machines that may use one join token. Each use adds about 200 bytes to the token's
+/// record.
 pub const MAX_TOKEN_USES: u32 = 1000;
 
 /// Time for which the record of an expired join token is kept. During this time, a join attempt gets an error that says
 /// that the token has expired.
 pub const TOKEN_RETENTION_SECONDS: u64 = 24 * 60 * 60;
 
-/// Store size up to which joining machines automatically become members. Three members tolerate one failure.
+/// Joining machines automatically become store members until the store has this many members. Three members tolerate one
+/// failure.
 pub const DEFAULT_STORE_MEMBER_COUNT: usize = 3;
 
 pub fn key(hash: &str) -> String {
@@ -48,30 +50,38 @@ impl JoinRole {
 /// `/muster/tokens/HASH`: a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
-    pub part: JoinRole,
+    #[serde(rename = "part")]
+    pub role: JoinRole,
     /// Maximum number of machines that may use the token; `None` means unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub machines: Option<u32>,
+    #[serde(rename = "machines")]
+    pub max_uses: Option<u32>,
     /// Creation time.
-    pub since: RecordTime,
-    /// Expiry time, for display only: the key's TTL decides. `None` means never.
+    #[serde(rename = "since")]
+    pub created_at: RecordTime,
+    /// Time at which the token expires, or `None` if it never does. This is only for display; the TTL of the store key
+    /// enforces the expiry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub until: Option<RecordTime>,
+    #[serde(rename = "until")]
+    pub expires_at: Option<RecordTime>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub revoked: bool,
-    /// Uses so far. An unlimited token keeps the last 1,000.
+    /// One entry for each machine that has joined with this token. Only the last 1,000 entries are kept.
     #[serde(default)]
-    pub used: Vec<TokenUse>,
+    #[serde(rename = "used")]
+    pub uses: Vec<TokenUse>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenUse {
     pub machine: MachineId,
     pub hostname: String,
-    /// SHA-256 of the machine's public key, which identifies a retried request.
-    pub key: String,
+    /// SHA-256 of the machine's public key. It is used to recognize a retry of the same join request.
+    #[serde(rename = "key")]
+    pub public_key_hash: String,
     pub admission: AdmissionId,
-    pub at: RecordTime,
+    #[serde(rename = "at")]
+    pub used_at: RecordTime,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -93,24 +103,27 @@ impl JoinToken {
     /// Records that a machine joins with this token, and returns the id under which its certificates are issued. A
     /// repeated request with the same machine id and public key gets the same id, because the first response may have
     /// been lost.
-    pub fn admit(&mut self, token_use: TokenUse, is_expired: bool) -> Result<AdmissionId, TokenRejection> {
+    pub fn admit_machine(
+        &mut self,
+        token_use: TokenUse,
+        is_expired: bool,
+    ) -> Result<AdmissionId, TokenRejection> {
         if self.revoked {
             return Err(TokenRejection::Revoked);
         }
         if is_expired {
             return Err(TokenRejection::Expired);
         }
-        let earlier_use = self
-            .used
-            .iter()
-            .find(|earlier| earlier.machine == token_use.machine && earlier.key == token_use.key);
+        let earlier_use = self.uses.iter().find(|earlier| {
+            earlier.machine == token_use.machine && earlier.public_key_hash == token_use.public_key_hash
+        });
         if let Some(earlier) = earlier_use {
             return Ok(earlier.admission.clone());
         }
-        if self.machines.is_some_and(|limit| self.used.len() >= limit as usize) {
+        if self.max_uses.is_some_and(|limit| self.uses.len() >= limit as usize) {
             const MAX_LISTED_HOSTS: usize = 5;
             let by = self
-                .used
+                .uses
                 .iter()
                 .rev()
                 .take(MAX_LISTED_HOSTS)
@@ -118,23 +131,23 @@ impl JoinToken {
                 .collect();
             return Err(TokenRejection::Used { by });
         }
-        if self.used.len() >= MAX_TOKEN_USES as usize {
-            self.used.remove(0);
+        if self.uses.len() >= MAX_TOKEN_USES as usize {
+            self.uses.remove(0);
         }
         let admission = token_use.admission.clone();
-        self.used.push(token_use);
+        self.uses.push(token_use);
         Ok(admission)
     }
 
     /// Returns whether the token has admitted `machine` with the public key hash `key`.
     pub fn has_admitted(&self, machine: &MachineId, key: &str) -> bool {
-        self.used.iter().any(|token_use| token_use.machine == *machine && token_use.key == key)
+        self.uses.iter().any(|token_use| token_use.machine == *machine && token_use.public_key_hash == key)
     }
 
     /// Returns how many more machines may use the token, or `None` if it is unlimited.
     pub fn remaining_uses(&self) -> Option<u32> {
-        let used = u32::try_from(self.used.len()).unwrap_or(u32::MAX);
-        self.machines.map(|limit| limit.saturating_sub(used))
+        let used = u32::try_from(self.uses.len()).unwrap_or(u32::MAX);
+        self.max_uses.map(|limit| limit.saturating_sub(used))
     }
 }
 
@@ -148,12 +161,12 @@ mod tests {
 
     fn token(machines: Option<u32>) -> JoinToken {
         JoinToken {
-            part: JoinRole::Auto,
-            machines,
-            since: test_time(),
-            until: None,
+            role: JoinRole::Auto,
+            max_uses: machines,
+            created_at: test_time(),
+            expires_at: None,
             revoked: false,
-            used: vec![],
+            uses: vec![],
         }
     }
 
@@ -162,21 +175,25 @@ mod tests {
         TokenUse {
             machine,
             hostname,
-            key: key.into(),
+            public_key_hash: key.into(),
             admission: AdmissionId::new(admission),
-            at: test_time(),
+            used_at: test_time(),
         }
     }
 
     #[test]
     fn single_use_token_readmits_only_the_same_machine() {
         let mut token = token(Some(1));
-        assert_eq!(token.admit(use_by("a", "k", 1), false), Ok(AdmissionId::new(1)));
-        assert_eq!(token.admit(use_by("a", "k", 2), false), Ok(AdmissionId::new(1)), "its answer was lost");
-        let used = Err(TokenRejection::Used { by: vec!["host-a".into()] });
-        assert_eq!(token.admit(use_by("b", "k", 3), false), used);
+        assert_eq!(token.admit_machine(use_by("a", "k", 1), false), Ok(AdmissionId::new(1)));
         assert_eq!(
-            token.admit(use_by("a", "other", 4), false),
+            token.admit_machine(use_by("a", "k", 2), false),
+            Ok(AdmissionId::new(1)),
+            "its answer was lost"
+        );
+        let used = Err(TokenRejection::Used { by: vec!["host-a".into()] });
+        assert_eq!(token.admit_machine(use_by("b", "k", 3), false), used);
+        assert_eq!(
+            token.admit_machine(use_by("a", "other", 4), false),
             used,
             "somebody else who has copied its disk"
         );
@@ -186,20 +203,20 @@ mod tests {
     #[test]
     fn expired_or_revoked_token_is_rejected() {
         let mut token = token(None);
-        assert!(token.admit(use_by("a", "k", 1), false).is_ok());
-        assert_eq!(token.admit(use_by("a", "k", 1), true), Err(TokenRejection::Expired));
+        assert!(token.admit_machine(use_by("a", "k", 1), false).is_ok());
+        assert_eq!(token.admit_machine(use_by("a", "k", 1), true), Err(TokenRejection::Expired));
         token.revoked = true;
-        assert_eq!(token.admit(use_by("a", "k", 1), false), Err(TokenRejection::Revoked));
+        assert_eq!(token.admit_machine(use_by("a", "k", 1), false), Err(TokenRejection::Revoked));
     }
 
     #[test]
     fn unlimited_token_drops_its_oldest_uses() {
         let mut token = token(None);
         for number in 0..=u64::from(MAX_TOKEN_USES) {
-            assert!(token.admit(use_by(&format!("m{number}"), "k", number), false).is_ok());
+            assert!(token.admit_machine(use_by(&format!("m{number}"), "k", number), false).is_ok());
         }
-        assert_eq!(token.used.len(), MAX_TOKEN_USES as usize);
-        assert_eq!((token.used[0].machine.as_str(), token.remaining_uses()), ("m1", None));
+        assert_eq!(token.uses.len(), MAX_TOKEN_USES as usize);
+        assert_eq!((token.uses[0].machine.as_str(), token.remaining_uses()), ("m1", None));
     }
 
     #[test]

@@ -45,14 +45,20 @@ fn is_at_or_below(path: &str, ancestor: &str) -> bool {
 }
 
 impl DirectoryTree {
-    /// Applies a change to this copy of `dir` and returns whether the copy changed. The changed key may also be `dir` or
-    /// an ancestor. Changes older than the known version of a key are ignored.
+    /// Applies a key change to this local copy of the store directory `dir`, and returns whether the copy changed. The
+    /// key may be inside `dir`, `dir` itself, or a parent directory. A change is ignored if the copy already has a newer
+    /// version of the key.
     pub fn apply(&mut self, dir: &str, change: &KeyChange) -> bool {
-        self.apply_with(dir, change, |_| {})
+        self.apply_and_notify(dir, change, |_| {})
     }
 
     /// Like `apply`, and calls `on_change` with the key of each changed or removed file.
-    pub fn apply_with(&mut self, dir: &str, change: &KeyChange, mut on_change: impl FnMut(String)) -> bool {
+    pub fn apply_and_notify(
+        &mut self,
+        dir: &str,
+        change: &KeyChange,
+        mut on_change: impl FnMut(String),
+    ) -> bool {
         let KeyChange { key, index, state } = *change;
         debug_assert!(
             dir.starts_with('/') && !dir.ends_with('/'),

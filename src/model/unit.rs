@@ -71,7 +71,7 @@ impl UnitJobType {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PartitionPolicy {
-    /// Keep the unit running. It may run twice until the partition heals.
+    /// Keep the unit running. It may then run on two machines at once until the partition heals.
     #[default]
     Keep,
     /// Stop the unit before another machine may start it; see the `partition` module.
@@ -85,24 +85,31 @@ pub struct UnitRecord {
     pub hash: String,
     pub options: UnitOptions,
     pub desired: DesiredUnitState,
-    /// Counter that each user request increments, even if the request changes nothing else. Agents act once for each
-    /// value. The counter starts at the current store index, so it is higher than that of any deleted unit with the same
-    /// name.
+    /// Version number of this record. Every user request, such as a start or restart, increments it, and agents act once
+    /// on each new value. The first value is the current store index, so a unit that is deleted and created again never
+    /// reuses a number.
     pub generation: u64,
     #[serde(default)]
-    pub partition: PartitionPolicy,
-    /// Maximum stop time in seconds. Other machines wait this long if `partition` is `stop`.
+    #[serde(rename = "partition")]
+    pub on_partition: PartitionPolicy,
+    /// Maximum number of seconds that the unit takes to stop. With `OnPartition=stop`, the scheduler waits at least this
+    /// long before it moves the unit off a partitioned machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_within: Option<u64>,
+    #[serde(rename = "stop_within")]
+    pub stop_seconds: Option<u64>,
     /// The systemd job that the latest user request asks for: start, restart or reload.
     #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
-    pub verb: UnitJobType,
-    /// Service template that an `Accept=yes` socket needs on its machine.
+    #[serde(rename = "verb")]
+    pub job_type: UnitJobType,
+    /// If this unit is a socket with `Accept=yes`, the service template that it starts for each connection. The template
+    /// must be loaded on the same machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub template: Option<UnitName>,
+    #[serde(rename = "template")]
+    pub service_template: Option<UnitName>,
     /// Replica count that overrides the template's `Replicas=`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scale: Option<u32>,
+    #[serde(rename = "scale")]
+    pub replicas_override: Option<u32>,
 }
 
 /// The scheduler's choice of machine for a unit. It is stored at `/muster/schedule/NAME`.
@@ -110,8 +117,8 @@ pub struct UnitRecord {
 pub struct PlacementRecord {
     /// Machine on which the unit is placed; `None` while the unit is unplaced.
     pub machine: Option<MachineId>,
-    /// Fencing token, passed to the unit as `MUSTER_GENERATION`: the store index at the time of placement. Later
-    /// placements have higher values, even if the unit was destroyed in between.
+    /// Fencing token of this placement, passed to the unit as `MUSTER_GENERATION`. Its value is the store index at the
+    /// time of placement. It therefore increases with each placement, even if the unit is deleted and created again.
     pub generation: u64,
     /// Human-readable reason for the placement, or why there is none.
     pub reason: String,
@@ -119,16 +126,19 @@ pub struct PlacementRecord {
     pub since: String,
     /// Generation of the unit record that this placement is based on.
     #[serde(default)]
-    pub request: u64,
-    /// Set when a `oneshot` service has succeeded, to the generation of the unit record at that time. No machine runs
-    /// the service again until a new request raises the generation.
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
+    /// Generation of the unit record for which this `oneshot` service has completed successfully, if any. The service
+    /// does not run again until a user request raises the generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub finished: Option<u64>,
+    #[serde(rename = "finished")]
+    pub finished_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
     pub failures: FailureHistory,
 }
 
-/// Sentinel stop time for a unit that may keep running indefinitely on a partitioned machine.
+/// Special value for a unit's maximum stop time. It means that the unit may keep running forever on a partitioned
+/// machine.
 pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
 
 /// The state that the scheduler wants for a unit on one machine. It is stored at `/muster/assignments/ID/NAME`. Agents
@@ -139,21 +149,26 @@ pub struct AssignmentRecord {
     pub hash: String,
     /// Desired state of the unit on this machine. `inactive` removes the unit from the machine.
     pub desired: DesiredUnitState,
-    /// Generation number of the unit's placement. A global unit has no placement, so it uses the generation of its unit
-    /// record.
+    /// Fencing token of the unit's placement. For a global unit, which has no placement, this is the generation of the
+    /// unit record.
     pub generation: u64,
     /// Generation of the unit record that this assignment is based on.
-    pub request: u64,
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
     #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
-    pub verb: UnitJobType,
+    #[serde(rename = "verb")]
+    pub job_type: UnitJobType,
     /// Maximum time in seconds that the unit takes to stop. Set only for `OnPartition=stop` units, which run only while
     /// the machine holds its lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_within: Option<u64>,
-    /// Maximum time in seconds that the previous version of the unit takes to stop, or [`UNBOUNDED_STOP_SECONDS`]. That
-    /// version may still be running until the machine reports that it has applied this assignment.
+    #[serde(rename = "stop_within")]
+    pub stop_seconds: Option<u64>,
+    /// Maximum number of seconds that the previous version of the unit takes to stop, or [`UNBOUNDED_STOP_SECONDS`] if
+    /// there is no limit. It is kept because the previous version may still be running until the machine has applied
+    /// this assignment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub earlier: Option<u64>,
+    #[serde(rename = "earlier")]
+    pub previous_stop_seconds: Option<u64>,
     /// Machine to which the unit is moving. The current machine keeps running the unit until it has started on the new
     /// machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -161,35 +176,38 @@ pub struct AssignmentRecord {
     /// Whether another unit, such as a timer or socket, may start this `OnPartition=stop` unit. Without this flag, the
     /// unit may start only if its desired state is `launched`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub triggered: bool,
+    #[serde(rename = "triggered")]
+    pub may_be_triggered: bool,
 }
 
 const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;
 
 impl AssignmentRecord {
-    /// Returns the maximum number of seconds that the unit keeps running after the service that holds its machine's
-    /// lease has exited. Returns `None` if there is no bound.
+    /// Returns the maximum number of seconds that the unit keeps running after its machine has lost its lease. Returns
+    /// `None` if there is no limit.
     pub fn max_stop_seconds(&self) -> Option<u64> {
-        let bound = self.stop_within?.max(self.earlier.unwrap_or_default());
+        let bound = self.stop_seconds?.max(self.previous_stop_seconds.unwrap_or_default());
         // Cap absurd values so that time arithmetic cannot overflow.
         (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
     }
 
-    /// Prepares this assignment to replace `previous`, by copying the previous stop time into `earlier`. The old version
-    /// of the unit may keep running until the machine has applied the new assignment.
+    /// Returns this assignment with the maximum stop time of the `previous` assignment recorded in it. That time still
+    /// matters, because the old version of the unit may run until the machine has applied the new assignment.
     pub fn with_previous_stop_time(self, previous: &Self) -> Self {
-        let is_same = (&self.hash, self.stop_within) == (&previous.hash, previous.stop_within);
-        let earlier = match self.stop_within {
+        let is_same = (&self.hash, self.stop_seconds) == (&previous.hash, previous.stop_seconds);
+        let previous_stop_seconds = match self.stop_seconds {
             None => None,
-            Some(_) if is_same => previous.earlier,
+            Some(_) if is_same => previous.previous_stop_seconds,
             Some(_) => Some(previous.max_stop_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
         };
-        Self { earlier, ..self }
+        Self { previous_stop_seconds, ..self }
     }
 
     /// Returns whether the reported `state` shows that the machine has applied this assignment.
-    pub fn is_applied_in(&self, state: &UnitState) -> bool {
-        state.hash == self.hash && state.request >= self.request && state.generation >= self.generation
+    pub fn is_confirmed_by(&self, state: &UnitState) -> bool {
+        state.hash == self.hash
+            && state.unit_generation >= self.unit_generation
+            && state.generation >= self.generation
     }
 }
 
@@ -208,12 +226,13 @@ pub struct UnitState {
     /// SHA-1 of the loaded unit file; empty if none is loaded.
     #[serde(default)]
     pub hash: String,
-    /// Placement generation that the machine has applied.
+    /// Fencing token of the last assignment that the machine has applied for this unit.
     pub generation: u64,
-    /// Identifies the last user request that the machine has finished processing, by the generation number of the unit
-    /// record.
+    /// Latest generation of the unit record that the machine has finished applying. Each user request, such as a
+    /// restart, raises the generation.
     #[serde(default)]
-    pub request: u64,
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
     /// Time of the last state change (RFC 3339); empty if there was none.
     #[serde(default)]
     pub since: String,
@@ -221,14 +240,15 @@ pub struct UnitState {
     pub main_pid: Option<u32>,
     /// Exit status or signal number of a failed service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub exit: Option<i32>,
+    #[serde(rename = "exit")]
+    pub exit_status: Option<i32>,
     /// Last output lines of a failed unit, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
     /// The unit is a `oneshot` service that has completed successfully.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finished: bool,
-    /// Whether the machine has refused to load the unit. If so, `problem` holds the reason and `hash` identifies the
+    /// Whether the machine has refused to load the unit. If so, `error` holds the reason and `hash` identifies the
     /// refused unit file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
@@ -237,15 +257,17 @@ pub struct UnitState {
     pub drift: Vec<String>,
     /// Time at which the unit's heartbeat was lost. Set only if the unit has an `OnHeartbeatLost=` action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost: Option<RecordTime>,
+    #[serde(rename = "lost")]
+    pub heartbeat_lost_at: Option<RecordTime>,
     /// Human-readable error that keeps the unit from its desired state.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub problem: String,
+    #[serde(rename = "problem")]
+    pub error: String,
 }
 
 impl UnitState {
-    /// Returns whether the machine refused the unit because its name is reserved or belongs to a local unit. In that
-    /// case the other fields are placeholders and do not describe the local unit.
+    /// Returns whether the machine refused to load this cluster unit because of its name. The name is either reserved or
+    /// already used by a unit installed on the machine. The systemd state fields then hold only placeholders.
     pub fn is_name_refused(&self) -> bool {
         self.refused && self.hash.is_empty()
     }
@@ -259,7 +281,10 @@ mod tests {
     fn record_without_a_policy_defaults_to_keep() {
         let text = r#"{"hash":"ab","options":{},"desired":"launched","generation":1}"#;
         let record: UnitRecord = serde_json::from_str(text).unwrap();
-        assert_eq!((record.desired, record.partition), (DesiredUnitState::Launched, PartitionPolicy::Keep));
+        assert_eq!(
+            (record.desired, record.on_partition),
+            (DesiredUnitState::Launched, PartitionPolicy::Keep)
+        );
     }
 
     #[test]
@@ -291,16 +316,16 @@ mod tests {
             result: String::new(),
             hash: "ab".into(),
             generation: 7,
-            request: 1,
+            unit_generation: 1,
             since: String::new(),
             main_pid: None,
-            exit: None,
+            exit_status: None,
             log: Vec::new(),
             finished: false,
             refused: false,
             drift: Vec::new(),
-            lost: None,
-            problem: String::new(),
+            heartbeat_lost_at: None,
+            error: String::new(),
         };
         let text = serde_json::to_string(&state).unwrap();
         assert!(!text.contains("main_pid") && !text.contains("problem"), "{text}");

@@ -72,7 +72,7 @@ pub enum OptionsError {
     Exclusive { one: &'static str, other: &'static str },
     #[error("[X-Fleet]: {option}= names more than {most} units")]
     TooMany { option: &'static str, most: usize },
-    /// `MachineOf=` requires a unit that another option excludes from the machine.
+    /// `MachineOf=` requires `target` on the same machine, but `Conflicts=` or `Replaces=` forbids it there.
     #[error("[X-Fleet]: MachineOf={target} matches the unit's own {by}={pattern}")]
     Contradiction {
         target: UnitName,
@@ -86,12 +86,12 @@ pub enum OptionsError {
 ///
 /// # Errors
 /// The file is empty or invalid, or enables `RefuseManualStart=` or `RefuseManualStop=`.
-pub fn validate_manageable(text: &str) -> Result<(), UnitFileError> {
+pub fn check_can_start_and_stop(text: &str) -> Result<(), UnitFileError> {
     if text.is_empty() {
         return Err(UnitFileError::Empty);
     }
     let entries = parse(text)?;
-    let last = |key: &str| last_boolean(&entries, "Unit", key);
+    let last = |key: &str| last_boolean_entry(&entries, "Unit", key);
     let mut refuses = ["RefuseManualStart", "RefuseManualStop"].into_iter().filter_map(last);
     match refuses.find(|entry| parse_bool(&entry.value) == Some(true)) {
         None => Ok(()),
@@ -103,7 +103,11 @@ pub fn validate_manageable(text: &str) -> Result<(), UnitFileError> {
 }
 
 /// Returns the last valid assignment to a boolean option; systemd ignores invalid ones.
-fn last_boolean<'a>(entries: &'a [UnitFileEntry], section: &str, key: &str) -> Option<&'a UnitFileEntry> {
+fn last_boolean_entry<'a>(
+    entries: &'a [UnitFileEntry],
+    section: &str,
+    key: &str,
+) -> Option<&'a UnitFileEntry> {
     entries
         .iter()
         .rfind(|entry| &*entry.section == section && entry.key == key && parse_bool(&entry.value).is_some())
@@ -111,7 +115,7 @@ fn last_boolean<'a>(entries: &'a [UnitFileEntry], section: &str, key: &str) -> O
 
 /// Returns the value of a boolean option whose default is false.
 pub fn is_enabled(entries: &[UnitFileEntry], section: &str, key: &str) -> bool {
-    last_boolean(entries, section, key).is_some_and(|entry| parse_bool(&entry.value) == Some(true))
+    last_boolean_entry(entries, section, key).is_some_and(|entry| parse_bool(&entry.value) == Some(true))
 }
 
 /// Parses a boolean as systemd does (systemd.syntax(7)).
@@ -123,10 +127,10 @@ pub fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Decodes a file from disk. Like systemd, accepts UTF-8 only, and a lone carriage return as a line ending.
+/// Decodes the bytes of a unit file as UTF-8. Like systemd, accepts a carriage return alone as a line ending.
 ///
 /// # Errors
-/// The file has another encoding.
+/// The file is not valid UTF-8.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         return Err("the file is UTF-16; save it as UTF-8".into());
@@ -141,7 +145,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
 /// Splits a unit file into its assignments, in order.
 ///
 /// # Errors
-/// A line that systemd would complain about too.
+/// A line is not valid in systemd's unit file syntax.
 pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
     // systemd skips the byte order mark that some editors add.
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
@@ -197,8 +201,8 @@ pub fn is_equivalent(one: &str, other: &str) -> bool {
     one == other || assignments(one).is_some_and(|one| assignments(other) == Some(one))
 }
 
-/// Joins `first` with its continuation lines, skipping comments as systemd does. `allow_blanks` accepts white space
-/// after the backslash, which systemd does not.
+/// Joins the line `first` with its continuation lines, and skips comment lines between them. If `allow_blanks` is set, a
+/// backslash continues a line even if white space follows it. systemd itself does not allow that.
 fn join_continuations<'a>(
     first: &'a str,
     lines: &mut impl Iterator<Item = (usize, &'a str)>,
@@ -206,7 +210,7 @@ fn join_continuations<'a>(
 ) -> String {
     let mut joined = String::new();
     let mut part = first;
-    while is_continued(if allow_blanks { part.trim_end() } else { part }) {
+    while has_line_continuation(if allow_blanks { part.trim_end() } else { part }) {
         joined.push_str(part.trim_end());
         joined.pop();
         joined.push(' ');
@@ -217,7 +221,7 @@ fn join_continuations<'a>(
 }
 
 /// Whether `line` ends in an unescaped backslash.
-pub fn is_continued(line: &str) -> bool {
+pub fn has_line_continuation(line: &str) -> bool {
     line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
 }
 

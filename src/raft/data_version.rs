@@ -23,10 +23,11 @@ pub const CORRUPTION_RECOVERY_HINT: &str =
 /// File and directory names that show that a node has already used a data directory.
 const DATA_DIR_ENTRIES: [&str; 4] = ["log", "state", "snapshots", "watermark"];
 
-/// Returns the version required to read `data_dir`. Creates the `version` file in a new directory.
+/// Returns the oldest Muster version that can read `data_dir`. If the directory is new, creates its `version` file.
 ///
 /// # Errors
-/// The disk fails, or the directory is corrupt or of an unsupported version, in which case it is left unchanged.
+/// The disk fails, or the directory is corrupt or has an unsupported version. A corrupt or unsupported directory is not
+/// modified.
 pub fn open(data_dir: &Path) -> io::Result<Version> {
     match read(data_dir)? {
         Some(version) => Ok(version),
@@ -46,10 +47,11 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
     }
 }
 
-/// Durably raises the recorded version to at least `version`. Call this before writing data of that version.
+/// Durably raises the version in the data directory's `version` file to at least `version`. Call this before writing
+/// data that older versions cannot read.
 ///
 /// # Errors
-/// This process does not support `version`, or the disk fails.
+/// This build does not support `version`, or the disk fails.
 pub fn raise_recorded_version(data_dir: &Path, version: Version) -> io::Result<()> {
     FileFormatError::check_version(version)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
@@ -82,7 +84,7 @@ pub(super) fn parse(bytes: &[u8]) -> io::Result<Version> {
             Err(invalid_data(&error))
         }
         _ if !checksum_matches => Err(invalid_data(&"damaged: its checksum is wrong")),
-        Ok(Some((line, _))) => Ok(line.version),
+        Ok(Some((line, _))) => Ok(line.min_reader_version),
         Ok(None) => Err(invalid_data(&"damaged: its header line is missing")),
         Err(error) => Err(invalid_data(&error)),
     }
@@ -94,7 +96,8 @@ fn checksum(line: &[u8]) -> String {
 
 fn write(data_dir: &Path, version: Version) -> io::Result<()> {
     let (path, temp_path): (PathBuf, PathBuf) = (data_dir.join(FILE_NAME), data_dir.join("version.part"));
-    let line = FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, version }.to_bytes();
+    let line = FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, min_reader_version: version }
+        .to_bytes();
     let mut file = File::create(&temp_path)?;
     file.write_all(&line)?;
     file.write_all(checksum(&line).as_bytes())?;

@@ -24,7 +24,8 @@ pub struct MemberIdentity {
     pub cluster: u64,
 }
 
-/// Upper bound of the random amount added to each new start epoch, the number that identifies one start of the node.
+/// Upper bound of the random increment that is added to the start epoch. The start epoch is a number that increases each
+/// time the node starts.
 const START_EPOCH_JITTER: u64 = 1 << 20;
 
 /// Durable key-value store for small values. Clones share the database.
@@ -56,11 +57,12 @@ impl MetadataStore {
         Ok(Self { db, file })
     }
 
-    /// Allocates and saves a new start epoch, the increasing number that identifies one start of this node. It lets the
-    /// state machine recognize delayed batches from an earlier start.
+    /// Allocates and saves a new start epoch, a number that increases each time this node starts. The state machine uses
+    /// it to discard delayed proposals from before a restart.
     ///
-    /// The result exceeds both the saved epoch and `applied`, the newest epoch in the state machine. It is also at least
-    /// the wall time in nanoseconds, so epochs keep increasing if the data directory is replaced.
+    /// The new epoch is greater than the saved epoch. It is also greater than `applied`, this node's latest epoch in the
+    /// state machine. Finally, it is at least the wall time in nanoseconds, so it still increases if the data directory
+    /// is replaced.
     pub fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
         let earlier = self.last_start_epoch()?.max(applied);
         // Add a random amount, so that two copies of one data directory get different epochs even if the wall clock is
@@ -71,7 +73,8 @@ impl MetadataStore {
         Ok(start_epoch)
     }
 
-    /// Returns the epoch saved by the node's latest start, or 0 if the node has never started.
+    /// Returns the saved start epoch, a number that increases each time the node starts. Returns 0 if the node has never
+    /// started.
     pub fn last_start_epoch(&self) -> io::Result<u64> {
         Ok(self.read(START_EPOCH_KEY)?.unwrap_or_default())
     }

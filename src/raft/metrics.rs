@@ -17,23 +17,23 @@ pub struct RaftLayerMetrics {
     registry: Registry,
     pub leader_changes: IntCounter,
     /// Duration of each log flush, in seconds.
-    pub flush: Histogram,
+    pub flush_duration: Histogram,
     /// Time from an append until it is durable, in seconds.
-    pub append: Histogram,
+    pub append_duration: Histogram,
     /// Number of appends per flush.
-    pub flush_appends: Histogram,
+    pub appends_per_flush: Histogram,
     /// Total bytes of appended entries.
     pub log_bytes: IntCounter,
     /// Number of commands per applied batch.
-    pub batch_commands: Histogram,
+    pub commands_per_batch: Histogram,
     /// Time to write a snapshot, in seconds.
     pub snapshot_save: Histogram,
     /// Time to load a received snapshot, in seconds.
     pub snapshot_install: Histogram,
     /// Number of times the log reached its disk limit.
-    pub log_full: IntCounter,
+    pub log_full_count: IntCounter,
     /// Number of snapshots being installed.
-    pub installing: IntGauge,
+    pub snapshot_installs_in_progress: IntGauge,
     round_trip: HistogramVec,
     send_failures: IntCounterVec,
 }
@@ -85,19 +85,19 @@ impl RaftLayerMetrics {
                 "etcd_server_leader_changes_seen_total",
                 "Number of leader changes seen.",
             )?,
-            flush: time_histogram(
+            flush_duration: time_histogram(
                 r,
                 "etcd_disk_wal_fsync_duration_seconds",
                 "Duration of Raft log flushes.",
                 14,
             )?,
-            append: time_histogram(
+            append_duration: time_histogram(
                 r,
                 "muster_disk_append_duration_seconds",
                 "Time until a Raft log append is durable.",
                 14,
             )?,
-            flush_appends: size_histogram(
+            appends_per_flush: size_histogram(
                 r,
                 "muster_disk_flush_appends",
                 "Number of appends per Raft log flush.",
@@ -108,7 +108,7 @@ impl RaftLayerMetrics {
                 "etcd_disk_wal_write_bytes_total",
                 "Bytes of entries written to the Raft log.",
             )?,
-            batch_commands: size_histogram(
+            commands_per_batch: size_histogram(
                 r,
                 "muster_raft_batch_commands",
                 "Number of commands per Raft log entry.",
@@ -126,12 +126,12 @@ impl RaftLayerMetrics {
                 "Time taken to load a received snapshot.",
                 16,
             )?,
-            log_full: new_counter(
+            log_full_count: new_counter(
                 r,
                 "muster_disk_writes_held_total",
                 "Number of times the Raft log reached its disk limit and blocked writes until a snapshot completed.",
             )?,
-            installing: new_gauge(
+            snapshot_installs_in_progress: new_gauge(
                 r,
                 "etcd_server_snapshot_apply_in_progress_total",
                 "Received snapshots that are being loaded.",

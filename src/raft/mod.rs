@@ -9,11 +9,11 @@
 //! | [`membership`] | bootstrap, joining, membership changes, removal |
 //! | [`offline`] | operations on the data directory of a stopped node |
 //!
-//! Three ids detect lost or copied data. Serialized fields use the names in parentheses.
+//! Three ids detect lost or copied data. Some serialized fields use the names in parentheses.
 //!
 //! - The *bootstrap id* (`incarnation`) is a random id of one bootstrap of a cluster.
 //! - The *data directory id* (`folder`) is a random id of one data directory.
-//! - The *start epoch* (`run`, `session`) increases with each start of a member.
+//! - The *start epoch* (`run`) increases with each start of a member.
 
 mod cluster_version;
 mod data_version;

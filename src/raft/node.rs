@@ -53,9 +53,9 @@ pub struct RaftNode {
     revocations: CertificateRevocations,
     pub(super) election_timeout: Duration,
     pub(super) tasks: NodeTasks,
-    pub housekeeping: HousekeepingTimer,
+    pub housekeeping_timer: HousekeepingTimer,
     /// The latest term in which this node began a leadership transfer; 0 if none.
-    pub(super) transfer_term: AtomicU64,
+    pub(super) leader_transfer_term: AtomicU64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -106,26 +106,29 @@ impl RaftNode {
         let own = PeerIdentity {
             cluster: identity.cluster,
             member: identity.member,
-            incarnation: join_record.incarnation,
+            incarnation: join_record.bootstrap_id,
             folder: data_dir_id,
             run: storage.start_epoch,
-            previous: storage.previous_epoch,
+            previous: storage.previous_start_epoch,
         };
-        let registry = PeerRegistry::open(own, join_record.folders.clone(), state.clone(), metadata.clone())?;
-        let (registry, purge) = (Arc::new(registry), log.announced_purge());
+        let registry =
+            PeerRegistry::open(own, join_record.data_dir_ids.clone(), state.clone(), metadata.clone())?;
+        let (registry, purge) = (Arc::new(registry), log.watch_first_kept_index());
         let peers = PeerNetwork::new(registry, statistics.clone(), state.clone(), purge, settings);
         let config = settings.openraft_config().map_err(io::Error::other)?;
         let raft = Raft::new(identity.member, config, peers.clone(), log.clone(), state.clone())
             .await
             .map_err(io::Error::other)?;
-        if !join_record.founders.is_empty() && !raft.is_initialized().await.map_err(io::Error::other)? {
-            raft.initialize(join_record.founders.clone()).await.map_err(io::Error::other)?;
+        if !join_record.initial_members.is_empty()
+            && !raft.is_initialized().await.map_err(io::Error::other)?
+        {
+            raft.initialize(join_record.initial_members.clone()).await.map_err(io::Error::other)?;
         }
         let (tasks, signal, revocations) =
             (NodeTasks::default(), state.panic_signal().clone(), CertificateRevocations::default());
         let leader_task = statistics::track_leader_changes(raft.clone(), statistics.clone());
         tasks.spawn(&signal, "leader tracking", leader_task);
-        let (holds, timer) = (peers.purge_holds().clone(), HousekeepingTimer::default());
+        let (holds, timer) = (peers.log_retention_holds().clone(), HousekeepingTimer::default());
         let compacting =
             compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.clone(), timer.clone());
         tasks.spawn(&signal, "log compaction", compacting);
@@ -145,8 +148,8 @@ impl RaftNode {
             revocations,
             election_timeout: settings.election_timeout,
             tasks,
-            housekeeping: timer,
-            transfer_term: AtomicU64::new(0),
+            housekeeping_timer: timer,
+            leader_transfer_term: AtomicU64::new(0),
         }))
     }
 
@@ -174,11 +177,14 @@ impl RaftNode {
 
     /// Returns the Raft timeouts, adjusted to the current round-trip time to the farthest voter.
     pub fn timeouts(&self) -> RaftTimeouts {
-        RaftTimeouts { election: self.election_timeout, round_trip: self.peers.round_trips().max_voter_rtt() }
+        RaftTimeouts {
+            election_timeout: self.election_timeout,
+            round_trip: self.peers.round_trips().max_voter_rtt(),
+        }
     }
 
-    /// Whether to pipeline requests because the round trip to some voter is long. Returns `false` while there is no
-    /// leader, because more requests in flight would only cause more retries.
+    /// Returns whether to keep several requests in flight at once. This is done if some voter has a long round-trip
+    /// time. It is never done without a leader, because the extra requests would only have to be retried.
     pub fn should_pipeline(&self) -> bool {
         self.timeouts().round_trip >= MIN_RTT_FOR_PIPELINING && self.healthy_leader().is_some()
     }
@@ -194,7 +200,7 @@ impl RaftNode {
         (metrics.current_term, metrics.last_log_index.unwrap_or_default())
     }
 
-    /// The members of the effective membership, voters and learners.
+    /// Returns all voters and learners in the current Raft membership.
     pub fn members(&self) -> BTreeMap<u64, Peer> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -232,7 +238,7 @@ impl RaftNode {
     pub fn advance_clock(&self) -> i64 {
         let has_quorum = self.quorum_ack_age() < self.timeouts().clock_pause_timeout();
         let (mut clock, now) = (self.state.clock(), Instant::now());
-        if has_quorum { clock.advance(now) } else { clock.skip_to(now) }
+        if has_quorum { clock.advance(now) } else { clock.discard_elapsed_time(now) }
     }
 
     /// This node's reading of the cluster clock, in nanoseconds.
@@ -371,7 +377,8 @@ impl RaftNode {
         }
     }
 
-    /// Waits for [`RETRY_DELAY`] or a leader other than `known_leader`. Fails if the delay would pass `deadline`.
+    /// Pauses before a request is retried. The pause ends after [`RETRY_DELAY`], or as soon as a member other than
+    /// `known_leader` becomes leader. Fails immediately if `deadline` is too close for another retry.
     pub(super) async fn wait_to_retry(
         &self,
         known_leader: Option<u64>,
@@ -407,7 +414,7 @@ impl RaftNode {
         // The request may have reached a follower, which must not advance the cluster clock.
         let clock = if self.is_leader() { self.advance_clock() } else { self.read_clock() };
         let at = LogTimestamp { clock, wall: wall_nanos() };
-        match self.raft.client_write(Proposal { at, ticket: batch_id, commands }).await {
+        match self.raft.client_write(Proposal { proposed_at: at, batch_id, commands }).await {
             Ok(_) => PeerResponse::Proposed,
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
                 PeerResponse::NotLeader(to.leader_id)
@@ -422,7 +429,7 @@ impl RaftNode {
             // Refuse reads for the rest of the term once a leadership transfer has begun. If the transfer fails,
             // openraft recovers only through a new election. The heartbeats sent for reads would keep followers from
             // starting that election.
-            Ok(Some(read)) if read.term() > self.transfer_term.load(Ordering::Acquire) => read,
+            Ok(Some(read)) if read.term() > self.leader_transfer_term.load(Ordering::Acquire) => read,
             Ok(_) => return PeerResponse::NotLeader(self.leader()),
             Err(error) => return PeerResponse::Failed(error.to_string()),
         };
@@ -469,8 +476,10 @@ impl RaftNode {
     }
 }
 
-/// Adjusts the leader's response to a retried request. `sent_before` means that a previous leader received the request
-/// and may have proposed it. `NoQuorum` ("not applied") is then replaced with `Failed` ("outcome unknown").
+/// Replaces a `NoQuorum` response with `Failed` if the request was already sent to a previous leader (`sent_before`).
+///
+/// `NoQuorum` promises that the request had no effect, but the previous leader may have committed it. `Failed` means
+/// that the outcome is unknown.
 fn adjust_response_after_retry(sent_before: bool, answer: PeerResponse) -> PeerResponse {
     match answer {
         PeerResponse::NoQuorum if sent_before => {
@@ -480,8 +489,9 @@ fn adjust_response_after_retry(sent_before: bool, answer: PeerResponse) -> PeerR
     }
 }
 
-/// Returns the result of a request that could not reach the current leader. If a previous leader received the request
-/// (`was_sent`), the result is `Failed`, which means that the outcome is unknown.
+/// Builds the result for a request that could not be sent to the current leader. Normally this is an `Unreached` error.
+/// If the request was already sent to a previous leader (`was_sent`), it may have taken effect, so the result is
+/// `Failed` (outcome unknown).
 fn leader_unreachable_result(was_sent: bool, error: io::Error) -> Result<PeerResponse, NodeError> {
     if was_sent {
         return Ok(PeerResponse::Failed(format!("the leader cannot be reached: {error}")));
@@ -512,7 +522,7 @@ mod tests {
 
     async fn expire(node: &RaftNode, limit: Duration) -> Result<(), NodeError> {
         let commands = batch::encode(&[Command::Expire], MIN_VERSION).unwrap();
-        let batch_id = BatchId { node: 1, session: 1, seq: 1 };
+        let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
         node.propose(batch_id, commands.into(), Instant::now() + limit).await
     }
 

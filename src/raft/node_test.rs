@@ -42,7 +42,13 @@ pub async fn start_first_member(
     let members: BTreeMap<u64, Peer> = (1..=count).map(peer).collect();
     let mut storage = Storage::open(directory).unwrap();
     let folders = BTreeMap::from([(1, storage.data_dir_id)]);
-    let admission = JoinRecord { identity, incarnation: 7, folders, founds: true, founders: members };
+    let admission = JoinRecord {
+        identity,
+        bootstrap_id: 7,
+        data_dir_ids: folders,
+        took_part_in_bootstrap: true,
+        initial_members: members,
+    };
     storage.save_join_record(admission).unwrap();
     RaftNode::start(storage, settings, observer).await.unwrap()
 }

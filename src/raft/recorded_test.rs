@@ -96,7 +96,8 @@ fn assert_matches_recording<T: Serialize + DeserializeOwned + Debug>(name: &str,
     }
 }
 
-/// Checks only that the recording re-encodes unchanged, since its values depend on past keyspace behavior.
+/// Checks that each recorded value decodes and then encodes to the same bytes. The values themselves are not compared,
+/// because they depend on how an earlier version behaved.
 fn assert_round_trip<T: Serialize + DeserializeOwned>(name: &str) {
     for (label, bytes) in recorded(name) {
         let read: T =
@@ -212,9 +213,9 @@ fn records() -> Vec<KeyspaceRecord> {
     restore_steps()[..2].iter().for_each(|step| apply(&Command::Restore(step.clone()), 3));
     let mut records: Vec<KeyspaceRecord> = keyspace.snapshot().records().collect();
     records.push(KeyspaceRecord::Past(crate::keyspace::HistoryState {
-        cleared: 4,
-        restored: Some(crate::keyspace::CompletedRestore { id: 9, index: 8 }),
-        base: Some(6),
+        last_dropped_index: 4,
+        last_restore: Some(crate::keyspace::CompletedRestore { id: 9, index: 8 }),
+        backup_clock: Some(6),
     }));
     records
 }
@@ -228,7 +229,7 @@ fn peer() -> Peer {
 }
 
 fn batch_id() -> BatchId {
-    BatchId { node: 1, session: 1_790_000_000_000_000_000, seq: 5 }
+    BatchId { node: 1, start_epoch: 1_790_000_000_000_000_000, seq: 5 }
 }
 
 fn entries() -> Vec<RaftEntry> {
@@ -237,7 +238,7 @@ fn entries() -> Vec<RaftEntry> {
     let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer()), (2, peer())]));
     let payloads = [
         EntryPayload::Blank,
-        EntryPayload::Normal(Proposal { at, ticket: batch_id(), commands }),
+        EntryPayload::Normal(Proposal { proposed_at: at, batch_id: batch_id(), commands }),
         EntryPayload::Membership(membership.expect("a membership")),
     ];
     (7..).zip(payloads).map(|(index, payload)| RaftEntry { log_id: log_id(index), payload }).collect()
@@ -272,7 +273,7 @@ fn requests() -> Vec<PeerRequest> {
 fn responses() -> Vec<PeerResponse> {
     let vote = RaftVote::new_committed(3, 1);
     let member = MemberProgress { id: 2, voter: true, matched: Some(8), running: true };
-    let progress = ReplicationProgress { leader: 1, last: 9, members: vec![member] };
+    let progress = ReplicationProgress { leader: 1, last_log_index: 9, members: vec![member] };
     let members = BTreeMap::from([(1, peer())]);
     vec![
         PeerResponse::Append(AppendEntriesResponse::Success),
@@ -333,7 +334,13 @@ fn peer_identity() -> PeerIdentity {
 
 fn hello() -> HandshakeRequest {
     let (lowest, highest) = (RECORDED_VERSION, RECORDED_VERSION);
-    HandshakeRequest { card: peer_identity(), to: 2, lowest, highest, reached: RECORDED_VERSION }
+    HandshakeRequest {
+        identity: peer_identity(),
+        target_id: 2,
+        min_version: lowest,
+        max_version: highest,
+        cluster_version: RECORDED_VERSION,
+    }
 }
 
 fn hello_responses() -> Vec<HandshakeResponse> {

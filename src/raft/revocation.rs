@@ -21,11 +21,11 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RevocationState {
     revoked: BTreeSet<AdmissionId>,
-    /// The cluster's own CAs; empty with external certificates.
+    /// CAs that the cluster manages itself. The list is empty if the cluster uses externally issued certificates.
     authorities: TrustedAuthorities,
-    /// Whether the local CA list (`authorities`) is outdated. This is assumed if the list lacks the CA that signed this
-    /// node's own certificate. While the list is outdated, an unlisted CA may be new rather than removed.
-    is_behind: bool,
+    /// Whether this node's list of trusted CAs is outdated. The node detects this when its own certificate comes from a
+    /// CA that is not in the list. While this flag is set, a CA that is missing from the list is not treated as removed.
+    is_ca_list_outdated: bool,
 }
 
 /// Shared, watchable view of the revoked certificates and trusted CAs.
@@ -46,12 +46,12 @@ async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> Revocat
     let authorities =
         trusted.map(|trusted| TrustedAuthorities::from_pem(&trusted.certificates)).unwrap_or_default();
     let own = if authorities.is_empty() { None } else { dialer.client_certificate().await };
-    let latest = RevocationState { revoked, authorities, is_behind: false };
-    RevocationState { is_behind: own.is_some_and(|own| latest.is_older_than_issuer_of(&own)), ..latest }
+    let latest = RevocationState { revoked, authorities, is_ca_list_outdated: false };
+    RevocationState { is_ca_list_outdated: own.is_some_and(|own| latest.is_missing_own_ca(&own)), ..latest }
 }
 
-/// Returns the id that a certificate shares with all its renewals. Revocations refer to this id. It is stored in the
-/// certificate's organizational unit field.
+/// Reads the admission id from the certificate's organizational unit field. This id stays the same when the certificate
+/// is renewed, and the revocation list refers to it.
 fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
     certificate.organizational_unit.as_ref()?.parse().ok()
 }
@@ -59,11 +59,11 @@ fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
 impl RevocationState {
     /// Returns whether the local CA list is outdated, because it does not yet include the CA that signed this node's
     /// certificate `own`.
-    fn is_older_than_issuer_of(&self, own: &Certificate) -> bool {
+    fn is_missing_own_ca(&self, own: &Certificate) -> bool {
         // A revoked node does not take part in a CA rotation. Its CA is then missing from the list because the CA was
         // removed, not because the list is outdated.
-        let is_left_out = parse_admission_id(own).is_some_and(|admission| self.revoked.contains(&admission));
-        self.authorities.is_from_removed_ca(own) && !is_left_out
+        let is_revoked = parse_admission_id(own).is_some_and(|admission| self.revoked.contains(&admission));
+        self.authorities.is_from_removed_ca(own) && !is_revoked
     }
 
     /// Whether the cluster's CA issued `certificate` and the cluster has since revoked it.
@@ -73,19 +73,20 @@ impl RevocationState {
     }
 
     fn is_from_removed_ca(&self, certificate: &Certificate) -> bool {
-        !self.is_behind && self.authorities.is_from_removed_ca(certificate)
+        !self.is_ca_list_outdated && self.authorities.is_from_removed_ca(certificate)
     }
 }
 
 impl CertificateRevocations {
-    /// Keeps this view in sync with the keyspace. `dialer` supplies this node's own certificate.
+    /// Keeps the revoked certificates and trusted CAs up to date with the keyspace. `dialer` supplies this node's own
+    /// certificate.
     pub(super) async fn sync_with_keyspace(
         self,
         state: StateMachine,
         dialer: Dialer,
         timer: HousekeepingTimer,
     ) {
-        let mut cluster = state.signals().watch_cluster();
+        let mut cluster = state.signals().watch_cluster_changes();
         loop {
             let latest = read_revocation_state(&state, &dialer).await;
             self.0.send_if_modified(|current| std::mem::replace(current, latest) != *current);
@@ -93,21 +94,26 @@ impl CertificateRevocations {
             tokio::select! {
                 // Cannot fail: `state` holds the sender.
                 _ = cluster.changed() => {}
-                () = self.wait_for_own_ca_change(&state, &dialer, &timer), if self.has_cluster_ca() => {}
+                () = self.wait_for_own_issuer_change(&state, &dialer, &timer), if self.has_cluster_ca() => {}
             }
         }
     }
 
-    /// Waits until this node's certificate is replaced in a way that changes whether the local CA list counts as
-    /// outdated (`is_behind`). The certificate file is checked only after new log entries are applied.
-    async fn wait_for_own_ca_change(&self, state: &StateMachine, dialer: &Dialer, timer: &HousekeepingTimer) {
+    /// Waits until `is_ca_list_outdated` needs to be updated because this node has a new certificate. The certificate
+    /// file is reread only after new log entries have been applied.
+    async fn wait_for_own_issuer_change(
+        &self,
+        state: &StateMachine,
+        dialer: &Dialer,
+        timer: &HousekeepingTimer,
+    ) {
         let mut applied = state.watch_applied();
         applied.mark_changed();
         while applied.changed().await.is_ok() {
             timer.tick().await;
             let own = dialer.client_certificate().await;
             let current = self.0.borrow();
-            if own.is_some_and(|own| current.is_older_than_issuer_of(&own)) != current.is_behind {
+            if own.is_some_and(|own| current.is_missing_own_ca(&own)) != current.is_ca_list_outdated {
                 return;
             }
         }
@@ -135,7 +141,7 @@ impl CertificateRevocations {
         certificate.is_some_and(|presented| self.0.borrow().authorities.is_from_previous_ca(presented))
     }
 
-    /// Waits until `certificate` is revoked. Never returns if it is `None` or was issued by an external CA.
+    /// Waits until `certificate` is revoked. Waits forever if `certificate` is `None` or was issued by an external CA.
     pub async fn wait_until_revoked(&self, certificate: Option<&Certificate>) {
         self.wait_until(certificate, RevocationState::is_revoked).await;
     }

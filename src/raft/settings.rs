@@ -10,7 +10,7 @@ use crate::keyspace::HistoryLimits;
 
 /// Maximum number of entries to keep in the log after a snapshot has covered them. They let a slightly lagging follower
 /// catch up without a snapshot.
-const MAX_KEPT_ENTRIES: u64 = 5000;
+const MAX_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 5000;
 
 /// Lower bound of the timeout for heartbeats and votes.
 const MIN_RPC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -19,7 +19,7 @@ const MIN_RPC_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct RaftSettings {
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
-    /// Log entries between snapshots. If `None`, `log::compaction` decides by the size of the log.
+    /// Number of log entries between snapshots. If `None`, snapshots are triggered by the size of the log instead.
     pub snapshot_count: Option<u64>,
     pub history: HistoryLimits,
     pub dialer: Dialer,
@@ -27,8 +27,8 @@ pub struct RaftSettings {
 
 impl RaftSettings {
     /// Returns the number of entries to keep in the log after a snapshot has covered them.
-    pub(super) fn kept_entries(&self) -> u64 {
-        self.snapshot_count.unwrap_or(u64::MAX).min(MAX_KEPT_ENTRIES)
+    pub(super) fn entries_kept_after_snapshot(&self) -> u64 {
+        self.snapshot_count.unwrap_or(u64::MAX).min(MAX_ENTRIES_KEPT_AFTER_SNAPSHOT)
     }
 
     /// Builds openraft's configuration.
@@ -53,7 +53,7 @@ impl RaftSettings {
             snapshot_policy: self.snapshot_count.map_or(SnapshotPolicy::Never, SnapshotPolicy::LogsSinceLast),
             // Disable openraft's purging, which does not wait for snapshot transfers. `log::compaction` purges instead.
             max_in_snapshot_log_to_keep: u64::MAX,
-            replication_lag_threshold: self.kept_entries(),
+            replication_lag_threshold: self.entries_kept_after_snapshot(),
             max_payload_entries: 256,
             enable_pre_vote: Some(true),
             // Replicate entries in parallel with the leader's own flush.

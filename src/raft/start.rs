@@ -12,11 +12,12 @@ use super::state::machine::ApplyObserver;
 use super::storage::Storage;
 
 impl RaftNode {
-    /// Starts the member. In a new cluster, the initial members in the join record become the first membership. A
-    /// joining node waits for the leader's entries instead.
+    /// Starts Raft and the node's background tasks. A node that bootstraps a new cluster initializes Raft with the
+    /// initial members. A node that joins a cluster gets the membership from the leader.
     ///
     /// # Errors
-    /// The stored data is unreadable, the join record is missing, or openraft rejects the settings.
+    /// The stored data is unreadable, the node has neither bootstrapped nor joined a cluster, or openraft rejects the
+    /// settings.
     pub async fn start(
         storage: Storage,
         settings: &RaftSettings,
@@ -24,7 +25,10 @@ impl RaftNode {
     ) -> io::Result<Arc<Self>> {
         let (heartbeat_ticker, housekeeping_ticker) = (Ticker::new()?, Ticker::new()?);
         let node = Self::open(storage, settings, observer).await?;
-        node.spawn_supervised("the housekeeping timer", node.housekeeping.clone().run(housekeeping_ticker));
+        node.spawn_supervised(
+            "the housekeeping timer",
+            node.housekeeping_timer.clone().run(housekeeping_ticker),
+        );
         node.spawn_supervised("the election timer", election::run_election_timer(node.clone()));
         node.spawn_supervised(
             "the heartbeat timer",

@@ -16,40 +16,40 @@ use crate::clock::wall_time;
 /// AppendEntries counts and rates, follower latencies, and leader contact times.
 #[derive(Debug)]
 pub struct RaftStatistics {
-    sent: AtomicU64,
-    received: AtomicU64,
-    sending: Mutex<MessageRates>,
-    receiving: Mutex<MessageRates>,
-    followers: Mutex<BTreeMap<u64, FollowerLatency>>,
+    appends_sent: AtomicU64,
+    appends_received: AtomicU64,
+    send_rates: Mutex<MessageRates>,
+    receive_rates: Mutex<MessageRates>,
+    follower_latencies: Mutex<BTreeMap<u64, FollowerLatency>>,
     leader_contact: Mutex<Instant>,
-    leading: Mutex<LeaderTenure>,
+    leader_tenure: Mutex<LeaderTenure>,
     metrics: Arc<RaftLayerMetrics>,
 }
 
-/// The current leader and the time when this node first saw it.
+/// The current leader, and the time at which this node learned of its leadership.
 #[derive(Debug)]
 struct LeaderTenure {
     leader: Option<u64>,
-    wall: Timestamp,
-    at: Instant,
+    start_wall_time: Timestamp,
+    started_at: Instant,
 }
 
 impl LeaderTenure {
     fn starting_now(leader: Option<u64>) -> Self {
-        Self { leader, wall: wall_time(), at: Instant::now() }
+        Self { leader, start_wall_time: wall_time(), started_at: Instant::now() }
     }
 }
 
 impl RaftStatistics {
     pub fn new(metrics: Arc<RaftLayerMetrics>) -> Self {
         Self {
-            sent: AtomicU64::new(0),
-            received: AtomicU64::new(0),
-            sending: Mutex::default(),
-            receiving: Mutex::default(),
-            followers: Mutex::default(),
+            appends_sent: AtomicU64::new(0),
+            appends_received: AtomicU64::new(0),
+            send_rates: Mutex::default(),
+            receive_rates: Mutex::default(),
+            follower_latencies: Mutex::default(),
             leader_contact: Mutex::new(Instant::now()),
-            leading: Mutex::new(LeaderTenure::starting_now(None)),
+            leader_tenure: Mutex::new(LeaderTenure::starting_now(None)),
             metrics,
         }
     }
@@ -60,24 +60,24 @@ impl RaftStatistics {
 
     /// Records a sent AppendEntries.
     pub fn sent(&self, bytes: usize) {
-        self.sent.fetch_add(1, Ordering::Relaxed);
-        lock(&self.sending).record(Instant::now(), bytes);
+        self.appends_sent.fetch_add(1, Ordering::Relaxed);
+        lock(&self.send_rates).record(Instant::now(), bytes);
     }
 
     /// Records a received AppendEntries.
     pub fn received(&self, bytes: usize) {
-        self.received.fetch_add(1, Ordering::Relaxed);
-        lock(&self.receiving).record(Instant::now(), bytes);
+        self.appends_received.fetch_add(1, Ordering::Relaxed);
+        lock(&self.receive_rates).record(Instant::now(), bytes);
     }
 
     /// Records the response time of follower `id`, or a failure if `time` is `None`.
     pub fn record_response(&self, id: u64, time: Option<Duration>) {
-        lock(&self.followers).entry(id).or_default().record(time);
+        lock(&self.follower_latencies).entry(id).or_default().record(time);
     }
 
     /// Returns the follower latencies since the last leader change.
-    pub fn followers(&self) -> BTreeMap<u64, FollowerLatency> {
-        lock(&self.followers).clone()
+    pub fn follower_latencies(&self) -> BTreeMap<u64, FollowerLatency> {
+        lock(&self.follower_latencies).clone()
     }
 
     pub fn record_leader_contact(&self) {
@@ -95,25 +95,25 @@ impl RaftStatistics {
 
     /// Returns the numbers of AppendEntries sent and received since startup.
     pub fn append_counts(&self) -> (u64, u64) {
-        (self.sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
+        (self.appends_sent.load(Ordering::Relaxed), self.appends_received.load(Ordering::Relaxed))
     }
 
     /// Returns the send and receive rates, each as messages and bytes per second; `None` if idle.
     pub fn append_rates(&self) -> [Option<(f64, f64)>; 2] {
         let now = Instant::now();
-        [lock(&self.sending).per_second(now), lock(&self.receiving).per_second(now)]
+        [lock(&self.send_rates).per_second(now), lock(&self.receive_rates).per_second(now)]
     }
 
     /// Returns the time of the last leader change and the time elapsed since.
     pub fn last_leader_change(&self) -> (Timestamp, Duration) {
-        let leading = lock(&self.leading);
-        (leading.wall, leading.at.elapsed())
+        let tenure = lock(&self.leader_tenure);
+        (tenure.start_wall_time, tenure.started_at.elapsed())
     }
 
     /// Returns how long member `id` has been leader; `None` if it is not the recorded leader.
     pub fn leader_uptime(&self, id: u64) -> Option<Duration> {
-        let leading = lock(&self.leading);
-        (leading.leader == Some(id)).then(|| leading.at.elapsed())
+        let tenure = lock(&self.leader_tenure);
+        (tenure.leader == Some(id)).then(|| tenure.started_at.elapsed())
     }
 }
 
@@ -136,8 +136,8 @@ pub async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatistics>) {
                 }
                 None => tracing::info!("leader lost"),
             }
-            lock(&statistics.followers).clear();
-            *lock(&statistics.leading) = LeaderTenure::starting_now(leader);
+            lock(&statistics.follower_latencies).clear();
+            *lock(&statistics.leader_tenure) = LeaderTenure::starting_now(leader);
         }
         if metrics.changed().await.is_err() {
             return;

@@ -12,19 +12,19 @@ use super::types::RaftLogId;
 #[derive(Clone, Debug, Default)]
 pub struct RaftStatus {
     pub term: u64,
-    /// Member voted for or followed in this term; 0 if none.
+    /// Id of the member that this node voted for, or accepts as leader, in the current term; 0 if there is none.
     pub voted_for: u64,
     pub leader: Option<u64>,
     pub is_leader: bool,
     pub is_learner: bool,
-    pub last_log: u64,
+    pub last_log_index: u64,
     /// Commit index known to this member.
     pub committed: u64,
     pub applied: u64,
     /// Last index in the newest snapshot.
-    pub snapshot: u64,
+    pub snapshot_index: u64,
     /// Match index of each member; empty unless this member leads.
-    pub matched: BTreeMap<u64, u64>,
+    pub match_indexes: BTreeMap<u64, u64>,
 }
 
 impl RaftNode {
@@ -39,16 +39,16 @@ impl RaftNode {
             leader: metrics.current_leader,
             is_leader: metrics.state == ServerState::Leader,
             is_learner: metrics.state == ServerState::Learner,
-            last_log: metrics.last_log_index.unwrap_or_default(),
+            last_log_index: metrics.last_log_index.unwrap_or_default(),
             committed: index(&metrics.local_committed),
             applied: index(&metrics.last_applied),
-            snapshot: index(&metrics.snapshot),
-            matched: matched.map(|(id, matched)| (*id, index(matched))).collect(),
+            snapshot_index: index(&metrics.snapshot),
+            match_indexes: matched.map(|(id, matched)| (*id, index(matched))).collect(),
         }
     }
 
     /// Explains to an operator why this node makes no progress.
-    pub fn waiting_reason(&self) -> String {
+    pub fn explain_lack_of_progress(&self) -> String {
         let rejections = self.peers.registry().recent_rejections();
         let refused: Vec<String> = rejections
             .values()

@@ -39,8 +39,8 @@ pub struct Storage {
     pub join_record: Option<JoinRecord>,
     /// Number that identifies this start of the node. It increases with each start.
     pub start_epoch: u64,
-    /// The previous start epoch; 0 on the first start.
-    pub(super) previous_epoch: u64,
+    /// Value that `start_epoch` had the previous time the node started; 0 on the first start.
+    pub(super) previous_start_epoch: u64,
     /// Reason why the cluster has permanently rejected this member, if it has.
     pub rejection: Option<RejectionReason>,
 }
@@ -53,7 +53,8 @@ impl Storage {
     /// Opens or creates a data directory.
     ///
     /// # Errors
-    /// The directory is inaccessible, is locked by another process, or lacks acknowledged data.
+    /// The directory is inaccessible, is locked by another process, or has lost data that this node acknowledged
+    /// earlier.
     pub fn open(data_dir: &Path) -> io::Result<Self> {
         create_dir_durably(data_dir)?;
         let version = data_version::open(data_dir)?;
@@ -75,12 +76,13 @@ impl Storage {
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let data_dir_id = join_record::data_dir_id(&metadata)?;
-        let previous_epoch = metadata.last_start_epoch()?;
-        let sessions = newest.map(|path| snapshot::read_header(&path)).transpose()?.map(|meta| meta.sessions);
+        let previous_start_epoch = metadata.last_start_epoch()?;
+        let deduplicator =
+            newest.map(|path| snapshot::read_header(&path)).transpose()?.map(|meta| meta.deduplicator);
         let applied = identity
             .as_ref()
-            .zip(sessions)
-            .map_or(0, |(id, sessions)| sessions.newest_start_epoch(id.member));
+            .zip(deduplicator)
+            .map_or(0, |(id, deduplicator)| deduplicator.newest_start_epoch(id.member));
         let start_epoch = metadata.next_start_epoch(applied)?;
         let rejection = metadata.read::<Option<RejectionReason>>(REJECTION_KEY)?.flatten();
         Ok(Self {
@@ -93,7 +95,7 @@ impl Storage {
             data_dir_id,
             join_record: record,
             start_epoch,
-            previous_epoch,
+            previous_start_epoch,
             rejection,
         })
     }
@@ -105,7 +107,7 @@ impl Storage {
         Ok(meta.membership.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect())
     }
 
-    /// Durably stores the join record, which allows Raft to start.
+    /// Durably records that this member has bootstrapped or joined a cluster. Raft cannot start without this record.
     pub fn save_join_record(&mut self, record: JoinRecord) -> io::Result<()> {
         join_record::write(&self.metadata, &record)?;
         self.join_record = Some(record);
@@ -122,8 +124,8 @@ impl Storage {
     }
 }
 
-/// Fails with `StorageFull` unless one log segment fits on the disk. Call this before opening the data directory, which
-/// would fail with a less helpful error.
+/// Fails with `StorageFull` unless the disk has room for one log segment. Call this before opening the data directory,
+/// because opening it on a full disk gives a less helpful error.
 pub fn check_free_space(data_dir: &Path) -> io::Result<()> {
     let existing_dir = data_dir.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
     require_free_bytes(existing_dir, SEGMENT_BYTES)

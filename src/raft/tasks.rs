@@ -21,7 +21,8 @@ pub struct PanicGuard {
 }
 
 impl PanicSignal {
-    /// Returns a guard to hold while the task named `task_name` runs.
+    /// Returns a guard that raises this signal if the task `task_name` panics. The task must hold the guard while it
+    /// runs.
     pub fn guard(&self, task_name: &'static str) -> PanicGuard {
         PanicGuard { signal: self.clone(), task_name }
     }
@@ -84,8 +85,8 @@ impl NodeTasks {
     }
 }
 
-/// Spawns a thread that requests depend on. If the thread panics, the process aborts, because a graceful shutdown would
-/// wait forever.
+/// Spawns a thread without which the node cannot serve requests. If the thread panics, the process aborts. A graceful
+/// shutdown would hang, waiting for requests that can no longer finish.
 pub fn spawn_essential_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let supervised = move || {
         if catch_unwind(AssertUnwindSafe(work)).is_err() {

@@ -19,7 +19,8 @@ openraft::declare_raft_types!(
         LeaderId = leader_id_std::LeaderId<u64, u64>,
 );
 
-/// Leader id within a log id. It is just the term, since a term has at most one leader.
+/// The part of a log id that identifies the leader which created the entry. It is just the term, because a term has at
+/// most one leader.
 pub type CommittedLeader = <leader_id_std::LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::Committed;
 pub type RaftLogId = LogId<CommittedLeader>;
 pub type RaftVote = Vote<leader_id_std::LeaderId<u64, u64>>;
@@ -43,19 +44,22 @@ crate::format::extendable!(Peer);
 pub struct BatchId {
     /// Id of the proposing node.
     pub node: u64,
-    /// Start epoch of the proposing node, a number that increases each time the node starts.
-    pub session: u64,
-    /// Sequence number of the batch. It restarts at 1 for each `session`.
+    /// Number that increases each time the proposing node starts.
+    #[serde(rename = "session")]
+    pub start_epoch: u64,
+    /// Sequence number of the batch. It begins at 1 again whenever `start_epoch` changes.
     pub seq: u64,
 }
 
-/// The payload of a log entry: a batch of commands with the leader's stamp. The commands stay encoded until they are
-/// applied, so that log, network and cache share one buffer.
+/// The payload of a log entry: a batch of commands and the time at which the leader proposed it. The commands stay
+/// encoded until they are applied, so that the log, the network layer and the cache can share one buffer.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// Time at which the leader proposed the batch.
-    pub at: LogTimestamp,
-    pub ticket: BatchId,
+    #[serde(rename = "at")]
+    pub proposed_at: LogTimestamp,
+    #[serde(rename = "ticket")]
+    pub batch_id: BatchId,
     /// The encoded commands (see [`crate::keyspace::batch`]).
     #[serde(with = "crate::format::byte_string")]
     pub commands: Bytes,
@@ -69,7 +73,12 @@ impl fmt::Debug for Proposal {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let BatchId { node, session, seq } = self.ticket;
-        write!(f, "batch {node:x}/{session:x}/{seq} of {} bytes at {}", self.commands.len(), self.at.clock)
+        let BatchId { node, start_epoch, seq } = self.batch_id;
+        write!(
+            f,
+            "batch {node:x}/{start_epoch:x}/{seq} of {} bytes at {}",
+            self.commands.len(),
+            self.proposed_at.clock
+        )
     }
 }

@@ -7,13 +7,14 @@ use super::lock::RebootLock;
 use crate::client::{Client, DeleteOptions};
 use crate::ids::MachineId;
 use crate::model::REBOOT_DIR;
-use crate::model::reboot::{RebootGroup, group_of};
+use crate::model::reboot::{RebootGroup, parse_group_from_key};
 
-/// Deletes a machine's records and releases its slots in every group.
+/// Deletes a machine's reboot records and releases the reboot locks that it holds, in every reboot group.
 pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), RebootError> {
     let failed = RebootError::store("remove the machine's reboot records");
     let all = client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("list the reboot records"))?;
-    let groups: BTreeSet<RebootGroup> = all.files.keys().filter_map(|key| group_of(key)).collect();
+    let groups: BTreeSet<RebootGroup> =
+        all.files.keys().filter_map(|key| parse_group_from_key(key)).collect();
     for group in groups {
         for key in [
             group.record_key(id),

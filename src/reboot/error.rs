@@ -36,7 +36,8 @@ pub enum RebootError {
     /// Local system information could not be read.
     #[error("cannot read {what}: {cause}")]
     Machine { what: &'static str, cause: std::io::Error },
-    /// Another machine uses this id. Its record and slot must not be changed.
+    /// Another machine has the same machine id. This machine must not change the reboot record or the lock held under
+    /// that id.
     #[error(transparent)]
     Duplicate(#[from] DuplicateMachineId),
     /// The machine has an unfinished reboot in its former group.
@@ -48,8 +49,9 @@ pub enum RebootError {
 }
 
 impl RebootError {
-    /// Wraps a store error, for `map_err`. `doing` names the operation, such as `read the reboot lock`.
-    pub fn store(doing: &'static str) -> impl FnOnce(ClientError) -> Self {
-        move |cause| Self::Store { doing, cause: Box::new(cause) }
+    /// Returns a closure for `map_err` that wraps a store error. `operation` says what failed, such as `read the reboot
+    /// lock`.
+    pub fn store(operation: &'static str) -> impl FnOnce(ClientError) -> Self {
+        move |cause| Self::Store { doing: operation, cause: Box::new(cause) }
     }
 }

@@ -19,9 +19,9 @@ const PROTOCOL_HEADER: &str = "fleet-lock-protocol";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FleetLockAction {
-    /// Acquire a slot before rebooting.
+    /// The client asks for the reboot lock before it reboots.
     PreReboot,
-    /// Release the slot, if held.
+    /// The client is running normally and releases the reboot lock if it holds it.
     SteadyState,
 }
 
@@ -88,7 +88,7 @@ pub async fn serve<H: RebootHost + 'static>(
             }
             let outcome = match parse_request(&request, &secret) {
                 Ok((FleetLockAction::PreReboot, caller)) => coordinator.grant_reboot(&caller).await,
-                Ok((FleetLockAction::SteadyState, caller)) => coordinator.release_grant(&caller).await,
+                Ok((FleetLockAction::SteadyState, caller)) => coordinator.release_client_lock(&caller).await,
                 Err(refusal) => Err(refusal),
             };
             match outcome {

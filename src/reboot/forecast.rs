@@ -18,7 +18,7 @@ pub struct RebootCandidate {
     pub windows: Vec<TimeWindow>,
     /// Dates on which the machine must not reboot.
     pub blackouts: Vec<CalendarSpec>,
-    /// End of the pause that applies to the machine, if any.
+    /// Time until which reboots of this machine are paused, if they are.
     pub paused_until: Option<RecordTime>,
     /// Expected duration of the reboot.
     pub duration: Duration,
@@ -27,7 +27,7 @@ pub struct RebootCandidate {
 }
 
 impl RebootCandidate {
-    /// Returns the first time from `now` on at which the machine may take a slot.
+    /// Returns the earliest time, not before `now`, at which the machine is allowed to start its reboot.
     fn earliest_start(&self, now: Timestamp) -> Option<Timestamp> {
         let not_before = self.paused_until.map_or(self.since, |until| until.max(self.since));
         window::next_allowed_time(&self.windows, &self.blackouts, now.max(not_before.into()))
@@ -37,12 +37,12 @@ impl RebootCandidate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedReboot {
     pub id: MachineId,
-    /// Start and end of the reboot; `None` if it does not start within the forecast.
+    /// Expected start and end of the reboot. `None` if the reboot does not start within the forecast period.
     pub downtime: Option<(Timestamp, Timestamp)>,
 }
 
-/// Returns the expected reboots in start order. At most `slots` machines reboot at once, including at most `max_members_down` store
-/// members.
+/// Predicts when each candidate will reboot, and returns the reboots ordered by start time. At most `slots` machines
+/// reboot at once. At most `max_members_down` of those may be store members.
 pub fn forecast(
     candidates: &[RebootCandidate],
     slots: usize,

@@ -13,22 +13,22 @@ pub struct StoreMemberHealth {
     pub is_local: bool,
     /// Whether the member's host name failed to resolve. If so, the member may run on this machine even if `is_local` is
     /// false.
-    pub unresolved: bool,
+    pub is_host_unresolved: bool,
     /// The member's `/health` reported true.
     pub healthy: bool,
-    /// Index of the member's local keyspace; `None` if it did not respond.
+    /// Latest store index that the member has applied; `None` if the member did not respond.
     pub index: Option<u64>,
 }
 
 impl StoreMemberHealth {
-    /// Whether a reboot of this machine may stop the member.
+    /// Returns whether the store member may be running on this machine, so that a reboot would stop it.
     pub fn may_be_local(&self) -> bool {
-        self.is_local || self.unresolved
+        self.is_local || self.is_host_unresolved
     }
 }
 
 /// Tells an operator how to restore the store's redundancy after losing the machine `name`.
-pub fn replacement_advice(name: &str) -> String {
+pub fn member_replacement_hint(name: &str) -> String {
     format!(
         "if {name} will not return, run `muster machine remove {name}` and join a new member with `muster token create --store`"
     )
@@ -56,13 +56,13 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
         _ if missing.is_empty() => String::new(),
         _ => format!(" ({} unavailable)", missing.join(", ")),
     };
-    let unresolved = members.iter().find(|m| m.unresolved);
+    let unresolved = members.iter().find(|m| m.is_host_unresolved);
     let down = members
         .iter()
         .find(|m| !m.is_local && !m.healthy && !m.name.is_empty() && !rebooting.contains(&m.id));
     let advice = match (unresolved, down) {
         (Some(member), _) => format!("; the host name of member {} does not resolve", member.name),
-        (None, Some(member)) => format!("; {}", replacement_advice(&member.name)),
+        (None, Some(member)) => format!("; {}", member_replacement_hint(&member.name)),
         (None, None) => String::new(),
     };
     Err(format!(
@@ -75,14 +75,14 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
 pub fn check_system_state(before: Option<&str>, current: &str) -> Result<(), String> {
     match before {
         _ if current == "running" => Ok(()),
-        Some(before) if before == current && !is_transitional(current) => Ok(()),
+        Some(before) if before == current && !is_starting_or_stopping(current) => Ok(()),
         Some(before) => Err(format!("the system state is {current}, but was {before} before the reboot")),
         None => Err(format!("the system state is {current}, expected running")),
     }
 }
 
 /// Whether the system is starting or stopping. Such a machine may neither reboot nor count as healthy.
-pub fn is_transitional(state: &str) -> bool {
+pub fn is_starting_or_stopping(state: &str) -> bool {
     matches!(state, "initializing" | "starting" | "stopping")
 }
 
@@ -121,7 +121,7 @@ mod tests {
                 id: name.into(),
                 name: name.into(),
                 is_local: at == 0,
-                unresolved: false,
+                is_host_unresolved: false,
                 healthy: sign == "+",
                 index: (sign == "+").then_some(10),
             }
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn a_member_whose_name_does_not_resolve_may_be_on_this_machine() {
         let mut all = members(&["a+", "b+", "c-"]);
-        (all[0].is_local, all[0].unresolved) = (false, true);
+        (all[0].is_local, all[0].is_host_unresolved) = (false, true);
         assert!(check_quorum(&all, &away(&[])).unwrap_err().ends_with("member a does not resolve"));
         all[2].healthy = true;
         assert_eq!(check_quorum(&all, &away(&[])), Ok(()));

@@ -14,12 +14,12 @@ use crate::model::reboot::RebootMethod;
 use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
 use crate::systemd::{self, BOOT_ID_PATH, Bus, login1, systemctl, systemd1};
 
-/// Contains `1` if a kernel is loaded for kexec(8).
+/// Path of the sysfs file that contains `1` if a kernel is loaded for kexec(8).
 const KEXEC_LOADED_PATH: &str = "/sys/kernel/kexec_loaded";
 /// First systemd version that supports soft-reboot.
-const MIN_SOFT_REBOOT_VERSION: u32 = 254;
+const MIN_SYSTEMD_FOR_SOFT_REBOOT: u32 = 254;
 
-/// Operations on the local machine. A trait, so that tests can simulate instant reboots.
+/// Operations that the reboot coordinator performs on the local machine. Tests implement this trait to simulate reboots.
 pub trait RebootHost: Send + Sync {
     fn boot_id(&self) -> Result<String, RebootError>;
 
@@ -84,7 +84,7 @@ impl RebootHost for SystemdRebootHost {
     }
 
     async fn userspace_start_us(&self) -> Result<u64, RebootError> {
-        Ok(systemd::userspace::userspace_start(&self.bus).await?)
+        Ok(systemd::userspace::userspace_start_time_us(&self.bus).await?)
     }
 
     async fn up_since(&self) -> Result<Timestamp, RebootError> {
@@ -94,7 +94,7 @@ impl RebootHost for SystemdRebootHost {
     }
 
     async fn other_reboot_managers(&self) -> Vec<String> {
-        match systemd1::active_units(&self.bus, &other_managers::MANAGER_UNITS).await {
+        match systemd1::active_units(&self.bus, &other_managers::REBOOT_MANAGER_UNITS).await {
             Ok(active) => other_managers::find_reboot_managers(&active, read_config),
             Err(error) => {
                 tracing::warn!(%error, "cannot check for other reboot managers");
@@ -106,7 +106,7 @@ impl RebootHost for SystemdRebootHost {
     async fn capabilities(&self) -> RebootCapabilities {
         let version = systemd1::version(&self.bus).await.unwrap_or_default();
         let kexec = tokio::fs::read_to_string(KEXEC_LOADED_PATH).await.is_ok_and(|text| text.trim() == "1");
-        RebootCapabilities { soft_reboot: version >= MIN_SOFT_REBOOT_VERSION, kexec }
+        RebootCapabilities { soft_reboot: version >= MIN_SYSTEMD_FOR_SOFT_REBOOT, kexec }
     }
 
     fn addresses(&self) -> Result<BTreeSet<IpAddr>, RebootError> {

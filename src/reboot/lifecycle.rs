@@ -5,13 +5,13 @@ use crate::model::reboot::RebootPhase;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RebootEvent {
-    /// A request or trigger appeared.
+    /// A reboot was requested, explicitly or by a local trigger such as a sentinel file.
     Requested,
-    /// The reboot was cancelled before logind was called.
+    /// The reboot was cancelled before the shutdown was requested.
     Withdrawn,
     /// Reboots are now allowed.
     WindowOpened,
-    /// The lock is held.
+    /// This machine has acquired the reboot lock.
     Granted,
     /// The lock was taken away by an operator.
     LockLost,
@@ -21,7 +21,7 @@ pub enum RebootEvent {
     Closed,
     /// The drain and the pre-reboot hooks have completed.
     Drained,
-    /// The boot id or userspace start time differs from the record.
+    /// The machine has rebooted: its boot id or userspace start time differs from the one in the reboot record.
     Booted,
     /// The post-reboot hooks have succeeded.
     Settled,

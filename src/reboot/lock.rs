@@ -22,7 +22,7 @@ pub struct LockSnapshot {
     pub semaphore: RebootSemaphore,
     /// Store index at the time of the read, for starting a watch.
     pub index: u64,
-    /// Modified index of the key; `None` if it does not exist.
+    /// Store index at which the lock's key was last modified; `None` if the key does not exist.
     pub(super) modified_index: Option<u64>,
 }
 
@@ -42,7 +42,7 @@ impl RebootLock {
         &self.key
     }
 
-    /// Reads the semaphore. A missing key counts as one free slot.
+    /// Reads the reboot lock from the store. If its key does not exist, returns an unheld lock with one slot.
     pub async fn read(&self) -> Result<LockSnapshot, RebootError> {
         match self.client.get(&self.key, &GetOptions::linearizable()).await {
             Ok(response) => {
@@ -58,10 +58,11 @@ impl RebootLock {
         }
     }
 
-    /// Creates the semaphore if it is missing, as locksmith clients do at startup. This creates the group.
+    /// Creates the reboot lock's key if it is missing, as locksmith clients do at startup. A reboot group exists once
+    /// this key exists.
     ///
     /// # Errors
-    /// `Store`, also if the outcome of the write is unknown.
+    /// `Store` if the write fails or its outcome is unknown.
     pub async fn create(&self) -> Result<(), RebootError> {
         let value = Some(RebootSemaphore::default().to_json());
         let options = PutOptions { value, prev_exist: Some(false), ..PutOptions::default() };
@@ -73,7 +74,7 @@ impl RebootLock {
     }
 
     /// Fails with `NoGroup` if the group has no semaphore. The default group always exists.
-    pub async fn require_exists(&self) -> Result<(), RebootError> {
+    pub async fn require_group_exists(&self) -> Result<(), RebootError> {
         if !self.group.is_default() && self.read().await?.modified_index.is_none() {
             return Err(RebootError::NoGroup(self.group.to_string()));
         }
@@ -98,17 +99,20 @@ impl RebootLock {
         self.update_semaphore(|semaphore| Ok(semaphore.set_max(max)?)).await
     }
 
-    /// Recomputes the number of slots from the group's percentage limit. Returns the group size, or `None` without such
-    /// a limit.
-    pub async fn apply_percentage(&self, records: &RebootRecords) -> Result<Option<usize>, RebootError> {
+    /// Updates the number of lock slots if the limit on concurrent reboots is set as a percentage of the group. Returns
+    /// the number of machines in the group, or `None` if no percentage is set.
+    pub async fn apply_percentage_limit(
+        &self,
+        records: &RebootRecords,
+    ) -> Result<Option<usize>, RebootError> {
         let Some(percentage) = records.read_percentage_limit().await? else { return Ok(None) };
         let group_size = records.list_rebootd_infos().await?.len();
-        self.set_max(i64::try_from(percentage.resolve(group_size)).unwrap_or(i64::MAX).max(1)).await?;
+        self.set_max(i64::try_from(percentage.to_count(group_size)).unwrap_or(i64::MAX).max(1)).await?;
         Ok(Some(group_size))
     }
 
-    /// Applies `operation` in a compare-and-swap loop. It must be idempotent: it is applied again after a write with an
-    /// unknown outcome.
+    /// Applies `operation` to the stored semaphore in a compare-and-swap loop. `operation` must be idempotent, because
+    /// it is repeated if the outcome of a write is unknown.
     async fn update_semaphore(
         &self,
         operation: impl Fn(&mut RebootSemaphore) -> Result<SemaphoreChange, RebootError>,

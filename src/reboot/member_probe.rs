@@ -28,7 +28,7 @@ pub async fn probe_members(
     addresses: &BTreeSet<IpAddr>,
 ) -> Result<Vec<StoreMemberHealth>, ClientError> {
     let members = client.members().await?;
-    let localities = join_all(members.iter().map(|member| is_local(member, addresses))).await;
+    let localities = join_all(members.iter().map(|member| is_local_member(member, addresses))).await;
     let probe_group = |local: bool| {
         let chosen =
             members.iter().zip(&localities).filter(move |(_, locality)| (**locality == Some(true)) == local);
@@ -40,8 +40,12 @@ pub async fn probe_members(
     Ok(probed)
 }
 
-/// Returns the ids of the members at `addresses`, including members whose host names do not resolve.
-pub async fn members_at(members: &[MemberInfo], addresses: &BTreeSet<IpAddr>) -> BTreeSet<String> {
+/// Returns the ids of the store members that may run at one of `addresses`. A member whose host name does not resolve is
+/// included, to be safe.
+pub async fn member_ids_at_addresses(
+    members: &[MemberInfo],
+    addresses: &BTreeSet<IpAddr>,
+) -> BTreeSet<String> {
     let localities = join_all(members.iter().map(|member| has_address_in(member, addresses))).await;
     members
         .iter()
@@ -57,7 +61,7 @@ async fn probe_member(client: &Client, member: &MemberInfo, locality: Option<boo
         id: member.id.clone(),
         name: member.name.clone(),
         is_local,
-        unresolved,
+        is_host_unresolved: unresolved,
         healthy: false,
         index: None,
     };
@@ -83,7 +87,7 @@ async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
     }
 }
 
-/// Returns the index of the member's local keyspace.
+/// Returns the latest store index that the member at `endpoint` has applied.
 async fn fetch_local_index(client: &Client, endpoint: &Url) -> Option<u64> {
     let client = client.with_endpoint(endpoint.clone());
     let local_read = GetOptions { quorum: Some(false), ..GetOptions::default() };
@@ -100,21 +104,25 @@ async fn fetch_local_index(client: &Client, endpoint: &Url) -> Option<u64> {
     }
 }
 
-/// Returns whether a store member runs on this machine, or `None` if that is unknown. A member is local if its client
-/// URL points to loopback or to one of `addresses`. If its host name does not resolve, the result is unknown unless the
-/// member's ports are closed on this machine.
-async fn is_local(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
-    match resolves_to(&member.client_urls, |address| address.is_loopback() || addresses.contains(address))
-        .await
+/// Returns whether a store member runs on this machine, that is, whether its client URL points to loopback or to one of
+/// `addresses`.
+///
+/// If the URL's host name does not resolve, the member's ports are probed on this machine. Closed ports give
+/// `Some(false)`. Any other result gives `None`, for unknown.
+async fn is_local_member(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
+    match any_resolved_address_matches(&member.client_urls, |address| {
+        address.is_loopback() || addresses.contains(address)
+    })
+    .await
     {
-        None if !addresses.is_empty() && !may_listen_at(member, addresses).await => Some(false),
+        None if !addresses.is_empty() && !may_have_open_port(member, addresses).await => Some(false),
         found => found,
     }
 }
 
-/// Returns whether the member may be listening at one of `addresses`. Tries to connect to the member's ports, and counts
-/// both success and a timeout as yes.
-async fn may_listen_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> bool {
+/// Tries to connect to the store member's ports at each of `addresses`. Returns true if any attempt succeeds or times
+/// out.
+async fn may_have_open_port(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> bool {
     let mut attempts = Vec::new();
     for text in member.client_urls.iter().chain(&member.peer_urls) {
         let Some(port) = Url::parse(text).ok().and_then(|url| url.port_or_known_default()) else { continue };
@@ -126,12 +134,15 @@ async fn may_listen_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> boo
 }
 
 async fn has_address_in(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
-    resolves_to(&member.client_urls, |address| !address.is_loopback() && addresses.contains(address)).await
+    any_resolved_address_matches(&member.client_urls, |address| {
+        !address.is_loopback() && addresses.contains(address)
+    })
+    .await
 }
 
 /// Returns whether any of `urls` resolves to an address that satisfies `predicate`. Returns `None` if no match was found
 /// but a DNS lookup failed.
-async fn resolves_to(urls: &[String], predicate: impl Fn(&IpAddr) -> bool) -> Option<bool> {
+async fn any_resolved_address_matches(urls: &[String], predicate: impl Fn(&IpAddr) -> bool) -> Option<bool> {
     let mut all_resolved = true;
     for url in urls.iter().filter_map(|text| Url::parse(text).ok()) {
         let found: Vec<IpAddr> = match url.host() {
@@ -161,9 +172,9 @@ mod tests {
     async fn a_failed_lookup_does_not_place_a_member_elsewhere() {
         // The label is too long for DNS, so the lookup fails without a query.
         let urls = [format!("http://{}.invalid:2379", "x".repeat(64)), "http://127.0.0.1:2379".into()];
-        assert_eq!(resolves_to(&urls[..1], IpAddr::is_loopback).await, None);
-        assert_eq!(resolves_to(&urls, IpAddr::is_loopback).await, Some(true));
-        assert_eq!(resolves_to(&urls[1..], IpAddr::is_multicast).await, Some(false));
+        assert_eq!(any_resolved_address_matches(&urls[..1], IpAddr::is_loopback).await, None);
+        assert_eq!(any_resolved_address_matches(&urls, IpAddr::is_loopback).await, Some(true));
+        assert_eq!(any_resolved_address_matches(&urls[1..], IpAddr::is_multicast).await, Some(false));
     }
 
     #[tokio::test]
@@ -180,8 +191,8 @@ mod tests {
             is_learner: false,
         };
         let addresses = BTreeSet::from([address.ip()]);
-        assert_eq!(is_local(&member, &addresses).await, Some(false));
+        assert_eq!(is_local_member(&member, &addresses).await, Some(false));
         let _listener = socket.listen(1).unwrap();
-        assert_eq!(is_local(&member, &addresses).await, None);
+        assert_eq!(is_local_member(&member, &addresses).await, None);
     }
 }

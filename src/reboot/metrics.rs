@@ -6,7 +6,7 @@ use super::overview::RebootGroupStatus;
 use crate::ids::MachineId;
 use crate::serve::{MetricKind, MetricsText};
 
-/// Renders the metrics of a group and of the machine `local_id`. `is_window_open` is whether its reboot window is open.
+/// Renders the Prometheus metrics of a reboot group and of the local machine.
 pub fn render(
     overview: &RebootGroupStatus,
     local_id: &MachineId,
@@ -20,7 +20,7 @@ pub fn render(
     };
     let local_status = overview.machines.iter().find(|status| status.machine == *local_id);
     let pending = local_status.filter(|status| status.is_pending());
-    let required = overview.required.get(local_id);
+    let required = overview.required_reboots.get(local_id);
     let first_seen = pending.and_then(|status| status.since).or(required.map(|required| required.since));
     let since = first_seen.map_or(0, |since| Timestamp::from(since).as_second());
     let waited_seconds = first_seen.map_or(0, |since| since.seconds_until(now));
@@ -28,18 +28,26 @@ pub fn render(
         i64::try_from(overview.machines.iter().filter(|status| predicate(status)).count()).unwrap_or(i64::MAX)
     };
     add_gauge("lock_slots", "Maximum number of machines in the group that may reboot at once.", overview.max);
-    add_gauge("lock_holders", "Number of machines that hold the reboot lock.", count(|status| status.holds));
+    add_gauge(
+        "lock_holders",
+        "Number of machines that hold the reboot lock.",
+        count(|status| status.holds_lock),
+    );
     add_gauge(
         "lock_waiting",
         "Number of machines with a pending reboot that do not hold the lock.",
-        count(|status| !status.holds && status.is_pending()),
+        count(|status| !status.holds_lock && status.is_pending()),
     );
     add_gauge(
         "stopped",
         "Number of unhealthy machines that block the rollout.",
         count(|status| status.stuck),
     );
-    add_gauge("paused", "Whether the group's reboots are paused.", i64::from(overview.paused.is_some()));
+    add_gauge(
+        "paused",
+        "Whether the group's reboots are paused.",
+        i64::from(overview.pause_reason.is_some()),
+    );
     add_gauge(
         "required",
         "Whether this machine needs a reboot.",
@@ -72,7 +80,7 @@ mod tests {
         });
         let overview = RebootGroupStatus {
             group: "a\"b".into(),
-            available: 1,
+            free_slots: 1,
             max: 2,
             machines: vec![serde_json::from_value(status).unwrap()],
             ..RebootGroupStatus::default()

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-/// Units that may reboot the machine if active.
-pub const MANAGER_UNITS: [&str; 7] = [
+/// systemd units of other software that can reboot the machine, such as locksmithd and Zincati.
+pub const REBOOT_MANAGER_UNITS: [&str; 7] = [
     LOCKSMITH_UNIT,
     ZINCATI_UNIT,
     REBOOTMGR_UNIT,
@@ -17,7 +17,7 @@ const ZINCATI_UNIT: &str = "zincati.service";
 const REBOOTMGR_UNIT: &str = "rebootmgr.service";
 
 /// Configuration files and directories of the other reboot managers.
-pub const MANAGER_CONFIGS: [&str; 5] = [
+pub const REBOOT_MANAGER_CONFIG_PATHS: [&str; 5] = [
     "/etc/zincati/config.d",
     "/etc/rebootmgr.conf",
     "/etc/apt/apt.conf.d",
@@ -25,16 +25,16 @@ pub const MANAGER_CONFIGS: [&str; 5] = [
     "/etc/dnf/dnf5-plugins/automatic.conf",
 ];
 
-/// Returns the names of the managers that are set to reboot the machine. `active` is the active subset of
-/// [`MANAGER_UNITS`]; `read_config` reads a path from [`MANAGER_CONFIGS`].
+/// Returns the names of other programs that are configured to reboot this machine. `active` lists the units of
+/// [`REBOOT_MANAGER_UNITS`] that are active. `read_config` returns the text of a configuration path.
 pub fn find_reboot_managers(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> Vec<String> {
     let is_active = |unit: &str| active.contains(unit);
-    let [zincati, rebootmgr, apt, dnf, dnf5] = MANAGER_CONFIGS.map(read_config);
+    let [zincati, rebootmgr, apt, dnf, dnf5] = REBOOT_MANAGER_CONFIG_PATHS.map(read_config);
     // Zincati with FleetLock uses the shared lock, so it does not conflict.
     let uses_fleetlock =
         last_config_value(&zincati, "strategy").is_some_and(|strategy| strategy == "fleet_lock");
     let reboots = |text: &str| last_config_value(text, "reboot").is_some_and(|when| when.starts_with("when"));
-    let is_dnf_active = MANAGER_UNITS.iter().any(|unit| unit.starts_with("dnf") && is_active(unit));
+    let is_dnf_active = REBOOT_MANAGER_UNITS.iter().any(|unit| unit.starts_with("dnf") && is_active(unit));
     let found = [
         (LOCKSMITH_UNIT, is_active(LOCKSMITH_UNIT)),
         (ZINCATI_UNIT, is_active(ZINCATI_UNIT) && !uses_fleetlock),
@@ -85,13 +85,16 @@ mod tests {
             managers_with(&[LOCKSMITH_UNIT, ZINCATI_UNIT, REBOOTMGR_UNIT], "", ""),
             [LOCKSMITH_UNIT, ZINCATI_UNIT, REBOOTMGR_UNIT]
         );
-        let apt = |text| managers_with(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text);
+        let apt = |text| managers_with(&["apt-daily-upgrade.timer"], REBOOT_MANAGER_CONFIG_PATHS[2], text);
         assert_eq!(
             apt("Unattended-Upgrade::Automatic-Reboot \"true\";"),
             ["unattended-upgrades (Automatic-Reboot)"]
         );
-        let dnf =
-            managers_with(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "[commands]\nreboot = when-needed");
+        let dnf = managers_with(
+            &["dnf-automatic.timer"],
+            REBOOT_MANAGER_CONFIG_PATHS[3],
+            "[commands]\nreboot = when-needed",
+        );
         assert_eq!(dnf, ["dnf-automatic (reboot)"]);
     }
 
@@ -99,17 +102,31 @@ mod tests {
     fn managers_that_do_not_reboot_independently_are_ignored() {
         let none = Vec::<String>::new();
         assert_eq!(
-            managers_with(&[ZINCATI_UNIT], MANAGER_CONFIGS[0], "[updates]\nstrategy = \"fleet_lock\""),
+            managers_with(
+                &[ZINCATI_UNIT],
+                REBOOT_MANAGER_CONFIG_PATHS[0],
+                "[updates]\nstrategy = \"fleet_lock\""
+            ),
             none
         );
-        assert_eq!(managers_with(&[REBOOTMGR_UNIT], MANAGER_CONFIGS[1], "[rebootmgr]\nstrategy=off"), none);
-        assert_eq!(managers_with(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "reboot = never"), none);
+        assert_eq!(
+            managers_with(&[REBOOTMGR_UNIT], REBOOT_MANAGER_CONFIG_PATHS[1], "[rebootmgr]\nstrategy=off"),
+            none
+        );
+        assert_eq!(
+            managers_with(&["dnf-automatic.timer"], REBOOT_MANAGER_CONFIG_PATHS[3], "reboot = never"),
+            none
+        );
         for text in [
             "//Unattended-Upgrade::Automatic-Reboot \"true\";",
             "Unattended-Upgrade::Automatic-Reboot \"true\";\nUnattended-Upgrade::Automatic-Reboot \"false\";",
             "Unattended-Upgrade::Automatic-Reboot-Time \"02:00\";",
         ] {
-            assert_eq!(managers_with(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text), none, "{text}");
+            assert_eq!(
+                managers_with(&["apt-daily-upgrade.timer"], REBOOT_MANAGER_CONFIG_PATHS[2], text),
+                none,
+                "{text}"
+            );
         }
     }
 }

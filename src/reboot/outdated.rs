@@ -13,11 +13,12 @@ pub struct OutdatedProcess {
     pub pid: u32,
     /// Process name from `/proc/PID/comm`.
     pub name: String,
-    /// One replaced file that the process uses.
+    /// Path of an executable or library that the process still uses, although it was replaced on disk.
     pub file: String,
 }
 
-/// Scans `/proc`. Skips other PID namespaces, because containers have their own files.
+/// Scans `/proc` for processes that still use a replaced executable or library. Skips other PID namespaces, because
+/// containers have their own files.
 pub fn find_outdated_processes() -> io::Result<Vec<OutdatedProcess>> {
     let own_namespace = std::fs::read_link("/proc/self/ns/pid")?;
     let mut found = Vec::new();

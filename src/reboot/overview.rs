@@ -25,43 +25,55 @@ const PHASE_REQUESTED: &str = "requested";
 const UNANSWERED_REQUEST_HINT: &str =
     "rebootd has not picked up the request; check that it is running and configured for this group";
 /// Seconds that rebootd normally has to pick up a new request.
-const PICKUP_GRACE_SECONDS: u64 = 10;
-/// Phase name that is displayed for a machine that ignores a reboot trigger, because it has already rebooted.
+const REQUEST_PICKUP_GRACE_SECONDS: u64 = 10;
+/// Phase name that is displayed while a machine ignores a reboot trigger, such as a sentinel file. This happens if the
+/// trigger survived the last reboot, or if the reboot rate limit is reached.
 const PHASE_TRIGGER_IGNORED: &str = "answered";
 /// Maximum number of machines that are named in the status text "queued behind …".
-const MAX_NAMED_MACHINES: usize = 3;
+const MAX_MACHINES_IN_STATUS_TEXT: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RebootGroupStatus {
     pub group: String,
-    /// Free slots; negative when there are more holders than allowed now.
-    pub available: i64,
+    /// Number of free slots in the reboot lock. It is negative if the limit was lowered below the number of current
+    /// holders.
+    #[serde(rename = "available")]
+    pub free_slots: i64,
     /// Number of machines that may reboot at once.
     pub max: i64,
-    /// Percentage of the group from which `max` is derived, such as `25%`.
+    /// Limit on concurrent reboots as a percentage of the group's machines, such as `25%`. If set, `max` is computed
+    /// from it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub share: Option<String>,
-    /// Reason for the group's pause, if it is paused.
+    #[serde(rename = "share")]
+    pub max_percentage: Option<String>,
+    /// Reason why the group's reboots are paused; `None` if they are not paused.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub paused: Option<String>,
+    #[serde(rename = "paused")]
+    pub pause_reason: Option<String>,
     /// Individually paused machines, with the reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub pauses: BTreeMap<MachineId, String>,
-    /// End of the group's pause, if it has one.
+    #[serde(rename = "pauses")]
+    pub machine_pause_reasons: BTreeMap<MachineId, String>,
+    /// Time until which the group's reboots are paused; `None` if they are not paused or are paused indefinitely.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_until: Option<RecordTime>,
-    /// End time of each machine's pause. A pause without an end has no entry.
+    /// Time until which the reboots of each individually paused machine are paused. Machines that are paused
+    /// indefinitely have no entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub pauses_until: BTreeMap<MachineId, RecordTime>,
-    /// Machines that need a reboot but have `strategy = "off"` and no request.
+    #[serde(rename = "pauses_until")]
+    pub machine_pause_ends: BTreeMap<MachineId, RecordTime>,
+    /// Machines that need a reboot and wait for an operator to request it, because their automatic reboots are off.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub required: BTreeMap<MachineId, RequiredReboot>,
-    /// Lock holders that run neither an agent nor rebootd: FleetLock or locksmith clients.
+    #[serde(rename = "required")]
+    pub required_reboots: BTreeMap<MachineId, RequiredReboot>,
+    /// Holders of the reboot lock that run no Muster agent or rebootd, such as FleetLock and locksmith clients.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub external: BTreeSet<MachineId>,
+    #[serde(rename = "external")]
+    pub external_holders: BTreeSet<MachineId>,
     /// Other reboot managers found on each machine.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub rivals: BTreeMap<MachineId, Vec<String>>,
+    #[serde(rename = "rivals")]
+    pub other_reboot_managers: BTreeMap<MachineId, Vec<String>>,
     /// Machines that hold the reboot lock, have a pending reboot or ignore a reboot trigger. Lock holders come first,
     /// followed by the others in order of request time.
     pub machines: Vec<MachineRebootStatus>,
@@ -76,25 +88,30 @@ pub struct MachineRebootStatus {
     /// Whether the machine's agent is registered.
     pub present: bool,
     /// Whether the machine holds a lock slot.
-    pub holds: bool,
-    /// A reboot phase, or `locked` (slot held without a reboot), `requested` (not picked up yet) or `answered` (trigger
-    /// ignored after an earlier reboot).
+    #[serde(rename = "holds")]
+    pub holds_lock: bool,
+    /// Name of the machine's reboot phase. Without a reboot in progress, it is one of:
+    ///
+    /// - `locked`: the machine holds the reboot lock.
+    /// - `requested`: rebootd has not seen the reboot request yet.
+    /// - `answered`: the machine ignores a reboot trigger, because it has already rebooted.
     pub phase: String,
     /// Time of the request or trigger, if known.
     pub since: Option<RecordTime>,
     pub reason: Option<String>,
     /// Why the reboot is waiting.
-    pub waits_for: Option<String>,
+    #[serde(rename = "waits_for")]
+    pub wait_reason: Option<String>,
     /// The machine is unhealthy after its reboot and blocks the group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stuck: bool,
 }
 
 impl MachineRebootStatus {
-    /// Returns whether the machine's request is still within the time that rebootd has to pick it up.
+    /// Returns whether the machine's reboot request is so recent that rebootd may not have seen it yet.
     pub fn is_newly_requested(&self, now: Timestamp) -> bool {
         self.phase == PHASE_REQUESTED
-            && self.since.is_some_and(|since| since.seconds_until(now) < PICKUP_GRACE_SECONDS)
+            && self.since.is_some_and(|since| since.seconds_until(now) < REQUEST_PICKUP_GRACE_SECONDS)
     }
 
     /// Whether a reboot is requested or in progress.
@@ -109,12 +126,13 @@ impl RebootGroupStatus {
         Self::read_from(client, &RebootRecords::new(client.clone(), group.clone())).await
     }
 
-    /// Like [`Self::read`], but uses the snapshot of `records` if there is one. The lock is always read from the store.
+    /// Reads a reboot group's status through `records`, which may serve cached data. The reboot lock is always read from
+    /// the store.
     pub async fn read_from(client: &Client, records: &RebootRecords) -> Result<Self, RebootError> {
         let group = records.group();
         let lock = RebootLock::new(client.clone(), group);
-        lock.require_exists().await?;
-        let (snapshot, reboots, requests, handled, present, paused, infos, share, pauses) = tokio::try_join!(
+        lock.require_group_exists().await?;
+        let (snapshot, reboots, requests, handled, present, paused, infos, max_percentage, pauses) = tokio::try_join!(
             lock.read(),
             records.list_reboots(),
             records.list_requests(),
@@ -130,12 +148,12 @@ impl RebootGroupStatus {
         // up.
         for status in overview.machines.iter_mut().filter(|status| is_queued(status, &reboots)) {
             if let Some(pause) = paused.as_ref().or(pauses.get(&status.machine).map(|(pause, _)| pause)) {
-                status.waits_for = Some(format!("reboots are paused: {}", pause.reason));
+                status.wait_reason = Some(format!("reboots are paused: {}", pause.reason));
             }
         }
         let idle = infos.iter().filter(|(id, _)| !reboots.contains_key(*id) && !requests.contains_key(*id));
         let required =
-            idle.filter_map(|(id, (info, _))| Some((id.clone(), info.required.clone()?))).collect();
+            idle.filter_map(|(id, (info, _))| Some((id.clone(), info.required_reboot.clone()?))).collect();
         let absent_holders =
             overview.machines.iter().filter(|status| status.phase == PHASE_LOCKED && !status.present);
         let external = absent_holders
@@ -145,19 +163,21 @@ impl RebootGroupStatus {
         let paused_until = paused.as_ref().and_then(|pause| pause.until);
         let pauses_until =
             pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect();
-        let rivals = infos.into_iter().map(|(id, (info, _))| (id, info.rivals));
-        let rivals = rivals.filter(|(_, rivals)| !rivals.is_empty()).collect();
-        let share = share.map(|share| share.to_string());
+        let other_reboot_managers = infos.into_iter().map(|(id, (info, _))| (id, info.other_reboot_managers));
+        let other_reboot_managers = other_reboot_managers
+            .filter(|(_, other_reboot_managers)| !other_reboot_managers.is_empty())
+            .collect();
+        let max_percentage = max_percentage.map(|max_percentage| max_percentage.to_string());
         let pauses = pauses.into_iter().map(|(id, (pause, _))| (id, pause.reason)).collect();
         Ok(Self {
-            share,
-            pauses,
-            paused: paused.map(|pause| pause.reason),
+            max_percentage,
+            machine_pause_reasons: pauses,
+            pause_reason: paused.map(|pause| pause.reason),
             paused_until,
-            pauses_until,
-            required,
-            external,
-            rivals,
+            machine_pause_ends: pauses_until,
+            required_reboots: required,
+            external_holders: external,
+            other_reboot_managers,
             ..overview
         })
     }
@@ -170,50 +190,54 @@ impl RebootGroupStatus {
         handled: &BTreeMap<MachineId, Indexed<HandledTriggers>>,
         present: &BTreeSet<MachineId>,
     ) -> Self {
-        let ignore_reason = |id: &MachineId| handled.get(id).and_then(|(handled, _)| handled.says.clone());
+        let ignore_reason =
+            |id: &MachineId| handled.get(id).and_then(|(handled, _)| handled.ignore_reason.clone());
         let ignored = handled.keys().filter(|id| ignore_reason(id).is_some());
         let all: BTreeSet<&MachineId> =
             semaphore.holders().chain(reboots.keys()).chain(requests.keys()).chain(ignored).collect();
         let status = |id: &MachineId| {
             let record = reboots.get(id).map(|(record, _)| record);
             let request = requests.get(id).map(|(request, _)| request);
-            let holds = semaphore.is_held_by(id);
+            let holds_lock = semaphore.is_held_by(id);
             let phase = match (record, request) {
                 (Some(record), _) => record.phase.to_string(),
                 (None, Some(_)) => PHASE_REQUESTED.into(),
-                (None, None) if holds => PHASE_LOCKED.into(),
+                (None, None) if holds_lock => PHASE_LOCKED.into(),
                 (None, None) => PHASE_TRIGGER_IGNORED.into(),
             };
             MachineRebootStatus {
                 present: present.contains(id),
                 // Releasing a stuck machine's slot unblocks the group.
-                stuck: record.is_some_and(|record| record.stuck && (holds || !record.took_lock)),
+                stuck: record
+                    .is_some_and(|record| record.health_timed_out && (holds_lock || !record.took_lock)),
                 machine: id.clone(),
                 hostname: record.and_then(|record| record.hostname.clone()),
-                holds,
+                holds_lock,
                 phase,
                 since: record.map(|h| h.since).or(request.and_then(|r| r.since)),
                 reason: displayed_reason(record, request).map(Into::into),
-                waits_for: match (record, request) {
-                    (Some(record), _) => record.waits_for.clone(),
+                wait_reason: match (record, request) {
+                    (Some(record), _) => record.blocked_by.clone(),
                     (None, Some(_)) => Some(UNANSWERED_REQUEST_HINT.into()),
                     (None, None) => ignore_reason(id),
                 },
             }
         };
         let mut machines: Vec<MachineRebootStatus> = all.into_iter().map(status).collect();
-        machines.sort_by(|a, b| (!a.holds, a.since, &a.machine).cmp(&(!b.holds, b.since, &b.machine)));
+        machines
+            .sort_by(|a, b| (!a.holds_lock, a.since, &a.machine).cmp(&(!b.holds_lock, b.since, &b.machine)));
         set_queue_wait_reasons(machines.iter_mut().filter(|status| is_queued(status, reboots)), semaphore);
         let (available, max) = (semaphore.free_slots(), semaphore.max());
-        Self { group: group.as_str().to_string(), available, max, machines, ..Self::default() }
+        Self { group: group.as_str().to_string(), free_slots: available, max, machines, ..Self::default() }
     }
 }
 
-/// Returns whether a machine waits only for a slot.
+/// Returns whether a machine is ready to reboot and waits only for the reboot lock.
 pub fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, Indexed<RebootRecord>>) -> bool {
     let record = reboots.get(&status.machine);
-    !status.holds
-        && record.is_some_and(|(record, _)| record.phase == RebootPhase::WaitingForLock && record.ready)
+    !status.holds_lock
+        && record
+            .is_some_and(|(record, _)| record.phase == RebootPhase::WaitingForLock && record.checks_passed)
 }
 
 /// Fills in the text that says what each machine in the reboot queue is waiting for. The text is computed here and not
@@ -225,15 +249,15 @@ fn set_queue_wait_reasons<'a>(
     let mut first: Vec<String> = Vec::new();
     for (ahead, status) in queue.enumerate() {
         if let Err(full) = semaphore.clone().acquire(&status.machine) {
-            status.waits_for = Some(full.to_string());
+            status.wait_reason = Some(full.to_string());
         } else if ahead > 0 {
             let mut names = first.join(", ");
             if ahead > first.len() {
                 names += &format!(" and {} more", ahead - first.len());
             }
-            status.waits_for = Some(format!("queued behind {names}"));
+            status.wait_reason = Some(format!("queued behind {names}"));
         }
-        if first.len() < MAX_NAMED_MACHINES {
+        if first.len() < MAX_MACHINES_IN_STATUS_TEXT {
             first.push(status.machine.to_string());
         }
     }
@@ -257,8 +281,8 @@ async fn present_machines(
     }
 }
 
-/// Returns the reboot reason to display. Before the `Leaving` phase it comes from the latest request, and afterwards
-/// from the reboot record.
+/// Returns the reboot reason to display. Until the machine starts to shut down, this is the reason in the latest
+/// request. After that, it is the reason in the reboot record.
 fn displayed_reason<'a>(
     record: Option<&'a RebootRecord>,
     request: Option<&'a RebootRequest>,
@@ -279,7 +303,7 @@ mod tests {
         let record = RebootRecord {
             phase,
             hostname: Some("h".into()),
-            waits_for: waits_for.map(Into::into),
+            blocked_by: waits_for.map(Into::into),
             ..RebootRecord::new(
                 RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap()),
                 "b".into(),
@@ -310,9 +334,9 @@ mod tests {
                 HandledTriggers {
                     boot_id: "b".into(),
                     since,
-                    left: Vec::new(),
-                    says: ignore_reason,
-                    times: Vec::new(),
+                    still_active: Vec::new(),
+                    ignore_reason,
+                    recent_reboot_times: Vec::new(),
                 },
                 3,
             )
@@ -331,7 +355,12 @@ mod tests {
             .machines
             .iter()
             .map(|status| {
-                (status.machine.as_str(), status.holds, status.phase.as_str(), status.waits_for.as_deref())
+                (
+                    status.machine.as_str(),
+                    status.holds_lock,
+                    status.phase.as_str(),
+                    status.wait_reason.as_deref(),
+                )
             })
             .collect();
         assert_eq!(
@@ -344,7 +373,7 @@ mod tests {
                 ("b", false, "waiting-for-lock", Some("the lock is taken")),
             ]
         );
-        assert_eq!((overview.available, overview.max), (0, 2));
+        assert_eq!((overview.free_slots, overview.max), (0, 2));
     }
     #[test]
     fn new_request_replaces_the_reason_until_leaving() {
@@ -364,13 +393,14 @@ mod tests {
 
     #[test]
     fn a_queued_machine_shows_the_current_holder_or_at_most_three_machines_ahead() {
-        let record = RebootRecord { ready: true, ..holder(RebootPhase::WaitingForLock, Some("stale")).0 };
+        let record =
+            RebootRecord { checks_passed: true, ..holder(RebootPhase::WaitingForLock, Some("stale")).0 };
         let reboots = ["a", "b", "c", "d", "e", "f"].map(|name| (id(name), (record.clone(), 1))).into();
         let last_reason = |semaphore: &RebootSemaphore| {
             let (group, requests, handled, present) = Default::default();
             let mut status =
                 RebootGroupStatus::new(&group, semaphore, &reboots, &requests, &handled, &present);
-            status.machines.pop().unwrap().waits_for.unwrap()
+            status.machines.pop().unwrap().wait_reason.unwrap()
         };
         let mut semaphore = RebootSemaphore::default();
         assert_eq!(last_reason(&semaphore), "queued behind a, b, c and 2 more");

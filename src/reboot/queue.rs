@@ -17,15 +17,15 @@ use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::reboot::{RebootPhase, RebootRecord};
 
-/// Minimum time for which a machine leaves a free slot of the reboot lock to the machines ahead of it in the queue.
-/// After this time, it assumes that they are dead.
-const QUEUE_PRIORITY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Extra delay per position in the reboot queue. It lengthens both a machine's poll interval and the time for which the
-/// machine leaves a free slot to others. Machines ahead therefore see a free slot before a machine behind them takes it.
-const DELAY_PER_POSITION: Duration = Duration::from_millis(500);
-const MAX_POSITION_DELAY: Duration = Duration::from_secs(60);
-/// Time after which a waiting machine rewrites its record if a slot of the reboot lock stays free. The write shows the
-/// machines behind it that it is alive.
+/// Minimum time for which a free slot of the reboot lock is reserved for the machines at the front of the queue. If they
+/// do not take it in time, they are presumed dead and a later machine may take it.
+const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay added for each position in the reboot queue. A machine further back polls the lock less often and waits longer
+/// before it takes a free slot. This lets the machines at the front go first.
+const DELAY_PER_QUEUE_POSITION: Duration = Duration::from_millis(500);
+const MAX_QUEUE_POSITION_DELAY: Duration = Duration::from_secs(60);
+/// Time for which the reboot lock may have a free slot before a queued machine sends a keepalive. The keepalive is a
+/// rewrite of its reboot record, and keeps later machines from skipping it as dead.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// Number of machines at the front of the reboot queue that watch the lock. The other machines poll it.
 const LOCK_WATCHER_COUNT: usize = 3;
@@ -51,7 +51,9 @@ impl RebootQueueState {
     pub fn from_record(record: &RebootRecord) -> Self {
         use RebootPhase::*;
         match record.phase {
-            WaitingForWindow | WaitingForLock if record.ready || record.waits_for.is_none() => Self::Queued,
+            WaitingForWindow | WaitingForLock if record.checks_passed || record.blocked_by.is_none() => {
+                Self::Queued
+            }
             WaitingForLock => Self::Blocked,
             WaitingForWindow => Self::Suspended,
             Draining | Leaving | Back | Checking => Self::Rebooting,
@@ -64,17 +66,18 @@ impl RebootQueueState {
 #[derive(Debug, Default)]
 pub struct RebootQueuePosition {
     is_loaded: bool,
-    /// The machines that are ahead of this machine in the reboot queue, in order. Each has the modified index of its
-    /// record.
+    /// The machines that are ahead of this machine in the reboot queue, in order. Each entry includes the store index at
+    /// which that machine last wrote its reboot record.
     ahead: Vec<Indexed<QueueKey>>,
-    /// Queue key of the last machine that was seen taking the lock. Waiting machines with a smaller key have missed
-    /// their turn.
-    last_served: Option<QueueKey>,
+    /// Queue key of the last machine that was seen taking the reboot lock. Any machine that still waits ahead of that
+    /// key has been skipped.
+    last_lock_holder: Option<QueueKey>,
     free_slots: usize,
-    /// Modified index of the lock.
+    /// Store index at which the reboot lock was last modified.
     lock_index: u64,
-    /// Start of the current period in which the lock has had a free slot and the queue has not advanced.
-    free_since: Option<Duration>,
+    /// Time since which the reboot lock has had a free slot; `None` if the lock is full. The time may restart when a
+    /// machine ahead takes a slot.
+    slot_free_since: Option<Duration>,
 }
 
 impl RebootQueuePosition {
@@ -82,8 +85,8 @@ impl RebootQueuePosition {
         self.is_loaded
     }
 
-    /// Rebuilds the list of machines that are ahead in the queue from `records`. `own` is this machine's queue key. Only
-    /// machines in one of `states` are counted.
+    /// Rebuilds the list of machines that are ahead in the reboot queue from their reboot records. `own` is this
+    /// machine's sort key in the queue. Machines whose state is not in `states` are ignored.
     pub fn load(
         &mut self,
         records: &BTreeMap<MachineId, Indexed<RebootRecord>>,
@@ -100,27 +103,30 @@ impl RebootQueuePosition {
         self.is_loaded = true;
     }
 
-    /// Updates the estimate from a read of the lock, whose modified index is `lock_index`.
+    /// Updates the estimated queue position from the current state of the reboot lock. `lock_index` is the store index
+    /// at which the lock was last modified.
     pub fn observe_lock(&mut self, semaphore: &RebootSemaphore, lock_index: u64, now: Duration) {
         self.free_slots = usize::try_from(semaphore.free_slots()).unwrap_or(0);
         self.lock_index = lock_index;
         if let Some((key, _)) = self.ahead.iter().rfind(|((_, id), _)| semaphore.is_held_by(id)).cloned() {
-            if self.last_served.as_ref() == Some(&key) {
-                // Each listing brings back a holder whose record still says that it waits. That is no progress.
+            if self.last_lock_holder.as_ref() == Some(&key) {
+                // A lock holder's record may still say that it is waiting, so reloading the queue adds the holder again.
+                // Remove it without counting that as progress of the queue.
                 self.ahead.retain(|((_, id), _)| !semaphore.is_held_by(id));
             } else {
-                self.advance_past(key, now);
+                self.record_lock_taken_by(key, now);
             }
         }
-        self.free_since = self.has_free_slot().then(|| self.free_since.unwrap_or(now));
+        self.slot_free_since = self.has_free_slot().then(|| self.slot_free_since.unwrap_or(now));
     }
 
-    /// Records that the machine at `key` has taken a slot.
-    pub fn advance_past(&mut self, key: QueueKey, now: Duration) {
+    /// Records that the machine with queue key `key` has taken the reboot lock. That machine and all before it no longer
+    /// count as ahead.
+    pub fn record_lock_taken_by(&mut self, key: QueueKey, now: Duration) {
         self.ahead.retain(|(other, _)| *other > key);
-        self.last_served = Some(key);
+        self.last_lock_holder = Some(key);
         if self.rank() >= self.free_slots {
-            self.free_since = self.free_since.and(Some(now));
+            self.slot_free_since = self.slot_free_since.and(Some(now));
         }
     }
 
@@ -130,18 +136,18 @@ impl RebootQueuePosition {
 
     /// Restarts the timer that measures how long a slot of the lock has been free. Call this after a period in which the
     /// lock was not observed.
-    pub fn reset_reservation(&mut self) {
-        self.free_since = None;
+    pub fn reset_free_slot_timer(&mut self) {
+        self.slot_free_since = None;
     }
 
     pub fn is_behind(&self, key: &QueueKey) -> bool {
         self.ahead.iter().any(|(other, _)| other == key)
     }
 
-    /// Returns this machine's position in the reboot queue, where 0 is the head. Machines that have missed their turn
-    /// are not counted.
+    /// Returns this machine's position in the reboot queue, where 0 is the head. Machines that a later machine has
+    /// already overtaken are not counted.
     fn rank(&self) -> usize {
-        self.ahead.iter().filter(|(key, _)| Some(key) > self.last_served.as_ref()).count()
+        self.ahead.iter().filter(|(key, _)| Some(key) > self.last_lock_holder.as_ref()).count()
     }
 
     /// Returns the machine to watch for progress, which is halfway between this machine and the head of the queue.
@@ -159,16 +165,16 @@ impl RebootQueuePosition {
     }
 
     pub fn poll_interval(&self) -> Duration {
-        position_delay(self.rank())
+        delay_for_queue_position(self.rank())
     }
 
-    /// Returns the time from which this machine may take a slot, or `None` if the lock is full.
-    pub fn may_acquire_at(&self) -> Option<Duration> {
-        let free_since = self.free_since?;
+    /// Returns the earliest time at which this machine may take the reboot lock, or `None` if the lock has no free slot.
+    pub fn earliest_acquire_time(&self) -> Option<Duration> {
+        let free_since = self.slot_free_since?;
         if self.ahead.len() < self.free_slots {
             return Some(free_since);
         }
-        let reservation = |rank| QUEUE_PRIORITY_TIMEOUT + position_delay(rank);
+        let reservation = |rank| SLOT_RESERVATION_TIMEOUT + delay_for_queue_position(rank);
         // Wait longer if machines ahead have shown that they are alive. They may themselves be waiting for dead machines
         // to time out.
         let alive = self.ahead.iter().filter(|(_, index)| *index > self.lock_index).count();
@@ -177,18 +183,20 @@ impl RebootQueuePosition {
     }
 
     pub fn may_acquire(&self, now: Duration) -> bool {
-        self.may_acquire_at().is_some_and(|at| at <= now)
+        self.earliest_acquire_time().is_some_and(|at| at <= now)
     }
 
-    /// Returns the time at which this machine must rewrite its reboot record, to show that it is alive and keep its
-    /// place in the queue. `record_index` is the record's modified index. Returns `None` if no write is needed.
+    /// Returns when this machine must next rewrite its reboot record, or `None` if it need not. The write shows other
+    /// queued machines that this machine is alive. `record_index` is the store index of the previous write.
     pub fn keepalive_due_at(&self, record_index: u64) -> Option<Duration> {
-        self.free_since.filter(|_| record_index < self.lock_index).map(|since| since + KEEPALIVE_DELAY)
+        self.slot_free_since.filter(|_| record_index < self.lock_index).map(|since| since + KEEPALIVE_DELAY)
     }
 }
 
-fn position_delay(rank: usize) -> Duration {
-    DELAY_PER_POSITION.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX)).min(MAX_POSITION_DELAY)
+fn delay_for_queue_position(rank: usize) -> Duration {
+    DELAY_PER_QUEUE_POSITION
+        .saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX))
+        .min(MAX_QUEUE_POSITION_DELAY)
 }
 
 #[cfg(test)]
@@ -198,7 +206,8 @@ mod tests {
     const LOCK_INDEX: u64 = 10;
     type Records = BTreeMap<MachineId, Indexed<RebootRecord>>;
 
-    /// Machines with higher numbers have waited less. Their ids sort the other way round.
+    /// Returns the queue key of test machine `number`. A higher number gives a later request time but a smaller machine
+    /// id.
     fn key(number: i64) -> QueueKey {
         let since = RecordTime::new(jiff::Timestamp::from_second(number).unwrap());
         (since, format!("m{}", 9999 - number).parse().unwrap())
@@ -223,7 +232,7 @@ mod tests {
     #[test]
     fn the_longest_waiting_unblocked_machines_get_the_free_slots() {
         let mut records = queued(4);
-        records.get_mut(&key(0).1).unwrap().0.waits_for = Some("an inhibitor".into());
+        records.get_mut(&key(0).1).unwrap().0.blocked_by = Some("an inhibitor".into());
         let turns =
             |slots| [1, 2, 3].map(|number| position(&records, number, slots).may_acquire(Duration::ZERO));
         assert_eq!((turns(1), turns(2)), ([true, false, false], [true, true, false]));
@@ -235,7 +244,7 @@ mod tests {
         let mut watched = 0;
         while let Some(predecessor) = position.predecessor() {
             assert!(!position.may_acquire(Duration::ZERO));
-            position.advance_past(predecessor, Duration::ZERO);
+            position.record_lock_taken_by(predecessor, Duration::ZERO);
             watched += 1;
         }
         assert_eq!((watched, position.may_acquire(Duration::ZERO)), (10, true));
@@ -249,7 +258,8 @@ mod tests {
         assert!(!position(&records, 21, 1).may_acquire(latest_proof));
         records.get_mut(&key(20).1).unwrap().1 = LOCK_INDEX + 1;
         assert!(
-            !position(&records, 21, 1).may_acquire(first.poll_interval() + first.may_acquire_at().unwrap())
+            !position(&records, 21, 1)
+                .may_acquire(first.poll_interval() + first.earliest_acquire_time().unwrap())
         );
     }
 
@@ -259,11 +269,11 @@ mod tests {
         let (mut position, mut held) = (position(&records, 21, 1), RebootSemaphore::default());
         held.acquire(&key(20).1).unwrap();
         position.observe_lock(&held, LOCK_INDEX, Duration::ZERO);
-        assert_eq!(position.may_acquire_at(), None);
+        assert_eq!(position.earliest_acquire_time(), None);
         records.remove(&key(20).1);
         position.load(&records, &key(21), &[RebootQueueState::Queued]);
         position.observe_lock(&RebootSemaphore::default(), LOCK_INDEX, Duration::ZERO);
-        assert_eq!(position.may_acquire_at(), Some(QUEUE_PRIORITY_TIMEOUT));
+        assert_eq!(position.earliest_acquire_time(), Some(SLOT_RESERVATION_TIMEOUT));
     }
 
     #[test]
@@ -273,7 +283,7 @@ mod tests {
         semaphore.set_max(2).unwrap();
         semaphore.acquire(&key(0).1).unwrap();
         position.observe_lock(&semaphore, LOCK_INDEX, Duration::ZERO);
-        let turn_at = position.may_acquire_at().unwrap();
+        let turn_at = position.earliest_acquire_time().unwrap();
         position.load(&records, &key(2), &[RebootQueueState::Queued]);
         position.observe_lock(&semaphore, LOCK_INDEX, turn_at);
         assert!(position.may_acquire(turn_at));

@@ -10,24 +10,24 @@ use crate::client::{Client, DeleteOptions, GetOptions, KeyNode, KeyResponse, Put
 use crate::ids::MachineId;
 use crate::model::budget::MaxUnavailable;
 use crate::model::reboot::{
-    HandledTriggers, RebootGroup, RebootPause, RebootRecord, RebootRequest, RebootdInfo, group_of,
-    parse_rebootd_info_key,
+    HandledTriggers, RebootGroup, RebootPause, RebootRecord, RebootRequest, RebootdInfo,
+    parse_group_from_key, parse_rebootd_info_key,
 };
 use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::{MACHINES_DIR, REBOOT_DIR, machine_info_key};
 
-/// A record and the index of its last change.
+/// A record and the store index at which it was last modified.
 pub type Indexed<T> = (T, u64);
 
 /// Possibly stale copy of the reboot records and the registered machines. Use it only for display.
 #[derive(Debug)]
-pub struct RecordSnapshot {
+pub struct RebootRecordsSnapshot {
     reboots: Arc<DirectoryTree>,
     /// The unparsed `MachineInfo` of each registered machine.
     pub machines: BTreeMap<MachineId, String>,
 }
 
-impl RecordSnapshot {
+impl RebootRecordsSnapshot {
     pub fn new(reboots: Arc<DirectoryTree>, machines: &DirectoryTree) -> Self {
         Self { reboots, machines: raw_machine_infos(machines) }
     }
@@ -42,12 +42,12 @@ pub fn raw_machine_infos(machines: &DirectoryTree) -> BTreeMap<MachineId, String
     infos.collect()
 }
 
-/// A group's records; cheap to clone.
+/// Reads and writes the records of one reboot group in the store. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RebootRecords {
     client: Client,
     group: RebootGroup,
-    snapshot: Option<Arc<RecordSnapshot>>,
+    snapshot: Option<Arc<RebootRecordsSnapshot>>,
 }
 
 impl RebootRecords {
@@ -55,12 +55,13 @@ impl RebootRecords {
         Self { client, group, snapshot: None }
     }
 
-    /// Serves per-machine listings from `snapshot`, if given. Single keys are still read from the store.
-    pub fn with_snapshot(self, snapshot: Option<RecordSnapshot>) -> Self {
+    /// Makes the methods that list records read from the cached `snapshot`, if one is given. Methods that read a single
+    /// key still query the store.
+    pub fn with_snapshot(self, snapshot: Option<RebootRecordsSnapshot>) -> Self {
         Self { snapshot: snapshot.map(Arc::new), ..self }
     }
 
-    pub fn snapshot(&self) -> Option<&RecordSnapshot> {
+    pub fn snapshot(&self) -> Option<&RebootRecordsSnapshot> {
         self.snapshot.as_deref()
     }
 
@@ -84,8 +85,9 @@ impl RebootRecords {
         self.remove(&self.group.record_key(id), None, "remove the reboot record").await
     }
 
-    /// Removes another machine's record unless it has changed since `index`. Returns whether the record is gone.
-    pub async fn remove_reboot_at(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
+    /// Deletes a machine's reboot record unless it was modified after store index `index`. Returns whether the record no
+    /// longer exists.
+    pub async fn remove_reboot_if_unchanged(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
         self.remove(&self.group.record_key(id), Some(index), "remove the reboot record").await?;
         Ok(self.read_reboot(id).await?.is_none())
     }
@@ -117,12 +119,12 @@ impl RebootRecords {
         let (response, _) = self.read(REBOOT_DIR, "list the reboot groups").await?;
         let directories =
             response.into_iter().flat_map(|response| response.node.nodes).filter(|node| node.dir);
-        let groups = directories.filter_map(|node| group_of(&format!("{}/", node.key)));
+        let groups = directories.filter_map(|node| parse_group_from_key(&format!("{}/", node.key)));
         Ok(groups.chain([self.group.clone()]).collect())
     }
 
-    /// Reads the files at or below each of `keys`.
-    pub(super) async fn read_files(
+    /// Reads each of `keys` recursively from the store, and returns all values found, by key.
+    pub(super) async fn read_keys_recursively(
         &self,
         keys: Vec<String>,
     ) -> Result<BTreeMap<String, VersionedValue>, RebootError> {
@@ -152,7 +154,8 @@ impl RebootRecords {
         Ok(response.node.modified_index)
     }
 
-    /// Removes a request. With `index`, removes it only if it is unchanged since then.
+    /// Deletes a machine's reboot request. If `index` is given, the request is deleted only if it was last modified at
+    /// that store index.
     pub async fn remove_request(&self, id: &MachineId, index: Option<u64>) -> Result<(), RebootError> {
         self.remove(&self.group.request_key(id), index, "remove the reboot request").await
     }
@@ -161,14 +164,15 @@ impl RebootRecords {
         self.list(&self.group.requests_dir(), RebootRequest::parse).await
     }
 
-    /// Returns the record of a machine's last triggered reboot, if any.
+    /// Returns the record of a machine's last automatic reboot, which lists the triggers that must not cause another
+    /// reboot.
     pub async fn handled_triggers(&self, id: &MachineId) -> Result<Option<HandledTriggers>, RebootError> {
         let (response, _) =
             self.read(&self.group.handled_triggers_key(id), "read the record of the last reboot").await?;
         response.map(|response| Ok(parse_record(&response.node)?.0)).transpose()
     }
 
-    /// Writes the record of a machine's last triggered reboot. Safe to repeat.
+    /// Writes the record of a machine's last automatic reboot. Safe to repeat.
     pub async fn put_handled_triggers(
         &self,
         id: &MachineId,
@@ -201,16 +205,17 @@ impl RebootRecords {
             serde_json::from_str::<RebootdInfo>(value_or_empty(&response.node.value)).ok()
         });
         // Keep the stored reboot duration unless there is a new one.
-        let took = info.took.or(stored.as_ref().and_then(|stored| stored.took));
-        let mut info = RebootdInfo { took, ..info.clone() };
+        let reboot_seconds =
+            info.last_reboot_seconds.or(stored.as_ref().and_then(|stored| stored.last_reboot_seconds));
+        let mut info = RebootdInfo { last_reboot_seconds: reboot_seconds, ..info.clone() };
         if let Some(schedule) = &mut info.schedule
             && let Some(before) = stored.as_ref().and_then(|stored| stored.schedule.as_ref())
             && (&before.calendar, &before.time_zone) == (&schedule.calendar, &schedule.time_zone)
         {
             schedule.since = before.since;
         }
-        if let Some(required) = &mut info.required
-            && let Some(before) = stored.as_ref().and_then(|stored| stored.required.as_ref())
+        if let Some(required) = &mut info.required_reboot
+            && let Some(before) = stored.as_ref().and_then(|stored| stored.required_reboot.as_ref())
         {
             required.since = before.since;
         }
@@ -221,10 +226,13 @@ impl RebootRecords {
     }
 
     /// Returns the reboot group that machine `id` belongs to, if that differs from this group.
-    pub async fn other_group(&self, id: &MachineId) -> Result<Option<RebootGroup>, RebootError> {
+    pub async fn machine_group_if_different(
+        &self,
+        id: &MachineId,
+    ) -> Result<Option<RebootGroup>, RebootError> {
         let all = self.client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("list the groups"))?;
         let own = all.files.keys().filter(|key| parse_rebootd_info_key(key).as_ref() == Some(id));
-        let groups: Vec<RebootGroup> = own.filter_map(|key| group_of(key)).collect();
+        let groups: Vec<RebootGroup> = own.filter_map(|key| parse_group_from_key(key)).collect();
         Ok(groups
             .iter()
             .find(|group| **group != self.group)
@@ -232,14 +240,14 @@ impl RebootRecords {
             .cloned())
     }
 
-    /// Returns the group's slot limit if it is set as a percentage.
+    /// Returns the group's limit on concurrent reboots, if it is set as a percentage of the machines.
     pub async fn read_percentage_limit(&self) -> Result<Option<MaxUnavailable>, RebootError> {
         let (response, _) =
             self.read(&self.group.max_unavailable_key(), "read the group's percentage limit").await?;
         Ok(response.and_then(|response| value_or_empty(&response.node.value).trim().parse().ok()))
     }
 
-    /// Sets the percentage limit, or removes it if `None`.
+    /// Sets the percentage of the group's machines that may reboot at once. `None` removes the percentage.
     pub async fn put_percentage_limit(&self, limit: Option<MaxUnavailable>) -> Result<(), RebootError> {
         let (key, operation) = (self.group.max_unavailable_key(), "write the group's percentage limit");
         match limit {
@@ -251,7 +259,8 @@ impl RebootRecords {
         }
     }
 
-    /// Returns the pause that applies to a machine: the group's, or else its own.
+    /// Returns the reboot pause that applies to a machine, if any. A pause of the whole group takes precedence over a
+    /// pause of the machine.
     pub async fn effective_pause(&self, id: &MachineId) -> Result<Option<RebootPause>, RebootError> {
         for key in [self.group.pause_key(), self.group.machine_pause_key(id)] {
             if let (Some(response), _) = self.read(&key, "check whether reboots are paused").await? {
@@ -288,7 +297,8 @@ impl RebootRecords {
         Ok(existed)
     }
 
-    /// Returns the key's response if it exists, and the store index.
+    /// Reads `key` from the store. Returns the response, or `None` if the key is missing, together with the current
+    /// store index.
     async fn read(
         &self,
         key: &str,
@@ -304,7 +314,7 @@ impl RebootRecords {
         }
     }
 
-    /// Writes a record. Safe to repeat after an unknown outcome, because only one machine writes it.
+    /// Writes `record` to `key` as JSON. The write is safe to retry, because only one machine writes each key.
     async fn put(
         &self,
         key: &str,

@@ -40,7 +40,7 @@ pub enum SemaphoreError {
     Max(i64),
 }
 
-/// The document on the wire: these fields, in this order (locksmith's `lock/semaphore.go`).
+/// JSON format of the reboot lock in the store. The fields and their order match locksmith's `lock/semaphore.go`.
 #[derive(Serialize, Deserialize)]
 struct SemaphoreJson {
     /// Number of free slots. Derived on write, ignored on read.
@@ -55,7 +55,7 @@ struct SemaphoreJson {
 }
 
 impl Default for RebootSemaphore {
-    /// One free slot, as locksmith creates it.
+    /// Returns an unheld lock with one slot, which is also locksmith's default.
     fn default() -> Self {
         Self { max: 1, holders: BTreeSet::new(), unknown_fields: Map::new() }
     }
@@ -70,7 +70,7 @@ impl RebootSemaphore {
         Ok(Self { max: document.max, holders, unknown_fields: document.others })
     }
 
-    /// Serializes the semaphore with sorted holders and a recomputed counter.
+    /// Serializes the semaphore in locksmith's JSON format, with sorted holders and the current number of free slots.
     pub fn to_json(&self) -> String {
         let document = SemaphoreJson {
             semaphore: self.free_slots(),
@@ -101,7 +101,8 @@ impl RebootSemaphore {
         self.holders.contains(id)
     }
 
-    /// Acquires a slot for `id`, or fails with `Full`. An existing holder succeeds even if the maximum is exceeded.
+    /// Acquires a slot for machine `id`, or fails with `Full` if none is free. Always succeeds if `id` already holds a
+    /// slot.
     pub fn acquire(&mut self, id: &MachineId) -> Result<SemaphoreChange, SemaphoreError> {
         if self.is_held_by(id) {
             return Ok(SemaphoreChange::Unchanged);

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use crate::model::reboot::{HandledTriggers, TriggerFingerprint};
 
-/// Time after a triggered reboot during which all triggers are ignored. A trigger may be recreated at every boot.
+/// Minimum time between two automatic reboots. It prevents a tight reboot loop if a trigger, such as a sentinel file, is
+/// recreated at every boot.
 pub const MIN_REBOOT_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// Limit on triggered reboots in 24 hours.
+/// Maximum number of automatic reboots of one machine in 24 hours.
 pub const MAX_REBOOTS_PER_DAY: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +17,7 @@ pub enum TriggerDecision {
     Reboot,
     /// The trigger caused the last reboot and has not changed.
     AlreadyHandled,
-    /// The last triggered reboot is too recent. Holds the remaining time.
+    /// The last automatic reboot was too recent. The value is the time until the next one is allowed.
     TooSoon(Duration),
     /// `MAX_REBOOTS_PER_DAY` is reached.
     DailyLimit,
@@ -32,7 +33,7 @@ pub fn decide_on_trigger(
     recent_reboots: usize,
 ) -> TriggerDecision {
     match last {
-        Some(last) if last.left.contains(trigger) => TriggerDecision::AlreadyHandled,
+        Some(last) if last.still_active.contains(trigger) => TriggerDecision::AlreadyHandled,
         Some(last) if last.boot_id == boot_id && min_uptime < MIN_REBOOT_INTERVAL => {
             TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL - min_uptime)
         }
@@ -47,12 +48,18 @@ mod tests {
     use crate::model::RecordTime;
 
     fn file(content: &str, modified: i64) -> TriggerFingerprint {
-        TriggerFingerprint { content: content.into(), modified }
+        TriggerFingerprint { content_hash: content.into(), mtime_nanos: modified }
     }
 
     fn handled_triggers(left: Vec<TriggerFingerprint>) -> HandledTriggers {
         let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
-        HandledTriggers { boot_id: "b".into(), since, left, says: None, times: Vec::new() }
+        HandledTriggers {
+            boot_id: "b".into(),
+            since,
+            still_active: left,
+            ignore_reason: None,
+            recent_reboot_times: Vec::new(),
+        }
     }
 
     const LONG_UPTIME: Duration = Duration::from_secs(2 * 60 * 60);

@@ -24,7 +24,7 @@ pub async fn update_unit_records(
     let mut pending = Vec::new();
     for unit in units {
         if let Some(StoredUnit { mut record, index }) = text::find_record(records, unit) {
-            next_generation(&mut record, &update);
+            update_and_bump_generation(&mut record, &update);
             let value = serde_json::to_string(&record).ok();
             let put = PutOptions { value, prev_index: Some(index), ..Default::default() };
             pending.push((unit, record.generation, WriteOp::Put(model::unit_record_key(unit), put)));
@@ -97,17 +97,17 @@ pub async fn update_cached_record(
     cached: Option<StoredUnit>,
     mut update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    update_record(client, unit, cached, |record| next_generation(record, &mut update)).await
+    update_record(client, unit, cached, |record| update_and_bump_generation(record, &mut update)).await
 }
 
-/// Sets a template's replica count, and returns the generation of its record. The generation stays the same, so that
-/// agents do not treat the change as a new request for the existing replicas.
+/// Sets a template's replica count and returns the generation of its record. The generation is not incremented, because
+/// agents would take that as a new start request for the existing replicas.
 pub async fn set_replica_count(
     client: &Client,
     template: &UnitName,
     count: u32,
 ) -> Result<u64, RegistryError> {
-    update_record(client, template, None, |record| record.scale = Some(count)).await
+    update_record(client, template, None, |record| record.replicas_override = Some(count)).await
 }
 
 /// Applies `update` to a record, retrying on conflicts. Returns the record's generation.
@@ -142,13 +142,14 @@ async fn update_record(
     Err(RegistryError::Conflict(unit.to_string()))
 }
 
-/// Returns the error for a unit without a record: it is either unknown or a replica.
+/// Builds the error for a unit that has no record in the store. For a replica, the error refers the user to its
+/// template. For any other unit, it says that the unit was not found.
 async fn missing_record_error(client: &Client, unit: &UnitName) -> Result<RegistryError, RegistryError> {
-    Ok(replica_error(client, unit).await?.unwrap_or_else(|| RegistryError::UnknownUnit(unit.clone())))
+    Ok(error_if_replica(client, unit).await?.unwrap_or_else(|| RegistryError::UnknownUnit(unit.clone())))
 }
 
 /// If `unit` is a replica of a template with `Replicas=`, returns an error that refers the user to the template.
-pub(super) async fn replica_error(
+pub(super) async fn error_if_replica(
     client: &Client,
     unit: &UnitName,
 ) -> Result<Option<RegistryError>, RegistryError> {
@@ -168,9 +169,9 @@ pub(super) fn record_to_json(record: &UnitRecord) -> Result<String, RegistryErro
     serde_json::to_string(record).map_err(|error| RegistryError::Corrupt(error.to_string()))
 }
 
-/// Resets the job type, applies `update` and increments the generation.
-fn next_generation(record: &mut UnitRecord, mut update: impl FnMut(&mut UnitRecord)) {
-    record.verb = UnitJobType::Start;
+/// Turns `record` into a new request: resets its job type to `Start`, applies `update` and increments its generation.
+fn update_and_bump_generation(record: &mut UnitRecord, mut update: impl FnMut(&mut UnitRecord)) {
+    record.job_type = UnitJobType::Start;
     update(record);
     record.generation += 1;
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::RegistryError;
-use super::change::{record_to_json, replica_error, update_unit_record};
+use super::change::{error_if_replica, record_to_json, update_unit_record};
 use super::text::{self, ParsedUnit};
 use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::ids::UnitName;
@@ -18,15 +18,16 @@ async fn require_monotonic_ttl(
     unit: &UnitName,
     record: &UnitRecord,
 ) -> Result<(), RegistryError> {
-    if record.partition == PartitionPolicy::Keep || client.member_statuses().await?.is_some() {
+    if record.on_partition == PartitionPolicy::Keep || client.member_statuses().await?.is_some() {
         return Ok(());
     }
     let reason = "OnPartition=stop requires a Muster store: with other stores, a clock jump could make the unit run twice";
     Err(RegistryError::refused(unit, reason))
 }
 
-/// Applies [`lint::check_unit_file`], unless the unit or its template is already stored with this text.
-async fn lint_if_new(client: &Client, unit: &UnitName, source: &str) -> Result<(), RegistryError> {
+/// Lints a submitted unit file with [`lint::check_unit_file`]. Lint errors are ignored if the store already has the same
+/// file for this unit or its template.
+async fn lint_new_unit_file(client: &Client, unit: &UnitName, source: &str) -> Result<(), RegistryError> {
     let Err(error) = lint::check_unit_file(source) else { return Ok(()) };
     for name in std::iter::once(unit.clone()).chain(unit.template()) {
         if let Some(stored) = text::read_record(client, &name).await?
@@ -50,11 +51,11 @@ pub async fn create_unit(
     // Refuse to create a stopped unit with a replica's name. Its record would override the replica, which may be
     // running.
     if text.record.desired < DesiredUnitState::Launched
-        && let Some(refusal) = replica_error(client, unit).await?
+        && let Some(refusal) = error_if_replica(client, unit).await?
     {
         return Err(refusal);
     }
-    lint_if_new(client, unit, &text.text).await?;
+    lint_new_unit_file(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
     // Use the store index as the first generation. It exceeds the generations of earlier units with this name, so their
     // stale state reports cannot match the new unit.
@@ -78,18 +79,18 @@ pub async fn replace_unit_file(
     text: &ParsedUnit,
     update: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    lint_if_new(client, unit, &text.text).await?;
+    lint_new_unit_file(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
     text::store_unit_file(client, &text.text).await?;
     let mut old_hash = String::new();
     let generation = update_unit_record(client, unit, |record| {
         old_hash = std::mem::replace(&mut record.hash, text.record.hash.clone());
         if record.options.replicas != text.record.options.replicas {
-            record.scale = None;
+            record.replicas_override = None;
         }
         record.options = text.record.options.clone();
-        (record.partition, record.stop_within) = (text.record.partition, text.record.stop_within);
-        record.template = text.record.template.clone();
+        (record.on_partition, record.stop_seconds) = (text.record.on_partition, text.record.stop_seconds);
+        record.service_template = text.record.service_template.clone();
         update(record);
     })
     .await?;

@@ -11,7 +11,7 @@ use crate::model::{self, heartbeat_options, partition, socket, unitfile};
 #[derive(Clone, Debug)]
 pub struct StoredUnit {
     pub record: UnitRecord,
-    /// Modified index of the record, for compare-and-swap.
+    /// Store index at which the unit's record was last written, used for compare-and-swap.
     pub index: u64,
 }
 
@@ -19,7 +19,7 @@ pub struct StoredUnit {
 #[derive(Clone, Debug)]
 pub struct ParsedUnit {
     pub text: String,
-    /// Record derived from the file, initially `inactive`.
+    /// Unit record derived from the unit file. Its desired state is initially `inactive`.
     pub record: UnitRecord,
 }
 
@@ -32,7 +32,8 @@ pub async fn read_record(client: &Client, unit: &UnitName) -> Result<Option<Stor
     Ok(Some(StoredUnit { record, index }))
 }
 
-/// Returns a unit's unparsed record and modified index from the snapshot `units`.
+/// Looks up a unit in `units`, a snapshot of all unit records. Returns the record's JSON text and the store index of its
+/// last write.
 pub(super) fn find_raw_record(units: &DirectoryTree, unit: &UnitName) -> Option<(String, u64)> {
     units.files.get(&model::unit_record_key(unit)).map(|file| (file.value.clone(), file.modified_index))
 }
@@ -43,7 +44,7 @@ pub fn find_record(units: &DirectoryTree, unit: &UnitName) -> Option<StoredUnit>
     Some(StoredUnit { record: serde_json::from_str(&text).ok()?, index })
 }
 
-/// Reads a unit's unparsed record and modified index.
+/// Reads a unit's record from the store without parsing it. Returns the JSON text and the store index of its last write.
 pub async fn read_raw_record(
     client: &Client,
     unit: &UnitName,
@@ -73,7 +74,7 @@ pub async fn read_stored_unit_file(
 /// Validates a unit file and derives its record.
 pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryError> {
     let validation_error = |error: unitfile::UnitFileError| RegistryError::refused(unit, error);
-    unitfile::validate_manageable(&text).map_err(validation_error)?;
+    unitfile::check_can_start_and_stop(&text).map_err(validation_error)?;
     let options = UnitOptions::parse(unit, &text).map_err(validation_error)?;
     heartbeat_options::parse_options(unit, &text).map_err(validation_error)?;
     let (partition, stop_within) = partition::parse_policy(unit, &text).map_err(validation_error)?;
@@ -84,11 +85,11 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryE
         options,
         desired: DesiredUnitState::Inactive,
         generation: 1,
-        partition,
-        stop_within,
-        verb: Default::default(),
-        template,
-        scale: None,
+        on_partition: partition,
+        stop_seconds: stop_within,
+        job_type: Default::default(),
+        service_template: template,
+        replicas_override: None,
     };
     Ok(ParsedUnit { text, record })
 }

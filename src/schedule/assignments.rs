@@ -22,15 +22,16 @@ pub struct AssignmentChange {
     pub unit: UnitName,
     /// The new assignment; `None` deletes it.
     pub record: Option<AssignmentRecord>,
-    /// Conditions that a linearizable read must confirm before the change is written.
-    pub evidence: Vec<StopEvidence>,
+    /// Evidence that the unit has stopped on the machines that ran it before. A linearizable read must confirm each item
+    /// before this change is written.
+    pub stop_evidence: Vec<StopEvidence>,
 }
 
 /// Evidence that a machine no longer runs a unit that it was instructed to stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopEvidence {
-    /// The machine is registered and reports no state for the unit. This proves that the unit is stopped, because a
-    /// machine always writes a state before it starts an `OnPartition=stop` unit.
+    /// The machine is online and reports no state for the unit. A machine always reports a state before it starts an
+    /// `OnPartition=stop` unit, so the unit cannot be running there.
     NoUnitState(MachineId),
     /// The machine's lease key has been missing for longer than the unit takes to stop.
     NoLeaseGuard(MachineId),
@@ -39,13 +40,13 @@ pub enum StopEvidence {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AssignmentChanges {
     /// Changes to write now, sorted by machine and unit.
-    pub now: Vec<AssignmentChange>,
+    pub to_write: Vec<AssignmentChange>,
     /// `OnPartition=stop` units that cannot start until they have stopped on their previous machine. Each value has that
     /// machine and, if known, the maximum remaining wait.
     pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
 }
 
-/// Decision about an assignment that remains on a machine where the unit is no longer placed.
+/// Action to take on a unit's assignment to a machine after the unit has been moved or removed from that machine.
 enum StaleAssignmentAction {
     Write(AssignmentRecord),
     Delete,
@@ -62,57 +63,59 @@ pub fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
     let assigned =
         cluster.assignments.iter().flat_map(|(id, units)| units.keys().map(move |unit| (id, unit)));
     let reported =
-        cluster.reported.iter().flat_map(|(unit, machines)| machines.iter().map(move |id| (id, unit)));
-    let all = wanted.keys().copied().chain(assigned).chain(reported).collect();
-    diff_assignments(cluster, &wanted, all)
+        cluster.reported_by.iter().flat_map(|(unit, machines)| machines.iter().map(move |id| (id, unit)));
+    let pairs = wanted.keys().copied().chain(assigned).chain(reported).collect();
+    diff_assignments(cluster, &wanted, pairs)
 }
 
 /// Like [`plan_assignments`], but only for `units`. Returns `None` if other units may be affected.
-pub fn plan_assignments_for<'a>(
+pub fn plan_assignments_for_units<'a>(
     cluster: &'a ClusterState,
     units: impl Iterator<Item = &'a UnitName>,
 ) -> Option<AssignmentChanges> {
-    let (mut wanted, mut all) = (DesiredAssignments::new(), BTreeSet::new());
+    let (mut wanted, mut pairs) = (DesiredAssignments::new(), BTreeSet::new());
     let triggered = OnceCell::new();
     for unit in units {
         let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
         let assigned =
             cluster.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
-        all.extend(assigned.chain(cluster.reported.get(unit).into_iter().flatten()).map(|id| (id, unit)));
+        pairs
+            .extend(assigned.chain(cluster.reported_by.get(unit).into_iter().flatten()).map(|id| (id, unit)));
         // These cases affect other units: a socket brings its service template along, and a timer, path or socket can
         // change its target's `triggered` flag.
-        if is_trigger(unit) || unit.is_template() || cluster.unreadable.contains(unit) {
+        if is_trigger(unit) || unit.is_template() || cluster.unreadable_units.contains(unit) {
             return None;
         }
         let Some(record) = record else { continue };
         if record.options.global {
             return None;
         }
-        let placement = cluster.schedule.get(unit);
+        let placement = cluster.placements.get(unit);
         if let Some((placement, id)) =
             placement.and_then(|placement| Some((placement, placement.machine.as_ref()?)))
         {
             wanted.insert(
                 (id, unit),
-                placed_assignment(cluster, unit, record, placement.generation, &triggered),
+                assignment_for_placement(cluster, unit, record, placement.generation, &triggered),
             );
-            all.insert((id, unit));
+            pairs.insert((id, unit));
         }
     }
-    Some(diff_assignments(cluster, &wanted, all))
+    Some(diff_assignments(cluster, &wanted, pairs))
 }
 
-/// Returns the changes that turn the stored assignments into `wanted`, for the machine and unit pairs in `all`. For each
-/// of its units, `all` must include every machine on which the unit is wanted, assigned or reported.
+/// Compares the stored assignments with `wanted` and returns the necessary changes. Only the (machine, unit) pairs in
+/// `pairs` are compared. If a unit appears in `pairs`, it must be paired with every machine that should run it, has an
+/// assignment for it, or reports a state for it.
 fn diff_assignments(
     cluster: &ClusterState,
     wanted: &DesiredAssignments<'_>,
-    all: BTreeSet<(&MachineId, &UnitName)>,
+    pairs: BTreeSet<(&MachineId, &UnitName)>,
 ) -> AssignmentChanges {
     let mut changes = AssignmentChanges::default();
     let machines_by_unit = LazyCell::new(|| {
         let mut by_unit: BTreeMap<&UnitName, Vec<&MachineId>> = BTreeMap::new();
-        all.iter().for_each(|(id, unit)| by_unit.entry(unit).or_default().push(id));
+        pairs.iter().for_each(|(id, unit)| by_unit.entry(unit).or_default().push(id));
         by_unit
     });
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
@@ -146,7 +149,7 @@ fn diff_assignments(
             return None;
         }
         let is_start = record.as_ref().is_some_and(|record| {
-            record.stop_within.is_some()
+            record.stop_seconds.is_some()
                 && record.desired > DesiredUnitState::Inactive
                 && record.moved_to.is_none()
         });
@@ -162,10 +165,10 @@ fn diff_assignments(
                 }
             }
         }
-        Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, evidence })
+        Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, stop_evidence: evidence })
     };
-    let now = all.iter().copied().filter_map(&mut change).collect();
-    AssignmentChanges { now, ..changes }
+    let to_write = pairs.iter().copied().filter_map(&mut change).collect();
+    AssignmentChanges { to_write, ..changes }
 }
 
 /// Whether a machine has stopped an `OnPartition=stop` unit.
@@ -173,14 +176,14 @@ enum StopStatus {
     Stopped,
     /// The unit has stopped if the store confirms this evidence.
     StoppedIf(StopEvidence),
-    /// The unit may still be running, for at most the given time. `None` means that there is no bound, so the machine
-    /// must report the stop.
+    /// The unit may still be running, for at most the given time. `None` means that no time limit is known, so the
+    /// scheduler must wait.
     MayRunFor(Option<Duration>),
 }
 
 fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopStatus {
     let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit));
-    let is_reported = cluster.reported.get(unit).is_some_and(|machines| machines.contains(id));
+    let is_reported = cluster.reported_by.get(unit).is_some_and(|machines| machines.contains(id));
     let Some(assigned) = assigned else {
         return if is_reported { StopStatus::MayRunFor(None) } else { StopStatus::Stopped };
     };
@@ -193,7 +196,7 @@ fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopS
     let limit = assigned.as_ref().and_then(|assigned| {
         Some(Duration::from_secs(assigned.max_stop_seconds()?) + partition::STOP_GRACE_PERIOD)
     });
-    match (limit, cluster.unguarded.get(id)) {
+    match (limit, cluster.lease_missing_for.get(id)) {
         (Some(limit), Some(since)) if since >= &limit && is_revoked => {
             StopStatus::StoppedIf(StopEvidence::NoLeaseGuard(id.clone()))
         }
@@ -205,22 +208,28 @@ fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopS
 
 /// Returns the assignments that follow from the placements and global units.
 fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
-    let rules: BTreeMap<&UnitName, UnitConstraints<'_>> =
-        cluster.wanted_units().map(|(unit, record)| (unit, UnitConstraints::new(&record.options))).collect();
+    let rules: BTreeMap<&UnitName, UnitConstraints<'_>> = cluster
+        .units_to_schedule()
+        .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
+        .collect();
     let mut wanted = BTreeMap::new();
     let triggered = OnceCell::new();
-    let mut residents: BTreeMap<&MachineId, UnitsOnMachine<'_>> = BTreeMap::new();
-    for (unit, record) in cluster.wanted_units().filter(|(_, record)| !record.options.global) {
-        let Some(placement) = cluster.schedule.get(unit) else { continue };
+    let mut units_by_machine: BTreeMap<&MachineId, UnitsOnMachine<'_>> = BTreeMap::new();
+    for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
+        let Some(placement) = cluster.placements.get(unit) else { continue };
         let Some(id) = &placement.machine else { continue };
-        wanted.insert((id, unit), placed_assignment(cluster, unit, record, placement.generation, &triggered));
-        let template = record.template.as_ref().and_then(|template| cluster.units.get_key_value(template));
+        wanted.insert(
+            (id, unit),
+            assignment_for_placement(cluster, unit, record, placement.generation, &triggered),
+        );
+        let template =
+            record.service_template.as_ref().and_then(|template| cluster.units.get_key_value(template));
         if let Some((template, record)) = template {
             let assigned = new_assignment(record, record.generation);
             wanted.insert((id, template), AssignmentRecord { desired: DesiredUnitState::Loaded, ..assigned });
         }
         if let Some(rules) = rules.get(unit) {
-            residents.entry(id).or_default().insert(unit, rules);
+            units_by_machine.entry(id).or_default().insert(unit, rules);
         }
     }
     let globals: UnitsOnMachine<'_> =
@@ -230,7 +239,7 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     }
     let no_units = UnitsOnMachine::new();
     for (id, machine) in &cluster.machines {
-        let placed_here = residents.get(id).unwrap_or(&no_units);
+        let placed_here = units_by_machine.get(id).unwrap_or(&no_units);
         for unit in constraints::global_units_on(id, machine, placed_here, &globals).into_keys() {
             if let Some((unit, record)) = cluster.units.get_key_value(unit) {
                 wanted.insert((id, unit), new_assignment(record, record.generation));
@@ -242,7 +251,7 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
 
 /// Builds a unit's assignment for the machine on which the unit is placed. `triggered` holds the lazily computed result
 /// of [`triggered_units`].
-fn placed_assignment(
+fn assignment_for_placement(
     cluster: &ClusterState,
     unit: &UnitName,
     record: &UnitRecord,
@@ -253,20 +262,21 @@ fn placed_assignment(
     // A finished unit stays loaded, and must not start again after a reboot.
     let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { assigned.desired };
     let triggered = desired == DesiredUnitState::Loaded
-        && assigned.stop_within.is_some()
+        && assigned.stop_seconds.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
-    AssignmentRecord { desired, triggered, ..assigned }
+    AssignmentRecord { desired, may_be_triggered: triggered, ..assigned }
 }
 
-/// Returns the units that a started timer, path or socket may activate. The scheduler does not read `Unit=` from unit
-/// files, so it assumes the service of the same name and all units linked by `MachineOf=`.
+/// Returns the units that a started timer, path or socket unit may activate. This is an estimate, because the scheduler
+/// does not read unit files. For `backup.timer`, the result has `backup.service` and all units that `MachineOf=` links
+/// to the timer.
 fn triggered_units(cluster: &ClusterState) -> BTreeSet<UnitName> {
     let is_launched_trigger = |unit: &UnitName| {
         is_trigger(unit)
             && cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Launched)
     };
     let mut units = BTreeSet::new();
-    for (unit, record) in cluster.wanted_units() {
+    for (unit, record) in cluster.units_to_schedule() {
         if is_launched_trigger(unit) {
             units.extend(record.options.machine_of.iter().cloned());
             units.extend(format!("{}.service", unit.stem()).parse::<UnitName>());
@@ -282,27 +292,29 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         hash: record.hash.clone(),
         desired: record.desired,
         generation,
-        request: record.generation,
-        verb: record.verb,
-        stop_within: record.stop_within.filter(|_| record.partition == PartitionPolicy::Stop),
-        earlier: None,
-        triggered: false,
+        unit_generation: record.generation,
+        job_type: record.job_type,
+        stop_seconds: record.stop_seconds.filter(|_| record.on_partition == PartitionPolicy::Stop),
+        previous_stop_seconds: None,
+        may_be_triggered: false,
         moved_to: None,
     }
 }
 
-/// Returns whether a unit that is moving may keep running on its old machine until it has started on the new machine. A
-/// finished oneshot service qualifies too, while a timer, path or socket is running it again.
+/// Returns whether a unit that is being moved may keep running on its old machine until it has started on the new one.
+/// This requires `OnPartition=keep`. In addition, the unit must either have the desired state `launched`, or be a
+/// oneshot service that is in the middle of a repeated run.
 fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
         || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
-    record.partition == PartitionPolicy::Keep
+    record.on_partition == PartitionPolicy::Keep
         && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 
-/// Returns whether `unit` must stay loaded on machine `id`, because a timer, path or socket that runs there may activate
-/// it. This is assumed if either of the two units names the other in `MachineOf=`.
+/// Returns whether `unit` must stay loaded on machine `id` so that a timer, path or socket unit can activate it. The
+/// scheduler does not know which unit a timer activates. It therefore checks whether `MachineOf=` links `unit` to any
+/// timer, path or socket unit that runs on the machine.
 fn is_needed_by_trigger(
     cluster: &ClusterState,
     id: &MachineId,
@@ -315,27 +327,27 @@ fn is_needed_by_trigger(
     // A later request, such as a stop, must still take effect.
     let is_current = assigned
         .zip(cluster.units.get(unit))
-        .is_some_and(|(assigned, record)| assigned.request == record.generation);
+        .is_some_and(|(assigned, record)| assigned.unit_generation == record.generation);
     let mut triggers = cluster.running.iter().filter(|(other, on)| is_trigger(other) && on.contains(id));
     is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
 }
 
 /// Returns the assignment that removes a unit from a machine.
-fn revoked_assignment(current: Option<&AssignmentRecord>) -> AssignmentRecord {
-    let (desired, verb) = (DesiredUnitState::Inactive, UnitJobType::Start);
+fn removal_assignment(current: Option<&AssignmentRecord>) -> AssignmentRecord {
+    let (desired, job_type) = (DesiredUnitState::Inactive, UnitJobType::Start);
     match current {
         Some(current) => {
-            AssignmentRecord { desired, verb, moved_to: None, triggered: false, ..current.clone() }
+            AssignmentRecord { desired, job_type, moved_to: None, may_be_triggered: false, ..current.clone() }
         }
         None => AssignmentRecord {
             hash: String::new(),
             desired,
             generation: 0,
-            request: 0,
-            verb,
-            stop_within: None,
-            earlier: None,
-            triggered: false,
+            unit_generation: 0,
+            job_type,
+            stop_seconds: None,
+            previous_stop_seconds: None,
+            may_be_triggered: false,
             moved_to: None,
         },
     }
@@ -348,10 +360,10 @@ fn stale_assignment_action(
     unit: &UnitName,
     assigned: Option<&AssignmentRecord>,
 ) -> StaleAssignmentAction {
-    if cluster.unreadable.contains(unit) {
+    if cluster.unreadable_units.contains(unit) {
         return StaleAssignmentAction::Keep;
     }
-    let revoked = || revoked_assignment(assigned);
+    let revoked = || removal_assignment(assigned);
     let machine = cluster.machines.get(id);
     let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
     let leaving = match record {
@@ -359,7 +371,7 @@ fn stale_assignment_action(
         Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
         Some(record) if !record.options.global => {
             match cluster
-                .schedule
+                .placements
                 .get(unit)
                 .and_then(|placement| Some((placement, placement.machine.as_ref()?)))
             {
@@ -383,12 +395,12 @@ fn stale_assignment_action(
         _ => revoked(),
     };
     let has_stopped = machine.is_some_and(|machine| !machine.agent_stopped)
-        && cluster.reported.get(unit).is_none_or(|machines| !machines.contains(id));
+        && cluster.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
     if !has_stopped {
         return StaleAssignmentAction::Write(leaving);
     }
-    let is_guarded = assigned.is_some_and(|assigned| assigned.stop_within.is_some())
-        || record.is_some_and(|record| record.partition == PartitionPolicy::Stop);
+    let is_guarded = assigned.is_some_and(|assigned| assigned.stop_seconds.is_some())
+        || record.is_some_and(|record| record.on_partition == PartitionPolicy::Stop);
     // Revoke the assignment of an `OnPartition=stop` unit before deleting it. The machine may be starting the unit right
     // now without having reported a state.
     match assigned {

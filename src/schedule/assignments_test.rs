@@ -22,11 +22,11 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         options: UnitOptions::default(),
         desired,
         generation: 3,
-        partition: PartitionPolicy::Keep,
-        verb: UnitJobType::Start,
-        stop_within: None,
-        template: None,
-        scale: None,
+        on_partition: PartitionPolicy::Keep,
+        job_type: UnitJobType::Start,
+        stop_seconds: None,
+        service_template: None,
+        replicas_override: None,
     };
     cluster.units.insert(unit("a.service"), record);
     let placement = PlacementRecord {
@@ -34,11 +34,11 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         generation: 7,
         reason: String::new(),
         since: String::new(),
-        request: 3,
-        finished: None,
+        unit_generation: 3,
+        finished_generation: None,
         failures: Default::default(),
     };
-    cluster.schedule.insert(unit("a.service"), placement);
+    cluster.placements.insert(unit("a.service"), placement);
     cluster
 }
 
@@ -48,11 +48,11 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
         hash: "h".into(),
         desired,
         generation,
-        request,
-        verb,
-        stop_within: None,
-        earlier: None,
-        triggered: false,
+        unit_generation: request,
+        job_type: verb,
+        stop_seconds: None,
+        previous_stop_seconds: None,
+        may_be_triggered: false,
         moved_to: moved_to.map(id),
     }
 }
@@ -60,7 +60,7 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
 /// Applies the planned changes and returns them as (machine, assignment).
 fn apply(cluster: &mut ClusterState) -> Vec<(String, Option<AssignmentRecord>)> {
     let mut list = Vec::new();
-    for AssignmentChange { machine, unit, record, .. } in plan_assignments(cluster).now {
+    for AssignmentChange { machine, unit, record, .. } in plan_assignments(cluster).to_write {
         list.push((machine.to_string(), record.clone()));
         let known = cluster.assignments.entry(machine).or_default();
         match record {
@@ -68,13 +68,13 @@ fn apply(cluster: &mut ClusterState) -> Vec<(String, Option<AssignmentRecord>)> 
             None => drop(known.remove(&unit)),
         }
     }
-    assert_eq!(plan_assignments(cluster).now, [], "a second plan has no changes");
+    assert_eq!(plan_assignments(cluster).to_write, [], "a second plan has no changes");
     list
 }
 
 fn set_reported_by(cluster: &mut ClusterState, machines: &[&str]) {
     let machines = machines.iter().map(|name| id(name)).collect();
-    cluster.reported.insert(unit("a.service"), machines);
+    cluster.reported_by.insert(unit("a.service"), machines);
 }
 
 #[test]
@@ -83,9 +83,9 @@ fn accept_template_is_assigned_with_its_socket() {
     let template =
         UnitRecord { desired: DesiredUnitState::Inactive, ..cluster.units[&unit("a.service")].clone() };
     cluster.units.insert(unit("b@.service"), template);
-    assert_eq!(plan_assignments(&cluster).now.len(), 1, "nobody needs it yet");
-    cluster.units.get_mut(&unit("a.service")).unwrap().template = Some(unit("b@.service"));
-    let changes = plan_assignments(&cluster).now;
+    assert_eq!(plan_assignments(&cluster).to_write.len(), 1, "nobody needs it yet");
+    cluster.units.get_mut(&unit("a.service")).unwrap().service_template = Some(unit("b@.service"));
+    let changes = plan_assignments(&cluster).to_write;
     let of = |change: &AssignmentChange| {
         (change.unit.to_string(), change.record.as_ref().map(|record| record.desired))
     };
@@ -112,7 +112,7 @@ fn moving_unit_keeps_its_old_assignment_while_reported_there() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     apply(&mut cluster);
     set_reported_by(&mut cluster, &["m1"]);
-    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     let both = [
         ("m1".into(), Some(assignment_record(DesiredUnitState::Launched, Some("m2")))),
         ("m2".into(), Some(assignment_record(DesiredUnitState::Launched, None))),
@@ -132,11 +132,11 @@ fn stopping_a_unit_also_stops_stray_copies() {
         hash: String::new(),
         desired: DesiredUnitState::Inactive,
         generation: 0,
-        request: 0,
-        verb: UnitJobType::Start,
-        stop_within: None,
-        earlier: None,
-        triggered: false,
+        unit_generation: 0,
+        job_type: UnitJobType::Start,
+        stop_seconds: None,
+        previous_stop_seconds: None,
+        may_be_triggered: false,
         moved_to: None,
     };
     let both = [
@@ -151,7 +151,7 @@ fn unplaced_unit_keeps_running_unless_stopped() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     apply(&mut cluster);
     set_reported_by(&mut cluster, &["m1"]);
-    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = None;
+    cluster.placements.get_mut(&unit("a.service")).unwrap().machine = None;
     assert_eq!(apply(&mut cluster), []);
     cluster.units.get_mut(&unit("a.service")).unwrap().desired = DesiredUnitState::Loaded;
     assert_eq!(
@@ -166,7 +166,7 @@ fn destroyed_unit_stays_inactive_until_its_machine_confirms() {
     apply(&mut cluster);
     let m1 = cluster.machines.remove(&id("m1")).unwrap();
     cluster.units.clear();
-    cluster.schedule.clear();
+    cluster.placements.clear();
     assert_eq!(
         apply(&mut cluster),
         [("m1".into(), Some(assignment_record(DesiredUnitState::Inactive, None)))]
@@ -184,14 +184,14 @@ fn unit_with_an_unreadable_record_keeps_its_assignments() {
     apply(&mut cluster);
     set_reported_by(&mut cluster, &["m1", "m2"]);
     cluster.units.clear();
-    cluster.unreadable.insert(unit("a.service"));
+    cluster.unreadable_units.insert(unit("a.service"));
     assert_eq!(apply(&mut cluster), []);
 }
 
 #[test]
 fn global_unit_is_assigned_to_every_eligible_machine() {
     let mut cluster = cluster(DesiredUnitState::Launched, None);
-    cluster.schedule.clear();
+    cluster.placements.clear();
     let record = cluster.units.get_mut(&unit("a.service")).unwrap();
     record.options.global = true;
     record.options.machine_metadata.insert("role".into(), vec!["web".into()]);
@@ -213,10 +213,10 @@ fn global_unit_is_assigned_to_every_eligible_machine() {
 fn partitioned_cluster() -> ClusterState {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     let record = cluster.units.get_mut(&unit("a.service")).unwrap();
-    (record.partition, record.stop_within) = (PartitionPolicy::Stop, Some(20));
+    (record.on_partition, record.stop_seconds) = (PartitionPolicy::Stop, Some(20));
     apply(&mut cluster);
     cluster.machines.remove(&id("m1"));
-    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     cluster
 }
 
@@ -232,16 +232,16 @@ fn guarded_unit_is_reassigned_only_after_its_stop_deadline() {
     let mut cluster = partitioned_cluster();
     assert_eq!(max_stop_wait(&cluster), None, "it has a guard still");
     let inactive =
-        AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
+        AssignmentRecord { stop_seconds: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
     for (seconds, left) in [(0, 25), (24, 1)] {
-        cluster.unguarded.insert(id("m1"), Duration::from_secs(seconds));
+        cluster.lease_missing_for.insert(id("m1"), Duration::from_secs(seconds));
         assert_eq!(max_stop_wait(&cluster), Some(left));
-        assert_eq!(plan_assignments(&cluster).now, []);
+        assert_eq!(plan_assignments(&cluster).to_write, []);
     }
-    cluster.unguarded.insert(id("m1"), Duration::from_secs(25));
-    let start = plan_assignments(&cluster).now.remove(0);
-    assert_eq!((start.machine, start.evidence), (id("m2"), vec![StopEvidence::NoLeaseGuard(id("m1"))]));
+    cluster.lease_missing_for.insert(id("m1"), Duration::from_secs(25));
+    let start = plan_assignments(&cluster).to_write.remove(0);
+    assert_eq!((start.machine, start.stop_evidence), (id("m2"), vec![StopEvidence::NoLeaseGuard(id("m1"))]));
 }
 
 #[test]
@@ -250,22 +250,22 @@ fn guarded_unit_stops_before_it_moves() {
     cluster.machines.insert(id("m1"), MachineState { hostname: "m1".into(), ..MachineState::default() });
     set_reported_by(&mut cluster, &["m1"]);
     let inactive =
-        AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
+        AssignmentRecord { stop_seconds: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
     assert_eq!(max_stop_wait(&cluster), None);
     set_reported_by(&mut cluster, &[]);
     let here =
-        AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Launched, None) };
+        AssignmentRecord { stop_seconds: Some(20), ..assignment_record(DesiredUnitState::Launched, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), None), ("m2".into(), Some(here))]);
 }
 
 #[test]
 fn recreating_a_guarded_unit_does_not_shorten_the_wait() {
     let mut cluster = partitioned_cluster();
-    let (again, placed) = (cluster.units.clone(), cluster.schedule.clone());
-    (cluster.units, cluster.schedule) = Default::default();
+    let (again, placed) = (cluster.units.clone(), cluster.placements.clone());
+    (cluster.units, cluster.placements) = Default::default();
     apply(&mut cluster);
-    (cluster.units, cluster.schedule) = (again, placed);
+    (cluster.units, cluster.placements) = (again, placed);
     assert_eq!(max_stop_wait(&cluster), None);
 }
 
@@ -275,11 +275,11 @@ fn update_during_a_partition_does_not_change_the_wait() {
     apply(&mut cluster);
     cluster.machines.remove(&id("m1"));
     let record = cluster.units.get_mut(&unit("a.service")).unwrap();
-    (record.partition, record.stop_within, record.generation) = (PartitionPolicy::Stop, Some(4), 4);
+    (record.on_partition, record.stop_seconds, record.generation) = (PartitionPolicy::Stop, Some(4), 4);
     assert_eq!(apply(&mut cluster), []);
-    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     apply(&mut cluster);
-    cluster.unguarded.insert(id("m1"), Duration::from_secs(1000));
+    cluster.lease_missing_for.insert(id("m1"), Duration::from_secs(1000));
     assert_eq!(max_stop_wait(&cluster), None, "it has no guard, and runs on");
 }
 
@@ -292,7 +292,7 @@ fn unacknowledged_update_does_not_shorten_the_wait() {
         let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
         let change = |cluster: &mut ClusterState, partition, stop_within, hash: &str| {
             let record = cluster.units.get_mut(&unit("a.service")).unwrap();
-            (record.partition, record.stop_within, record.hash) = (partition, stop_within, hash.into());
+            (record.on_partition, record.stop_seconds, record.hash) = (partition, stop_within, hash.into());
             record.generation += 1;
         };
         change(&mut cluster, partition, before, "old");
@@ -300,16 +300,16 @@ fn unacknowledged_update_does_not_shorten_the_wait() {
         change(&mut cluster, PartitionPolicy::Stop, Some(4), "new");
         apply(&mut cluster);
         // Destroying and recreating the unit does not shorten the wait either.
-        let (again, placed) = (cluster.units.clone(), cluster.schedule.clone());
-        (cluster.units, cluster.schedule) = Default::default();
+        let (again, placed) = (cluster.units.clone(), cluster.placements.clone());
+        (cluster.units, cluster.placements) = Default::default();
         set_reported_by(&mut cluster, &["m1"]);
         apply(&mut cluster);
-        (cluster.units, cluster.schedule) = (again, placed);
+        (cluster.units, cluster.placements) = (again, placed);
         apply(&mut cluster);
         cluster.machines.remove(&id("m1"));
-        cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+        cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
         apply(&mut cluster);
-        cluster.unguarded.insert(id("m1"), Duration::ZERO);
+        cluster.lease_missing_for.insert(id("m1"), Duration::ZERO);
         assert_eq!(max_stop_wait(&cluster), bound, "{partition:?}");
     }
 }
@@ -326,20 +326,22 @@ fn an_unreported_guarded_assignment_is_revoked_first_and_deleted_only_with_a_pro
     for is_destroyed in [false, true] {
         let mut cluster = moved_before_first_report();
         if is_destroyed {
-            (cluster.units, cluster.schedule) = Default::default();
+            (cluster.units, cluster.placements) = Default::default();
         }
-        let revoked =
-            AssignmentRecord { stop_within: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
+        let revoked = AssignmentRecord {
+            stop_seconds: Some(20),
+            ..assignment_record(DesiredUnitState::Inactive, None)
+        };
         let change = |record, after| AssignmentChange {
             machine: id("m1"),
             unit: unit("a.service"),
             record,
-            evidence: after,
+            stop_evidence: after,
         };
-        assert_eq!(plan_assignments(&cluster).now, [change(Some(revoked.clone()), vec![])]);
+        assert_eq!(plan_assignments(&cluster).to_write, [change(Some(revoked.clone()), vec![])]);
         cluster.assignments.insert(id("m1"), [(unit("a.service"), Some(revoked))].into());
         assert_eq!(
-            plan_assignments(&cluster).now[0],
+            plan_assignments(&cluster).to_write[0],
             change(None, vec![StopEvidence::NoUnitState(id("m1"))])
         );
     }
@@ -360,7 +362,7 @@ fn an_unplaced_service_stays_loaded_while_its_timer_runs() {
     set_reported_by(&mut cluster, &["m1"]);
     cluster.units.get_mut(&unit("a.service")).unwrap().options.machine_of = vec![unit("a.timer")];
     cluster.running.insert(unit("a.timer"), [id("m1")].into());
-    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = None;
+    cluster.placements.get_mut(&unit("a.service")).unwrap().machine = None;
     assert_eq!(apply(&mut cluster), []);
     cluster.running.clear();
     assert_eq!(
@@ -376,8 +378,8 @@ fn a_triggered_run_completes_on_the_machine_that_the_job_leaves() {
     set_reported_by(&mut cluster, &["m1"]);
     cluster.running.insert(unit("a.service"), [id("m1")].into());
     cluster.starting.insert((unit("a.service"), id("m1")));
-    let placement = cluster.schedule.get_mut(&unit("a.service")).unwrap();
-    (placement.machine, placement.finished) = (Some(id("m2")), Some(3));
+    let placement = cluster.placements.get_mut(&unit("a.service")).unwrap();
+    (placement.machine, placement.finished_generation) = (Some(id("m2")), Some(3));
     let (old, new) = (
         assignment_record(DesiredUnitState::Launched, Some("m2")),
         assignment_record(DesiredUnitState::Loaded, None),
@@ -390,18 +392,22 @@ fn a_trigger_may_start_a_guarded_job_on_one_machine_at_a_time() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     cluster.units.insert(unit("cron.timer"), cluster.units[&unit("a.service")].clone());
     let job = cluster.units.get_mut(&unit("a.service")).unwrap();
-    (job.desired, job.partition, job.stop_within) =
+    (job.desired, job.on_partition, job.stop_seconds) =
         (DesiredUnitState::Loaded, PartitionPolicy::Stop, Some(20));
     job.options.machine_of = vec![unit("cron.timer")];
     let assigned = |machine: &str, desired, triggered| {
         (
             machine.to_string(),
-            Some(AssignmentRecord { stop_within: Some(20), triggered, ..assignment_record(desired, None) }),
+            Some(AssignmentRecord {
+                stop_seconds: Some(20),
+                may_be_triggered: triggered,
+                ..assignment_record(desired, None)
+            }),
         )
     };
     assert_eq!(apply(&mut cluster), [assigned("m1", DesiredUnitState::Loaded, true)]);
     set_reported_by(&mut cluster, &["m1"]);
-    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     assert_eq!(apply(&mut cluster), [assigned("m1", DesiredUnitState::Inactive, false)]);
     set_reported_by(&mut cluster, &[]);
     assert_eq!(apply(&mut cluster), [("m1".into(), None), assigned("m2", DesiredUnitState::Loaded, true)]);

@@ -16,7 +16,7 @@ pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
 }
 
 /// Simulates rebalancing to completion and returns the moves. Each unit moves at most once.
-pub fn all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
+pub fn plan_all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut cluster = Cow::Borrowed(cluster);
     let mut moves = Vec::new();
     loop {
@@ -28,7 +28,7 @@ pub fn all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
         let cluster = cluster.to_mut();
         for action in &moves[applied..] {
             if let PlacementAction::Place { unit, machine, .. } = action
-                && let Some(placement) = cluster.schedule.get_mut(unit)
+                && let Some(placement) = cluster.placements.get_mut(unit)
             {
                 placement.machine = Some(machine.clone());
                 cluster.running.remove(unit);
@@ -39,12 +39,12 @@ pub fn all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
 
 struct Balancer<'a> {
     planner: Planner<'a>,
-    /// For each machine, the indexes of the units that are safe to move. Such a unit is running, may briefly run on two
-    /// machines, and is not named in any `MachineOf=`.
-    movable: Vec<Vec<usize>>,
-    globals: Vec<usize>,
-    /// Whether `planner` may be out of date. It does not reflect the side effects of a move, such as evicting another
-    /// unit or making room for a global unit.
+    /// For each machine, the indexes of the units that rebalancing may move. A unit may move if it is running, has
+    /// `OnPartition=keep`, and no other unit names it in `MachineOf=`.
+    movable_units: Vec<Vec<usize>>,
+    global_units: Vec<usize>,
+    /// Whether `planner` must be rebuilt before the next move is planned. This is set if the last move may affect other
+    /// units through `Replaces=` or `Conflicts=`.
     is_stale: bool,
 }
 
@@ -59,14 +59,14 @@ impl<'a> Balancer<'a> {
         for (number, unit) in planner.units.iter().enumerate() {
             if let (Some(id), Some(machine)) = (unit.placed_on, unit.machines.first())
                 && unit.record.desired == DesiredUnitState::Launched
-                && unit.record.partition == PartitionPolicy::Keep
+                && unit.record.on_partition == PartitionPolicy::Keep
                 && cluster.running.get(unit.name).is_some_and(|machines| machines.contains(id))
                 && !followed.contains(unit.name)
             {
                 movable[machine].push(number);
             }
         }
-        Self { globals: planner.global_units(), planner, movable, is_stale: false }
+        Self { global_units: planner.global_units(), planner, movable_units: movable, is_stale: false }
     }
 
     /// Plans the next rebalancing move. Tries the machines in order of decreasing load, and moves the first unit that
@@ -76,12 +76,13 @@ impl<'a> Balancer<'a> {
         // With a difference below two, a move would not improve the balance.
         let lowest = planner.loads.retain_lowest(&mut planner.machines.schedulable.clone());
         for load in (lowest + 2..=planner.loads.upper_bound()).rev() {
-            let sources = planner.loads.above(load - 1).difference(planner.loads.above(load));
-            let targets = planner.machines.schedulable.difference(planner.loads.above(load - 2));
+            let sources =
+                planner.loads.machines_above(load - 1).difference(planner.loads.machines_above(load));
+            let targets = planner.machines.schedulable.difference(planner.loads.machines_above(load - 2));
             for from in sources.iter() {
                 let with_target =
                     |unit: &usize| Some((*unit, planner.rebalance_target(*unit, from, &targets)?));
-                if let Some((unit, to)) = self.movable[from].iter().find_map(with_target) {
+                if let Some((unit, to)) = self.movable_units[from].iter().find_map(with_target) {
                     return Some(self.move_unit(unit, from, to));
                 }
             }
@@ -97,15 +98,15 @@ impl<'a> Balancer<'a> {
         let id = planner.machines.ids[to];
         planner.remove_unit(unit);
         planner.place_on(unit, id);
-        self.movable[from].retain(|other| *other != unit);
+        self.movable_units[from].retain(|other| *other != unit);
         self.is_stale = !planner.units[unit].record.options.replaces.is_empty()
-            || self.globals.iter().any(|global| planner.are_in_conflict(unit, *global));
+            || self.global_units.iter().any(|global| planner.are_in_conflict(unit, *global));
         PlacementAction::Place { unit: planner.units[unit].name.clone(), machine: id.clone(), reason }
     }
 }
 
-/// Returns the units that are starting, moving or have a planned action. Rebalancing waits for them. Units that fit on
-/// no machine do not count.
+/// Returns the units that are starting, moving, or about to be rescheduled. Rebalancing waits until there are none.
+/// Units that no machine can run are left out.
 pub fn units_in_transition(cluster: &ClusterState) -> BTreeSet<UnitName> {
     let planned = plan(cluster).into_iter().map(PlacementAction::into_unit);
     starting_or_moving_units(cluster).into_iter().chain(planned).collect()
@@ -114,11 +115,11 @@ pub fn units_in_transition(cluster: &ClusterState) -> BTreeSet<UnitName> {
 pub(super) fn starting_or_moving_units(cluster: &ClusterState) -> Vec<UnitName> {
     let is_moving = |(unit, machines): &(&UnitName, &BTreeSet<MachineId>)| {
         let global = cluster.units.get(*unit).is_some_and(|record| record.options.global);
-        let placed = cluster.schedule.get(*unit).and_then(|placement| placement.machine.as_ref());
+        let placed = cluster.placements.get(*unit).and_then(|placement| placement.machine.as_ref());
         !global && placed.is_some_and(|placed| machines.iter().any(|id| id != placed))
     };
     let is_unplaced =
-        |unit: &UnitName| cluster.schedule.get(unit).is_some_and(|placement| placement.machine.is_none());
+        |unit: &UnitName| cluster.placements.get(unit).is_some_and(|placement| placement.machine.is_none());
     let starting = cluster.starting.iter().map(|(unit, _)| unit.clone()).filter(|unit| !is_unplaced(unit));
     let leaving = cluster.running.iter().filter(is_moving).map(|(unit, _)| unit.clone());
     starting.chain(leaving).collect()
@@ -146,7 +147,7 @@ mod tests {
                     format!(r#"{{"machine":"{name}","generation":7,"reason":"","since":"","request":1}}"#);
                 let placement: PlacementRecord = serde_json::from_str(&placement).unwrap();
                 cluster.units.insert(unit.clone(), record);
-                cluster.schedule.insert(unit.clone(), placement);
+                cluster.placements.insert(unit.clone(), placement);
                 cluster.running.insert(unit, [id.clone()].into());
             }
         }
@@ -158,7 +159,7 @@ mod tests {
             PlacementAction::Place { unit, machine, .. } => format!("{unit} to {machine}"),
             other => panic!("{other:?}"),
         };
-        all_moves(cluster).into_iter().map(line).collect()
+        plan_all_moves(cluster).into_iter().map(line).collect()
     }
 
     #[test]
@@ -173,7 +174,7 @@ mod tests {
     fn guarded_units_colocation_and_cordons_prevent_moves() {
         let mut uneven = cluster(&[("m1", 3), ("m2", 0)]);
         let unit = |number: usize| format!("m1-{number}.service").parse::<UnitName>().unwrap();
-        uneven.units.get_mut(&unit(0)).unwrap().partition = PartitionPolicy::Stop;
+        uneven.units.get_mut(&unit(0)).unwrap().on_partition = PartitionPolicy::Stop;
         uneven.units.get_mut(&unit(1)).unwrap().options.machine_of = vec![unit(2)];
         assert_eq!(moves(&uneven), Vec::<String>::new());
         uneven.units.get_mut(&unit(1)).unwrap().options.machine_of.clear();
@@ -186,7 +187,7 @@ mod tests {
     fn unit_never_moves_to_a_less_preferred_machine() {
         let mut uneven = cluster(&[("m1", 3), ("m2", 0)]);
         for record in uneven.units.values_mut() {
-            record.options.taste.set_option("Prefer", "disk=ssd:1").unwrap();
+            record.options.affinity.set_option("Prefer", "disk=ssd:1").unwrap();
         }
         let on = |uneven: &mut ClusterState, name: &str| {
             let machine = uneven.machines.get_mut(&name.parse().unwrap()).unwrap();
@@ -202,7 +203,7 @@ mod tests {
     fn unit_is_in_transition_until_it_has_started() {
         let mut uneven = cluster(&[("m1", 5), ("m2", 0)]);
         let unit: UnitName = "m1-0.service".parse().unwrap();
-        uneven.schedule.get_mut(&unit).unwrap().machine = Some("m2".parse().unwrap());
+        uneven.placements.get_mut(&unit).unwrap().machine = Some("m2".parse().unwrap());
         assert!(!units_in_transition(&uneven).is_empty(), "it runs where it was");
         uneven.running.insert(unit.clone(), ["m2".parse().unwrap()].into());
         assert!(units_in_transition(&uneven).is_empty());
@@ -218,7 +219,7 @@ mod tests {
         assert_eq!(units_in_transition(&uneven), [unit.clone()].into(), "the placement is not updated yet");
         for action in plan(&uneven) {
             let PlacementAction::Wait { unit, reason } = action else { panic!("{action:?}") };
-            let placement = uneven.schedule.get_mut(&unit).unwrap();
+            let placement = uneven.placements.get_mut(&unit).unwrap();
             (placement.machine, placement.reason) = (None, reason);
         }
         // The unit has a new request, but no machine to act on it.

@@ -41,7 +41,7 @@ pub enum BudgetError {
 pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> BudgetMembers {
     let mut coverage = BudgetMembers::default();
     let patterns = budget.unit_patterns();
-    for (unit, record) in cluster.wanted_units().filter(|(_, record)| !record.options.global) {
+    for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
         if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
             continue;
         }
@@ -57,7 +57,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
             coverage.members.insert(id.to_string());
         }
     }
-    for id in &budget.known {
+    for id in &budget.known_machines {
         let machine = cluster.machines.get(id);
         if machine.is_none_or(|machine| budget.covers_machine(id, &machine.metadata)) {
             coverage.members.insert(id.to_string());
@@ -75,18 +75,17 @@ pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     machines.is_some_and(|all| all.iter().any(|id| !cluster.starting.contains(&(unit.clone(), id.clone()))))
 }
 
-/// Returns the machines that match a budget but are not in its `known` list yet.
+/// Returns the machines that match a disruption budget but are not in its `known_machines` yet.
 pub fn newly_covered_machines(cluster: &ClusterState, budget: &Budget) -> Vec<MachineId> {
-    let counted = cluster
-        .machines
-        .iter()
-        .filter(|(id, machine)| budget.covers_machine(id, &machine.metadata) && !budget.known.contains(*id));
+    let counted = cluster.machines.iter().filter(|(id, machine)| {
+        budget.covers_machine(id, &machine.metadata) && !budget.known_machines.contains(*id)
+    });
     counted.map(|(id, _)| id.clone()).collect()
 }
 
 /// Reads the current cluster state from the store, without assignments.
 pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
-    let (units, schedule, machines, settings, reboots) = tokio::try_join!(
+    let (units, placements, machines, settings, reboots) = tokio::try_join!(
         client.read_tree(UNITS_DIR),
         client.read_tree(PLACEMENTS_DIR),
         client.read_tree(MACHINES_DIR),
@@ -95,7 +94,7 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
     )?;
     let (cluster, _) = ClusterState::read(&ClusterEntries {
         units: &units.files,
-        schedule: &schedule.files,
+        placements: &placements.files,
         machines: &machines.files,
         settings: &settings.files,
         assignments: &BTreeMap::new(),
@@ -109,7 +108,7 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
 pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
     let all = client.read_tree(BUDGETS_DIR).await?;
     let mut reserved = Vec::new();
-    let shared = SharedCluster { budgets: &all, cluster: OnceCell::new() };
+    let shared = LazyClusterState { budgets: &all, cluster: OnceCell::new() };
     for name in budget_names(&all) {
         match update_budget(client, &name, slots, BudgetChange::Reserve(&shared)).await {
             Ok(true) => reserved.push(name),
@@ -138,23 +137,25 @@ pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), Budge
     Ok(())
 }
 
-/// One read of the cluster for all budgets of a reservation.
-struct SharedCluster<'a> {
-    /// The budgets directory, read before `cluster`.
+/// Cluster state that is read from the store once and then reused while slots are reserved in several disruption
+/// budgets.
+struct LazyClusterState<'a> {
+    /// Copy of all disruption budgets. It must be read from the store before `cluster`.
     budgets: &'a DirectoryTree,
     cluster: OnceCell<ClusterState>,
 }
 
-impl SharedCluster<'_> {
-    /// Returns whether the budget at `key` already had this version before the cluster was read.
-    fn is_valid_for(&self, key: &str, modified_index: u64) -> bool {
+impl LazyClusterState<'_> {
+    /// Returns whether the cached cluster state is recent enough to check the budget at `key`. It is if the budget has
+    /// not been modified since this cache was created.
+    fn is_budget_unchanged(&self, key: &str, modified_index: u64) -> bool {
         self.budgets.files.get(key).is_some_and(|file| file.modified_index == modified_index)
     }
 }
 
 #[derive(Clone, Copy)]
 enum BudgetChange<'a> {
-    Reserve(&'a SharedCluster<'a>),
+    Reserve(&'a LazyClusterState<'a>),
     Release,
     RemoveMachine(&'a MachineId),
 }
@@ -180,23 +181,26 @@ async fn update_budget(
                 // Read the cluster after the budget. If another client reserves a slot between the two reads, the
                 // compare-and-swap fails.
                 let fresh = OnceCell::new();
-                let cell =
-                    if shared.is_valid_for(&key, found.modified_index) { &shared.cluster } else { &fresh };
+                let cell = if shared.is_budget_unchanged(&key, found.modified_index) {
+                    &shared.cluster
+                } else {
+                    &fresh
+                };
                 let cluster = cell.get_or_try_init(|| read_cluster(client)).await?;
-                budget.known.extend(newly_covered_machines(cluster, &budget));
+                budget.known_machines.extend(newly_covered_machines(cluster, &budget));
                 let reserved = budget.reserve_slots(&budget_members(cluster, name, &budget), slots);
                 reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })?
             }
             BudgetChange::Release => {
-                let before = budget.holders.len();
-                budget.holders.retain(|slot| !slots.contains(slot));
-                budget.holders.len() != before
+                let before = budget.reserved_slots.len();
+                budget.reserved_slots.retain(|slot| !slots.contains(slot));
+                budget.reserved_slots.len() != before
             }
             BudgetChange::RemoveMachine(id) => {
-                let before = (budget.known.len(), budget.holders.len());
-                budget.known.retain(|known| known != id);
-                budget.holders.retain(|slot| slot.machine.as_ref() != Some(id));
-                (budget.known.len(), budget.holders.len()) != before
+                let before = (budget.known_machines.len(), budget.reserved_slots.len());
+                budget.known_machines.retain(|known| known != id);
+                budget.reserved_slots.retain(|slot| slot.machine.as_ref() != Some(id));
+                (budget.known_machines.len(), budget.reserved_slots.len()) != before
             }
         };
         if !changed {

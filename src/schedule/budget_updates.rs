@@ -13,8 +13,8 @@ use crate::model::RecordTime;
 use crate::model::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
 use crate::model::run::RunId;
 
-/// Time after which a budget slot that was reserved for stopping a unit is released. The caller must stop the unit
-/// within this time.
+/// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
+/// releases the slot.
 pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -26,13 +26,13 @@ pub struct BudgetUpdates {
     pub actions: Vec<(PlacementAction, BTreeSet<String>)>,
     /// Steps of `muster run` commands that the disruption budgets allow. Each step comes with the names of the budgets
     /// in which it reserved slots. Those budgets must be written before the step is applied.
-    pub steps: Vec<(RunStep, BTreeSet<String>)>,
+    pub run_steps: Vec<(RunStep, BTreeSet<String>)>,
 }
 
-/// Releases budget slots that are no longer needed, and reserves slots for `actions` and `runs`.
+/// Releases the disruption budget slots that are no longer needed, and reserves slots for `actions` and `runs`.
 ///
-/// `slot_ages` has the age of each existing slot, and `now` is the timestamp for new slots. If `read_error` is set, `budgets`
-/// may be incomplete, so no slot is granted.
+/// `slot_ages` has the age of each existing slot. `now` is the timestamp for new slots. `read_error` is set if some
+/// budgets could not be read; no slots are reserved in that case.
 pub fn apply_budgets(
     cluster: &ClusterState,
     budgets: &BTreeMap<String, Budget>,
@@ -42,7 +42,7 @@ pub fn apply_budgets(
     slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
     now: RecordTime,
 ) -> BudgetUpdates {
-    let mut working = WorkingBudgets::open(cluster, budgets, runs, slot_ages);
+    let mut working = WorkingBudgets::new(cluster, budgets, runs, slot_ages);
     let mut updates = BudgetUpdates::default();
     let mut reserve = |slots: &[BudgetSlot]| match read_error {
         Some(error) if !slots.is_empty() => Err(error.to_string()),
@@ -50,7 +50,7 @@ pub fn apply_budgets(
     };
     for action in actions {
         // A denied action is planned again after the next change.
-        if let Ok(needed) = reserve(required_slot(cluster, &action, now).as_slice()) {
+        if let Ok(needed) = reserve(required_budget_slot(cluster, &action, now).as_slice()) {
             updates.actions.push((action, needed));
         }
     }
@@ -62,9 +62,9 @@ pub fn apply_budgets(
         by_machine
     });
     let slots = |run: &RunId, machine: &MachineId| {
-        runs::required_slots(running.get(machine).map_or(&[], Vec::as_slice), run, machine, now)
+        runs::required_budget_slots(running.get(machine).map_or(&[], Vec::as_slice), run, machine, now)
     };
-    updates.steps = runs::plan_steps(cluster, runs, |run, machine| match cluster.reboot_lock_holders {
+    updates.run_steps = runs::plan_steps(cluster, runs, |run, machine| match cluster.reboot_lock_holders {
         Some(_) => reserve(&slots(run, machine)),
         None => Err("the reboot records have not been loaded".into()),
     });
@@ -73,7 +73,7 @@ pub fn apply_budgets(
     updates
 }
 
-/// Working copy of the budgets during one round.
+/// Copy of the disruption budgets that the scheduler modifies while it plans, before it writes them to the store.
 struct WorkingBudgets {
     budgets: BTreeMap<String, Budget>,
     members: BTreeMap<String, BudgetMembers>,
@@ -82,7 +82,7 @@ struct WorkingBudgets {
 impl WorkingBudgets {
     /// Creates a working copy of the disruption budgets. Releases the slots of disruptions that have ended, and updates
     /// the list of machines that each budget covers.
-    fn open(
+    fn new(
         cluster: &ClusterState,
         budgets: &BTreeMap<String, Budget>,
         runs: &RunsSnapshot,
@@ -92,15 +92,15 @@ impl WorkingBudgets {
         for (name, budget) in &mut updated {
             let is_releasable = |slot: &BudgetSlot| {
                 let time = slot_ages.get(&(name.clone(), slot.clone())).copied().unwrap_or_default();
-                can_release(cluster, runs, slot, time)
+                can_release_slot(cluster, runs, slot, time)
             };
-            budget.holders.retain(|slot| !is_releasable(slot));
+            budget.reserved_slots.retain(|slot| !is_releasable(slot));
             // Drop machines whose metadata no longer matches the budget.
-            let (all, machines) = (std::mem::take(&mut budget.known), &cluster.machines);
+            let (all, machines) = (std::mem::take(&mut budget.known_machines), &cluster.machines);
             let is_covered =
                 |id: &MachineId| machines.get(id).is_none_or(|one| budget.covers_machine(id, &one.metadata));
-            budget.known = all.into_iter().filter(is_covered).collect();
-            budget.known.extend(newly_covered_machines(cluster, budget));
+            budget.known_machines = all.into_iter().filter(is_covered).collect();
+            budget.known_machines.extend(newly_covered_machines(cluster, budget));
         }
         let members = updated
             .iter()
@@ -118,7 +118,7 @@ impl WorkingBudgets {
         let mut changed = BTreeMap::new();
         for (name, coverage) in &self.members {
             let Some(budget) = self.budgets.get(name) else { continue };
-            if !slots.iter().any(|slot| coverage.members.contains(&slot.what)) {
+            if !slots.iter().any(|slot| coverage.members.contains(&slot.unit_or_machine)) {
                 continue;
             }
             let mut updated = budget.clone();
@@ -134,32 +134,42 @@ impl WorkingBudgets {
 
 /// Returns the disruption budget slot that `action` must reserve. Only an action that moves a running unit off an online
 /// machine needs one.
-fn required_slot(cluster: &ClusterState, action: &PlacementAction, now: RecordTime) -> Option<BudgetSlot> {
+fn required_budget_slot(
+    cluster: &ClusterState,
+    action: &PlacementAction,
+    now: RecordTime,
+) -> Option<BudgetSlot> {
     let PlacementAction::Place { unit, machine, reason } = action else { return None };
     // A unit that is waiting for a machine has no placement, but keeps running on its previous machine.
     let running_on = || cluster.running.get(unit).and_then(|all| all.get(machine).or(all.first()));
     let from =
-        cluster.schedule.get(unit)?.machine.as_ref().or_else(running_on).filter(|from| *from != machine)?;
+        cluster.placements.get(unit)?.machine.as_ref().or_else(running_on).filter(|from| *from != machine)?;
     let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
     is_running.then(|| BudgetSlot {
-        what: unit.to_string(),
-        by: DisruptionCause::Move,
+        unit_or_machine: unit.to_string(),
+        cause: DisruptionCause::Move,
         machine: Some(from.clone()),
         since: now,
         reason: reason.clone(),
     })
 }
 
-/// Returns whether a slot in a disruption budget can be released. This is the case if its unit or machine has recovered,
-/// or would count as unavailable even without the slot.
-fn can_release(cluster: &ClusterState, runs: &RunsSnapshot, slot: &BudgetSlot, slot_age: Duration) -> bool {
-    match slot.by {
+/// Returns whether a reserved slot in a disruption budget can be released. The slot of a reboot, move or `muster run`
+/// command is released when that operation has ended. The slot for stopping a unit is released after
+/// [`STOP_GRACE_PERIOD`].
+fn can_release_slot(
+    cluster: &ClusterState,
+    runs: &RunsSnapshot,
+    slot: &BudgetSlot,
+    slot_age: Duration,
+) -> bool {
+    match slot.cause {
         DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
             slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
         }),
         DisruptionCause::Move => {
-            let Ok(unit) = slot.what.parse() else { return true };
-            let placed = cluster.schedule.get(&unit).and_then(|record| record.machine.as_ref());
+            let Ok(unit) = slot.unit_or_machine.parse() else { return true };
+            let placed = cluster.placements.get(&unit).and_then(|record| record.machine.as_ref());
             let running = cluster.running.get(&unit);
             let is_alone = running.is_some_and(|all| all.len() == 1 && all.first() == placed);
             !cluster.units.contains_key(&unit) || is_alone && is_unit_running(cluster, &unit)
@@ -168,14 +178,15 @@ fn can_release(cluster: &ClusterState, runs: &RunsSnapshot, slot: &BudgetSlot, s
         DisruptionCause::Run => {
             let machine = slot.machine.as_ref();
             // An absent machine counts as down even without a slot.
-            let is_idle = |id: &MachineId| !runs.is_busy(id);
+            let is_idle = |id: &MachineId| !runs.has_disruptive_run_on(id);
             let unit = slot
-                .what
+                .unit_or_machine
                 .parse::<UnitName>()
                 .ok()
-                .filter(|_| machine.is_none_or(|id| id.as_str() != slot.what));
-            let wanted = unit
-                .filter(|unit| cluster.units.get(unit).is_some_and(|record| cluster.is_wanted(unit, record)));
+                .filter(|_| machine.is_none_or(|id| id.as_str() != slot.unit_or_machine));
+            let wanted = unit.filter(|unit| {
+                cluster.units.get(unit).is_some_and(|record| cluster.should_schedule(unit, record))
+            });
             machine.is_none_or(is_idle)
                 && wanted.is_none_or(|unit| is_unit_running(cluster, &unit) || cluster.is_finished(&unit))
         }
@@ -212,7 +223,7 @@ mod tests {
             let placement =
                 format!(r#"{{"machine":"{on}","generation":7,"reason":"","since":"","request":1}}"#);
             cluster.units.insert(unit(name), serde_json::from_str(record).unwrap());
-            cluster.schedule.insert(unit(name), serde_json::from_str(&placement).unwrap());
+            cluster.placements.insert(unit(name), serde_json::from_str(&placement).unwrap());
             cluster.running.insert(unit(name), [id(on)].into());
         }
         let budget = serde_json::from_str(r#"{"units":["db*"],"max_unavailable":1}"#).unwrap();
@@ -242,10 +253,10 @@ mod tests {
         );
         assert_eq!(names(&updates), ["db1.service", "web.service"]);
         budgets.extend(updates.budgets);
-        assert_eq!(budgets["db"].holders[0].what, "db1.service");
+        assert_eq!(budgets["db"].reserved_slots[0].unit_or_machine, "db1.service");
 
         // While db1 is moving, no other unit moves.
-        cluster.schedule.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
+        cluster.placements.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
         let updates = apply_budgets(
             &cluster,
             &budgets,
@@ -269,7 +280,7 @@ mod tests {
             now(),
         );
         assert!(names(&updates).contains(&"db2.service".to_string()));
-        assert_eq!(updates.budgets["db"].holders.len(), 1);
+        assert_eq!(updates.budgets["db"].reserved_slots.len(), 1);
     }
 
     #[test]
@@ -293,15 +304,15 @@ mod tests {
     fn slots_are_released_after_the_disruption() {
         let (mut cluster, mut budgets) = cluster_with_budget(&[("db1", "m1")]);
         let slot = |by, machine: Option<MachineId>| BudgetSlot {
-            what: "db1.service".into(),
-            by,
+            unit_or_machine: "db1.service".into(),
+            cause: by,
             machine,
             since: now(),
             reason: String::new(),
         };
         let (stop, reboot) =
             (slot(DisruptionCause::Stop, None), slot(DisruptionCause::Reboot, Some(id("m1"))));
-        budgets.get_mut("db").unwrap().holders = vec![stop.clone(), reboot];
+        budgets.get_mut("db").unwrap().reserved_slots = vec![stop.clone(), reboot];
         cluster.rebooting.insert(id("m1"));
         let updates = |cluster: &ClusterState, slot_ages| {
             let slot_ages = BTreeMap::from([(("db".to_string(), stop.clone()), slot_ages)]);
@@ -309,9 +320,12 @@ mod tests {
                 .budgets
         };
         assert!(updates(&cluster, Duration::ZERO).is_empty());
-        assert_eq!(updates(&cluster, STOP_GRACE_PERIOD)["db"].holders[0].by, DisruptionCause::Reboot);
+        assert_eq!(
+            updates(&cluster, STOP_GRACE_PERIOD)["db"].reserved_slots[0].cause,
+            DisruptionCause::Reboot
+        );
         cluster.rebooting.clear();
-        assert_eq!(updates(&cluster, STOP_GRACE_PERIOD)["db"].holders, []);
+        assert_eq!(updates(&cluster, STOP_GRACE_PERIOD)["db"].reserved_slots, []);
     }
 
     #[test]
@@ -330,7 +344,7 @@ mod tests {
     fn running_units_that_waited_for_a_machine_move_within_the_budget() {
         let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
-        cluster.schedule.values_mut().for_each(|placement| placement.machine = None);
+        cluster.placements.values_mut().for_each(|placement| placement.machine = None);
         let updates = apply_budgets(
             &cluster,
             &budgets,

@@ -7,7 +7,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::tree::VersionedValue;
 
-/// Changed units, each with the machines whose reported state or assignment for it has changed.
+/// Maps each changed unit to the machines on which its reported state or its assignment has changed.
 pub type ChangedUnits = BTreeMap<UnitName, BTreeSet<MachineId>>;
 
 impl ClusterState {
@@ -23,7 +23,7 @@ impl ClusterState {
             !changed.keys().any(UnitName::is_template),
             "a changed template affects its replicas and requires a full read"
         );
-        let (mut units, mut schedule) = (BTreeMap::new(), BTreeMap::new());
+        let (mut units, mut placements) = (BTreeMap::new(), BTreeMap::new());
         let (mut machines, mut assignments) = (BTreeMap::new(), BTreeMap::new());
         let empty = BTreeMap::new();
         let copy = |from: &BTreeMap<String, VersionedValue>,
@@ -38,10 +38,10 @@ impl ClusterState {
             // The unit may be a replica, which depends on its template's records being valid.
             if let Some(template) = unit.template() {
                 copy(entries.units, model::unit_record_key(&template), &mut units);
-                copy(entries.schedule, model::placement_key(&template), &mut schedule);
+                copy(entries.placements, model::placement_key(&template), &mut placements);
             }
-            copy(entries.schedule, model::placement_key(unit), &mut schedule);
-            let reporting = self.reported.get(unit).into_iter().flatten();
+            copy(entries.placements, model::placement_key(unit), &mut placements);
+            let reporting = self.reported_by.get(unit).into_iter().flatten();
             let assigned =
                 self.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
             for id in reporting.chain(assigned).chain(changed_machines) {
@@ -51,7 +51,7 @@ impl ClusterState {
         }
         let subset = ClusterEntries {
             units: &units,
-            schedule: &schedule,
+            placements: &placements,
             machines: &machines,
             settings: &empty,
             assignments: &assignments,
@@ -76,15 +76,15 @@ impl ClusterState {
             to.remove(unit);
             to.extend(from.remove_entry(unit));
         }
-        self.unreadable.remove(unit);
-        self.unreadable.extend(partial.unreadable.take(unit));
+        self.unreadable_units.remove(unit);
+        self.unreadable_units.extend(partial.unreadable_units.take(unit));
         put(unit, &mut partial.units, &mut self.units);
-        put(unit, &mut partial.schedule, &mut self.schedule);
+        put(unit, &mut partial.placements, &mut self.placements);
         put(unit, &mut partial.running, &mut self.running);
         put(unit, &mut partial.finished, &mut self.finished);
         put(unit, &mut partial.failed, &mut self.failed);
         put(unit, &mut partial.refused, &mut self.refused);
-        put(unit, &mut partial.reported, &mut self.reported);
+        put(unit, &mut partial.reported_by, &mut self.reported_by);
         self.assignments.retain(|_, units| {
             units.remove(unit);
             !units.is_empty()
@@ -119,13 +119,13 @@ mod tests {
             [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, ASSIGNMENTS_DIR, REBOOT_DIR]
                 .map(below);
         let [units, schedule, machines, settings, assignments, reboots] = &all;
-        with(&ClusterEntries { units, schedule, machines, settings, assignments, reboots })
+        with(&ClusterEntries { units, placements: schedule, machines, settings, assignments, reboots })
     }
 
     #[test]
     fn a_unit_that_the_engine_moved_no_longer_starts_on_its_previous_machine() {
         let unit: UnitName = "a.service".parse().unwrap();
-        // The engine updates `schedule` in place, so nothing else links the unit to m1.
+        // The scheduler updates `placements` in place, so nothing else links the unit to m1.
         let mut cluster = ClusterState {
             starting: [(unit.clone(), "m1".parse().unwrap())].into(),
             ..ClusterState::default()

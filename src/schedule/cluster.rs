@@ -20,32 +20,35 @@ pub struct ClusterState {
     /// Unit records, including those derived for replicas.
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// The current placements.
-    pub schedule: BTreeMap<UnitName, PlacementRecord>,
+    pub placements: BTreeMap<UnitName, PlacementRecord>,
     /// Units with an invalid record or placement. The scheduler leaves them unchanged.
-    pub unreadable: BTreeSet<UnitName>,
-    /// Machines that report each unit as running, regardless of its placement.
+    pub unreadable_units: BTreeSet<UnitName>,
+    /// For each unit, the machines that report it as running. These can differ from the machine that the scheduler
+    /// chose.
     pub running: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Units that are starting or about to start. A `oneshot` service is starting for its entire run.
+    /// Units that are starting or about to start, each with its machine. A `oneshot` service counts as starting until it
+    /// exits.
     pub starting: BTreeSet<(UnitName, MachineId)>,
     /// The `oneshot` services that have succeeded. Each value has the machine that ran the service and the generation of
     /// the unit record at that time.
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
-    /// Units that have failed where they are placed.
+    /// Units that have failed on the machine that the scheduler chose for them.
     pub failed: BTreeMap<UnitName, UnitFailure>,
-    /// Units that were refused by the machine they are placed on, with that machine and its reason.
+    /// Units that their assigned machine refused to load. Each value has that machine and the reason that it gave.
     pub refused: BTreeMap<UnitName, (MachineId, String)>,
-    /// Machines that report any state for each unit.
-    pub reported: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Machines that have no lease key. Each value is the time since this scheduler first found the key missing.
-    pub unguarded: BTreeMap<MachineId, Duration>,
+    /// For each unit, the machines that report a state for it.
+    pub reported_by: BTreeMap<UnitName, BTreeSet<MachineId>>,
+    /// Machines whose lease for running `OnPartition=stop` units is missing from the store. Each value is the time since
+    /// the scheduler first noticed this.
+    pub lease_missing_for: BTreeMap<MachineId, Duration>,
     /// Machines whose reboot has reached the draining phase or a later one.
     pub rebooting: BTreeSet<MachineId>,
     /// Machines that hold a reboot lock; `None` until the locks and reboot records have loaded.
     pub reboot_lock_holders: Option<BTreeSet<MachineId>>,
     /// Stored assignments; `None` for an invalid record.
     pub assignments: BTreeMap<MachineId, BTreeMap<UnitName, Option<AssignmentRecord>>>,
-    /// Whether unregistered machines count as dead. This is false for a while after a store outage, because the outage
-    /// may have made the registrations of live machines expire.
+    /// Whether the scheduler may treat a machine without a registration as dead. This is false for a while after a store
+    /// outage, because healthy machines could not refresh their registrations during the outage.
     pub may_declare_dead: bool,
 }
 
@@ -53,13 +56,13 @@ pub struct ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitFailure {
     pub machine: MachineId,
-    /// The placement's generation.
+    /// Generation number of the placement during which the unit failed.
     pub generation: u64,
     pub is_heartbeat_lost: bool,
     /// Time from placement to failure. Approximate, because it compares two machines' clocks.
     pub ran_for: Duration,
     /// Time since the scheduler first saw the failure.
-    pub observed_for: Duration,
+    pub age: Duration,
 }
 
 /// The scheduler's view of a registered machine.
@@ -84,29 +87,32 @@ pub struct MachineState {
 impl ClusterState {
     /// Returns whether a `oneshot` service has run to completion since a user last started it.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
-        let (Some(record), Some(placement)) = (self.units.get(unit), self.schedule.get(unit)) else {
+        let (Some(record), Some(placement)) = (self.units.get(unit), self.placements.get(unit)) else {
             return false;
         };
         // The machine's report counts even before the placement records it.
-        let is_reported = self.finished.get(unit).is_some_and(|(machine, request)| {
-            *request == record.generation && placement.machine.as_ref() == Some(machine)
+        let is_reported = self.finished.get(unit).is_some_and(|(machine, unit_generation)| {
+            *unit_generation == record.generation && placement.machine.as_ref() == Some(machine)
         });
-        is_reported || placement.finished == Some(record.generation)
+        is_reported || placement.finished_generation == Some(record.generation)
     }
 
-    /// Returns whether the unit has failed on `machine`, or was refused by it, since the last user request for the unit.
+    /// Returns whether the unit has failed on `machine`, or `machine` has refused to load it. Only failures since the
+    /// last user request for the unit, such as a restart, count.
     pub fn has_failed_on(&self, unit: &UnitName, machine: &MachineId) -> bool {
-        let known = self.units.get(unit).zip(self.schedule.get(unit));
+        let known = self.units.get(unit).zip(self.placements.get(unit));
         known.is_some_and(|(record, placement)| placement.failures.has_failed_on(record.generation, machine))
     }
 
     /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.
-    pub fn wanted_units(&self) -> impl Iterator<Item = (&UnitName, &UnitRecord)> {
-        self.units.iter().filter(|(name, record)| self.is_wanted(name, record))
+    pub fn units_to_schedule(&self) -> impl Iterator<Item = (&UnitName, &UnitRecord)> {
+        self.units.iter().filter(|(name, record)| self.should_schedule(name, record))
     }
 
-    pub(super) fn is_wanted(&self, name: &UnitName, record: &UnitRecord) -> bool {
-        record.desired > DesiredUnitState::Inactive && !name.is_template() && !self.unreadable.contains(name)
+    pub(super) fn should_schedule(&self, name: &UnitName, record: &UnitRecord) -> bool {
+        record.desired > DesiredUnitState::Inactive
+            && !name.is_template()
+            && !self.unreadable_units.contains(name)
     }
 }
 
@@ -116,7 +122,7 @@ pub struct ClusterEntries<'a> {
     /// Entries under `/muster/units`.
     pub units: &'a BTreeMap<String, VersionedValue>,
     /// Entries under `/muster/schedule`.
-    pub schedule: &'a BTreeMap<String, VersionedValue>,
+    pub placements: &'a BTreeMap<String, VersionedValue>,
     /// Entries under `/muster/machines`.
     pub machines: &'a BTreeMap<String, VersionedValue>,
     /// Entries under `/muster/settings`.
@@ -162,22 +168,22 @@ impl ClusterState {
     pub(super) fn read_units(&mut self, entries: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
         let mut errors = BTreeMap::new();
         parse_records(entries.units, &mut self.units, &mut errors);
-        parse_records(entries.schedule, &mut self.schedule, &mut errors);
-        self.unreadable = errors.keys().cloned().collect();
+        parse_records(entries.placements, &mut self.placements, &mut errors);
+        self.unreadable_units = errors.keys().cloned().collect();
         replicas::expand_templates(&mut self.units);
         self.mark_unreadable_replicas();
         for (key, file) in entries.machines {
             if let Some((id, MachineKey::Unit(unit))) = model::parse_machine_key(key) {
-                self.reported.entry(unit.clone()).or_default().insert(id.clone());
+                self.reported_by.entry(unit.clone()).or_default().insert(id.clone());
                 if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
-                    self.record_state(unit, id, &state);
+                    self.record_unit_state(unit, id, &state);
                 }
             }
         }
         // A machine may be starting a newly placed unit without having reported it.
-        for (unit, placement) in &self.schedule {
+        for (unit, placement) in &self.placements {
             let Some(id) = &placement.machine else { continue };
-            let is_unreported = self.reported.get(unit).is_none_or(|machines| !machines.contains(id));
+            let is_unreported = self.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
             if is_unreported && self.machines.get(id).is_some_and(|machine| !machine.agent_stopped) {
                 self.starting.insert((unit.clone(), id.clone()));
             }
@@ -193,22 +199,22 @@ impl ClusterState {
         errors
     }
 
-    fn record_state(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
+    fn record_unit_state(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
         let requested = self.units.get(&unit).map_or(0, |record| record.generation);
-        if state.active == "activating" || state.request < requested && state.problem.is_empty() {
+        if state.active == "activating" || state.unit_generation < requested && state.error.is_empty() {
             self.starting.insert((unit.clone(), id.clone()));
         }
         let is_latest = self.is_current_report(&unit, &id, state);
         match state.active.as_str() {
-            _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.problem.clone()))),
-            _ if state.lost.is_some() && is_latest => self.record_failure(unit, id, state),
+            _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.error.clone()))),
+            _ if state.heartbeat_lost_at.is_some() && is_latest => self.record_failure(unit, id, state),
             "active" | "reloading" | "activating" => {
                 self.running.entry(unit).or_default().insert(id);
             }
             "failed" if is_latest => self.record_failure(unit, id, state),
             // Ignore a completion under an earlier placement: the unit has been started again since.
             _ if state.finished && is_latest => {
-                self.finished.insert(unit, (id, state.request));
+                self.finished.insert(unit, (id, state.unit_generation));
             }
             _ => {}
         }
@@ -219,53 +225,58 @@ impl ClusterState {
     fn mark_unreadable_replicas(&mut self) {
         let has_bad_template = |unit: &&UnitName| {
             let template = unit.template().filter(|_| !self.units.contains_key(*unit));
-            template.is_some_and(|template| self.unreadable.contains(&template))
+            template.is_some_and(|template| self.unreadable_units.contains(&template))
         };
-        let replicas: Vec<UnitName> = self.schedule.keys().filter(has_bad_template).cloned().collect();
-        self.unreadable.extend(replicas);
+        let replicas: Vec<UnitName> = self.placements.keys().filter(has_bad_template).cloned().collect();
+        self.unreadable_units.extend(replicas);
     }
 
     /// Returns whether the unit state that `machine` reports is up to date with the unit's latest placement and latest
     /// user request.
     fn is_current_report(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
-        let (Some(record), Some(placement)) = (self.units.get(unit), self.schedule.get(unit)) else {
+        let (Some(record), Some(placement)) = (self.units.get(unit), self.placements.get(unit)) else {
             return false;
         };
         placement.machine.as_ref() == Some(machine)
-            && (state.generation, state.request) == (placement.generation, record.generation)
+            && (state.generation, state.unit_generation) == (placement.generation, record.generation)
     }
 
-    /// Records a failure. `state` must belong to the current placement and request.
+    /// Records that `unit` has failed on `machine`. The caller must first check that the reported `state` is up to date.
     fn record_failure(&mut self, unit: UnitName, machine: MachineId, state: &UnitState) {
-        let Some(placement) = self.schedule.get(&unit) else { return };
+        let Some(placement) = self.placements.get(&unit) else { return };
         let generation = placement.generation;
         let seconds = |time: &str| time.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_second);
-        let ended = state.lost.map(|lost| jiff::Timestamp::from(lost).as_second()).or(seconds(&state.since));
+        let ended = state
+            .heartbeat_lost_at
+            .map(|lost| jiff::Timestamp::from(lost).as_second())
+            .or(seconds(&state.since));
         let ran_for = ended.zip(seconds(&placement.since)).map(|(end, start)| end - start);
         let ran_for = Duration::from_secs(ran_for.and_then(|time| time.try_into().ok()).unwrap_or_default());
-        let is_heartbeat_lost = state.lost.is_some();
+        let is_heartbeat_lost = state.heartbeat_lost_at.is_some();
         self.failed.insert(
             unit,
-            UnitFailure { machine, generation, is_heartbeat_lost, ran_for, observed_for: Duration::ZERO },
+            UnitFailure { machine, generation, is_heartbeat_lost, ran_for, age: Duration::ZERO },
         );
     }
 }
 
-/// Clears the assignment's `earlier` field once the machine has applied the assignment. That field holds the stop
-/// timeout of the unit's previous version, which no longer runs.
+/// Returns `assignment` without its `previous_stop_seconds` if the machine has applied the assignment. The unit's
+/// previous version has stopped by then, so its stop time no longer matters.
 fn clear_previous_stop_time(
     machines: &BTreeMap<String, VersionedValue>,
     id: &MachineId,
     unit: &UnitName,
     assignment: AssignmentRecord,
 ) -> AssignmentRecord {
-    if assignment.earlier.is_none() {
+    if assignment.previous_stop_seconds.is_none() {
         return assignment;
     }
     let state = machines.get(&model::unit_state_key(id, unit));
     let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-    let earlier = assignment.earlier.filter(|_| !state.is_some_and(|state| assignment.is_applied_in(&state)));
-    AssignmentRecord { earlier, ..assignment }
+    let previous_stop_seconds = assignment
+        .previous_stop_seconds
+        .filter(|_| !state.is_some_and(|state| assignment.is_confirmed_by(&state)));
+    AssignmentRecord { previous_stop_seconds, ..assignment }
 }
 
 /// The part of a reboot record that affects scheduling.
@@ -287,7 +298,8 @@ impl RebootingMachine {
 }
 
 impl MachineState {
-    /// Parses a machine's info and settings, leaving `will_reboot` false. Returns `None` without a valid info.
+    /// Parses a machine's info record and settings. Returns `None` if the info record is missing or invalid. The caller
+    /// must set `will_reboot`.
     pub(super) fn read(entries: &ClusterEntries<'_>, id: &MachineId) -> Option<Self> {
         let info = serde_json::from_str(&entries.machines.get(&model::machine_info_key(id))?.value).ok()?;
         let settings = entries.settings.get(&model::machine_settings_key(id));
@@ -363,7 +375,7 @@ mod tests {
             (below(model::MACHINE_SETTINGS_DIR), below(model::ASSIGNMENTS_DIR), below(model::REBOOT_DIR));
         ClusterState::read(&ClusterEntries {
             units: &units,
-            schedule: &schedule,
+            placements: &schedule,
             machines: &machines,
             settings: &settings,
             assignments: &assignments,
@@ -439,10 +451,14 @@ mod tests {
             read(&[("/muster/units/web@.service", template), ("/muster/schedule/web@2.service", placed)]).0
         };
         let all = with(template);
-        let wanted: Vec<&str> = all.wanted_units().map(|(unit, _)| unit.as_str()).collect();
+        let wanted: Vec<&str> = all.units_to_schedule().map(|(unit, _)| unit.as_str()).collect();
         assert_eq!(wanted, ["web@1.service", "web@2.service"]);
         let broken = with("nonsense");
-        assert!(broken.unreadable.contains(&"web@2.service".parse().unwrap()), "{:?}", broken.unreadable);
+        assert!(
+            broken.unreadable_units.contains(&"web@2.service".parse().unwrap()),
+            "{:?}",
+            broken.unreadable_units
+        );
     }
 
     #[test]
@@ -472,7 +488,7 @@ mod tests {
         assert_eq!(cluster.machines.keys().collect::<Vec<_>>(), [&m1]);
         assert!(cluster.machines[&m1].cordon);
         assert_eq!(cluster.running, BTreeMap::from([(unit("a.service"), BTreeSet::from([m1.clone()]))]));
-        assert_eq!(cluster.reported[&unit("a.service")].len(), 2);
+        assert_eq!(cluster.reported_by[&unit("a.service")].len(), 2);
         assert_eq!(cluster.assignments[&m1][&unit("a.service")], None);
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterEntries, ClusterState, MachineState, RebootingMachine};
 use super::mirrors::StoreMirrors;
-use super::writer::{ModifiedIndexes, index_entry};
+use super::writer::{ModifiedIndexes, key_and_modified_index};
 use crate::client::{ChangeFeed, ChangedFiles, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::run::parse_run_assignment_key;
@@ -17,17 +17,18 @@ const MAX_INCREMENTAL_UNITS: usize = 100;
 pub(super) struct ClusterCache {
     /// The parsed cluster state, including the placements that the scheduler has just written.
     pub cluster: ClusterState,
-    /// Modified indexes of the placement and assignment keys, as of when `cluster` was read.
-    pub indexes: ModifiedIndexes,
+    /// Store index at which each cached placement and assignment was last modified. The scheduler uses it for
+    /// compare-and-swap.
+    pub modified_indexes: ModifiedIndexes,
     /// Parse error of each unit with an invalid record.
     pub record_errors: BTreeMap<UnitName, String>,
-    /// The reboot records that `cluster` reflects, by key.
+    /// The reboots in progress when `cluster` was parsed, by store key.
     reboots: BTreeMap<String, RebootingMachine>,
     /// Queues of changed keys for the store directories from which `cluster` is parsed.
     cluster_feeds: Vec<ChangeFeed>,
-    /// Queues of changed keys for the store directories that are not cached here. Any such change requires a full
-    /// scheduling round.
-    other_feeds: [ChangeFeed; 5],
+    /// Change notifications for store directories that this cache does not hold, such as the budgets. Any change in them
+    /// makes the scheduler plan all units again.
+    uncached_dir_feeds: [ChangeFeed; 5],
     /// The next refresh must parse everything.
     is_stale: bool,
 }
@@ -47,7 +48,15 @@ impl ClusterCache {
             units.all().into_iter().chain([settings, reboots]).map(Mirror::change_feed).collect();
         let other_feeds = [guards, balance, budgets, locks, runs].map(Mirror::change_feed);
         let (cluster, indexes, record_errors, reboots) = Default::default();
-        Self { cluster, indexes, record_errors, reboots, cluster_feeds, other_feeds, is_stale: true }
+        Self {
+            cluster,
+            modified_indexes: indexes,
+            record_errors,
+            reboots,
+            cluster_feeds,
+            uncached_dir_feeds: other_feeds,
+            is_stale: true,
+        }
     }
 
     /// Makes the next refresh parse everything.
@@ -55,12 +64,13 @@ impl ClusterCache {
         self.is_stale = true;
     }
 
-    /// Updates the cache. Returns the scope of the changes and the store index, or `None` if the mirrors are not usable
-    /// yet.
+    /// Updates the cached cluster state from `mirrors`, the local copies of the store directories. Returns which parts
+    /// have changed and the store index. Returns `None` if a required directory has not loaded or is missing.
     pub fn refresh(&mut self, mirrors: &StoreMirrors) -> Option<(ChangeScope, u64)> {
         // Drain the feeds first, so that a concurrent change is read twice rather than missed.
-        let keys = take_keys(&self.cluster_feeds).filter(|_| !self.is_stale);
-        let needs_full_round = take_keys(&self.other_feeds).is_none_or(|keys| !keys.is_empty())
+        let keys = take_changed_keys(&self.cluster_feeds).filter(|_| !self.is_stale);
+        let needs_full_round = take_changed_keys(&self.uncached_dir_feeds)
+            .is_none_or(|keys| !keys.is_empty())
             || keys.iter().flatten().any(|key| parse_run_assignment_key(key).is_some());
         let result = mirrors.read_entries(|entries| {
             let Some(touched) = keys.and_then(|keys| self.changed_units(entries, &keys)) else {
@@ -68,7 +78,7 @@ impl ClusterCache {
                 return ChangeScope::Everything;
             };
             self.cluster.reread_units(entries, &touched, &mut self.record_errors);
-            update_indexes(&mut self.indexes, entries, &touched);
+            update_indexes(&mut self.modified_indexes, entries, &touched);
             if needs_full_round {
                 ChangeScope::Everything
             } else if touched.is_empty() {
@@ -83,7 +93,8 @@ impl ClusterCache {
 
     fn parse_everything(&mut self, entries: &ClusterEntries<'_>) {
         (self.cluster, self.record_errors) = ClusterState::read(entries);
-        self.indexes = entries.assignments.iter().chain(entries.schedule).map(index_entry).collect();
+        self.modified_indexes =
+            entries.assignments.iter().chain(entries.placements).map(key_and_modified_index).collect();
         let reboots = entries.reboots.iter();
         self.reboots = reboots
             .filter_map(|(key, file)| Some((key.clone(), RebootingMachine::parse(key, file)?)))
@@ -124,8 +135,9 @@ impl ClusterCache {
     }
 }
 
-/// Drains all `feeds`. Returns the changed keys, or `None` if a directory was reloaded.
-fn take_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
+/// Takes all pending change notifications from `feeds` and returns the changed store keys. Returns `None` if a whole
+/// directory was reloaded, so that any key may have changed.
+fn take_changed_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
     let (mut keys, mut is_complete) = (BTreeSet::new(), true);
     for feed in feeds {
         match feed.take() {
@@ -136,13 +148,13 @@ fn take_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
     is_complete.then_some(keys)
 }
 
-/// Updates `indexes` with the modified indexes of the placement and assignment keys of the `touched` units. All other
-/// entries stay unchanged, because each index must match the value that was cached with it.
+/// Refreshes the compare-and-swap indexes for the placements and assignments of the `touched` units. The indexes of
+/// other units must stay unchanged, because their cached values were not refreshed either.
 fn update_indexes(indexes: &mut ModifiedIndexes, entries: &ClusterEntries<'_>, touched: &ChangedUnits) {
     for (unit, machines) in touched {
         let assignments =
             machines.iter().map(|id| (entries.assignments, model::unit_assignment_key(id, unit)));
-        for (files, key) in assignments.chain([(entries.schedule, model::placement_key(unit))]) {
+        for (files, key) in assignments.chain([(entries.placements, model::placement_key(unit))]) {
             match files.get(&key) {
                 Some(file) => indexes.insert(key, file.modified_index),
                 None => indexes.remove(&key),

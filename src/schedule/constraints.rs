@@ -81,7 +81,7 @@ pub fn unschedulable_reason(machine: &MachineState) -> Option<UnmetConstraint> {
 }
 
 /// Checks `MachineID=` and `MachineMetadata=`, which do not depend on other units.
-pub fn machine_mismatch(
+pub fn unmet_machine_constraint(
     options: &UnitOptions,
     id: &MachineId,
     machine: &MachineState,
@@ -94,10 +94,10 @@ pub fn machine_mismatch(
         .machine_metadata
         .iter()
         .find(|(key, values)| machine.metadata.get(*key).is_none_or(|actual| !values.contains(actual)));
-    lacking.map(|(key, values)| missing_metadata(key, values))
+    lacking.map(|(key, values)| missing_metadata_reason(key, values))
 }
 
-pub(super) fn missing_metadata(key: &str, values: &[String]) -> UnmetConstraint {
+pub(super) fn missing_metadata_reason(key: &str, values: &[String]) -> UnmetConstraint {
     UnmetConstraint::MissingMetadata { wanted: format!("{key}={}", values.join(" or ")) }
 }
 
@@ -124,7 +124,7 @@ pub fn global_units_on<'a>(
     let mut chosen = UnitsOnMachine::new();
     for (unit, rules) in globals {
         let clash = [placed_units, &chosen].iter().any(|others| find_conflict(unit, rules, others).is_some());
-        if !clash && machine_mismatch(rules.options, id, machine).is_none() {
+        if !clash && unmet_machine_constraint(rules.options, id, machine).is_none() {
             chosen.insert(unit, rules);
         }
     }
@@ -150,13 +150,16 @@ mod tests {
         options.machine_metadata.insert("role".into(), vec!["db".into(), "web".into()]);
         options.machine_metadata.insert("zone".into(), vec!["a".into()]);
         let id: MachineId = "abc".parse().unwrap();
-        assert_eq!(machine_mismatch(&options, &id, &machine(&[("role", "web"), ("zone", "a")])), None);
         assert_eq!(
-            machine_mismatch(&options, &id, &machine(&[("role", "mail"), ("zone", "a")])),
+            unmet_machine_constraint(&options, &id, &machine(&[("role", "web"), ("zone", "a")])),
+            None
+        );
+        assert_eq!(
+            unmet_machine_constraint(&options, &id, &machine(&[("role", "mail"), ("zone", "a")])),
             Some(UnmetConstraint::MissingMetadata { wanted: "role=db or web".into() })
         );
         assert_eq!(
-            machine_mismatch(&options, &id, &machine(&[("role", "db")])),
+            unmet_machine_constraint(&options, &id, &machine(&[("role", "db")])),
             Some(UnmetConstraint::MissingMetadata { wanted: "zone=a".into() })
         );
     }
@@ -173,7 +176,7 @@ mod tests {
             ("m1", false),
         ] {
             let options = UnitOptions { machine_id: Some(wanted.into()), ..UnitOptions::default() };
-            assert_eq!(machine_mismatch(&options, &id, &machine(&[])).is_none(), fits, "{wanted}");
+            assert_eq!(unmet_machine_constraint(&options, &id, &machine(&[])).is_none(), fits, "{wanted}");
         }
     }
 

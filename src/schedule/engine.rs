@@ -40,30 +40,30 @@ use super::stop_evidence;
 use super::thread::run_on_own_thread;
 use super::writer::{ModifiedIndexes, SchedulerWriter};
 
-/// Bounds of the delay between rounds. Changes that arrive during the delay are handled together.
-const MIN_ROUND_DELAY: Duration = Duration::from_millis(5);
-const MAX_ROUND_DELAY: Duration = Duration::from_millis(100);
+/// Minimum delay between two scheduling passes. Store changes that arrive during the delay are handled together.
+const MIN_SCHEDULING_DELAY: Duration = Duration::from_millis(5);
+const MAX_SCHEDULING_DELAY: Duration = Duration::from_millis(100);
 /// Delay before planning again after a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Interval between reads of the store's member list. The list is read only while a `muster run` with `--max-away` or
-/// `--budget` is active, to protect the quorum.
+/// Interval at which the scheduler reads the store's member list during a `muster run` with `--max-away` or `--budget`.
+/// The list is needed to check that the command does not endanger the quorum.
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time between a scheduling round that plans only the changed units and the next round that plans all units.
+/// Maximum time for which the scheduler plans only the changed units. After this time, it plans all units again.
 const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The scheduler. It acts only while this machine holds the engine lease.
+/// The scheduler, which places units on machines. It acts only while this machine holds the scheduler lease.
 #[derive(Clone)]
 pub struct Scheduler {
     pub client: Client,
-    pub me: MachineId,
+    pub machine_id: MachineId,
     pub lease_ttl: Duration,
     /// Time between automatic rebalancing moves; `None` rebalances only on request.
-    pub rebalance: Option<Duration>,
+    pub rebalance_interval: Option<Duration>,
     pub reachability: Arc<Mutex<StoreReachability>>,
     /// The instant from which the times in `reachability` are measured.
     pub epoch: Instant,
-    /// Tells whether this machine still owns its machine id in the store. The scheduler lease is held under that id, so
-    /// the scheduler writes only while the machine owns it.
+    /// This machine's claim to its machine id. The scheduler writes only while the claim is valid, because another
+    /// machine with the same id could otherwise use the same scheduler lease.
     pub id_claim: MachineIdClaim,
     pub metrics: Arc<SchedulerMetrics>,
 }
@@ -72,8 +72,13 @@ impl Scheduler {
     /// Runs until `stop`, then releases the lease.
     pub async fn run(self, stop: CancellationToken) {
         let (sender, mut lease_watch) = watch::channel(None);
-        let lease =
-            lease::maintain_lease(self.client.clone(), self.me.clone(), self.lease_ttl, sender, stop.clone());
+        let lease = lease::maintain_lease(
+            self.client.clone(),
+            self.machine_id.clone(),
+            self.lease_ttl,
+            sender,
+            stop.clone(),
+        );
         let scheduling = async {
             loop {
                 let Ok(Some(held_lease)) =
@@ -82,10 +87,10 @@ impl Scheduler {
                     return;
                 };
                 self.metrics.record_lease_acquired();
-                let (engine, lease_watch) = (self.clone(), lease_watch.clone());
+                let (scheduler, lease_watch) = (self.clone(), lease_watch.clone());
                 let schedule = async move |client| {
-                    let engine = Self { client, ..engine };
-                    ActiveScheduler::new(&engine, lease_watch, held_lease.term)
+                    let scheduler = Self { client, ..scheduler };
+                    ActiveScheduler::new(&scheduler, lease_watch, held_lease.term)
                         .schedule_until_lease_lost()
                         .await;
                 };
@@ -103,8 +108,8 @@ impl Scheduler {
     }
 }
 
-/// The placement actions and `muster run` steps that may be applied, because their reservations in the disruption
-/// budgets have been written to the store.
+/// Scheduler actions that the disruption budgets allow. The budget slots that they need are already reserved in the
+/// store.
 struct BudgetApprovedActions {
     actions: Vec<PlacementAction>,
     steps: Vec<RunStep>,
@@ -114,55 +119,54 @@ struct BudgetApprovedActions {
 
 /// State that the scheduler keeps from acquiring its lease until losing it.
 struct ActiveScheduler<'a> {
-    engine: &'a Scheduler,
+    scheduler: &'a Scheduler,
     writer: SchedulerWriter,
-    /// Local copies of the store directories. They are opened when the lease is acquired, so that standby engines keep
-    /// no copies.
+    /// Local copies of the store directories. They exist only while this machine is the active scheduler.
     mirrors: StoreMirrors,
     cache: ClusterCache,
-    /// Fast planner for changes that affect only a few units. It is `None` until planning all units has produced no
-    /// further actions.
-    incremental: Option<IncrementalPlanner>,
+    /// Fast planner for changes that affect only a few units. It is `None` until all placements are up to date.
+    incremental_planner: Option<IncrementalPlanner>,
     /// Time at which all units must be read and planned again even if nothing changes.
-    next_full_round: Option<Instant>,
+    next_full_plan_at: Option<Instant>,
     /// Units whose invalid records have already been logged.
-    unreadable: BTreeSet<UnitName>,
+    logged_unreadable_units: BTreeSet<UnitName>,
     /// Tracks how long each machine's lease key has been missing.
-    guard_absence: FirstSeenTracker<MachineId>,
-    /// Age of each failure, by unit and placement generation.
-    failures: FirstSeenTracker<(UnitName, u64)>,
+    missing_lease_ages: FirstSeenTracker<MachineId>,
+    /// Tracks how long ago each unit failure was first seen. A failure is identified by the unit and the generation
+    /// number of its placement.
+    failure_ages: FirstSeenTracker<(UnitName, u64)>,
     /// Tracks how long each slot in a disruption budget has been reserved. The string is the budget's name.
-    slots: FirstSeenTracker<(String, BudgetSlot)>,
+    budget_slot_ages: FirstSeenTracker<(String, BudgetSlot)>,
     last_rebalance: Option<Instant>,
-    /// Units already logged as waiting for their previous machine to stop them.
-    logged_waits: BTreeSet<UnitName>,
+    /// Units for which the message "waiting for the previous machine to stop the unit" has already been logged.
+    logged_waiting_units: BTreeSet<UnitName>,
     /// The last error about unreadable budgets that was logged.
     budget_error: Option<String>,
 }
 
 impl<'a> ActiveScheduler<'a> {
-    fn new(engine: &'a Scheduler, lease_watch: LeaseReceiver, term: u64) -> Self {
-        let mirrors = StoreMirrors::open(&engine.client);
+    fn new(scheduler: &'a Scheduler, lease_watch: LeaseReceiver, term: u64) -> Self {
+        let mirrors = StoreMirrors::open(&scheduler.client);
         Self {
-            engine,
+            scheduler,
             writer: SchedulerWriter {
-                client: engine.client.clone(),
-                id_claim: engine.id_claim.clone(),
-                metrics: engine.metrics.clone(),
+                client: scheduler.client.clone(),
+                id_claim: scheduler.id_claim.clone(),
+                metrics: scheduler.metrics.clone(),
                 lease: lease_watch,
-                term,
+                lease_term: term,
                 min_generation: 0,
             },
             cache: ClusterCache::new(&mirrors),
             mirrors,
-            incremental: None,
-            next_full_round: None,
-            unreadable: BTreeSet::new(),
-            guard_absence: FirstSeenTracker::default(),
-            failures: FirstSeenTracker::default(),
-            slots: FirstSeenTracker::default(),
+            incremental_planner: None,
+            next_full_plan_at: None,
+            logged_unreadable_units: BTreeSet::new(),
+            missing_lease_ages: FirstSeenTracker::default(),
+            failure_ages: FirstSeenTracker::default(),
+            budget_slot_ages: FirstSeenTracker::default(),
             last_rebalance: None,
-            logged_waits: BTreeSet::new(),
+            logged_waiting_units: BTreeSet::new(),
             budget_error: None,
         }
     }
@@ -175,11 +179,11 @@ impl<'a> ActiveScheduler<'a> {
         loop {
             tokio::select! {
                 () = mirrors.changed() => {}
-                () = wait_for_lease_loss(&mut lease_watch, self.writer.term) => return,
+                () = wait_for_lease_loss(&mut lease_watch, self.writer.lease_term) => return,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     let began = Instant::now();
-                    due = self.run_round().await;
-                    earliest_round = Instant::now() + (began.elapsed() / 2).clamp(MIN_ROUND_DELAY, MAX_ROUND_DELAY);
+                    due = self.schedule_once().await;
+                    earliest_round = Instant::now() + (began.elapsed() / 2).clamp(MIN_SCHEDULING_DELAY, MAX_SCHEDULING_DELAY);
                     continue;
                 }
             }
@@ -188,32 +192,33 @@ impl<'a> ActiveScheduler<'a> {
     }
 
     /// Runs one scheduling round. Returns the time at which to run the next one even if nothing changes.
-    async fn run_round(&mut self) -> Option<Instant> {
+    async fn schedule_once(&mut self) -> Option<Instant> {
         let (may_declare_dead, recheck_at) = self.may_declare_dead();
-        if self.next_full_round.is_some_and(|due| due <= Instant::now()) {
+        if self.next_full_plan_at.is_some_and(|due| due <= Instant::now()) {
             self.cache.invalidate();
         }
         let Some((scope, index)) = self.cache.refresh(&self.mirrors) else { return recheck_at };
         if scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead {
-            return self.next_full_round;
+            return self.next_full_plan_at;
         }
-        let planner = self.incremental.take().filter(|_| may_declare_dead);
+        let planner = self.incremental_planner.take().filter(|_| may_declare_dead);
         let mut cluster = ClusterState { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
         let done = match (scope, planner) {
             (ChangeScope::Units(changed), Some(planner)) => {
-                self.incremental_round(planner, &changed, &mut cluster, index).await
+                self.schedule_changed_units(planner, &changed, &mut cluster, index).await
             }
             _ => false,
         };
         if !done {
-            self.next_full_round = self.full_round(&mut cluster, index, recheck_at).await;
+            self.next_full_plan_at = self.schedule_all_units(&mut cluster, index, recheck_at).await;
         }
         self.cache.cluster = cluster;
-        self.next_full_round
+        self.next_full_plan_at
     }
 
-    /// Plans and writes only the changed units. Returns false if a full round is needed.
-    async fn incremental_round(
+    /// Plans only the `changed` units and writes the results to the store. Returns false if all units must be planned
+    /// instead.
+    async fn schedule_changed_units(
         &mut self,
         mut planner: IncrementalPlanner,
         changed: &ChangedUnits,
@@ -222,30 +227,32 @@ impl<'a> ActiveScheduler<'a> {
     ) -> bool {
         let began = Instant::now();
         let Some(actions) = planner.plan_changes(cluster, changed.keys()) else { return false };
-        self.engine.metrics.record_plan_time(began.elapsed());
+        self.scheduler.metrics.record_plan_time(began.elapsed());
         let placed = self.write_placements(actions, cluster, index).await;
-        let Some(changes) = assignments::plan_assignments_for(cluster, changed.keys()) else { return false };
+        let Some(changes) = assignments::plan_assignments_for_units(cluster, changed.keys()) else {
+            return false;
+        };
         let (assigned, next) = self.write_assignments(changes).await;
         if !placed || !assigned || next.is_some() {
             // `cluster` lacks the assignments just written: read it again before planning more.
-            self.next_full_round = Some(Instant::now());
+            self.next_full_plan_at = Some(Instant::now());
             return true;
         }
-        self.incremental = Some(planner);
-        self.next_full_round.get_or_insert_with(|| Instant::now() + FULL_PLAN_INTERVAL);
+        self.incremental_planner = Some(planner);
+        self.next_full_plan_at.get_or_insert_with(|| Instant::now() + FULL_PLAN_INTERVAL);
         true
     }
 
-    /// Plans all units and `muster run` commands, and writes the results. Returns the time of the next round, which is
-    /// no later than `recheck_at`.
-    async fn full_round(
+    /// Plans all units and `muster run` commands, and writes the results to the store. Returns the time at which to plan
+    /// again, which is no later than `recheck_at`.
+    async fn schedule_all_units(
         &mut self,
         cluster: &mut ClusterState,
         index: u64,
         recheck_at: Option<Instant>,
     ) -> Option<Instant> {
-        let (began, metrics) = (Instant::now(), &self.engine.metrics);
-        if !self.add_observations(cluster) {
+        let (began, metrics) = (Instant::now(), &self.scheduler.metrics);
+        if !self.add_ages_and_lock_holders(cluster) {
             return recheck_at;
         }
         metrics.update_gauges(cluster);
@@ -255,14 +262,17 @@ impl<'a> ActiveScheduler<'a> {
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
         let mut snapshot = self.budget_snapshot().await;
-        let wants_balance = self.engine.rebalance.is_some() || self.mirrors.balance_request().is_some();
+        let wants_balance =
+            self.scheduler.rebalance_interval.is_some() || self.mirrors.rebalance_request_index().is_some();
         let is_settled = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
         let BudgetApprovedActions { actions, steps, recheck_at: slots } =
             self.apply_budgets(actions, &mut snapshot, cluster).await;
         let placed = self.write_placements(actions, cluster, index).await;
         let changes = assignments::plan_assignments(cluster);
-        let is_settled =
-            is_settled && changes.now.is_empty() && steps.is_empty() && !self.mirrors.has_reserved_slots();
+        let is_settled = is_settled
+            && changes.to_write.is_empty()
+            && steps.is_empty()
+            && !self.mirrors.has_reserved_slots();
         let (assigned, next) = self.write_assignments(changes).await;
         let steps_written = self.write_run_steps(steps, &mut snapshot.indexes).await;
         let retry = (!placed || !assigned || !steps_written).then(|| Instant::now() + RETRY_DELAY);
@@ -271,12 +281,14 @@ impl<'a> ActiveScheduler<'a> {
             // rewritten with the same value.
             self.cache.invalidate();
         }
-        let wait = retry::failure_retries(cluster).map(|retry| retry.backoff.max(MIN_ROUND_DELAY)).min();
+        let wait =
+            retry::failed_unit_retries(cluster).map(|retry| retry.backoff.max(MIN_SCHEDULING_DELAY)).min();
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // The member list cannot be watched.
         let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
         let next = [recheck_at, retry, next, rebalance_at, slots, members].into_iter().flatten().min();
-        self.incremental = if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
+        self.incremental_planner =
+            if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         next
     }
 
@@ -286,8 +298,8 @@ impl<'a> ActiveScheduler<'a> {
         &mut self,
         cluster: &ClusterState,
     ) -> (Option<PlacementAction>, Option<Instant>) {
-        let request = self.mirrors.balance_request();
-        let delay = if request.is_some() { Some(Duration::ZERO) } else { self.engine.rebalance };
+        let request = self.mirrors.rebalance_request_index();
+        let delay = if request.is_some() { Some(Duration::ZERO) } else { self.scheduler.rebalance_interval };
         let Some(delay) = delay
             .filter(|_| cluster.may_declare_dead && balance::starting_or_moving_units(cluster).is_empty())
         else {
@@ -312,14 +324,15 @@ impl<'a> ActiveScheduler<'a> {
         (Some(action), None)
     }
 
-    /// Reads budgets and runs, and the store's members if a run needs them.
+    /// Reads the disruption budgets and the state of all `muster run` commands. Also reads the store's member list if a
+    /// command needs a quorum check.
     async fn budget_snapshot(&self) -> BudgetSnapshot {
         let mut snapshot = self.mirrors.budget_snapshot();
         if snapshot.runs.needs_store_members() {
-            match self.engine.client.members().await {
+            match self.scheduler.client.members().await {
                 Ok(members) => {
                     let voters = members.into_iter().filter(|member| !member.is_learner);
-                    snapshot.runs.members = Some(voters.map(|member| member.client_urls).collect());
+                    snapshot.runs.voter_urls = Some(voters.map(|member| member.client_urls).collect());
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot list the store members; runs with --max-away or --budget are delayed")
@@ -358,14 +371,15 @@ impl<'a> ActiveScheduler<'a> {
     ) -> BudgetApprovedActions {
         let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
-        if error.is_none() && budgets.is_empty() && runs.all.is_empty() && runs.assignments.is_empty() {
+        if error.is_none() && budgets.is_empty() && runs.by_id.is_empty() && runs.assignments.is_empty() {
             return BudgetApprovedActions { actions, steps: Vec::new(), recheck_at: None };
         }
         let named = |(name, budget): (&String, &Budget)| {
-            budget.holders.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
+            budget.reserved_slots.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
         };
-        let slot_ages =
-            self.slots.update(budgets.iter().flat_map(named).collect(), self.engine.epoch.elapsed());
+        let slot_ages = self
+            .budget_slot_ages
+            .update(budgets.iter().flat_map(named).collect(), self.scheduler.epoch.elapsed());
         let now = RecordTime::new(wall_time());
         let planned = actions.len();
         let updates =
@@ -386,12 +400,12 @@ impl<'a> ActiveScheduler<'a> {
         let names: BTreeSet<&String> = names.map(|(name, _)| name).collect();
         let is_reserved = |needed: &BTreeSet<String>| needed.iter().all(|name| names.contains(name));
         let actions = updates.actions.into_iter().filter(|(_, needed)| is_reserved(needed));
-        let stops = slot_ages.iter().filter(|((_, slot), _)| slot.by == DisruptionCause::Stop);
+        let stops = slot_ages.iter().filter(|((_, slot), _)| slot.cause == DisruptionCause::Stop);
         let left = stops
             .map(|(_, time)| budget_updates::STOP_GRACE_PERIOD.saturating_sub(*time))
             .filter(|left| !left.is_zero());
         let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
-        let steps = updates.steps.into_iter().filter(|(_, needed)| is_reserved(needed));
+        let steps = updates.run_steps.into_iter().filter(|(_, needed)| is_reserved(needed));
         let actions = actions.map(|(action, _)| action).collect();
         BudgetApprovedActions { actions, steps: steps.map(|(step, _)| step).collect(), recheck_at }
     }
@@ -406,7 +420,7 @@ impl<'a> ActiveScheduler<'a> {
         let lease = self.writer.lease.borrow().map_or(0, |lease| lease.index);
         let generation = index.max(self.writer.min_generation).max(lease);
         let since = format!("{:.0}", wall_time());
-        actions.iter().for_each(|action| self.engine.metrics.record_action(cluster, action));
+        actions.iter().for_each(|action| self.scheduler.metrics.record_action(cluster, action));
         let records = actions.into_iter().map(|action| placement_record(action, cluster, generation, &since));
         let records: Vec<(UnitName, Option<PlacementRecord>)> = records.collect();
         let write = |(unit, record): &(UnitName, Option<PlacementRecord>)| {
@@ -418,14 +432,14 @@ impl<'a> ActiveScheduler<'a> {
         let writes = records.iter().map(write).collect();
         let written = self
             .writer
-            .write_if_unchanged(&self.mirrors.units.schedule, &mut self.cache.indexes, writes)
+            .write_if_unchanged(&self.mirrors.units.placements, &mut self.cache.modified_indexes, writes)
             .await;
         let all_ok = written.iter().all(|written| *written);
         for ((unit, record), _) in records.into_iter().zip(written).filter(|(_, written)| *written) {
-            log_placement(&unit, cluster.schedule.get(&unit), record.as_ref());
+            log_placement(&unit, cluster.placements.get(&unit), record.as_ref());
             match record {
-                Some(record) => drop(cluster.schedule.insert(unit, record)),
-                None => drop(cluster.schedule.remove(&unit)),
+                Some(record) => drop(cluster.placements.insert(unit, record)),
+                None => drop(cluster.placements.remove(&unit)),
             }
         }
         all_ok
@@ -434,18 +448,19 @@ impl<'a> ActiveScheduler<'a> {
     /// Writes assignments to the store. Returns whether all writes succeeded. If units are waiting to be stopped on
     /// their previous machines, also returns the time at which the first such wait ends.
     async fn write_assignments(&mut self, changes: AssignmentChanges) -> (bool, Option<Instant>) {
-        let AssignmentChanges { now, waiting_for_stop } = changes;
+        let AssignmentChanges { to_write, waiting_for_stop } = changes;
         for (unit, (machine, time)) in
-            waiting_for_stop.iter().filter(|(unit, _)| !self.logged_waits.contains(*unit))
+            waiting_for_stop.iter().filter(|(unit, _)| !self.logged_waiting_units.contains(*unit))
         {
             let max_wait_s = time.map(|time| time.as_secs());
             tracing::info!(%unit, %machine, max_wait_s, "waiting for the previous machine to stop the unit");
         }
         let next =
             waiting_for_stop.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
-        self.logged_waits = waiting_for_stop.into_keys().collect();
-        let planned = now.len();
-        let verified = stop_evidence::verified_changes(&self.engine.client, now).await;
+        self.logged_waiting_units = waiting_for_stop.into_keys().collect();
+        let planned = to_write.len();
+        let verified =
+            stop_evidence::keep_changes_with_confirmed_stops(&self.scheduler.client, to_write).await;
         let all_ok = verified.len() == planned;
         let mut writes = Vec::new();
         for AssignmentChange { machine, unit, record, .. } in verified {
@@ -454,19 +469,20 @@ impl<'a> ActiveScheduler<'a> {
         }
         // Assign sockets first, because systemd refuses a socket whose service is already running.
         let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let (mirror, read_indexes) = (&self.mirrors.units.assignments, &mut self.cache.indexes);
+        let (mirror, read_indexes) = (&self.mirrors.units.assignments, &mut self.cache.modified_indexes);
         let mut written = self.writer.write_if_unchanged(mirror, read_indexes, sockets).await;
         written.extend(self.writer.write_if_unchanged(mirror, read_indexes, rest).await);
         (all_ok && written.into_iter().all(|written| written), next)
     }
 
-    /// Returns whether absent machines count as dead and, if not, when to check again.
+    /// Returns whether the scheduler may treat unregistered machines as dead. If it may not, also returns the time at
+    /// which to check again.
     fn may_declare_dead(&self) -> (bool, Option<Instant>) {
         let from = {
-            let reachability = self.engine.reachability.lock().expect("reachability lock poisoned");
+            let reachability = self.scheduler.reachability.lock().expect("reachability lock poisoned");
             reachability.may_declare_dead_from()
         };
-        match from.map(|from| self.engine.epoch + from) {
+        match from.map(|from| self.scheduler.epoch + from) {
             Some(from) if from <= Instant::now() => (true, None),
             Some(from) => (false, Some(from)),
             None => (false, Some(Instant::now() + RETRY_DELAY)),
@@ -475,21 +491,21 @@ impl<'a> ActiveScheduler<'a> {
 
     /// Adds three facts to `cluster`: how long each machine's lease key has been missing, how old each unit failure is,
     /// and which machines hold reboot locks. Returns false if the lease keys have not loaded yet.
-    fn add_observations(&mut self, cluster: &mut ClusterState) -> bool {
+    fn add_ages_and_lock_holders(&mut self, cluster: &mut ClusterState) -> bool {
         for (unit, message) in &self.cache.record_errors {
-            if !self.unreadable.contains(unit) {
+            if !self.logged_unreadable_units.contains(unit) {
                 tracing::error!(%unit, error = %message, "invalid unit record or placement; the unit is left unchanged");
             }
         }
-        self.unreadable = self.cache.record_errors.keys().cloned().collect();
-        let Some(guarded) = self.mirrors.guarded_machines() else { return false };
-        let now = self.engine.epoch.elapsed();
+        self.logged_unreadable_units = self.cache.record_errors.keys().cloned().collect();
+        let Some(guarded) = self.mirrors.machines_with_lease() else { return false };
+        let now = self.scheduler.epoch.elapsed();
         let unguarded = cluster.assignments.keys().filter(|id| !guarded.contains(*id));
-        cluster.unguarded = self.guard_absence.update(unguarded.cloned().collect(), now);
+        cluster.lease_missing_for = self.missing_lease_ages.update(unguarded.cloned().collect(), now);
         let failed = cluster.failed.iter().map(|(unit, failure)| (unit.clone(), failure.generation));
-        let failed = self.failures.update(failed.collect(), now);
+        let failed = self.failure_ages.update(failed.collect(), now);
         for ((unit, _), age) in failed {
-            cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.observed_for = age);
+            cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.age = age);
         }
         cluster.reboot_lock_holders = self.mirrors.reboot_lock_holders();
         true

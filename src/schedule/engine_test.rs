@@ -67,10 +67,10 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
     let registry = prometheus::Registry::new();
     let engine = Scheduler {
         client,
-        me: "m1".parse().unwrap(),
+        machine_id: "m1".parse().unwrap(),
         lease_ttl: TIMEOUT,
         // Automatic rebalancing rules out incremental rounds.
-        rebalance: Some(TIMEOUT),
+        rebalance_interval: Some(TIMEOUT),
         reachability: Arc::new(Mutex::new(StoreReachability::new(Duration::ZERO, Duration::ZERO))),
         epoch: Instant::now(),
         id_claim: MachineIdClaim::new(watch::channel(None).1),
@@ -81,7 +81,7 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
     while mirrors.all().iter().any(|mirror| mirror.read(|_| ()).is_none()) {
         timeout(TIMEOUT, mirrors.changed()).await.unwrap();
     }
-    active.run_round().await;
+    active.schedule_once().await;
     let plans = || {
         let family =
             registry.gather().into_iter().find(|family| family.name() == "muster_engine_plan_seconds");
@@ -119,7 +119,7 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
         };
         mirrors.all().into_iter().for_each(|mirror| Mirror::apply_response(mirror, &response));
         let before = plans();
-        active.run_round().await;
+        active.schedule_once().await;
         assert_eq!(plans() - before, expected, "{key} = {value}");
     }
 }
@@ -131,9 +131,9 @@ async fn stop_evidence_is_read_concurrently_and_once_per_machine() {
         machine: "new".parse().unwrap(),
         unit: format!("u{number}.service").parse().unwrap(),
         record: None,
-        evidence: vec![StopEvidence::NoLeaseGuard(format!("m{}", number % 32).parse().unwrap())],
+        stop_evidence: vec![StopEvidence::NoLeaseGuard(format!("m{}", number % 32).parse().unwrap())],
     };
-    let verified = stop_evidence::verified_changes(&client, (0..320).map(change).collect());
+    let verified = stop_evidence::keep_changes_with_confirmed_stops(&client, (0..320).map(change).collect());
     assert_eq!(timeout(TIMEOUT, verified).await.unwrap().len(), 320);
     assert_eq!(store.requests.load(Ordering::Relaxed), 32);
 }

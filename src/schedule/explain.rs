@@ -15,9 +15,9 @@ const MAX_LISTED_CONSTRAINTS: usize = 12;
 pub struct UnmetConstraintSummary<'a> {
     groups: Vec<ExcludedMachines<'a>>,
     /// Number of unmet constraints that were left out to keep the message short.
-    omitted: usize,
+    omitted_count: usize,
     /// Total number of machines that cannot run the unit, including machines that the message does not list.
-    machines: usize,
+    machine_count: usize,
 }
 
 /// Machines that fail the same constraint.
@@ -36,14 +36,14 @@ impl<'a> UnmetConstraintSummary<'a> {
         for (machine, constraint) in refusals {
             groups.entry(constraint).or_default().push(machine);
         }
-        let mut obstacles =
-            Self { omitted: groups.len().saturating_sub(MAX_LISTED_CONSTRAINTS), ..Self::default() };
+        let mut summary =
+            Self { omitted_count: groups.len().saturating_sub(MAX_LISTED_CONSTRAINTS), ..Self::default() };
         for (constraint, machines) in groups {
-            obstacles.add(constraint, machines.iter().copied(), machines.len());
+            summary.add(constraint, machines.iter().copied(), machines.len());
         }
-        obstacles.sort();
-        obstacles.groups.truncate(MAX_LISTED_CONSTRAINTS);
-        obstacles
+        summary.sort();
+        summary.groups.truncate(MAX_LISTED_CONSTRAINTS);
+        summary
     }
 
     /// Adds `count` machines that fail `constraint`.
@@ -57,14 +57,14 @@ impl<'a> UnmetConstraintSummary<'a> {
             let hostnames =
                 machines.take(MAX_LISTED_MACHINES).map(|machine| machine.hostname.as_str()).collect();
             self.groups.push(ExcludedMachines { constraint, hostnames, count });
-            self.machines += count;
+            self.machine_count += count;
         }
     }
 
     pub fn merge(&mut self, other: &Self) {
         self.groups.extend_from_slice(&other.groups);
-        self.omitted += other.omitted;
-        self.machines += other.machines;
+        self.omitted_count += other.omitted_count;
+        self.machine_count += other.machine_count;
     }
 
     fn sort(&mut self) {
@@ -74,19 +74,19 @@ impl<'a> UnmetConstraintSummary<'a> {
     /// Explains why no machine can run the unit.
     pub fn into_reason(mut self) -> String {
         self.sort();
-        let Self { groups, omitted, machines } = self;
-        if machines == 0 {
+        let Self { groups, omitted_count, machine_count } = self;
+        if machine_count == 0 {
             return "no machine is present".into();
         }
         let mut sentences: Vec<(bool, String)> = groups
             .iter()
             .map(|ExcludedMachines { constraint, hostnames, count }| {
-                describe_constraint(constraint, hostnames, *count, *count == machines)
+                describe_constraint(constraint, hostnames, *count, *count == machine_count)
             })
             .collect();
         // List reasons about individual machines before cluster-wide ones.
         sentences.sort_by_key(|(everywhere, _)| *everywhere);
-        let more = omitted + sentences.len().saturating_sub(MAX_LISTED_CONSTRAINTS);
+        let more = omitted_count + sentences.len().saturating_sub(MAX_LISTED_CONSTRAINTS);
         let mut parts: Vec<String> =
             sentences.into_iter().take(MAX_LISTED_CONSTRAINTS).map(|(_, text)| text).collect();
         if more > 0 {

@@ -14,7 +14,7 @@ use crate::model::unit::DesiredUnitState;
 /// Returns the units that have a `MachineOf=` or are named in one.
 pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {
     let pairs = cluster
-        .wanted_units()
+        .units_to_schedule()
         .flat_map(|(unit, record)| record.options.machine_of.iter().map(move |other| [unit, other]));
     pairs.flatten().collect()
 }
@@ -25,19 +25,19 @@ pub(super) fn unrecorded_completions(
     cluster: &ClusterState,
 ) -> impl Iterator<Item = (&UnitName, &MachineId)> {
     cluster.finished.iter().filter_map(|(unit, (machine, request))| {
-        let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
+        let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         let is_current = placement.machine.as_ref() == Some(machine) && record.generation == *request;
-        (is_current && placement.finished != Some(*request)).then_some((unit, machine))
+        (is_current && placement.finished_generation != Some(*request)).then_some((unit, machine))
     })
 }
 
-/// Returns whether the oneshot service `job` is a setup step for another started unit. This is the case if that unit
-/// names `job` in `MachineOf=`, directly or through a chain of finished oneshot services. Timers, paths and sockets do
-/// not count as such units.
+/// Returns whether another started unit depends on the oneshot service `job` to prepare its machine. A unit depends on
+/// the services that it names in `MachineOf=`. If one of those is a finished oneshot service, its `MachineOf=` is
+/// followed too. Dependencies of timer, path and socket units are ignored.
 pub(super) fn is_setup_job(cluster: &ClusterState, job: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![job], BTreeSet::from([job]));
     while let Some(target) = pending.pop() {
-        for (unit, record) in cluster.wanted_units() {
+        for (unit, record) in cluster.units_to_schedule() {
             let follows =
                 record.desired == DesiredUnitState::Launched && record.options.machine_of.contains(target);
             if follows && !is_trigger(unit) && seen.insert(unit) {

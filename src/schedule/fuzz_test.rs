@@ -44,7 +44,7 @@ pub fn record(input: &[u8]) {
     );
     let trees = ClusterEntries {
         units: &units,
-        schedule: &schedule,
+        placements: &schedule,
         machines: &machines,
         settings: &settings,
         assignments: &assignments,

@@ -21,9 +21,9 @@ pub struct IncrementalPlanner {
     placed: BTreeMap<UnitName, MachineId>,
     /// Number of units on each machine.
     loads: BTreeMap<MachineId, usize>,
-    by_load: BTreeSet<(usize, MachineId)>,
-    /// Units with constraints of their own. A change to one may affect other units.
-    constrained: BTreeSet<UnitName>,
+    machines_by_load: BTreeSet<(usize, MachineId)>,
+    /// Units that have placement constraints or preferences. A change to such a unit may affect other units.
+    constrained_units: BTreeSet<UnitName>,
     /// All `Conflicts=` and `Replaces=` patterns.
     conflict_patterns: Vec<UnitPatterns>,
     machine_of_targets: BTreeSet<UnitName>,
@@ -33,30 +33,31 @@ pub struct IncrementalPlanner {
 
 /// Returns whether a unit has no placement constraints or preferences.
 fn is_unconstrained(options: &UnitOptions) -> bool {
-    let UnitOptions { machine_id, machine_metadata, machine_of, conflicts, replaces, global, taste, .. } =
-        options;
+    let UnitOptions {
+        machine_id, machine_metadata, machine_of, conflicts, replaces, global, affinity, ..
+    } = options;
     let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();
-    has_none && conflicts.is_empty() && replaces.is_empty() && !global && taste.is_none()
+    has_none && conflicts.is_empty() && replaces.is_empty() && !global && affinity.is_none()
 }
 
 impl IncrementalPlanner {
-    /// Creates an incremental planner for a cluster whose placements are all up to date. Returns `None` if the passing
-    /// of time alone can require a new action, such as the retry of a failed unit.
+    /// Creates an incremental planner. All placements in `cluster` must be up to date. Returns `None` if a delayed
+    /// action is pending, such as the retry of a failed unit, because only the full planner handles those.
     pub fn new(cluster: &ClusterState) -> Option<Self> {
         if !cluster.may_declare_dead
-            || retry::failure_retries(cluster).next().is_some()
-            || retry::refusal_retries(cluster).next().is_some()
+            || retry::failed_unit_retries(cluster).next().is_some()
+            || retry::refused_unit_retries(cluster).next().is_some()
         {
             return None;
         }
         let mut planner = Self::default();
         let rules: BTreeMap<&UnitName, UnitConstraints<'_>> = cluster
-            .wanted_units()
+            .units_to_schedule()
             .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
             .collect();
         let constrained = rules.iter().filter(|(_, rules)| !is_unconstrained(rules.options));
-        planner.constrained = constrained.map(|(unit, _)| (*unit).clone()).collect();
-        let mut residents: BTreeMap<&MachineId, UnitsOnMachine<'_>> =
+        planner.constrained_units = constrained.map(|(unit, _)| (*unit).clone()).collect();
+        let mut units_by_machine: BTreeMap<&MachineId, UnitsOnMachine<'_>> =
             cluster.machines.keys().map(|id| (id, UnitsOnMachine::new())).collect();
         for (unit, rules) in rules.iter().filter(|(_, rules)| !rules.options.global) {
             let options = rules.options;
@@ -67,10 +68,10 @@ impl IncrementalPlanner {
                     .filter(|patterns| !patterns.is_empty()),
             );
             planner.machine_of_targets.extend(options.machine_of.iter().cloned());
-            planner.affinity_templates.extend(unit.template().filter(|_| !options.taste.is_none()));
-            if let Some(id) = cluster.schedule.get(*unit).and_then(|record| record.machine.as_ref()) {
+            planner.affinity_templates.extend(unit.template().filter(|_| !options.affinity.is_none()));
+            if let Some(id) = cluster.placements.get(*unit).and_then(|record| record.machine.as_ref()) {
                 planner.placed.insert((*unit).clone(), id.clone());
-                residents.entry(id).or_default().insert(unit, rules);
+                units_by_machine.entry(id).or_default().insert(unit, rules);
             }
         }
         let globals: UnitsOnMachine<'_> = rules
@@ -85,11 +86,11 @@ impl IncrementalPlanner {
                 .filter(|patterns| !patterns.is_empty()),
         );
         for (id, machine) in &cluster.machines {
-            let placed_here = &residents[id];
+            let placed_here = &units_by_machine[id];
             let load =
                 placed_here.len() + constraints::global_units_on(id, machine, placed_here, &globals).len();
             planner.loads.insert(id.clone(), load);
-            planner.by_load.insert((load, id.clone()));
+            planner.machines_by_load.insert((load, id.clone()));
         }
         Some(planner)
     }
@@ -100,7 +101,7 @@ impl IncrementalPlanner {
         cluster: &ClusterState,
         changed: impl Iterator<Item = &'a UnitName> + Clone,
     ) -> Option<Vec<PlacementAction>> {
-        if !changed.clone().all(|unit| self.is_independent(cluster, unit)) {
+        if !changed.clone().all(|unit| self.can_plan_in_isolation(cluster, unit)) {
             return None;
         }
         for unit in changed.clone() {
@@ -111,7 +112,7 @@ impl IncrementalPlanner {
                 && !unit.is_template()
         };
         let unwanted =
-            changed.clone().filter(|unit| cluster.schedule.contains_key(*unit) && !is_wanted(unit));
+            changed.clone().filter(|unit| cluster.placements.contains_key(*unit) && !is_wanted(unit));
         let mut actions: Vec<PlacementAction> =
             unwanted.map(|unit| PlacementAction::Forget { unit: unit.clone() }).collect();
         for unit in
@@ -123,7 +124,7 @@ impl IncrementalPlanner {
                     .get(id)
                     .is_some_and(|machine| constraints::unschedulable_reason(machine).is_none())
             };
-            let (load, id) = self.by_load.iter().find(|(_, id)| accepts_units(id))?.clone();
+            let (load, id) = self.machines_by_load.iter().find(|(_, id)| accepts_units(id))?.clone();
             self.record_placement(unit, &id);
             let reason = format!("least loaded ({load})");
             actions.push(PlacementAction::Place { unit: unit.clone(), machine: id, reason });
@@ -131,15 +132,15 @@ impl IncrementalPlanner {
         Some(actions)
     }
 
-    /// Returns whether `unit` can be planned in isolation. Its change must not affect other units, and must not require
-    /// moving the unit.
-    fn is_independent(&self, cluster: &ClusterState, unit: &UnitName) -> bool {
+    /// Returns whether the changed `unit` can be planned without examining other units. Returns false if the change may
+    /// affect other units, or if the unit has to move.
+    fn can_plan_in_isolation(&self, cluster: &ClusterState, unit: &UnitName) -> bool {
         let is_simple = cluster.units.get(unit).is_none_or(|record| is_unconstrained(&record.options));
-        let concerns_others = self.constrained.contains(unit)
+        let concerns_others = self.constrained_units.contains(unit)
             || self.conflict_patterns.iter().any(|patterns| patterns.matches(unit))
             || self.machine_of_targets.contains(unit)
             || unit.template().is_some_and(|template| self.affinity_templates.contains(&template));
-        let placement = cluster.schedule.get(unit);
+        let placement = cluster.placements.get(unit);
         // The unit can stay on its machine, or it is neither placed nor running.
         let stays = match placement.and_then(|record| record.machine.as_ref()) {
             Some(id) => cluster
@@ -148,11 +149,11 @@ impl IncrementalPlanner {
                 .is_some_and(|machine| constraints::eviction_reason(machine).is_none()),
             None => placement.is_none() && !cluster.running.contains_key(unit),
         };
-        let needs_full_plan = cluster.unreadable.contains(unit)
+        let needs_full_plan = cluster.unreadable_units.contains(unit)
             || cluster.finished.contains_key(unit)
             || cluster.failed.contains_key(unit)
             || cluster.refused.contains_key(unit)
-            || placement.is_some_and(|record| record.finished.is_some());
+            || placement.is_some_and(|record| record.finished_generation.is_some());
         is_simple && !concerns_others && stays && !needs_full_plan && !unit.is_template()
     }
 
@@ -161,7 +162,7 @@ impl IncrementalPlanner {
         let is_wanted =
             cluster.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive);
         let current =
-            cluster.schedule.get(unit).filter(|_| is_wanted).and_then(|record| record.machine.clone());
+            cluster.placements.get(unit).filter(|_| is_wanted).and_then(|record| record.machine.clone());
         if self.placed.get(unit) == current.as_ref() {
             return;
         }
@@ -180,9 +181,9 @@ impl IncrementalPlanner {
 
     fn update_load(&mut self, id: &MachineId, update: impl Fn(usize) -> usize) {
         if let Some(load) = self.loads.get_mut(id) {
-            self.by_load.remove(&(*load, id.clone()));
+            self.machines_by_load.remove(&(*load, id.clone()));
             *load = update(*load);
-            self.by_load.insert((*load, id.clone()));
+            self.machines_by_load.insert((*load, id.clone()));
         }
     }
 }
@@ -218,7 +219,7 @@ mod tests {
     fn place(cluster: &mut ClusterState, name: &str, machine: &str) {
         let record =
             format!(r#"{{"machine":"{machine}","generation":7,"reason":"","since":"","request":1}}"#);
-        cluster.schedule.insert(unit(name), serde_json::from_str(&record).unwrap());
+        cluster.placements.insert(unit(name), serde_json::from_str(&record).unwrap());
     }
 
     #[test]

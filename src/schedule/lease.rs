@@ -23,11 +23,11 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HeldLease {
     /// Time at which the lease expires unless renewed.
-    pub until: Instant,
+    pub expires_at: Instant,
     /// Store index at which the lease was last acquired or renewed. All writes by previous lease holders have lower
     /// indexes.
     pub index: u64,
-    /// Store index at which the lease was acquired. Renewals keep it.
+    /// Store index at which the lease was acquired. It does not change when the lease is renewed.
     pub term: u64,
 }
 
@@ -37,12 +37,12 @@ pub(super) type LeaseReceiver = watch::Receiver<Option<HeldLease>>;
 /// Acquires the lease whenever it is free, renews it and reports it through `lease_sender`. Releases it on `stop`.
 pub(super) async fn maintain_lease(
     client: Client,
-    me: MachineId,
+    machine_id: MachineId,
     ttl: Duration,
     lease_sender: watch::Sender<Option<HeldLease>>,
     stop: CancellationToken,
 ) {
-    let mut lease = LeaseClient { client, me, ttl, value: String::new(), index: 0 };
+    let mut lease = LeaseClient { client, machine_id, ttl, value: String::new(), index: 0 };
     loop {
         let acquired = tokio::select! {
             () = stop.cancelled() => return,
@@ -63,7 +63,8 @@ pub(super) async fn maintain_lease(
     }
 }
 
-/// Waits until the lease that `term` identifies is lost. Also returns if this machine has already acquired a new lease.
+/// Waits until this machine loses the scheduler lease that it acquired at store index `term`. A loss is detected even if
+/// the machine has since acquired the lease again.
 pub(super) async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u64) {
     // An error means that the lease task has ended.
     let _ =
@@ -72,18 +73,18 @@ pub(super) async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u
 
 struct LeaseClient {
     client: Client,
-    me: MachineId,
+    machine_id: MachineId,
     ttl: Duration,
-    /// The value written, used to recognize our own lease.
+    /// The value that this machine wrote to the lease key. It is used to check that this machine still holds the lease.
     value: String,
-    /// The key's index after our last write.
+    /// Store index of this machine's last write to the lease key.
     index: u64,
 }
 
 impl LeaseClient {
     async fn acquire(&mut self) -> HeldLease {
         // Scheduling resumes at most half a TTL after the store returns.
-        let mut backoff = Backoff::up_to(self.ttl / 2);
+        let mut backoff = Backoff::with_max_delay(self.ttl / 2);
         loop {
             match self.try_acquire().await {
                 Ok(Some(acquired)) => return acquired,
@@ -99,7 +100,7 @@ impl LeaseClient {
     /// Tries once to acquire the lease. An existing key is taken over if it names this machine or has no TTL. If another
     /// machine holds the lease, waits until it is free and returns `None`.
     async fn try_acquire(&mut self) -> Result<Option<HeldLease>, ClientError> {
-        let record = SchedulerLease { holder: self.me.clone(), since: format!("{:.0}", wall_time()) };
+        let record = SchedulerLease { holder: self.machine_id.clone(), since: format!("{:.0}", wall_time()) };
         self.value = serde_json::to_string(&record).unwrap_or_default();
         let sent_at = Instant::now();
         let put = PutOptions {
@@ -129,7 +130,7 @@ impl LeaseClient {
         if has_no_ttl {
             tracing::warn!(holder = node.value, "the scheduler lease has no TTL; taking it over");
         }
-        if has_no_ttl || parse_holder(&node).as_ref() == Some(&self.me) {
+        if has_no_ttl || parse_holder(&node).as_ref() == Some(&self.machine_id) {
             let sent_at = Instant::now();
             let swap = PutOptions { prev_index: Some(node.modified_index), ..put };
             let response = self.client.put(SCHEDULER_LEASE_KEY, &swap).await?;
@@ -156,12 +157,12 @@ impl LeaseClient {
 
     fn record_write(&mut self, sent_at: Instant, index: u64) -> HeldLease {
         self.index = index;
-        HeldLease { until: sent_at + self.ttl, index, term: index }
+        HeldLease { expires_at: sent_at + self.ttl, index, term: index }
     }
 
     /// Renews the lease until it is lost.
     async fn renew(&mut self, lease_sender: &watch::Sender<Option<HeldLease>>, acquired: HeldLease) {
-        let mut until = acquired.until;
+        let mut until = acquired.expires_at;
         // Counted from when the last renewal was sent, so that latency is not added to the interval.
         let lead_time = self.ttl - self.ttl / 3;
         let mut next = until - lead_time;
@@ -173,7 +174,7 @@ impl LeaseClient {
             }
             next = match timeout(until - Instant::now(), self.renew_once()).await {
                 Ok(Ok(Some(renewed))) => {
-                    until = renewed.until;
+                    until = renewed.expires_at;
                     lease_sender.send_replace(Some(HeldLease { term: acquired.term, ..renewed }));
                     until - lead_time
                 }

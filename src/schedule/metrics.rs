@@ -11,17 +11,17 @@ use prometheus::{
 use super::cluster::ClusterState;
 use super::plan::PlacementAction;
 
-/// Prometheus metrics of the scheduler. The gauges are set only while this machine holds the engine lease.
+/// Prometheus metrics of the scheduler. The gauges are set only while this machine is the active scheduler.
 #[derive(Debug)]
 pub struct SchedulerMetrics {
     is_leader: IntGauge,
     /// Number of times the lease was acquired.
-    lease_terms: IntCounter,
+    lease_acquisitions: IntCounter,
     plan_seconds: Histogram,
     /// Placement actions, by reason.
     decisions: IntCounterVec,
     /// Writes rejected because their key had changed since planning.
-    write_conflict: IntCounter,
+    write_conflicts: IntCounter,
     units: IntGaugeVec,
     machines: IntGauge,
 }
@@ -37,7 +37,7 @@ impl SchedulerMetrics {
         let named = |name: &str, help: &str| Opts::new(name, help);
         let this = Self {
             is_leader: IntGauge::new("muster_engine_leader", "1 if this machine is the active scheduler.")?,
-            lease_terms: IntCounter::new(
+            lease_acquisitions: IntCounter::new(
                 "muster_engine_tenures_total",
                 "Number of times that this machine became the active scheduler.",
             )?,
@@ -46,7 +46,7 @@ impl SchedulerMetrics {
                 named("muster_engine_decisions_total", "Number of placement decisions, by reason."),
                 &["reason"],
             )?,
-            write_conflict: IntCounter::new(
+            write_conflicts: IntCounter::new(
                 "muster_engine_overtaken_total",
                 "Number of scheduler writes that conflicted with a concurrent change and were planned again.",
             )?,
@@ -63,10 +63,10 @@ impl SchedulerMetrics {
             )?,
         };
         registry.register(Box::new(this.is_leader.clone()))?;
-        registry.register(Box::new(this.lease_terms.clone()))?;
+        registry.register(Box::new(this.lease_acquisitions.clone()))?;
         registry.register(Box::new(this.plan_seconds.clone()))?;
         registry.register(Box::new(this.decisions.clone()))?;
-        registry.register(Box::new(this.write_conflict.clone()))?;
+        registry.register(Box::new(this.write_conflicts.clone()))?;
         registry.register(Box::new(this.units.clone()))?;
         registry.register(Box::new(this.machines.clone()))?;
         Ok(Arc::new(this))
@@ -74,7 +74,7 @@ impl SchedulerMetrics {
 
     pub(super) fn record_lease_acquired(&self) {
         self.is_leader.set(1);
-        self.lease_terms.inc();
+        self.lease_acquisitions.inc();
     }
 
     pub(super) fn record_lease_lost(&self) {
@@ -87,8 +87,8 @@ impl SchedulerMetrics {
         self.plan_seconds.observe(time.as_secs_f64());
     }
 
-    pub(super) fn write_conflict(&self) {
-        self.write_conflict.inc();
+    pub(super) fn record_write_conflict(&self) {
+        self.write_conflicts.inc();
     }
 
     /// Counts an action. `cluster` is the state before the action.
@@ -100,13 +100,13 @@ impl SchedulerMetrics {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.machines.set(count(cluster.machines.len()));
         let placed = |is_placed: bool| {
-            cluster.schedule.values().filter(|record| record.machine.is_some() == is_placed).count()
+            cluster.placements.values().filter(|record| record.machine.is_some() == is_placed).count()
         };
         for (state, number) in [
             ("placed", placed(true)),
             ("waiting", placed(false)),
             ("failed", cluster.failed.len()),
-            ("unreadable", cluster.unreadable.len()),
+            ("unreadable", cluster.unreadable_units.len()),
         ] {
             self.units.with_label_values(&[state]).set(count(number));
         }
@@ -122,7 +122,7 @@ fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static st
         PlacementAction::Finish { .. } => return "finished",
         PlacementAction::Forget { .. } => return "unwanted",
     };
-    let from = cluster.schedule.get(unit).and_then(|record| record.machine.as_ref());
+    let from = cluster.placements.get(unit).and_then(|record| record.machine.as_ref());
     let Some(from) = from else { return "new" };
     match cluster.machines.get(from) {
         None => "machine_lost",
@@ -148,7 +148,7 @@ mod tests {
         };
         assert_eq!(reason_label(&cluster, &place), "new");
         let record = r#"{"machine":"m1","generation":7,"reason":"","since":"","request":1}"#;
-        cluster.schedule.insert("a.service".parse().unwrap(), serde_json::from_str(record).unwrap());
+        cluster.placements.insert("a.service".parse().unwrap(), serde_json::from_str(record).unwrap());
         assert_eq!(reason_label(&cluster, &place), "machine_lost");
         let mut with = |machine: MachineState| {
             cluster.machines.insert("m1".parse().unwrap(), machine);

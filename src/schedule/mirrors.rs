@@ -16,7 +16,7 @@ use crate::model::{
 use super::budget;
 use super::cluster::ClusterEntries;
 use super::runs::RunsSnapshot;
-use super::writer::{ModifiedIndexes, index_entry};
+use super::writer::{ModifiedIndexes, key_and_modified_index};
 
 /// The disruption budgets and `muster run` commands, as read for one scheduling round.
 #[derive(Default)]
@@ -34,8 +34,8 @@ pub(super) struct BudgetSnapshot {
 #[derive(Clone)]
 pub struct UnitMirrors {
     pub records: Mirror,
-    /// Placements.
-    pub schedule: Mirror,
+    /// Local copy of the placement records, which name the machine chosen for each unit.
+    pub placements: Mirror,
     /// Machine infos and reported unit states.
     pub machines: Mirror,
     pub assignments: Mirror,
@@ -43,23 +43,29 @@ pub struct UnitMirrors {
 
 impl UnitMirrors {
     pub fn open(client: &Client) -> Self {
-        let [records, schedule, machines, assignments] =
+        let [records, placements, machines, assignments] =
             [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR].map(|dir| Mirror::open(client, dir));
-        Self { records, schedule, machines, assignments }
+        Self { records, placements, machines, assignments }
     }
 
     /// Returns the mirrors in the order of the fields.
     pub fn all(&self) -> [&Mirror; 4] {
-        [&self.records, &self.schedule, &self.machines, &self.assignments]
+        [&self.records, &self.placements, &self.machines, &self.assignments]
     }
 
     /// Waits until any mirror changes. Cancel-safe.
     pub async fn changed(&mut self) {
-        any_changed([&mut self.records, &mut self.schedule, &mut self.machines, &mut self.assignments]).await;
+        wait_for_any_change([
+            &mut self.records,
+            &mut self.placements,
+            &mut self.machines,
+            &mut self.assignments,
+        ])
+        .await;
     }
 }
 
-async fn any_changed<const N: usize>(mirrors: [&mut Mirror; N]) {
+async fn wait_for_any_change<const N: usize>(mirrors: [&mut Mirror; N]) {
     select_all(mirrors.map(|mirror| Box::pin(mirror.changed()))).await;
 }
 
@@ -70,7 +76,7 @@ pub(super) struct StoreMirrors {
     pub units: UnitMirrors,
     /// Machine settings made by users.
     pub settings: Mirror,
-    /// Lease guard keys.
+    /// Local copy of the leases that machines hold while they run `OnPartition=stop` units.
     pub guards: Mirror,
     /// The pending rebalance request.
     pub balance: Mirror,
@@ -102,7 +108,7 @@ impl StoreMirrors {
         let Self { units, settings, guards, balance, reboots, budgets, locks, runs } = self;
         tokio::select! {
             () = units.changed() => {}
-            () = any_changed([settings, guards, balance, reboots, budgets, locks, runs]) => {}
+            () = wait_for_any_change([settings, guards, balance, reboots, budgets, locks, runs]) => {}
         }
     }
 
@@ -112,8 +118,8 @@ impl StoreMirrors {
         units.all().into_iter().chain([settings, guards, balance, reboots, budgets, locks, runs]).collect()
     }
 
-    /// Returns the index of the pending request to balance the machines' loads.
-    pub fn balance_request(&self) -> Option<u64> {
+    /// Returns the store index at which a user requested rebalancing, or `None` if no request is pending.
+    pub fn rebalance_request_index(&self) -> Option<u64> {
         self.balance.read(|tree| tree.files.get(REBALANCE_REQUEST_KEY).map(|file| file.modified_index))?
     }
 
@@ -130,8 +136,8 @@ impl StoreMirrors {
 
     fn read_budgets(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
         self.budgets.read(|tree| {
-            snapshot.indexes.extend(tree.files.iter().map(index_entry));
-            snapshot.runs.budgets = budget::budget_names(tree).into_iter().collect();
+            snapshot.indexes.extend(tree.files.iter().map(key_and_modified_index));
+            snapshot.runs.budget_names = budget::budget_names(tree).into_iter().collect();
             for (key, file) in &tree.files {
                 let Some(name) = parse_budget_key(key) else { continue };
                 match serde_json::from_str(&file.value) {
@@ -147,11 +153,11 @@ impl StoreMirrors {
 
     fn read_runs(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
         let all = self.runs.read(|tree| {
-            snapshot.indexes.extend(tree.files.iter().map(index_entry));
+            snapshot.indexes.extend(tree.files.iter().map(key_and_modified_index));
             RunProgress::parse_all(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())))
         })?;
         self.units.assignments.read(|tree| {
-            snapshot.runs.all = all;
+            snapshot.runs.by_id = all;
             for (key, file) in &tree.files {
                 let Some(assignment_id) = parse_run_assignment_key(key) else { continue };
                 snapshot.indexes.insert(key.clone(), file.modified_index);
@@ -164,15 +170,15 @@ impl StoreMirrors {
         })
     }
 
-    /// Whether any budget has a slot taken.
+    /// Returns whether any disruption budget has a reserved slot.
     pub fn has_reserved_slots(&self) -> bool {
         let mut snapshot = BudgetSnapshot::default();
         self.read_budgets(&mut snapshot);
-        snapshot.budgets.values().any(|budget| !budget.holders.is_empty())
+        snapshot.budgets.values().any(|budget| !budget.reserved_slots.is_empty())
     }
 
     /// Returns the machines that have a lease key in the store, or `None` if those keys have not loaded yet.
-    pub fn guarded_machines(&self) -> Option<BTreeSet<MachineId>> {
+    pub fn machines_with_lease(&self) -> Option<BTreeSet<MachineId>> {
         self.guards
             .read(|tree| tree.files.keys().filter_map(|key| model::parse_lease_guard_key(key)).collect())
     }
@@ -184,17 +190,17 @@ impl StoreMirrors {
             .read(|tree| tree.files.values().flat_map(|file| reboot::lock_holders(&file.value)).collect())
     }
 
-    /// Calls `read` with the mirrored entries and returns its result with the store index. Returns `None` if a mirror
-    /// has not loaded or the units directory has vanished.
+    /// Calls `read` with the local copies of the store directories. Returns its result and the store index of the
+    /// copies. Returns `None` if a copy has not loaded yet, or if `/muster/units` is unexpectedly missing.
     pub fn read_entries<T>(&self, read: impl FnOnce(&ClusterEntries<'_>) -> T) -> Option<(T, u64)> {
         let Self {
-            units: UnitMirrors { records: units, schedule, machines, assignments },
+            units: UnitMirrors { records: units, placements, machines, assignments },
             settings,
             reboots,
             ..
         } = self;
-        let locked = [units, schedule, machines, settings, assignments].map(Mirror::lock);
-        let [Some(units), Some(schedule), Some(machines), Some(settings), Some(assignments)] =
+        let locked = [units, placements, machines, settings, assignments].map(Mirror::lock);
+        let [Some(units), Some(placements), Some(machines), Some(settings), Some(assignments)] =
             locked.each_ref().map(|locked| locked.tree())
         else {
             return None;
@@ -203,7 +209,7 @@ impl StoreMirrors {
         let has_units = || {
             // The directory also holds run assignments.
             let is_unit_assignment = |key: &String| model::parse_assignment_key(key).is_some();
-            let written = !schedule.files.is_empty() || assignments.files.keys().any(is_unit_assignment);
+            let written = !placements.files.is_empty() || assignments.files.keys().any(is_unit_assignment);
             written || machines.files.keys().any(is_state)
         };
         if !units.exists && has_units() {
@@ -217,12 +223,12 @@ impl StoreMirrors {
         let (reboots, empty) = (reboots.lock(), BTreeMap::new());
         let trees = ClusterEntries {
             units: &units.files,
-            schedule: &schedule.files,
+            placements: &placements.files,
             machines: &machines.files,
             settings: &settings.files,
             assignments: &assignments.files,
             reboots: reboots.tree().map_or(&empty, |tree| &tree.files),
         };
-        Some((read(&trees), schedule.index.max(units.index)))
+        Some((read(&trees), placements.index.max(units.index)))
     }
 }

@@ -15,7 +15,7 @@ pub(super) fn placement_record(
 ) -> (UnitName, Option<PlacementRecord>) {
     // The failure history survives every move.
     let previous = |unit: &UnitName| {
-        cluster.schedule.get(unit).map(|previous| previous.failures.clone()).unwrap_or_default()
+        cluster.placements.get(unit).map(|previous| previous.failures.clone()).unwrap_or_default()
     };
     let mut failures = None;
     let (unit, machine, reason) = match action {
@@ -27,21 +27,32 @@ pub(super) fn placement_record(
         PlacementAction::Wait { unit, reason } => (unit, None, reason),
         PlacementAction::Forget { unit } => return (unit, None),
         PlacementAction::Finish { unit } => {
-            let previous = cluster.schedule.get(&unit).cloned();
+            let previous = cluster.placements.get(&unit).cloned();
             let finished = cluster.units.get(&unit).map(|record| record.generation);
-            return (unit, previous.map(|previous| PlacementRecord { finished, ..previous }));
+            return (
+                unit,
+                previous.map(|previous| PlacementRecord { finished_generation: finished, ..previous }),
+            );
         }
     };
-    let request = cluster.units.get(&unit).map_or(0, |record| record.generation);
+    let unit_generation = cluster.units.get(&unit).map_or(0, |record| record.generation);
     // A finished unit starts again only after a failure, or to prepare a new machine for units that name it in
     // `MachineOf=`.
     let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
-    let moves = cluster.schedule.get(&unit).is_some_and(|previous| previous.machine != machine);
+    let moves = cluster.placements.get(&unit).is_some_and(|previous| previous.machine != machine);
     let runs_again = || is_restart || moves && is_setup_job(cluster, &unit);
-    let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(request);
+    let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(unit_generation);
     let since = since.into();
     let failures = failures.unwrap_or_else(|| previous(&unit));
-    let record = PlacementRecord { machine, generation, reason, since, request, finished, failures };
+    let record = PlacementRecord {
+        machine,
+        generation,
+        reason,
+        since,
+        unit_generation,
+        finished_generation: finished,
+        failures,
+    };
     (unit, Some(record))
 }
 
@@ -52,7 +63,7 @@ pub(super) fn log_placement(
 ) {
     let stays = previous.map(|it| &it.machine) == record.map(|it| &it.machine);
     match record {
-        Some(PlacementRecord { finished: Some(_), .. }) if stays => {
+        Some(PlacementRecord { finished_generation: Some(_), .. }) if stays => {
             tracing::info!(%unit, "oneshot unit finished")
         }
         Some(PlacementRecord { machine: Some(machine), reason, .. }) => {

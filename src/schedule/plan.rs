@@ -61,7 +61,7 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut unplaced = planner.keep_valid_placements();
     planner.add_global_units();
     unplaced.extend(planner.evict_if_global_unit_missing());
-    let mut actions = obsolete_placements(cluster, &planner);
+    let mut actions = plan_placement_deletions(cluster, &planner);
     actions.extend(planner.place_units(&mut unplaced));
     // A finished unit that fits nowhere else keeps its placement.
     unplaced.retain(|unit, _| !cluster.is_finished(planner.units[*unit].name));
@@ -69,9 +69,9 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
         planner.global_units().into_iter().filter(|unit| planner.units[*unit].machines.is_empty());
     let mut reasons = UnplacedReasonCache::new(&planner);
     for (unit, eviction) in unplaced.into_iter().chain(idle_globals.map(|unit| (unit, None))) {
-        actions.extend(planner.plan_wait(unit, reasons.unplaced_reason(unit), eviction.as_deref()));
+        actions.extend(planner.plan_pending_reason(unit, reasons.unplaced_reason(unit), eviction.as_deref()));
     }
-    let retries = retry::failure_retries(cluster).chain(retry::refusal_retries(cluster));
+    let retries = retry::failed_unit_retries(cluster).chain(retry::refused_unit_retries(cluster));
     actions.extend(retries.filter_map(|retry| planner.plan_retry(retry)));
     // Skip units that this plan moves, because their new placement record already marks them as finished.
     let unmoved = finished::unrecorded_completions(cluster).filter(|(unit, id)| {
@@ -81,34 +81,37 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     actions
 }
 
-/// Returns actions that delete obsolete placement records. A record is obsolete if its unit no longer needs to be
-/// scheduled. A global unit needs a record only while no machine can run it.
-fn obsolete_placements(cluster: &ClusterState, planner: &Planner<'_>) -> Vec<PlacementAction> {
+/// Returns actions that delete the placement records of units that no longer need to be scheduled. Also deletes the
+/// record of a global unit once some machine can run it, because that record only explains why the unit is pending.
+fn plan_placement_deletions(cluster: &ClusterState, planner: &Planner<'_>) -> Vec<PlacementAction> {
     let needed = |unit: &UnitName| match planner.unit_named(unit) {
         Some(planned) if planned.record.options.global => planned.machines.is_empty(),
         Some(_) => true,
-        None => cluster.unreadable.contains(unit),
+        None => cluster.unreadable_units.contains(unit),
     };
-    let unneeded = cluster.schedule.keys().filter(|unit| !needed(unit));
+    let unneeded = cluster.placements.keys().filter(|unit| !needed(unit));
     unneeded.map(|unit| PlacementAction::Forget { unit: unit.clone() }).collect()
 }
 
 impl<'a> Planner<'a> {
-    /// Returns the action that retries a failed unit, if its backoff has elapsed and this plan has not moved it.
+    /// Returns the action that restarts a failed unit. Returns `None` if the unit's backoff has not elapsed, or if the
+    /// unit is already being moved to another machine.
     fn plan_retry(&mut self, retry: UnitRetry<'a>) -> Option<PlacementAction> {
-        let UnitRetry { unit, from, failures, limit, .. } = retry;
+        let UnitRetry { unit, failed_on: from, failures, max_retries: limit, .. } = retry;
         let number = self.unit_index(unit)?;
         if !retry.backoff.is_zero() || self.units[number].placed_on != Some(from) {
             return None;
         }
         self.remove_unit(number);
-        let failed = self.machines.set_of(&failures.on);
-        let mut others = self.eligible_machines(number).difference(&self.machines.set_of([from]));
+        let failed = self.machines.set_from_ids(&failures.machines);
+        let mut others = self.eligible_machines(number).difference(&self.machines.set_from_ids([from]));
         if retry.refused {
             others.remove_all(&failed);
         }
         let best = self.best_machine(number, others, &failed).filter(|_| retry.prefers_move);
-        let id = best.map(|choice| self.machines.ids[choice.machine]).or(retry.may_stay.then_some(from));
+        let id = best
+            .map(|choice| self.machines.ids[choice.machine])
+            .or(retry.may_restart_in_place.then_some(from));
         self.place_on(number, id.unwrap_or(from));
         let id = id?;
         let hostname = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
@@ -151,19 +154,19 @@ impl<'a> Planner<'a> {
         choice: MachineChoice,
         eviction: Option<String>,
     ) -> Option<PlacementAction> {
-        let MachineChoice { machine, moves, spread_counts, load } = choice;
+        let MachineChoice { machine, is_new_machine, spread_counts, load } = choice;
         let (unit, id) = (self.units[number].name, self.machines.ids[machine]);
         self.place_on(number, id);
-        if self.cluster.schedule.get(unit).is_some_and(|record| record.machine.as_ref() == Some(id)) {
+        if self.cluster.placements.get(unit).is_some_and(|record| record.machine.as_ref() == Some(id)) {
             return None;
         }
         let mut reason = eviction.map(|cause| format!("{cause}; ")).unwrap_or_default();
-        let spread = &self.units[number].record.options.taste.spread;
-        for (key, others) in spread.iter().zip(spread_counts).filter(|_| moves) {
+        let spread = &self.units[number].record.options.affinity.spread_keys;
+        for (key, others) in spread.iter().zip(spread_counts).filter(|_| is_new_machine) {
             let value = self.machines.states[machine].metadata.get(key).map_or("none", String::as_str);
             reason.push_str(&format!("{others} other instance(s) in {key}={value}, "));
         }
-        reason.push_str(&if moves {
+        reason.push_str(&if is_new_machine {
             format!("least loaded ({load})")
         } else {
             "already running on the machine".into()
@@ -172,12 +175,17 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns an action that records why a unit is unplaced, unless that reason is already stored.
-    fn plan_wait(&self, number: usize, reason: &str, eviction: Option<&str>) -> Option<PlacementAction> {
-        let (unit, request) = (self.units[number].name, self.units[number].record.generation);
-        let is_recorded = self.cluster.schedule.get(unit).is_some_and(|record| {
+    fn plan_pending_reason(
+        &self,
+        number: usize,
+        reason: &str,
+        eviction: Option<&str>,
+    ) -> Option<PlacementAction> {
+        let (unit, unit_generation) = (self.units[number].name, self.units[number].record.generation);
+        let is_recorded = self.cluster.placements.get(unit).is_some_and(|record| {
             // Ignore the eviction reason that was appended in parentheses.
             let same = record.reason == reason || record.reason.starts_with(&format!("{reason} ("));
-            record.machine.is_none() && record.request == request && same
+            record.machine.is_none() && record.unit_generation == unit_generation && same
         });
         let reason = match eviction {
             Some(cause) if !reason.contains(cause) => format!("{reason} ({cause})"),

@@ -58,7 +58,7 @@ prop_compose! {
         for (n, (on, generation)) in schedule {
             let mut entry = placed("m1", generation);
             entry.machine = MACHINES.get(on).map(|name| machine(name));
-            all.schedule.insert(unit(UNITS[n]), entry);
+            all.placements.insert(unit(UNITS[n]), entry);
         }
         all
     }
@@ -77,7 +77,7 @@ fn settled(mut cluster: ClusterState) -> ClusterState {
 }
 
 fn units_placed_on<'a>(cluster: &'a ClusterState, id: &MachineId) -> Vec<&'a UnitName> {
-    let here = cluster.schedule.iter().filter(|(_, record)| record.machine.as_ref() == Some(id));
+    let here = cluster.placements.iter().filter(|(_, record)| record.machine.as_ref() == Some(id));
     here.map(|(unit, _)| unit).collect()
 }
 
@@ -104,17 +104,17 @@ proptest! {
                     prop_assert!(!patterns.matches(other), "{one} conflicts with {other} on {id}");
                 }
                 let options = &cluster.units[*one].options;
-                prop_assert_eq!(constraints::machine_mismatch(options, id, &cluster.machines[id]), None);
+                prop_assert_eq!(constraints::unmet_machine_constraint(options, id, &cluster.machines[id]), None);
                 // Instances without the limit may be added beyond it.
-                let is_limited = |unit: &UnitName| cluster.units[unit].options.taste.max_per_machine.is_some();
+                let is_limited = |unit: &UnitName| cluster.units[unit].options.affinity.max_per_machine.is_some();
                 let siblings = here.iter().filter(|other| other.template() == one.template() && is_limited(other));
-                if let Some(limit) = options.taste.max_per_machine.filter(|_| one.template().is_some()) {
+                if let Some(limit) = options.affinity.max_per_machine.filter(|_| one.template().is_some()) {
                     prop_assert!(siblings.count() <= limit as usize, "{one} is one too many on {id}");
                 }
             }
         }
-        for (unit, record) in cluster.wanted_units() {
-            let entry = cluster.schedule.get(unit);
+        for (unit, record) in cluster.units_to_schedule() {
+            let entry = cluster.placements.get(unit);
             let explained = entry.is_some_and(|entry| entry.machine.is_some() || !entry.reason.is_empty());
             prop_assert!(record.options.global || explained, "{unit} has no machine and no reason");
         }
@@ -129,7 +129,7 @@ proptest! {
         after.units.insert(unit("more.service"), launched(UnitOptions::default()));
         for action in plan(&after) {
             if let PlacementAction::Place { unit, .. } = &action {
-                let had = before.schedule.get(unit).and_then(|entry| entry.machine.as_ref());
+                let had = before.placements.get(unit).and_then(|entry| entry.machine.as_ref());
                 prop_assert!(had.is_none(), "{unit} was moved from {had:?}: {action:?}");
             }
         }
@@ -169,7 +169,7 @@ proptest! {
         let cluster = ClusterState { may_declare_dead: false, ..cluster };
         for action in plan(&cluster) {
             let (PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. }) = &action else { continue };
-            let had = cluster.schedule.get(unit).and_then(|entry| entry.machine.as_ref());
+            let had = cluster.placements.get(unit).and_then(|entry| entry.machine.as_ref());
             let single = !cluster.units[unit].options.global;
             prop_assert!(
                 !single || had.is_none_or(|id| cluster.machines.contains_key(id)),

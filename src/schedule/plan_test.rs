@@ -26,11 +26,11 @@ fn record(desired: DesiredUnitState, options: UnitOptions) -> UnitRecord {
         options,
         desired,
         generation: 1,
-        partition: PartitionPolicy::Keep,
-        stop_within: None,
-        verb: UnitJobType::Start,
-        template: None,
-        scale: None,
+        on_partition: PartitionPolicy::Keep,
+        stop_seconds: None,
+        job_type: UnitJobType::Start,
+        service_template: None,
+        replicas_override: None,
     }
 }
 
@@ -55,8 +55,8 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         generation,
         reason: String::new(),
         since: String::new(),
-        request: 1,
-        finished: None,
+        unit_generation: 1,
+        finished_generation: None,
         failures: Default::default(),
     }
 }
@@ -81,12 +81,12 @@ fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
             }
             PlacementAction::Wait { unit, reason } => (unit, None, reason),
             PlacementAction::Forget { unit } => {
-                cluster.schedule.remove(unit);
+                cluster.placements.remove(unit);
                 continue;
             }
             PlacementAction::Finish { unit } => {
                 let requested = cluster.units[unit].generation;
-                cluster.schedule.get_mut(unit).unwrap().finished = Some(requested);
+                cluster.placements.get_mut(unit).unwrap().finished_generation = Some(requested);
                 continue;
             }
         };
@@ -96,11 +96,11 @@ fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
             generation: index,
             reason: reason.clone(),
             since: String::new(),
-            request,
-            finished: None,
+            unit_generation: request,
+            finished_generation: None,
             failures: known,
         };
-        cluster.schedule.insert(unit.clone(), record);
+        cluster.placements.insert(unit.clone(), record);
     }
 }
 
@@ -126,7 +126,7 @@ fn pending_reasons(actions: &[PlacementAction]) -> Vec<String> {
 fn units_go_to_the_least_loaded_machine_and_ties_to_the_smallest_id() {
     let mut cluster = cluster(&["m1", "m2", "m3"]);
     cluster.units.insert(unit("old.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("old.service"), placed("m1", 5));
+    cluster.placements.insert(unit("old.service"), placed("m1", 5));
     for name in ["a.service", "b.service", "c.service"] {
         cluster.units.insert(unit(name), launched(UnitOptions::default()));
     }
@@ -162,10 +162,10 @@ fn units_of_a_dead_machine_move_or_become_pending() {
     for (n, on) in [(1, "m1"), (2, "m2"), (3, "m3")] {
         let name = unit(&format!("web@{n}.service"));
         cluster.units.insert(name.clone(), launched(conflicts("web@*.service")));
-        cluster.schedule.insert(name, placed(on, n));
+        cluster.placements.insert(name, placed(on, n));
     }
     cluster.units.insert(unit("free.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("free.service"), placed("m3", 4));
+    cluster.placements.insert(unit("free.service"), placed("m3", 4));
     let actions = plan(&cluster);
     assert_eq!(planned_placements(&actions), [("free.service", "m1")]);
     assert_eq!(
@@ -197,7 +197,7 @@ fn no_failover_until_machines_may_be_declared_dead() {
     let mut cluster = cluster(&["m1"]);
     cluster.may_declare_dead = false;
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("a.service"), placed("m2", 1));
+    cluster.placements.insert(unit("a.service"), placed("m2", 1));
     assert_eq!(plan(&cluster), []);
     cluster.may_declare_dead = true;
     assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m1")]);
@@ -208,9 +208,9 @@ fn unwanted_units_lose_their_placement_but_unreadable_ones_keep_it() {
     let mut cluster = cluster(&["m1"]);
     cluster.units.insert(unit("idle.service"), record(DesiredUnitState::Inactive, UnitOptions::default()));
     for name in ["idle.service", "destroyed.service", "broken.service"] {
-        cluster.schedule.insert(unit(name), placed("m1", 1));
+        cluster.placements.insert(unit(name), placed("m1", 1));
     }
-    cluster.unreadable.insert(unit("broken.service"));
+    cluster.unreadable_units.insert(unit("broken.service"));
     assert_eq!(
         plan(&cluster),
         [
@@ -226,7 +226,7 @@ fn unit_moves_off_an_ineligible_machine() {
     let m2 = cluster.machines.get_mut(&machine("m2")).unwrap();
     m2.metadata.insert("role".into(), "db".into());
     cluster.units.insert(unit("a.service"), launched(with_role("db")));
-    cluster.schedule.insert(unit("a.service"), placed("m1", 1));
+    cluster.placements.insert(unit("a.service"), placed("m1", 1));
     let actions = plan(&cluster);
     assert_eq!(planned_placements(&actions), [("a.service", "m2")]);
     assert!(
@@ -239,10 +239,10 @@ fn units_of_a_leaving_machine_move_to_eligible_machines() {
     let mut cluster = cluster(&["m1", "m2"]);
     cluster.machines.get_mut(&machine("m1")).unwrap().leaving = true;
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("a.service"), placed("m1", 1));
+    cluster.placements.insert(unit("a.service"), placed("m1", 1));
     cluster.units.insert(unit("b.service"), launched(with_role("db")));
     cluster.machines.get_mut(&machine("m1")).unwrap().metadata.insert("role".into(), "db".into());
-    cluster.schedule.insert(unit("b.service"), placed("m1", 2));
+    cluster.placements.insert(unit("b.service"), placed("m1", 2));
     let actions = plan(&cluster);
     assert_eq!(planned_placements(&actions), [("a.service", "m2")]);
     assert_eq!(pending_reasons(&actions), ["b.service: m1 is leaving the cluster; m2 lacks role=db"]);
@@ -253,7 +253,7 @@ fn a_cordoned_machine_keeps_its_units_and_gets_no_new_ones() {
     let mut cluster = cluster(&["m1"]);
     cluster.machines.get_mut(&machine("m1")).unwrap().cordon = true;
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("a.service"), placed("m1", 1));
+    cluster.placements.insert(unit("a.service"), placed("m1", 1));
     cluster.units.insert(unit("b.service"), launched(UnitOptions::default()));
     assert_eq!(pending_reasons(&plan(&cluster)), ["b.service: m1 is cordoned"]);
     assert_eq!(plan(&cluster).len(), 1);
@@ -273,7 +273,7 @@ fn colocated_units_are_placed_in_one_round() {
 fn running_unit_is_placed_where_it_runs_regardless_of_load() {
     let mut cluster = cluster(&["m1", "m2"]);
     cluster.units.insert(unit("b.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("b.service"), placed("m2", 1));
+    cluster.placements.insert(unit("b.service"), placed("m2", 1));
     cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.running.insert(unit("a.service"), BTreeSet::from([machine("m2")]));
     assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m2")]);
@@ -300,7 +300,7 @@ fn a_replaced_unit_moves_to_another_machine() {
         |options: UnitOptions| UnitOptions { machine_metadata: with_role("x").machine_metadata, ..options };
     cluster.machines.get_mut(&machine("m1")).unwrap().metadata.insert("role".into(), "x".into());
     cluster.units.insert(unit("old.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("old.service"), placed("m1", 1));
+    cluster.placements.insert(unit("old.service"), placed("m1", 1));
     cluster.units.insert(unit("new.service"), launched(on_m1(replaces)));
     let actions = plan(&cluster);
     assert_eq!(planned_placements(&actions), [("new.service", "m1")]);
@@ -313,7 +313,7 @@ fn a_replaced_unit_moves_to_another_machine() {
 
 fn with_affinity(lines: &[(&str, &str)]) -> UnitOptions {
     let mut options = UnitOptions::default();
-    lines.iter().for_each(|(option, value)| options.taste.set_option(option, value).unwrap());
+    lines.iter().for_each(|(option, value)| options.affinity.set_option(option, value).unwrap());
     options
 }
 
@@ -336,7 +336,7 @@ fn instances(cluster: &mut ClusterState, count: usize, options: &UnitOptions) {
 fn instances_are_spread_over_the_values_of_a_key_and_then_over_machines() {
     let mut cluster = racks();
     cluster.units.insert(unit("other.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("other.service"), placed("m3", 1));
+    cluster.placements.insert(unit("other.service"), placed("m3", 1));
     instances(&mut cluster, 6, &with_affinity(&[("Spread", "rack")]));
     let actions = plan(&cluster);
     let on: Vec<&str> = planned_placements(&actions).into_iter().map(|(_, machine)| machine).collect();
@@ -395,7 +395,7 @@ fn new_request_updates_a_pending_placement() {
 fn finished_unit_is_not_placed_again_until_a_new_request() {
     let mut cluster = cluster(&["m1", "m2"]);
     cluster.units.insert(unit("job.service"), launched(UnitOptions::default()));
-    cluster.schedule.insert(unit("job.service"), placed("m1", 5));
+    cluster.placements.insert(unit("job.service"), placed("m1", 5));
     cluster.finished.insert(unit("job.service"), (machine("m1"), 1));
     let actions = plan(&cluster);
     assert_eq!(actions, [PlacementAction::Finish { unit: unit("job.service") }]);
@@ -423,7 +423,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
                 cluster
                     .units
                     .insert(unit(name), launched(UnitOptions { machine_of, ..UnitOptions::default() }));
-                cluster.schedule.insert(unit(name), placed("m1", 5));
+                cluster.placements.insert(unit(name), placed("m1", 5));
             }
             cluster.finished.insert(unit("job.service"), (machine("m1"), 1));
             event(&mut cluster);
@@ -434,7 +434,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
             );
             for action in actions {
                 let (unit, record) = crate::schedule::placement::placement_record(action, &cluster, 6, "");
-                cluster.schedule.insert(unit, record.unwrap());
+                cluster.placements.insert(unit, record.unwrap());
             }
             assert!(cluster.is_finished(&unit("job.service")));
             // Without another machine, only the timer is pending.
@@ -454,7 +454,7 @@ fn a_unit_avoids_a_machine_that_has_refused_it() {
     for name in ["a.service", "b.service"] {
         cluster.units.insert(unit(name), launched(UnitOptions::default()));
         cluster
-            .schedule
+            .placements
             .insert(unit(name), PlacementRecord { failures: failures.clone(), ..placed("m2", 5) });
         cluster.running.insert(unit(name), [machine("m2")].into());
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreReachability {
     presence_ttl: Duration,
-    /// Start of the earliest request that has failed since the last success.
+    /// Time at which store requests began to fail, or `None` if the last request succeeded.
     failing_since: Option<Duration>,
     /// End time of the last long store outage. An outage is long if the registrations of healthy machines may have
     /// expired during it.
@@ -42,7 +42,8 @@ impl StoreReachability {
         self.reliable_since = now;
     }
 
-    /// Returns the time from which absent machines count as dead, or `None` while requests are failing.
+    /// Returns the earliest time at which the scheduler may treat unregistered machines as dead. Returns `None` while
+    /// the store is unreachable.
     pub fn may_declare_dead_from(&self) -> Option<Duration> {
         self.failing_since.is_none().then(|| self.reliable_since + self.presence_ttl)
     }

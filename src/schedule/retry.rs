@@ -12,34 +12,35 @@ use super::cluster::ClusterState;
 pub(super) struct UnitRetry<'a> {
     pub unit: &'a UnitName,
     /// The machine on which the unit failed.
-    pub from: &'a MachineId,
+    pub failed_on: &'a MachineId,
     /// Prefer another machine, if one can run the unit.
     pub prefers_move: bool,
     /// The unit may restart on the same machine if it is not moved.
-    pub may_stay: bool,
-    /// The heartbeat was lost, so the unit may still be running.
+    pub may_restart_in_place: bool,
+    /// Whether the failure is a lost heartbeat. In that case the unit may still be running.
     pub is_heartbeat_lost: bool,
-    /// Whether the machine refused the unit. If so, the retry skips the machines listed in `failures`.
+    /// Whether the machine refused to load the unit. If so, the unit is not moved to any machine on which it has already
+    /// failed.
     pub refused: bool,
     /// The failure history, including this failure.
     pub failures: FailureHistory,
     /// Maximum number of retries.
-    pub limit: u32,
-    /// Remaining backoff.
+    pub max_retries: u32,
+    /// Time left to wait before the unit may be restarted.
     pub backoff: Duration,
 }
 
 /// Returns the retries of failed units, including those still in backoff.
-pub(super) fn failure_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+pub(super) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.failed.iter().filter_map(|(unit, failure)| {
-        let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
+        let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         // If the unit still runs on a previous machine, prefer that machine to the one where it failed.
         let runs_elsewhere = cluster
             .running
             .get(unit)
             .is_some_and(|machines| machines.iter().any(|id| *id != failure.machine));
         let options = &record.options;
-        let prefers_move = match (options.on_failure, &options.on_lost) {
+        let prefers_move = match (options.on_failure, &options.on_heartbeat_lost) {
             _ if runs_elsewhere => true,
             (_, on_lost) if failure.is_heartbeat_lost => match on_lost {
                 OnHeartbeatLost::Nothing => return None,
@@ -52,20 +53,22 @@ pub(super) fn failure_retries(cluster: &ClusterState) -> impl Iterator<Item = Un
         let before =
             if failure.ran_for >= failure::FAILURE_RESET_AFTER { &no_failures } else { &placement.failures };
         let limit = record.options.failure_limit();
-        if record.desired != DesiredUnitState::Launched || before.count_for(record.generation) >= limit {
+        if record.desired != DesiredUnitState::Launched
+            || before.count_for_generation(record.generation) >= limit
+        {
             return None;
         }
         let failures = before.with_failure_on(record.generation, &failure.machine);
-        let backoff = failures.restart_delay().saturating_sub(failure.observed_for);
+        let backoff = failures.restart_delay().saturating_sub(failure.age);
         Some(UnitRetry {
             unit,
-            from: &failure.machine,
+            failed_on: &failure.machine,
             prefers_move,
-            may_stay: true,
+            may_restart_in_place: true,
             is_heartbeat_lost: failure.is_heartbeat_lost,
             refused: false,
             failures,
-            limit,
+            max_retries: limit,
             backoff,
         })
     })
@@ -73,20 +76,20 @@ pub(super) fn failure_retries(cluster: &ClusterState) -> impl Iterator<Item = Un
 
 /// Returns a retry for each unit that was refused by the machine on which it is placed. The retry moves the unit to
 /// another machine if possible.
-pub(super) fn refusal_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+pub(super) fn refused_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.refused.iter().filter_map(|(unit, (from, _))| {
-        let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
+        let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         let failures = placement.failures.with_failure_on(record.generation, from);
         Some(UnitRetry {
             unit,
-            from,
+            failed_on: from,
             prefers_move: true,
             // If no other machine is available, allow one retry on the same machine, so that the refusal gets recorded.
-            may_stay: !placement.failures.has_failed_on(record.generation, from),
+            may_restart_in_place: !placement.failures.has_failed_on(record.generation, from),
             is_heartbeat_lost: false,
             refused: true,
             failures,
-            limit: u32::MAX,
+            max_retries: u32::MAX,
             backoff: Duration::ZERO,
         })
     })
@@ -126,7 +129,7 @@ mod tests {
             generation: 7,
             is_heartbeat_lost: false,
             ran_for: second,
-            observed_for: second,
+            age: second,
         };
         let machine =
             |name: &str| (id(name), MachineState { hostname: name.into(), ..MachineState::default() });
@@ -134,7 +137,7 @@ mod tests {
             may_declare_dead: true,
             machines: ["m1", "m2", "m3"].map(machine).into(),
             units: [(unit(), record)].into(),
-            schedule: [(unit(), placement)].into(),
+            placements: [(unit(), placement)].into(),
             failed: [(unit(), failure)].into(),
             ..ClusterState::default()
         }
@@ -149,7 +152,7 @@ mod tests {
     }
 
     fn failure_history(request: u64, count: u32, on: &[&str]) -> FailureHistory {
-        FailureHistory { request, count, on: on.iter().map(|name| id(name)).collect() }
+        FailureHistory { unit_generation: request, count, machines: on.iter().map(|name| id(name)).collect() }
     }
 
     #[test]
@@ -165,12 +168,12 @@ mod tests {
             "the backoff is two seconds"
         );
         let mut later = cluster(OnFailure::Move, failure_history(4, 1, &["m2"]));
-        later.failed.get_mut(&unit()).unwrap().observed_for = Duration::from_secs(2);
+        later.failed.get_mut(&unit()).unwrap().age = Duration::from_secs(2);
         assert_eq!(planned_retry(&later), on("m3", 2));
         later.machines.retain(|name, _| *name == id("m1"));
         assert_eq!(planned_retry(&later), on("m1", 2));
         assert_eq!(
-            failure_retries(&cluster(OnFailure::Restart, failure_history(4, 2, &["m1"])))
+            failed_unit_retries(&cluster(OnFailure::Restart, failure_history(4, 2, &["m1"])))
                 .next()
                 .unwrap()
                 .backoff
@@ -178,7 +181,7 @@ mod tests {
             3
         );
         assert_eq!(
-            failure_retries(&cluster(OnFailure::Restart, failure_history(4, 3, &["m1"]))).next(),
+            failed_unit_retries(&cluster(OnFailure::Restart, failure_history(4, 3, &["m1"]))).next(),
             None
         );
     }
@@ -188,7 +191,7 @@ mod tests {
         let silent = |on_lost| {
             let mut cluster = cluster(OnFailure::Move, FailureHistory::default());
             cluster.failed.get_mut(&unit()).unwrap().is_heartbeat_lost = true;
-            cluster.units.get_mut(&unit()).unwrap().options.on_lost = on_lost;
+            cluster.units.get_mut(&unit()).unwrap().options.on_heartbeat_lost = on_lost;
             planned_retry(&cluster).map(|(machine, _)| machine)
         };
         assert_eq!(
@@ -207,10 +210,10 @@ mod tests {
         taken.failed.clear();
         taken.refused.insert(unit(), (id("m1"), "taken".into()));
         assert_eq!(planned_retry(&taken), Some(("m2".into(), 1)));
-        let placement = taken.schedule.get_mut(&unit()).unwrap();
+        let placement = taken.placements.get_mut(&unit()).unwrap();
         placement.failures = failure_history(4, 2, &["m2", "m3"]);
         assert_eq!(planned_retry(&taken), Some(("m1".into(), 3)), "the last refusal is recorded once");
-        taken.schedule.get_mut(&unit()).unwrap().failures = failure_history(4, 3, &["m1", "m2", "m3"]);
+        taken.placements.get_mut(&unit()).unwrap().failures = failure_history(4, 3, &["m1", "m2", "m3"]);
         assert_eq!(planned_retry(&taken), None);
     }
 

@@ -1,7 +1,7 @@
 //! Decides which machines execute a `muster run` command next. Does no I/O.
 //!
-//! By default, a run starts on all machines at once. With `--max-away` or `--budget` (the record's `careful` flag), a
-//! machine counts as unavailable while it executes the command. Budgets and the store's quorum then limit the
+//! By default, a run starts on all machines at once. With `--max-away` or `--budget` (the record's `is_disruptive`
+//! flag), a machine counts as unavailable while it executes the command. Budgets and the store's quorum then limit the
 //! concurrency.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,30 +16,32 @@ use crate::model::run::{ExecutionOutcome, ExecutionRecord, RunAssignment, RunId,
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunsSnapshot {
-    pub all: BTreeMap<RunId, RunProgress>,
+    pub by_id: BTreeMap<RunId, RunProgress>,
     pub assignments: BTreeMap<(MachineId, RunId), RunAssignment>,
     /// Client URLs of each voting store member; `None` if unknown.
-    pub members: Option<Vec<Vec<String>>>,
+    pub voter_urls: Option<Vec<Vec<String>>>,
     /// Names of all existing budgets.
-    pub budgets: BTreeSet<String>,
+    pub budget_names: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunStep {
-    /// Instruct the machine to execute the run.
+    /// Instruct the machine to execute the command.
     Assign(RunId, MachineId),
     /// Instruct the machine to stop the command.
     Stop(RunId, MachineId),
-    /// Delete the assignment of a machine that has finished or need not start.
+    /// Delete the machine's instruction to run the command, because the command has finished there or is no longer
+    /// needed.
     Unassign(RunId, MachineId),
-    /// Record an outcome for a machine that cannot report one.
+    /// Give up on an offline machine, and record this outcome of the command on its behalf.
     Abandon(RunId, MachineId, ExecutionOutcome),
-    /// Record why the next machine cannot start; `None` clears the reason.
+    /// Record why the command cannot start on the next machine yet. `None` clears the reason.
     SetBlockedReason(RunId, Option<String>),
     /// Delete the outcome that the scheduler recorded for an offline machine, because the machine has returned and is
     /// still running the command.
     ClearAbandoned(RunId, MachineId),
-    /// Create the run's own budget, which must exist before the first machine starts.
+    /// Create the disruption budget that enforces the run's `--max-away` limit. It must exist before the command starts
+    /// on any machine.
     CreateBudget(RunId, Budget),
     /// Delete the budget of a finished or removed run.
     DeleteBudget(RunId),
@@ -75,11 +77,11 @@ impl RunStep {
                 let (boot_id, agent) = Default::default();
                 let execution = ExecutionRecord {
                     boot_id,
-                    agent,
+                    agent_instance: agent,
                     since: now,
                     outcome: Some(outcome),
-                    took: None,
-                    last_words: Vec::new(),
+                    duration_ms: None,
+                    output_tail: Vec::new(),
                 };
                 (
                     RunWriteTarget::RunRecords,
@@ -105,8 +107,8 @@ impl RunStep {
 
 impl RunsSnapshot {
     /// Returns whether the machine is executing, or is about to execute, a run limited by `--max-away` or `--budget`.
-    pub fn is_busy(&self, machine: &MachineId) -> bool {
-        self.all.iter().filter(|(_, progress)| progress.run.careful).any(|(run, progress)| {
+    pub fn has_disruptive_run_on(&self, machine: &MachineId) -> bool {
+        self.by_id.iter().filter(|(_, progress)| progress.run.is_disruptive).any(|(run, progress)| {
             match progress.executions.get(machine) {
                 Some(execution) => {
                     !execution.is_finished() || progress.abandoned_but_running.contains(machine)
@@ -118,28 +120,28 @@ impl RunsSnapshot {
 
     /// Returns whether all runs have ended and no assignment remains.
     pub fn all_finished(&self) -> bool {
-        self.assignments.is_empty() && self.all.values().all(RunProgress::is_finished)
+        self.assignments.is_empty() && self.by_id.values().all(RunProgress::is_finished)
     }
 
     /// Returns whether the store's member list is needed. Runs with `--max-away` or `--budget` use it to check the
     /// quorum.
     pub fn needs_store_members(&self) -> bool {
-        self.all.values().any(|progress| progress.run.careful && !progress.is_finished())
+        self.by_id.values().any(|progress| progress.run.is_disruptive && !progress.is_finished())
     }
 }
 
 /// Returns the budget slots needed to execute a run on `machine`: one for the machine and one for each unit running on
 /// it.
-pub fn required_slots(
+pub fn required_budget_slots(
     running: &[&UnitName],
     run: &RunId,
     machine: &MachineId,
     now: RecordTime,
 ) -> Vec<BudgetSlot> {
     let all = running.iter().map(ToString::to_string).chain([machine.to_string()]);
-    let slot = |what| BudgetSlot {
-        what,
-        by: DisruptionCause::Run,
+    let slot = |unit_or_machine| BudgetSlot {
+        unit_or_machine,
+        cause: DisruptionCause::Run,
         machine: Some(machine.clone()),
         since: now,
         reason: format!("muster run {run}"),
@@ -155,17 +157,19 @@ pub fn plan_steps(
     mut reserve: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, String>,
 ) -> Vec<(RunStep, BTreeSet<String>)> {
     let mut steps = Vec::new();
-    let mut order: Vec<(&RunId, &RunProgress)> = runs.all.iter().collect();
+    let mut order: Vec<(&RunId, &RunProgress)> = runs.by_id.iter().collect();
     order.sort_by_key(|(id, progress)| (progress.run.since, *id));
     let mut quorum = QuorumCheck::new(cluster, runs);
     for (id, progress) in order {
         steps.extend(
-            steps_in_progress(cluster, runs, id, progress).into_iter().map(|step| (step, BTreeSet::new())),
+            steps_for_assigned_machines(cluster, runs, id, progress)
+                .into_iter()
+                .map(|step| (step, BTreeSet::new())),
         );
         let budget = progress
             .run
             .dedicated_budget()
-            .filter(|_| !progress.is_finished() && !runs.budgets.contains(&id.budget_name()));
+            .filter(|_| !progress.is_finished() && !runs.budget_names.contains(&id.budget_name()));
         if let Some(budget) = budget {
             steps.push((RunStep::CreateBudget(id.clone(), budget), BTreeSet::new()));
             continue;
@@ -186,14 +190,14 @@ pub fn plan_steps(
                 Err(format!("{machine} is about to reboot"))
             } else if present.agent_stopped {
                 Err(format!("the agent of {machine} is not running"))
-            } else if progress.run.careful {
+            } else if progress.run.is_disruptive {
                 quorum.check_quorum_without(machine).and_then(|()| reserve(id, machine))
             } else {
                 Ok(BTreeSet::new())
             };
             match allowed {
                 Ok(needed) => {
-                    if progress.run.careful {
+                    if progress.run.is_disruptive {
                         quorum.unavailable.insert(machine.clone());
                     }
                     steps.push((RunStep::Assign(id.clone(), machine.clone()), needed));
@@ -205,18 +209,18 @@ pub fn plan_steps(
             steps.push((RunStep::SetBlockedReason(id.clone(), blocker), BTreeSet::new()));
         }
     }
-    let orphans = runs.assignments.keys().filter(|(_, run)| !runs.all.contains_key(run));
+    let orphans = runs.assignments.keys().filter(|(_, run)| !runs.by_id.contains_key(run));
     steps.extend(
         orphans.map(|(machine, run)| (RunStep::Unassign(run.clone(), machine.clone()), BTreeSet::new())),
     );
-    let budget = runs.budgets.iter().filter_map(|name| RunId::from_budget_name(name));
-    let unneeded = budget.filter(|id| runs.all.get(id).is_none_or(RunProgress::is_finished));
+    let budget = runs.budget_names.iter().filter_map(|name| RunId::from_budget_name(name));
+    let unneeded = budget.filter(|id| runs.by_id.get(id).is_none_or(RunProgress::is_finished));
     steps.extend(unneeded.map(|id| (RunStep::DeleteBudget(id), BTreeSet::new())));
     steps
 }
 
 /// Returns the next steps of a `muster run` command for the machines that were already told to run it or are running it.
-fn steps_in_progress(
+fn steps_for_assigned_machines(
     cluster: &ClusterState,
     runs: &RunsSnapshot,
     id: &RunId,
@@ -241,7 +245,7 @@ fn steps_in_progress(
                 let reason = "lost contact with the machine while the command was running".into();
                 steps.push(RunStep::Abandon(id.clone(), machine.clone(), ExecutionOutcome::Unknown(reason)));
             }
-            Some(_) if progress.run.stopped && !assigned.is_some_and(|assignment| assignment.stop) => {
+            Some(_) if progress.run.stop_requested && !assigned.is_some_and(|assignment| assignment.stop) => {
                 steps.push(step(RunStep::Stop));
             }
             // Assign the run again to an abandoned machine that has returned.
@@ -257,17 +261,19 @@ fn steps_in_progress(
 
 /// Checks that the store keeps its quorum while machines are unavailable for a `muster run` command.
 struct QuorumCheck<'a> {
-    /// For each voting store member, the machine that runs it, or `None` if no registered machine does. The outer value
-    /// is `None` if the member list is unknown.
-    hosts: Option<Vec<Option<&'a MachineId>>>,
+    /// The machine of each voting store member, or `None` if the member list is unknown. An element is `None` if that
+    /// member matches no registered machine.
+    voter_machines: Option<Vec<Option<&'a MachineId>>>,
     /// Machines that are unavailable or about to be.
     unavailable: BTreeSet<MachineId>,
 }
 
 impl<'a> QuorumCheck<'a> {
     fn new(cluster: &'a ClusterState, runs: &'a RunsSnapshot) -> Self {
-        let unavailable =
-            cluster.machines.keys().filter(|id| cluster.rebooting.contains(*id) || runs.is_busy(id));
+        let unavailable = cluster
+            .machines
+            .keys()
+            .filter(|id| cluster.rebooting.contains(*id) || runs.has_disruptive_run_on(id));
         let host = |urls: &Vec<String>| {
             let mut machines = cluster.machines.iter();
             machines
@@ -276,23 +282,24 @@ impl<'a> QuorumCheck<'a> {
                 })
                 .map(|(id, _)| id)
         };
-        let hosts = runs.members.as_ref().map(|members| members.iter().map(host).collect());
-        Self { hosts, unavailable: unavailable.cloned().collect() }
+        let voter_machines = runs.voter_urls.as_ref().map(|members| members.iter().map(host).collect());
+        Self { voter_machines, unavailable: unavailable.cloned().collect() }
     }
 
-    /// Checks that the store keeps its quorum without `machine`. One unavailable member is always allowed; otherwise a
-    /// run could never proceed in a store of one or two members.
+    /// Checks that the store keeps its quorum if `machine` becomes unavailable. As an exception, one member may always
+    /// be unavailable. Without this exception, a command could never run on the members of a store with only one or two
+    /// members.
     fn check_quorum_without(&self, machine: &MachineId) -> Result<(), String> {
-        let Some(hosts) = &self.hosts else {
+        let Some(voter_machines) = &self.voter_machines else {
             return Err("cannot list the store members".into());
         };
-        if !hosts.contains(&Some(machine)) {
+        if !voter_machines.contains(&Some(machine)) {
             return Ok(());
         }
         let is_unavailable =
             |host: &&Option<&MachineId>| host.is_none_or(|id| self.unavailable.contains(id) || id == machine);
-        let unavailable = hosts.iter().filter(is_unavailable).count();
-        if unavailable <= ((hosts.len().saturating_sub(1)) / 2).max(1) {
+        let unavailable = voter_machines.iter().filter(is_unavailable).count();
+        if unavailable <= ((voter_machines.len().saturating_sub(1)) / 2).max(1) {
             return Ok(());
         }
         Err(format!("the store would lose its quorum without {machine}"))
@@ -325,7 +332,7 @@ mod tests {
     }
 
     /// Four machines, the first three with a member of the store, and a run on all of them.
-    fn cluster_with_run(careful: bool) -> (ClusterState, RunsSnapshot, RunId) {
+    fn cluster_with_run(is_disruptive: bool) -> (ClusterState, RunsSnapshot, RunId) {
         let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
         for name in ["m1", "m2", "m3", "m4"] {
             let machine = MachineState {
@@ -339,14 +346,14 @@ mod tests {
             command: vec!["true".into()],
             machines: cluster.machines.keys().cloned().collect(),
             since: now(),
-            absent: BTreeSet::new(),
-            by: String::new(),
-            careful,
-            max_away: None,
+            offline_machines: BTreeSet::new(),
+            requested_by: String::new(),
+            is_disruptive,
+            max_unavailable: None,
             fail_fast: false,
-            limit: None,
+            timeout_seconds: None,
             user: None,
-            stopped: false,
+            stop_requested: false,
         };
         let run_id = RunId::new(1);
         let members = ["https://10.0.0.1:2379", "https://M2:2379", "https://10.0.0.3:2379"];
@@ -358,17 +365,21 @@ mod tests {
             abandoned_but_running: BTreeSet::new(),
         };
         let all = [(run_id.clone(), progress)].into();
-        (cluster, RunsSnapshot { all, members: Some(members.into()), ..RunsSnapshot::default() }, run_id)
+        (
+            cluster,
+            RunsSnapshot { by_id: all, voter_urls: Some(members.into()), ..RunsSnapshot::default() },
+            run_id,
+        )
     }
 
     fn execution_record(outcome: Option<ExecutionOutcome>) -> ExecutionRecord {
         ExecutionRecord {
             boot_id: "b".into(),
-            agent: "a".into(),
+            agent_instance: "a".into(),
             since: now(),
             outcome,
-            took: None,
-            last_words: Vec::new(),
+            duration_ms: None,
+            output_tail: Vec::new(),
         }
     }
 
@@ -396,9 +407,9 @@ mod tests {
             "{steps:?}"
         );
         runs.assignments.insert((id("m1"), run.clone()), RunAssignment::default());
-        assert!(runs.is_busy(&id("m1")) && !runs.is_busy(&id("m2")));
+        assert!(runs.has_disruptive_run_on(&id("m1")) && !runs.has_disruptive_run_on(&id("m2")));
         assert_eq!(assigned_machines(&all_steps(&cluster, &runs)), ["m4"]);
-        runs.all
+        runs.by_id
             .get_mut(&run)
             .unwrap()
             .executions
@@ -408,7 +419,7 @@ mod tests {
             steps.contains(&RunStep::Unassign(run, id("m1"))) && assigned_machines(&steps) == ["m2", "m4"],
             "{steps:?}"
         );
-        runs.members = None;
+        runs.voter_urls = None;
         assert_eq!(assigned_machines(&all_steps(&cluster, &runs)), Vec::<String>::new());
     }
 
@@ -431,7 +442,7 @@ mod tests {
     #[test]
     fn fail_fast_unassigns_pending_work_and_stop_ends_running_work() {
         let (cluster, mut runs, run) = cluster_with_run(false);
-        let progress = runs.all.get_mut(&run).unwrap();
+        let progress = runs.by_id.get_mut(&run).unwrap();
         progress.run.fail_fast = true;
         progress.executions.insert(id("m1"), execution_record(Some(ExecutionOutcome::Exited(1))));
         progress.executions.insert(id("m2"), execution_record(None));
@@ -439,7 +450,7 @@ mod tests {
             runs.assignments.insert((id(name), run.clone()), RunAssignment::default());
         }
         assert_eq!(all_steps(&cluster, &runs), [RunStep::Unassign(run.clone(), id("m3"))]);
-        runs.all.get_mut(&run).unwrap().run.stopped = true;
+        runs.by_id.get_mut(&run).unwrap().run.stop_requested = true;
         let steps = all_steps(&cluster, &runs);
         assert!(steps.contains(&RunStep::Stop(run.clone(), id("m2"))), "{steps:?}");
         runs.assignments.insert((id("m2"), run.clone()), RunAssignment { stop: true });
@@ -451,7 +462,7 @@ mod tests {
         let (mut cluster, mut runs, run) = cluster_with_run(false);
         cluster.machines.remove(&id("m1"));
         cluster.machines.remove(&id("m2"));
-        runs.all.get_mut(&run).unwrap().executions.insert(id("m1"), execution_record(None));
+        runs.by_id.get_mut(&run).unwrap().executions.insert(id("m1"), execution_record(None));
         let gone =
             |steps: &[RunStep]| steps.iter().filter(|step| matches!(step, RunStep::Abandon(..))).count();
         assert_eq!(gone(&all_steps(&cluster, &runs)), 2);
@@ -462,14 +473,14 @@ mod tests {
     #[test]
     fn abandoned_but_running_execution_keeps_its_machine_busy() {
         let (cluster, mut runs, run) = cluster_with_run(true);
-        let progress = runs.all.get_mut(&run).unwrap();
+        let progress = runs.by_id.get_mut(&run).unwrap();
         progress
             .executions
             .insert(id("m1"), execution_record(Some(ExecutionOutcome::Unknown("gone".into()))));
         progress.abandoned_but_running.insert(id("m1"));
-        assert!(runs.is_busy(&id("m1")));
+        assert!(runs.has_disruptive_run_on(&id("m1")));
         assert!(all_steps(&cluster, &runs).contains(&RunStep::ClearAbandoned(run.clone(), id("m1"))));
-        let progress = runs.all.get_mut(&run).unwrap();
+        let progress = runs.by_id.get_mut(&run).unwrap();
         progress.executions.insert(id("m1"), execution_record(None));
         progress.abandoned_but_running.clear();
         let steps = all_steps(&cluster, &runs);
@@ -483,26 +494,26 @@ mod tests {
     #[test]
     fn budget_is_created_before_any_assignment() {
         let (cluster, mut runs, run) = cluster_with_run(true);
-        runs.all.get_mut(&run).unwrap().run.max_away = Some(MaxUnavailable::Count(1));
+        runs.by_id.get_mut(&run).unwrap().run.max_unavailable = Some(MaxUnavailable::Count(1));
         let steps = all_steps(&cluster, &runs);
         assert!(
-            matches!(steps.as_slice(), [RunStep::CreateBudget(_, budget)] if budget.only.len() == 4),
+            matches!(steps.as_slice(), [RunStep::CreateBudget(_, budget)] if budget.machine_ids.len() == 4),
             "{steps:?}"
         );
-        runs.budgets.insert(run.budget_name());
+        runs.budget_names.insert(run.budget_name());
         assert_eq!(assigned_machines(&all_steps(&cluster, &runs)), ["m1", "m4"]);
     }
 
     #[test]
     fn budget_is_deleted_when_its_run_ends() {
         let (cluster, mut runs, run) = cluster_with_run(true);
-        runs.budgets = [run.budget_name(), "db".into(), RunId::new(9).budget_name()].into();
+        runs.budget_names = [run.budget_name(), "db".into(), RunId::new(9).budget_name()].into();
         let closed = |runs: &RunsSnapshot| {
             let steps = all_steps(&cluster, runs).into_iter();
             steps.filter(|step| matches!(step, RunStep::DeleteBudget(_))).collect::<Vec<_>>()
         };
         assert_eq!(closed(&runs), [RunStep::DeleteBudget(RunId::new(9))]);
-        runs.all.get_mut(&run).unwrap().run.stopped = true;
+        runs.by_id.get_mut(&run).unwrap().run.stop_requested = true;
         assert_eq!(closed(&runs).len(), 2);
     }
 }

@@ -15,19 +15,19 @@ const MAX_CONCURRENT_READS: usize = 16;
 
 /// Returns the assignment changes that are safe to write. If a change requires that a unit has stopped on some machine,
 /// a linearizable read must confirm the stop. The change is dropped if that read fails.
-pub(super) async fn verified_changes(
+pub(super) async fn keep_changes_with_confirmed_stops(
     client: &Client,
     mut changes: Vec<AssignmentChange>,
 ) -> Vec<AssignmentChange> {
     let keys: BTreeSet<String> =
-        changes.iter().flat_map(|change| &change.evidence).map(evidence_key).collect();
+        changes.iter().flat_map(|change| &change.stop_evidence).map(evidence_key).collect();
     let reads: Vec<_> = keys.into_iter().map(|key| read_tree(client, key)).collect();
     let trees: BTreeMap<_, _> = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
     changes.retain(|change| {
-        change.evidence.iter().all(|evidence| {
+        change.stop_evidence.iter().all(|evidence| {
             trees[&evidence_key(evidence)]
                 .as_ref()
-                .is_some_and(|tree| is_confirmed(evidence, &change.unit, tree))
+                .is_some_and(|tree| is_stop_confirmed(evidence, &change.unit, tree))
         })
     });
     changes
@@ -48,7 +48,7 @@ async fn read_tree(client: &Client, key: String) -> (String, Option<DirectoryTre
     (key, tree.ok())
 }
 
-fn is_confirmed(evidence: &StopEvidence, unit: &UnitName, tree: &DirectoryTree) -> bool {
+fn is_stop_confirmed(evidence: &StopEvidence, unit: &UnitName, tree: &DirectoryTree) -> bool {
     match evidence {
         StopEvidence::NoLeaseGuard(_) => !tree.exists && tree.files.is_empty(),
         // A missing unit state proves a stop only if the machine is fully registered. The state is also missing after

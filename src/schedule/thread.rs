@@ -11,8 +11,9 @@ use tokio_util::sync::CancellationToken;
 use crate::client::{Client, ClientError};
 
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Consecutive checks without progress after which the thread counts as hung; 30 s, like the agent's `WatchdogSec=`.
-/// Checks are counted instead of time, so that a suspended process does not look hung.
+/// Number of consecutive failed liveness checks after which the scheduler thread counts as hung. This amounts to 30 s,
+/// the same as the agent's `WatchdogSec=`. Counting checks instead of elapsed time avoids a false alarm after the
+/// process was suspended.
 const MAX_STALLED_CHECKS: u32 = 6;
 
 #[derive(Debug, thiserror::Error)]
@@ -23,23 +24,22 @@ pub(super) enum ThreadError {
     Client(#[from] ClientError),
 }
 
-/// Runs `work` on another thread with its own runtime. Dropping the future cancels `work` at its next await point, and a
-/// panic in `work` continues in the caller.
+/// Runs `work` on a new thread with its own Tokio runtime. Dropping the returned future cancels `work`. A panic in
+/// `work` propagates to the caller.
 ///
-/// `work` gets a client with separate connections. A connection is driven by the runtime that opened it, so a shared
-/// pool would make the caller's requests wait for `work`.
+/// `work` gets a store client with its own connection pool, so that it cannot delay the caller's requests.
 ///
 /// # Panics
-/// If `work` blocks its thread for too long. The caller would otherwise keep the lease and ping systemd's watchdog while
-/// no machine schedules.
+/// Panics if `work` blocks its thread for too long. Otherwise a hung scheduler would keep its lease, and no other
+/// machine could take over.
 pub(super) async fn run_on_own_thread(
     client: &Client,
     work: impl AsyncFnOnce(Client) + Send + 'static,
 ) -> Result<(), ThreadError> {
-    run_supervised(client, STALL_CHECK_INTERVAL, work).await
+    run_with_hang_detection(client, STALL_CHECK_INTERVAL, work).await
 }
 
-async fn run_supervised(
+async fn run_with_hang_detection(
     client: &Client,
     check_interval: Duration,
     work: impl AsyncFnOnce(Client) + Send + 'static,
@@ -47,7 +47,7 @@ async fn run_supervised(
     let (client, cancelled) = (client.clone(), CancellationToken::new());
     let _cancel_on_drop = cancelled.clone().drop_guard();
     let stalled_checks = Arc::new(AtomicU32::new(0));
-    let progress = report_progress(stalled_checks.clone(), check_interval);
+    let progress = keep_resetting_stall_counter(stalled_checks.clone(), check_interval);
     let (running, mut ended) = oneshot::channel::<()>();
     // A hung `spawn_blocking` task would keep the process from exiting.
     let thread = std::thread::Builder::new().name("scheduler".into()).spawn(move || {
@@ -67,7 +67,7 @@ async fn run_supervised(
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-async fn report_progress(stalled_checks: Arc<AtomicU32>, interval: Duration) {
+async fn keep_resetting_stall_counter(stalled_checks: Arc<AtomicU32>, interval: Duration) {
     loop {
         stalled_checks.store(0, Ordering::Relaxed);
         sleep(interval).await;
@@ -92,6 +92,8 @@ mod tests {
         };
         let (_unblock, unblocked) = std::sync::mpsc::channel::<()>();
         let hang = async move |_: Client| unblocked.recv_timeout(Duration::from_secs(60)).unwrap_or_default();
-        run_supervised(&Client::new(&settings).unwrap(), Duration::from_millis(1), hang).await.unwrap();
+        run_with_hang_detection(&Client::new(&settings).unwrap(), Duration::from_millis(1), hang)
+            .await
+            .unwrap();
     }
 }

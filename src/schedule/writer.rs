@@ -12,11 +12,11 @@ use crate::claim::MachineIdClaim;
 use crate::client::{Client, DeleteOptions, Mirror, PutOptions, WriteOp};
 use crate::model::tree::VersionedValue;
 
-/// The modified index that each key had when the scheduler read it, for compare-and-swap. A key without an entry did not
-/// exist.
+/// Maps each store key to its `modifiedIndex` at the time when the scheduler read it. The scheduler uses these indexes
+/// for compare-and-swap. Keys that did not exist have no entry.
 pub(super) type ModifiedIndexes = BTreeMap<String, u64>;
 
-pub(super) fn index_entry((key, file): (&String, &VersionedValue)) -> (String, u64) {
+pub(super) fn key_and_modified_index((key, file): (&String, &VersionedValue)) -> (String, u64) {
     (key.clone(), file.modified_index)
 }
 
@@ -25,11 +25,11 @@ pub(super) struct SchedulerWriter {
     pub id_claim: MachineIdClaim,
     pub metrics: Arc<SchedulerMetrics>,
     pub lease: LeaseReceiver,
-    /// Identifies the scheduler lease under which this writer may write. If the lease is lost and acquired again, the
-    /// writer must stop, because another scheduler may have changed the store in between.
-    pub term: u64,
-    /// The highest store index that any write has returned. New placements get at least this value as their generation
-    /// number.
+    /// Store index at which this machine acquired the scheduler lease. The writer refuses to write under any later
+    /// lease, because another scheduler may have changed the store in between.
+    pub lease_term: u64,
+    /// Lower bound for the generation number (fencing token) of new placements. It is the highest store index that this
+    /// writer has seen in a response.
     pub min_generation: u64,
 }
 
@@ -43,8 +43,10 @@ impl SchedulerWriter {
         writes: Vec<(String, Option<String>)>,
     ) -> Vec<bool> {
         let mut succeeded = vec![false; writes.len()];
-        let holds_lease =
-            self.lease.borrow().is_some_and(|lease| lease.term == self.term && lease.until > Instant::now());
+        let holds_lease = self
+            .lease
+            .borrow()
+            .is_some_and(|lease| lease.term == self.lease_term && lease.expires_at > Instant::now());
         if !holds_lease || !self.id_claim.is_valid() {
             return succeeded;
         }
@@ -82,7 +84,7 @@ impl SchedulerWriter {
                 Err(error)
                     if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() =>
                 {
-                    self.metrics.write_conflict();
+                    self.metrics.record_write_conflict();
                     tracing::debug!(%error, "key changed since planning; planning again");
                 }
                 Err(error) => tracing::warn!(%error, "cannot write a scheduling decision; planning again"),

@@ -104,7 +104,7 @@ impl HttpServer {
     }
 
     /// Raises the body size limit and lowers the connection limit.
-    pub fn for_large_bodies(self) -> Self {
+    pub fn allow_large_bodies(self) -> Self {
         Self { max_connections: MAX_LARGE_BODY_CONNECTIONS, max_body_bytes: MAX_LARGE_BODY_BYTES, ..self }
     }
 

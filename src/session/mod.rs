@@ -16,13 +16,13 @@ use crate::repeats::LogThrottle;
 use queue::{LockQueueEntry, LockQueuePosition, LockTicket, queue_position};
 
 /// Event actions that remove a key.
-const REMOVAL_ACTIONS: [&str; 3] = ["delete", "compareAndDelete", "expire"];
+const KEY_REMOVAL_ACTIONS: [&str; 3] = ["delete", "compareAndDelete", "expire"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockSessionError {
     #[error("cannot take the lock: {0}")]
     Store(#[from] ClientError),
-    /// An earlier contender uses the lock with a different number of slots.
+    /// A process earlier in the lock's queue has specified a different maximum number of holders (slots).
     #[error("{hostname} (pid {pid}) holds or waits for this lock with {theirs} slots, not {ours}")]
     SlotMismatch { hostname: String, pid: u32, theirs: u32, ours: u32 },
     #[error("timed out waiting for the lock")]
@@ -46,7 +46,7 @@ pub struct LockSession {
     key: String,
     ttl: u64,
     ticket: LockTicket,
-    /// Send time of the last successful refresh.
+    /// Time at which the last successful TTL refresh of this session's key was sent.
     refreshed_at: Instant,
 }
 
@@ -54,7 +54,7 @@ impl LockSession {
     /// Joins the queue of the lock `name` by creating a key with a TTL of `ttl` seconds. Retries while the store is
     /// unavailable.
     ///
-    /// This function is not cancel-safe, because the key may already exist. To give up, await the result and call
+    /// Do not cancel this future, because that may leave the key in the queue. To give up, await the result and call
     /// `release`.
     pub async fn enqueue(
         client: Client,
@@ -77,14 +77,18 @@ impl LockSession {
     async fn create_ticket(&mut self) -> Result<(), LockSessionError> {
         let text = serde_json::to_string(&self.ticket).unwrap_or_default();
         let mut backoff = self.backoff();
-        let outage_log = LogThrottle::until_reset();
+        let outage_log = LogThrottle::once_until_reset();
         loop {
             let sent_at = Instant::now();
             let key = match self.client.post(&self.dir, &text, Some(self.ttl)).await {
                 Ok(response) => response.node.key,
                 // The ticket may have been created anyway.
                 Err(ClientError::UnknownOutcome { .. }) => {
-                    match self.backoff().retry(async || self.find_ticket_key().await, ignore_outage).await? {
+                    match self
+                        .backoff()
+                        .retry(async || self.find_ticket_key().await, retry_if_unavailable)
+                        .await?
+                    {
                         Some(key) => key,
                         None => continue,
                     }
@@ -103,7 +107,7 @@ impl LockSession {
         }
     }
 
-    /// Finds the key of this session's ticket by its nonce.
+    /// Searches the lock's queue for the entry with this session's nonce, and returns its key.
     async fn find_ticket_key(&self) -> Result<Option<String>, ClientError> {
         let (queue, _) = read_queue(&self.client, &self.dir).await?;
         Ok(queue.into_iter().find(|entry| entry.ticket.nonce == self.ticket.nonce).map(|entry| entry.key))
@@ -112,8 +116,7 @@ impl LockSession {
     /// Waits for the lock and returns the fencing token. Calls `on_wait` with the current holders whenever the queue
     /// changes.
     ///
-    /// `deadline` applies only while other processes hold the lock. A free lock is acquired even after the deadline, and
-    /// the deadline does not end the wait during a store outage.
+    /// Times out only if other processes still hold the lock after `deadline`. A store outage does not cause a timeout.
     pub async fn acquire(
         &mut self,
         deadline: Option<Instant>,
@@ -123,7 +126,7 @@ impl LockSession {
         loop {
             let (queue, index) = self
                 .backoff()
-                .retry(async || read_queue(&self.client, &self.dir).await, ignore_outage)
+                .retry(async || read_queue(&self.client, &self.dir).await, retry_if_unavailable)
                 .await?;
             match queue_position(&queue, &self.key) {
                 LockQueuePosition::Holding(token) => {
@@ -170,8 +173,8 @@ impl LockSession {
         }
     }
 
-    /// Refreshes the ticket periodically and calls `on_refresh` after each success. Returns when the ticket is gone, or when
-    /// no refresh has succeeded for a third of the TTL.
+    /// Keeps the lock by periodically refreshing the TTL of this session's key. Calls `on_refresh` after each success.
+    /// Returns when the key is gone, or when no refresh has succeeded for a third of the TTL.
     pub async fn keep_alive(&mut self, mut on_refresh: impl FnMut()) -> LockLoss {
         // Watch the ticket to notice its deletion, or a replaced store, before the next refresh.
         let mut ticket_watch = Some(self.client.watch(&self.key, false, None));
@@ -186,7 +189,7 @@ impl LockSession {
             tokio::select! {
                 () = sleep(self.refresh_interval()) => {}
                 result = next_event => match result {
-                    Ok(event) if REMOVAL_ACTIONS.contains(&event.action.as_str()) => return LockLoss::Lost,
+                    Ok(event) if KEY_REMOVAL_ACTIONS.contains(&event.action.as_str()) => return LockLoss::Lost,
                     Ok(_) => {}
                     Err(ClientError::HistoryCleared { .. }) => ticket_watch = Some(self.client.watch(&self.key, false, None)),
                     Err(_) => ticket_watch = None,
@@ -203,7 +206,8 @@ impl LockSession {
         }
     }
 
-    /// Releases the lock or leaves the queue. If this fails, the ticket expires with its TTL.
+    /// Releases the lock, or stops waiting for it, by deleting this session's key. If the deletion fails, the key
+    /// expires after its TTL.
     pub async fn release(self) -> Result<(), LockSessionError> {
         let mut key = Some(self.key.clone());
         while let Some(ticket_key) = key.take() {
@@ -219,20 +223,21 @@ impl LockSession {
         Ok(())
     }
 
-    /// Returns the earliest time at which the ticket can expire.
+    /// Returns the earliest time at which this session's key in the lock's queue can expire.
     pub fn earliest_expiry(&self) -> Instant {
         self.refreshed_at + Duration::from_secs(self.ttl)
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::for_ttl(Duration::from_secs(self.ttl))
+        Backoff::for_ttl_refresh(Duration::from_secs(self.ttl))
     }
 
     fn refresh_interval(&self) -> Duration {
         Duration::from_secs(self.ttl) / 10
     }
 
-    /// Refreshes the ticket. Fails only if the ticket is missing; other errors leave `refreshed_at` unchanged.
+    /// Refreshes the TTL of this session's key. Returns an error only if the key no longer exists. After any other
+    /// failure, returns `Ok` without updating `refreshed_at`.
     async fn refresh(&mut self) -> Result<(), TicketMissing> {
         let options = PutOptions {
             ttl: Some(self.ttl),
@@ -285,6 +290,6 @@ pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-fn ignore_outage(error: ClientError) -> Result<(), ClientError> {
+fn retry_if_unavailable(error: ClientError) -> Result<(), ClientError> {
     if error.is_unavailable() { Ok(()) } else { Err(error) }
 }

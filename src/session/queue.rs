@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 
-/// `/muster/locks/NAME/…`: a holder or waiter of a lock.
+/// Describes a process that holds or waits for a lock. It is stored under `/muster/locks/NAME/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockTicket {
-    /// The machine on which the command runs.
+    /// Machine of the process that holds or waits for the lock.
     pub machine: Option<MachineId>,
     pub hostname: String,
-    /// The process that keeps the ticket alive.
+    /// PID of the process that holds or waits for the lock.
     pub pid: u32,
     pub since: RecordTime,
-    /// Maximum number of concurrent holders, as configured for this contender.
+    /// Maximum number of concurrent lock holders, as specified by the process that created this entry.
     pub slots: u32,
     /// Value published to other clients, such as the holder's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,17 +34,18 @@ pub struct LockQueueEntry {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockQueuePosition<'a> {
-    /// The ticket holds the lock, with this fencing token.
+    /// The caller holds the lock. The value is its fencing token.
     Holding(u64),
-    /// The ticket is waiting for these holders.
+    /// The caller is waiting for the lock. The value lists the current holders.
     Waiting(&'a [LockQueueEntry]),
-    /// This earlier ticket specifies a different number of slots.
+    /// An earlier entry in the queue specifies a different maximum number of holders. The value is that entry.
     SlotMismatch(&'a LockQueueEntry),
-    /// The ticket has expired or was deleted.
+    /// The caller's queue entry has expired or was deleted.
     Missing,
 }
 
-/// Returns the position of the ticket at `key`. `queue` must be sorted by token.
+/// Returns whether the queue entry with the given `key` holds the lock or must wait. `queue` must be sorted by fencing
+/// token.
 pub fn queue_position<'a>(queue: &'a [LockQueueEntry], key: &str) -> LockQueuePosition<'a> {
     let Some(position) = queue.iter().position(|entry| entry.key == key) else {
         return LockQueuePosition::Missing;

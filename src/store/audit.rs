@@ -23,13 +23,14 @@ pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 /// holds a key of at most 8 KiB.
 const MAX_QUEUED_LINES: usize = 1024;
 
-/// Time that a human user's request waits for queue space.
+/// Maximum time that a human user's request waits for space in the audit log queue.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Rate limit for lines about machines, store nodes, guests and denied requests.
+/// Maximum number of audit lines per second for denied requests and for requests from machines, store nodes and
+/// anonymous clients.
 const MAX_THROTTLED_LINES_PER_SECOND: u64 = 100;
 
-/// Time that shutdown waits for queued lines.
+/// Maximum time to wait at shutdown for the queued audit lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
@@ -50,13 +51,13 @@ pub enum AuditOutcome {
 pub struct AuditEntry {
     /// Name of the requesting user; `None` for an anonymous client.
     pub user: Option<String>,
-    pub from: SocketAddr,
+    pub client_address: SocketAddr,
     pub method: String,
     /// Short name of the operation, such as `set`.
     pub action: &'static str,
-    /// The key, or the URL path for other endpoints.
+    /// Key that the request writes. For a request outside `/v2/keys`, this is the URL path.
     pub key: String,
-    /// Names of the precondition parameters; empty if there are none.
+    /// Preconditions of the write, such as `prevValue,prevIndex`. Empty for an unconditional write.
     pub condition: &'static str,
     pub outcome: AuditOutcome,
     /// Store index after the request; 0 if unknown.
@@ -71,13 +72,13 @@ pub fn is_human_user(user: Option<&str>) -> bool {
 pub struct AuditLog {
     scope: AuditScope,
     lines: Sender<(AuditEntry, OwnedSemaphorePermit)>,
-    human_permits: Arc<Semaphore>,
-    other_permits: Arc<Semaphore>,
-    dropped: Arc<AtomicU64>,
+    human_user_queue_permits: Arc<Semaphore>,
+    throttled_queue_permits: Arc<Semaphore>,
+    dropped_lines: Arc<AtomicU64>,
     queue_timeout: Duration,
 }
 
-/// No queue space became free in time, because the log is blocked.
+/// Error returned if the audit log queue stays full until the timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuditQueueFull;
 
@@ -94,9 +95,9 @@ impl AuditLog {
         Ok(Self {
             scope,
             lines,
-            human_permits: new_permits(),
-            other_permits: new_permits(),
-            dropped,
+            human_user_queue_permits: new_permits(),
+            throttled_queue_permits: new_permits(),
+            dropped_lines: dropped,
             queue_timeout: QUEUE_TIMEOUT,
         })
     }
@@ -115,13 +116,15 @@ impl AuditLog {
     /// timeout. Any other request gets `None` at once, and its line is counted as dropped.
     pub async fn reserve_line(&self, is_human: bool) -> Result<Option<OwnedSemaphorePermit>, AuditQueueFull> {
         if !is_human {
-            let permit = self.other_permits.clone().try_acquire_owned().ok();
+            let permit = self.throttled_queue_permits.clone().try_acquire_owned().ok();
             if permit.is_none() {
-                self.dropped.fetch_add(1, Ordering::Relaxed);
+                self.dropped_lines.fetch_add(1, Ordering::Relaxed);
             }
             return Ok(permit);
         }
-        match tokio::time::timeout(self.queue_timeout, self.human_permits.clone().acquire_owned()).await {
+        match tokio::time::timeout(self.queue_timeout, self.human_user_queue_permits.clone().acquire_owned())
+            .await
+        {
             Ok(Ok(permit)) => Ok(Some(permit)),
             _ => Err(AuditQueueFull),
         }
@@ -136,7 +139,12 @@ impl AuditLog {
     pub async fn flush(&self) {
         let all = u32::try_from(MAX_QUEUED_LINES).unwrap_or(u32::MAX);
         let written = async {
-            tokio::join!(self.human_permits.acquire_many(all), self.other_permits.acquire_many(all)).0.is_ok()
+            tokio::join!(
+                self.human_user_queue_permits.acquire_many(all),
+                self.throttled_queue_permits.acquire_many(all)
+            )
+            .0
+            .is_ok()
         };
         if tokio::time::timeout(FLUSH_TIMEOUT, written).await.is_err() {
             tracing::warn!("audit log not flushed before shutdown; entries may be lost");
@@ -144,10 +152,10 @@ impl AuditLog {
     }
 }
 
-/// Number of rate-limited lines written in the second that began at `since`.
+/// One-second window of the audit log's rate limiter. Counts the lines written in that second.
 struct RateWindow {
-    since: Instant,
-    written: u64,
+    started_at: Instant,
+    lines_written: u64,
 }
 
 /// Main loop of the writer thread: applies the rate limit and passes entries and drop counts to `emit`.
@@ -156,20 +164,21 @@ fn run_writer(
     dropped: &AtomicU64,
     emit: impl Fn(Result<&AuditEntry, u64>),
 ) {
-    let mut window = RateWindow { since: Instant::now(), written: 0 };
+    let mut window = RateWindow { started_at: Instant::now(), lines_written: 0 };
     loop {
         // Wake up on a timer only if there is a drop count to report.
         let next = match dropped.load(Ordering::Relaxed) {
             0 => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
             _ => lines.recv_timeout(RATE_LIMIT_WINDOW),
         };
-        if window.since.elapsed() >= RATE_LIMIT_WINDOW || matches!(next, Err(RecvTimeoutError::Disconnected))
+        if window.started_at.elapsed() >= RATE_LIMIT_WINDOW
+            || matches!(next, Err(RecvTimeoutError::Disconnected))
         {
             let count = dropped.swap(0, Ordering::Relaxed);
             if count > 0 {
                 emit(Err(count));
             }
-            window = RateWindow { since: Instant::now(), written: 0 };
+            window = RateWindow { started_at: Instant::now(), lines_written: 0 };
         }
         match next {
             Ok((entry, _permit))
@@ -177,8 +186,8 @@ fn run_writer(
             {
                 emit(Ok(&entry));
             }
-            Ok((entry, _permit)) if window.written < MAX_THROTTLED_LINES_PER_SECOND => {
-                window.written += 1;
+            Ok((entry, _permit)) if window.lines_written < MAX_THROTTLED_LINES_PER_SECOND => {
+                window.lines_written += 1;
                 emit(Ok(&entry));
             }
             Ok(_) => {
@@ -204,7 +213,7 @@ fn log_entry(line: Result<&AuditEntry, u64>) {
             return;
         }
     };
-    let AuditEntry { user, from, method, action, key, condition, outcome, index } = entry;
+    let AuditEntry { user, client_address: from, method, action, key, condition, outcome, index } = entry;
     let outcome = match outcome {
         AuditOutcome::Done => "done",
         AuditOutcome::Refused => "refused",
@@ -238,7 +247,7 @@ mod tests {
     fn entry(user: Option<&str>, key: u64) -> AuditEntry {
         AuditEntry {
             user: user.map(Into::into),
-            from: ([127, 0, 0, 1], 1).into(),
+            client_address: ([127, 0, 0, 1], 1).into(),
             method: "PUT".into(),
             action: "set",
             key: key.to_string(),
@@ -292,9 +301,9 @@ mod tests {
         let audit = AuditLog {
             scope: AuditScope::Changes,
             lines,
-            human_permits: new_permits(),
-            other_permits: new_permits(),
-            dropped: Arc::default(),
+            human_user_queue_permits: new_permits(),
+            throttled_queue_permits: new_permits(),
+            dropped_lines: Arc::default(),
             queue_timeout: Duration::from_millis(10),
         };
         let permit = audit.reserve_line(true).await.unwrap().expect("a permit");
@@ -303,7 +312,7 @@ mod tests {
         assert!(audit.reserve_line(true).await.is_ok());
         let _taken = audit.reserve_line(false).await.unwrap().expect("non-human users have separate permits");
         assert!(audit.reserve_line(false).await.unwrap().is_none());
-        assert_eq!(audit.dropped.load(Ordering::Relaxed), 1);
+        assert_eq!(audit.dropped_lines.load(Ordering::Relaxed), 1);
         assert!(audit.should_log(false) && !audit.should_log(true));
     }
 }

@@ -28,16 +28,16 @@ const TARGET_BATCH_BYTES: usize = 1 << 20;
 /// Limit on concurrently proposed batches.
 const MAX_IN_FLIGHT_BATCHES: usize = 4;
 
-/// Maximum number of batches in flight when the network latency to a voter is high. It allows one batch per
-/// [`MAX_BATCH_DELAY`] even if replies take more than a second.
+/// Maximum number of write batches in flight on a high-latency network. The limit is large enough to keep sending
+/// batches even if each reply takes a second.
 const MAX_PIPELINED_BATCHES: usize = 256;
 
 /// Controls when a batch is large enough to send without delay. With N batches already in flight, the next batch needs N
 /// times this many commands.
 const MIN_COMMANDS_PER_IN_FLIGHT_BATCH: usize = 24;
 
-/// Longest time that a batch waits for more commands. If the batches in flight take longer than this, disk or network
-/// latency is the bottleneck, and sending another batch in parallel helps.
+/// Maximum time that a small batch waits for more commands while earlier batches are in flight. After this time the
+/// batch is sent in parallel with them.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of times the batcher yields before closing a batch, so that ready senders can join it.
@@ -46,7 +46,8 @@ const MAX_YIELDS_PER_BATCH: usize = 8;
 /// etcd's request timeout: 5 s plus two election timeouts.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Extra time that a client waits after the proposal deadline, so that it receives the batch's outcome.
+/// Extra time that a write request waits for its result after the proposal deadline. It lets the request report the
+/// actual result instead of a generic timeout.
 const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;
@@ -54,12 +55,12 @@ type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;
 struct QueuedCommand {
     command: Command,
     waiter: WriteWaiter,
-    /// Whether the command has been either proposed or cancelled. The batcher sets the flag before proposing, and the
-    /// client sets it on timeout. Only the side that sets it first may proceed.
-    claimed: Arc<AtomicBool>,
+    /// Prevents a command from being proposed after its request has timed out. The batcher sets this flag to propose the
+    /// command, and the request sets it to cancel the command. The first to set it wins.
+    is_proposed_or_cancelled: Arc<AtomicBool>,
     deadline: Instant,
     /// Time until which the command may wait for others to join its batch.
-    send_by: Instant,
+    batching_deadline: Instant,
     permit: OwnedSemaphorePermit,
 }
 
@@ -78,10 +79,10 @@ impl CommandQueue {
             node: node.clone(),
             pending,
             queue,
-            slots: Arc::new(Semaphore::new(MAX_PIPELINED_BATCHES)),
+            in_flight_permits: Arc::new(Semaphore::new(MAX_PIPELINED_BATCHES)),
             batch_finished: Arc::default(),
-            seq: 0,
-            pacer: TtlRefreshRateLimiter::new(Instant::now()),
+            last_batch_number: 0,
+            refresh_rate_limiter: TtlRefreshRateLimiter::new(Instant::now()),
         };
         node.spawn_supervised("the write batcher", batcher.run());
         Self { requests, byte_permits: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)), node }
@@ -106,8 +107,14 @@ impl CommandQueue {
                 .acquire_many_owned(bytes)
                 .await
                 .map_err(|_| StoreError::Stopping)?;
-            let request =
-                QueuedCommand { command, waiter, claimed: claimed.clone(), deadline, send_by, permit };
+            let request = QueuedCommand {
+                command,
+                waiter,
+                is_proposed_or_cancelled: claimed.clone(),
+                deadline,
+                batching_deadline: send_by,
+                permit,
+            };
             self.requests.send(request).await.map_err(|_| StoreError::Stopping)
         };
         match tokio::time::timeout_at(deadline.into(), request).await {
@@ -148,7 +155,7 @@ impl CommandBatch {
 
     fn add(&mut self, request: QueuedCommand) {
         // The client may have timed out and been told that the command will not run.
-        if request.claimed.swap(true, Ordering::AcqRel) {
+        if request.is_proposed_or_cancelled.swap(true, Ordering::AcqRel) {
             return;
         }
         self.bytes += approx_bytes(&request.command);
@@ -172,39 +179,42 @@ struct Batcher {
     node: Arc<RaftNode>,
     pending: Arc<PendingBatches>,
     queue: mpsc::Receiver<QueuedCommand>,
-    slots: Arc<Semaphore>,
+    in_flight_permits: Arc<Semaphore>,
     batch_finished: Arc<Notify>,
-    seq: u64,
-    pacer: TtlRefreshRateLimiter,
+    last_batch_number: u64,
+    refresh_rate_limiter: TtlRefreshRateLimiter,
 }
 
 impl Batcher {
     async fn run(mut self) {
         while let Some(batch) = self.next_batch().await {
             // The semaphore is never closed.
-            let Ok(slot) = self.slots.clone().acquire_owned().await else { return };
+            let Ok(slot) = self.in_flight_permits.clone().acquire_owned().await else { return };
             self.propose_batch(batch, slot);
         }
     }
 
     fn in_flight(&self) -> usize {
-        MAX_PIPELINED_BATCHES - self.slots.available_permits()
+        MAX_PIPELINED_BATCHES - self.in_flight_permits.available_permits()
     }
 
-    /// Waits for the first command of a new batch. If that command is a [TTL refresh that may be
-    /// delayed](super::refresh_pacing), collects further commands until one of them must be sent.
+    /// Waits for a command and starts a new batch with it.
+    ///
+    /// If the command is a TTL refresh that [may be delayed](super::refresh_pacing), keeps adding commands to the batch.
+    /// This stops when the batch is full or any of its commands cannot wait longer.
     async fn start_batch(&mut self) -> Option<CommandBatch> {
         let first = self.queue.recv().await?;
-        let (mut batch, mut send_by, now) = (CommandBatch::default(), first.send_by, Instant::now());
+        let (mut batch, mut send_by, now) =
+            (CommandBatch::default(), first.batching_deadline, Instant::now());
         batch.add(first);
         if send_by > now {
-            send_by = send_by.min(self.pacer.reserve(now));
+            send_by = send_by.min(self.refresh_rate_limiter.reserve(now));
         }
         while !batch.is_full()
             && Instant::now() < send_by
             && let Ok(Some(next)) = tokio::time::timeout_at(send_by.into(), self.queue.recv()).await
         {
-            send_by = send_by.min(next.send_by);
+            send_by = send_by.min(next.batching_deadline);
             batch.add(next);
         }
         Some(batch)
@@ -257,9 +267,9 @@ impl Batcher {
             }
         };
         drop(commands);
-        self.seq += 1;
+        self.last_batch_number += 1;
         let (sender, receiver) = oneshot::channel();
-        let batch_id = self.pending.register(self.seq, sender);
+        let batch_id = self.pending.register(self.last_batch_number, sender);
         let (node, pending, batch_finished) =
             (self.node.clone(), self.pending.clone(), self.batch_finished.clone());
         let answering = {

@@ -16,7 +16,8 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Runs until `stop`. Sets the gauge `validity_gauge` to each listener's remaining certificate validity, in seconds.
+/// Monitors the TLS certificates of the listeners until `stop` is cancelled. Reports the seconds until each certificate
+/// expires in `validity_gauge`, and reloads the certificates on SIGHUP.
 pub async fn watch_certificates(
     servers: Vec<(ListenerKind, trust::TlsServer)>,
     validity_gauge: IntGaugeVec,
@@ -36,7 +37,7 @@ pub async fn watch_certificates(
             server.refresh().await;
             let lifetime = server.validity_period();
             validity_gauge.with_label_values(&[listener.table()]).set(lifetime.remaining_seconds(now));
-            if lifetime.is_expiring(now) && warnings.should_log(&listener.table()).is_some() {
+            if lifetime.expires_soon(now) && warnings.should_log(&listener.table()).is_some() {
                 let days = lifetime.remaining_seconds(now) / 86_400;
                 tracing::warn!(
                     table = listener.table(),

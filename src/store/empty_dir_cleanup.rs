@@ -16,7 +16,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_REMOVALS_PER_SWEEP: usize = 500;
 
 /// Removes empty directories periodically while this node is the leader, until `stop` is cancelled.
-pub async fn run(store: Arc<Store>, stop: CancellationToken) {
+pub async fn run_cleanup_loop(store: Arc<Store>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -25,7 +25,7 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
         if !store.node().is_leader() {
             continue;
         }
-        let snapshot = store.node().state().read().keyspace.snapshot_keys();
+        let snapshot = store.node().state().read().keyspace.snapshot_for_backup();
         let scan = move || {
             let directories = [HEARTBEATS_DIR, LOCKS_DIR, REFUSED_MACHINES_DIR]
                 .into_iter()

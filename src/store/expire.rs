@@ -8,16 +8,17 @@ use tokio_util::sync::CancellationToken;
 use super::Store;
 use crate::keyspace::Command;
 
-/// Minimum time between two checks, so that keys that are due together share a log entry. Keys expire late by at most
-/// this interval plus the latency of one proposal.
+/// Minimum time between two checks for expired keys. It lets one log entry remove many keys. In return, a key can expire
+/// late by this interval plus the latency of one write.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Proposes the removal of expired keys while this node is the leader, until `stop` is cancelled.
-pub async fn run(store: Arc<Store>, stop: CancellationToken) {
+pub async fn run_expiry_loop(store: Arc<Store>, stop: CancellationToken) {
     while stop.run_until_cancelled(expire_or_wait(&store)).await.is_some() {}
 }
 
-/// Expires the keys that are due, or waits until some may be.
+/// Waits until this node is the leader, then removes the expired keys. If no key has expired, waits until the next
+/// expiry time arrives or changes.
 async fn expire_or_wait(store: &Store) {
     let node = store.node();
     node.wait_until_leader().await;

@@ -20,9 +20,9 @@ struct ListingSnapshot {
     listing: ListingRenderer,
     index: u64,
     raft_index: u64,
-    /// Value of the keyspace's overwritten-bytes counter when the snapshot was taken. The counter's later growth shows
-    /// how much old data the snapshot may keep in memory.
-    overwritten: u64,
+    /// Total bytes that had been overwritten in the keyspace when this snapshot was taken. Used as the baseline for
+    /// estimating how much old data the snapshot keeps in memory.
+    overwritten_bytes_at_start: u64,
 }
 
 impl Store {
@@ -56,7 +56,10 @@ impl Store {
                 continue;
             }
             self.count_get(recursive, result.is_ok());
-            let (first, ListingSnapshot { listing, index, raft_index, overwritten }) = result?;
+            let (
+                first,
+                ListingSnapshot { listing, index, raft_index, overwritten_bytes_at_start: overwritten },
+            ) = result?;
             let body = match permit.filter(|_| is_large) {
                 None => ResponseContent::Small(first),
                 Some(permit) => {
@@ -81,7 +84,7 @@ impl Store {
         let listing = replica.keyspace.start_listing(key, recursive, clock)?;
         let raft_index = replica.applied.map_or(0, |id| id.index);
         let (index, overwritten) = (replica.keyspace.index(), replica.keyspace.overwritten_bytes());
-        Ok(ListingSnapshot { listing, index, raft_index, overwritten })
+        Ok(ListingSnapshot { listing, index, raft_index, overwritten_bytes_at_start: overwritten })
     }
 
     fn count_get(&self, recursive: bool, succeeded: bool) {

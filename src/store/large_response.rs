@@ -12,7 +12,8 @@ use crate::raft::drop_in_background;
 pub enum ResponseContent {
     /// A fully rendered body.
     Small(Vec<u8>),
-    /// A body that exceeds 64 KiB or requires visiting many nodes.
+    /// A body that is rendered while it is sent. Used if the body exceeds 64 KiB or if rendering it has to visit many
+    /// keys.
     Large(Box<LargeResponse>),
 }
 
@@ -22,10 +23,10 @@ pub enum ResponseContent {
 pub struct LargeResponse {
     key: Key,
     first_chunk: Vec<u8>,
-    rest: Option<UnsentContent>,
-    /// Value of the keyspace's overwritten-bytes counter when the response was created. The counter's later growth shows
-    /// how much old data the response may keep in memory.
-    overwritten_at_start: u64,
+    unsent_content: Option<UnsentContent>,
+    /// Total bytes that had been overwritten in the keyspace when this response was created. Used as the baseline for
+    /// estimating how much old data the response keeps in memory.
+    overwritten_bytes_at_start: u64,
     _permit: ResourcePermit,
 }
 
@@ -33,7 +34,7 @@ pub struct LargeResponse {
 pub(super) enum UnsentContent {
     /// The result of a read.
     Listing(ListingRenderer),
-    /// The event or error of a write.
+    /// The JSON response to a write, describing either the change or the error.
     Json(LazyJson),
 }
 
@@ -45,20 +46,26 @@ impl LargeResponse {
         overwritten_at_start: u64,
         permit: ResourcePermit,
     ) -> Self {
-        Self { key: key.clone(), first_chunk: first, rest: Some(rest), overwritten_at_start, _permit: permit }
+        Self {
+            key: key.clone(),
+            first_chunk: first,
+            unsent_content: Some(rest),
+            overwritten_bytes_at_start: overwritten_at_start,
+            _permit: permit,
+        }
     }
 
     pub fn key(&self) -> &Key {
         &self.key
     }
 
-    /// Renders the next chunk; call it when the socket is writable. A run of hidden nodes can yield an empty chunk.
-    /// Returns `None` at the end.
+    /// Renders the next chunk of the response, or returns `None` at the end. Call it when the socket is writable. A
+    /// chunk can be empty if all keys visited for it are hidden from listings.
     pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
         if !self.first_chunk.is_empty() {
             return Some(mem::take(&mut self.first_chunk));
         }
-        match self.rest.as_mut()? {
+        match self.unsent_content.as_mut()? {
             UnsentContent::Listing(rest) => {
                 (!rest.is_finished()).then(|| rest.next_chunk(RESPONSE_CHUNK_BYTES))
             }
@@ -70,13 +77,13 @@ impl LargeResponse {
 impl Drop for LargeResponse {
     fn drop(&mut self) {
         // Drop in the background, because this may be the last reference to many removed nodes.
-        drop_in_background(self.rest.take());
+        drop_in_background(self.unsent_content.take());
     }
 }
 
 impl Store {
-    /// Prepares the response body for a write to `key`. Returns `None` if it is large and no permit becomes free in
-    /// time.
+    /// Prepares the response body for a write to `key`. A large body must reserve memory first. Returns `None` if that
+    /// reservation times out.
     pub async fn response_content(&self, key: &Key, json: LazyJson) -> Option<ResponseContent> {
         if json.len() <= SMALL_RESPONSE_BYTES {
             return Some(ResponseContent::Small(json.into_bytes()));
@@ -103,13 +110,20 @@ impl Store {
 
     /// Returns whether `response` must be aborted because it may be keeping too much overwritten data in memory.
     pub fn exceeds_retained_bytes(&self, response: &LargeResponse) -> bool {
-        exceeds_limit(self.node.state().read().keyspace.overwritten_bytes(), response.overwritten_at_start)
+        exceeds_retained_memory_limit(
+            self.node.state().read().keyspace.overwritten_bytes(),
+            response.overwritten_bytes_at_start,
+        )
     }
 }
 
-/// Whether the count of overwritten bytes has grown by more than [`MAX_RETAINED_BYTES`]. Also true if the count has
-/// dropped: then a Raft snapshot has replaced the keyspace, and the response keeps the whole old keyspace in memory.
-fn exceeds_limit(overwritten: u64, overwritten_at_start: u64) -> bool {
+/// Returns whether a response keeps too much old data in memory. The arguments are the keyspace's count of overwritten
+/// bytes, now and at the start of the response. The result is `true` in two cases:
+///
+/// - The count has grown by more than [`MAX_RETAINED_BYTES`].
+/// - The count has decreased. This means that a Raft snapshot has replaced the keyspace, and the response still holds
+///   the entire old keyspace.
+fn exceeds_retained_memory_limit(overwritten: u64, overwritten_at_start: u64) -> bool {
     overwritten.checked_sub(overwritten_at_start).is_none_or(|retained| retained > MAX_RETAINED_BYTES)
 }
 
@@ -119,9 +133,9 @@ mod tests {
 
     #[test]
     fn retained_bytes_are_limited() {
-        assert!(!exceeds_limit(10, 10));
-        assert!(!exceeds_limit(MAX_RETAINED_BYTES, 0));
-        assert!(exceeds_limit(MAX_RETAINED_BYTES + 1, 0));
-        assert!(exceeds_limit(9, 10), "all was replaced");
+        assert!(!exceeds_retained_memory_limit(10, 10));
+        assert!(!exceeds_retained_memory_limit(MAX_RETAINED_BYTES, 0));
+        assert!(exceeds_retained_memory_limit(MAX_RETAINED_BYTES + 1, 0));
+        assert!(exceeds_retained_memory_limit(9, 10), "all was replaced");
     }
 }

@@ -27,9 +27,9 @@ pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 /// Approximate chunk size of a large response.
 pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 
-/// Memory reserved for each large response. It exceeds [`RESPONSE_CHUNK_BYTES`] because the last item in a chunk can
-/// overshoot the target size, and JSON escaping can make that item six times larger.
-const RESPONSE_PERMIT_BYTES: u32 = 192 << 10;
+/// Memory reserved for each large response, enough for one chunk. This is more than [`RESPONSE_CHUNK_BYTES`], because a
+/// chunk can exceed its target size, especially after JSON escaping.
+const RESERVED_BYTES_PER_LARGE_RESPONSE: u32 = 192 << 10;
 
 /// Maximum amount of overwritten data that unfinished responses may keep in memory. If it is exceeded, the oldest
 /// responses are aborted.
@@ -39,11 +39,11 @@ pub const MAX_RETAINED_BYTES: u64 = 512 << 20;
 const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
 
 /// Maximum number of excess connections that are kept open at a time to send them a "too many connections" response.
-const MAX_REFUSED_CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS_BEING_REFUSED: usize = 128;
 
-/// Restricts clients without a certificate to `1 / ANONYMOUS_DIVISOR` of all connections. Applies only if the cluster
-/// issues certificates.
-const ANONYMOUS_CONNECTION_DIVISOR: usize = 2;
+/// Ratio of the total connection limit to the limit for clients without a certificate. A value of 2 lets these clients
+/// use half of the connections. Applies only if the cluster has its own CA.
+const TOTAL_TO_ANONYMOUS_CONNECTION_RATIO: usize = 2;
 
 /// Time that a large request or response waits for memory.
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(7);
@@ -59,12 +59,12 @@ pub struct OpenFileLimitTooLow {
 
 #[derive(Debug)]
 pub struct ClientLimits {
-    connections: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
     max_connections: usize,
-    anonymous: Arc<Semaphore>,
-    bodies: Arc<Semaphore>,
-    large_responses: Arc<Semaphore>,
-    refusals: Arc<Semaphore>,
+    anonymous_connection_permits: Arc<Semaphore>,
+    request_body_memory: Arc<Semaphore>,
+    response_memory: Arc<Semaphore>,
+    refusal_permits: Arc<Semaphore>,
 }
 
 /// Decides whether a new connection is served or refused.
@@ -89,12 +89,12 @@ impl ResourcePermit {
 impl ClientLimits {
     /// Raises the process's open file limit as far as possible and derives the limits from it. Call this before opening
     /// many files.
-    pub fn for_process(connections: usize) -> Result<Self, OpenFileLimitTooLow> {
+    pub fn from_open_file_limit(connections: usize) -> Result<Self, OpenFileLimitTooLow> {
         Self::new(raise_open_file_limit(), connections)
     }
 
-    /// Creates limits for up to `connections` clients, or fewer if `open_files` is too low. Fails below
-    /// [`MIN_OPEN_FILES`].
+    /// Creates limits that allow `connections` client connections. Allows fewer if the open file limit `open_files` is
+    /// too low for that many. Fails if `open_files` is below [`MIN_OPEN_FILES`].
     pub fn new(open_files: u64, connections: usize) -> Result<Self, OpenFileLimitTooLow> {
         if open_files < MIN_OPEN_FILES {
             return Err(OpenFileLimitTooLow { open_files });
@@ -109,12 +109,14 @@ impl ClientLimits {
             );
         }
         Ok(Self {
-            connections: Arc::new(Semaphore::new(max_connections)),
+            connection_permits: Arc::new(Semaphore::new(max_connections)),
             max_connections,
-            anonymous: Arc::new(Semaphore::new(max_connections / ANONYMOUS_CONNECTION_DIVISOR)),
-            bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES)),
-            large_responses: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
-            refusals: Arc::new(Semaphore::new(MAX_REFUSED_CONNECTIONS)),
+            anonymous_connection_permits: Arc::new(Semaphore::new(
+                max_connections / TOTAL_TO_ANONYMOUS_CONNECTION_RATIO,
+            )),
+            request_body_memory: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES)),
+            response_memory: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
+            refusal_permits: Arc::new(Semaphore::new(MAX_CONNECTIONS_BEING_REFUSED)),
         })
     }
 
@@ -126,57 +128,65 @@ impl ClientLimits {
         };
         tokio::select! {
             biased;
-            permit = self.connections.clone().acquire_owned() => ClientConnectionPermit::Client(into_permit(permit)),
-            permit = self.refusals.clone().acquire_owned() => ClientConnectionPermit::Refusal(into_permit(permit)),
+            permit = self.connection_permits.clone().acquire_owned() => ClientConnectionPermit::Client(into_permit(permit)),
+            permit = self.refusal_permits.clone().acquire_owned() => ClientConnectionPermit::Refusal(into_permit(permit)),
         }
     }
 
     /// Acquires a permit for a connection without a client certificate, or returns `None` at the limit. Clusters with
     /// their own CA require this permit in addition to the ordinary connection permit.
-    pub fn try_acquire_anonymous(&self) -> Option<ResourcePermit> {
-        self.anonymous.clone().try_acquire_owned().ok().map(ResourcePermit)
+    pub fn try_acquire_anonymous_connection(&self) -> Option<ResourcePermit> {
+        self.anonymous_connection_permits.clone().try_acquire_owned().ok().map(ResourcePermit)
     }
 
     /// Returns the number of open connections and their limit.
-    pub fn connections(&self) -> (usize, usize) {
-        (self.max_connections - self.connections.available_permits(), self.max_connections)
+    pub fn connection_count_and_limit(&self) -> (usize, usize) {
+        (self.max_connections - self.connection_permits.available_permits(), self.max_connections)
     }
 
     /// Reserves `bytes` of memory for the start of a request body. Returns `None` if the memory does not become
     /// available within [`MEMORY_WAIT_TIMEOUT`].
     pub async fn reserve_body_memory(&self, bytes: usize) -> Option<ResourcePermit> {
         let bytes = u32::try_from(bytes.min(MAX_BUFFERED_BODY_BYTES)).unwrap_or(u32::MAX);
-        with_timeout(self.bodies.clone().acquire_many_owned(bytes)).await
+        wait_for_memory_permit(self.request_body_memory.clone().acquire_many_owned(bytes)).await
     }
 
     /// Reserves more memory for a request body without waiting.
     pub fn try_reserve_body_memory(&self, bytes: usize) -> Option<ResourcePermit> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.bodies.clone().try_acquire_many_owned(bytes).ok().map(ResourcePermit)
+        self.request_body_memory.clone().try_acquire_many_owned(bytes).ok().map(ResourcePermit)
     }
 
     /// Returns the memory currently reserved for request bodies.
     pub fn reserved_body_bytes(&self) -> usize {
-        MAX_BUFFERED_BODY_BYTES - self.bodies.available_permits()
+        MAX_BUFFERED_BODY_BYTES - self.request_body_memory.available_permits()
     }
 
     /// Reserves memory for a large response without waiting.
     pub fn try_reserve_response_memory(&self) -> Option<ResourcePermit> {
-        self.large_responses.clone().try_acquire_many_owned(RESPONSE_PERMIT_BYTES).ok().map(ResourcePermit)
+        self.response_memory
+            .clone()
+            .try_acquire_many_owned(RESERVED_BYTES_PER_LARGE_RESPONSE)
+            .ok()
+            .map(ResourcePermit)
     }
 
     /// Reserves memory for a large response; `None` after [`MEMORY_WAIT_TIMEOUT`].
     pub async fn reserve_response_memory(&self) -> Option<ResourcePermit> {
-        with_timeout(self.large_responses.clone().acquire_many_owned(RESPONSE_PERMIT_BYTES)).await
+        wait_for_memory_permit(
+            self.response_memory.clone().acquire_many_owned(RESERVED_BYTES_PER_LARGE_RESPONSE),
+        )
+        .await
     }
 
     /// Returns the number of large responses in flight.
-    pub fn large_responses(&self) -> usize {
-        (RESPONSE_BUDGET_BYTES - self.large_responses.available_permits()) / RESPONSE_PERMIT_BYTES as usize
+    pub fn large_response_count(&self) -> usize {
+        (RESPONSE_BUDGET_BYTES - self.response_memory.available_permits())
+            / RESERVED_BYTES_PER_LARGE_RESPONSE as usize
     }
 }
 
-async fn with_timeout<E>(
+async fn wait_for_memory_permit<E>(
     acquired: impl Future<Output = Result<OwnedSemaphorePermit, E>>,
 ) -> Option<ResourcePermit> {
     tokio::time::timeout(MEMORY_WAIT_TIMEOUT, acquired).await.ok()?.ok().map(ResourcePermit)
@@ -208,18 +218,18 @@ mod tests {
 
     #[test]
     fn connections_are_limited_by_setting_and_open_file_limit() {
-        assert_eq!(ClientLimits::new(1000, 5000).unwrap().connections(), (0, 488));
+        assert_eq!(ClientLimits::new(1000, 5000).unwrap().connection_count_and_limit(), (0, 488));
         let limits = ClientLimits::new(100_000, 2).unwrap();
-        let permits: Vec<ClientConnectionPermit> = (0..2 + MAX_REFUSED_CONNECTIONS)
+        let permits: Vec<ClientConnectionPermit> = (0..2 + MAX_CONNECTIONS_BEING_REFUSED)
             .filter_map(|_| limits.acquire_connection().now_or_never())
             .collect();
         let clients =
             permits.iter().filter(|permit| matches!(permit, ClientConnectionPermit::Client(_))).count();
-        assert_eq!((clients, permits.len()), (2, 2 + MAX_REFUSED_CONNECTIONS));
-        assert_eq!(limits.connections(), (2, 2));
-        let anonymous = limits.try_acquire_anonymous();
+        assert_eq!((clients, permits.len()), (2, 2 + MAX_CONNECTIONS_BEING_REFUSED));
+        assert_eq!(limits.connection_count_and_limit(), (2, 2));
+        let anonymous = limits.try_acquire_anonymous_connection();
         assert!(
-            anonymous.is_some() && limits.try_acquire_anonymous().is_none(),
+            anonymous.is_some() && limits.try_acquire_anonymous_connection().is_none(),
             "anonymous clients get half of the permits"
         );
         assert!(limits.acquire_connection().now_or_never().is_none(), "it waits, and is not just closed");
@@ -236,7 +246,7 @@ mod tests {
             ClientLimits::new(MIN_OPEN_FILES - 1, 1).unwrap_err(),
             OpenFileLimitTooLow { open_files: 575 }
         );
-        assert_eq!(ClientLimits::new(MIN_OPEN_FILES, 5000).unwrap().connections(), (0, 64));
+        assert_eq!(ClientLimits::new(MIN_OPEN_FILES, 5000).unwrap().connection_count_and_limit(), (0, 64));
     }
 
     #[tokio::test]
@@ -251,12 +261,12 @@ mod tests {
     #[tokio::test]
     async fn large_responses_are_limited_by_memory_budget() {
         let limits = ClientLimits::new(10_000, 10).unwrap();
-        let max_connections = RESPONSE_BUDGET_BYTES / RESPONSE_PERMIT_BYTES as usize;
+        let max_connections = RESPONSE_BUDGET_BYTES / RESERVED_BYTES_PER_LARGE_RESPONSE as usize;
         let mut all: Vec<_> = std::iter::from_fn(|| limits.try_reserve_response_memory()).collect();
-        assert_eq!((all.len(), limits.large_responses()), (max_connections, max_connections));
+        assert_eq!((all.len(), limits.large_response_count()), (max_connections, max_connections));
         assert!(limits.reserve_response_memory().now_or_never().is_none());
         all.pop();
         assert!(limits.reserve_response_memory().await.is_some());
-        assert_eq!(limits.large_responses(), max_connections - 1);
+        assert_eq!(limits.large_response_count(), max_connections - 1);
     }
 }

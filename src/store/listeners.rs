@@ -23,26 +23,28 @@ pub struct StoreListeners {
     pub peers: Vec<Arc<PeerListener>>,
     pub dialer: Dialer,
     /// TLS servers whose certificates are monitored for expiry.
-    pub certificates: Vec<(ListenerKind, trust::TlsServer)>,
+    pub tls_servers: Vec<(ListenerKind, trust::TlsServer)>,
 }
 
 impl StoreListeners {
     /// Binds all addresses and loads the certificates.
     pub async fn open(settings: &StoreSettings) -> Result<Self, StoreNodeError> {
-        let clients_tls = tls_server(settings.tls.as_ref(), ListenerKind::Clients, &settings.listen_client)?;
-        let peers_tls = tls_server(settings.peer_tls.as_ref(), ListenerKind::Peers, &settings.listen_peer)?;
+        let clients_tls =
+            tls_server(settings.tls.as_ref(), ListenerKind::Clients, &settings.listen_client_urls)?;
+        let peers_tls =
+            tls_server(settings.peer_tls.as_ref(), ListenerKind::Peers, &settings.listen_peer_urls)?;
         let dialer_tls = settings.peer_tls.as_ref().map_or_else(ClientTls::default, ListenerTls::client_tls);
         let dialer = trust::TlsClient::new(&dialer_tls)
             .map_err(|cause| StoreNodeError::Trust { table: ListenerKind::Peers.table(), cause })?;
         let tls_for =
             |url: &Url, tls: &Option<trust::TlsServer>| tls.clone().filter(|_| url.scheme() == "https");
-        let clients = bind(&settings.listen_client).await?.into_iter().zip(&settings.listen_client);
-        let peers = bind(&settings.listen_peer).await?.into_iter().zip(&settings.listen_peer);
+        let clients = bind(&settings.listen_client_urls).await?.into_iter().zip(&settings.listen_client_urls);
+        let peers = bind(&settings.listen_peer_urls).await?.into_iter().zip(&settings.listen_peer_urls);
         let servers =
             [(ListenerKind::Clients, clients_tls.clone()), (ListenerKind::Peers, peers_tls.clone())];
         warn_of_plaintext_urls(settings);
         Ok(Self {
-            certificates: servers.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
+            tls_servers: servers.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
             clients: clients.map(|(tcp, url)| (tcp, tls_for(url, &clients_tls))).collect(),
             peers: peers
                 .map(|(tcp, url)| Arc::new(PeerListener::new(tcp, tls_for(url, &peers_tls))))
@@ -54,7 +56,7 @@ impl StoreListeners {
 
 /// Logs one warning for all URLs that are reachable from the network without TLS.
 fn warn_of_plaintext_urls(settings: &StoreSettings) {
-    let all = settings.listen_client.iter().chain(&settings.listen_peer);
+    let all = settings.listen_client_urls.iter().chain(&settings.listen_peer_urls);
     let plaintext: Vec<&str> = all.filter(|url| is_plaintext_remote(url)).map(Url::as_str).collect();
     if !plaintext.is_empty() {
         tracing::warn!(
@@ -63,7 +65,8 @@ fn warn_of_plaintext_urls(settings: &StoreSettings) {
     }
 }
 
-/// Creates the TLS server for client or peer listeners. A self-signed certificate covers the hosts in `urls`.
+/// Creates the TLS server for the client or peer listeners. If the server generates a self-signed certificate, that
+/// certificate is issued for the hosts in `urls`.
 fn tls_server(
     tls: Option<&ListenerTls>,
     listener: ListenerKind,

@@ -9,7 +9,7 @@ type LogLevelSetter = Box<dyn Fn(LevelFilter) -> Result<(), String> + Send + Syn
 static LOG_LEVEL_SETTER: OnceLock<LogLevelSetter> = OnceLock::new();
 
 /// Registers the function that changes the level. Called when logging starts; later calls are ignored.
-pub fn install(setter: impl Fn(LevelFilter) -> Result<(), String> + Send + Sync + 'static) {
+pub fn install_setter(setter: impl Fn(LevelFilter) -> Result<(), String> + Send + Sync + 'static) {
     // A second logger cannot be started in one process.
     let _ = LOG_LEVEL_SETTER.set(Box::new(setter));
 }

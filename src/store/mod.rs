@@ -87,7 +87,8 @@ pub enum Consistency {
 /// Time after startup during which local reads wait for the node to catch up with a leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Round trips added to [`CATCH_UP_TIMEOUT`], for connecting, an election and the first commit.
+/// Number of network round-trip times by which [`CATCH_UP_TIMEOUT`] is extended. They allow a starting node to connect
+/// to its peers, elect a leader and commit an entry on a slow network.
 const CATCH_UP_ROUND_TRIPS: u32 = 12;
 
 /// Entry point for reads, writes and watches on one node.
@@ -95,20 +96,20 @@ pub struct Store {
     node: Arc<RaftNode>,
     pending: Arc<PendingBatches>,
     commands: batcher::CommandQueue,
-    reads: mpsc::Sender<read_barrier::ReadWaiter>,
+    read_queue: mpsc::Sender<read_barrier::ReadWaiter>,
     name: String,
     started_at: (Timestamp, Instant),
     limits: ClientLimits,
     passwords: PasswordHasher,
-    gets: LocalReadCounters,
+    read_counters: LocalReadCounters,
     backup_permits: Arc<Semaphore>,
     runtimes: RuntimeHandles,
     audit: AuditLog,
-    /// Whether this member has published its attributes since it started.
+    /// Whether this member has published its name and client URLs to the cluster since it started.
     published: AtomicBool,
-    /// Notified when `published` is set.
+    /// Wakes waiting tasks once this member has published its name and client URLs.
     published_notify: Notify,
-    authority: AuthorityFiles,
+    ca_files: AuthorityFiles,
 }
 
 struct StoreOptions {
@@ -131,8 +132,8 @@ struct LocalReadCounters {
 }
 
 impl Store {
-    /// Creates the store and starts its background tasks, which run until `stop`. `pending` must be the observer that
-    /// `node` was started with.
+    /// Creates the store and starts its background tasks, which run until `stop` is cancelled. `pending` must be the
+    /// same object that was passed to [`RaftNode::start`].
     fn start(
         node: Arc<RaftNode>,
         pending: Arc<PendingBatches>,
@@ -154,36 +155,37 @@ impl Store {
             let replica = node.state().read();
             pending.auth.send_replace(replica.keyspace.auth().clone());
         }
-        let backup_permits = backup::live::backup_permits();
+        let backup_permits = backup::live::new_backup_semaphore();
         let store = Arc::new(Self {
             node,
             pending,
             commands,
-            reads,
+            read_queue: reads,
             name,
             started_at,
             limits,
             passwords,
-            gets,
+            read_counters: gets,
             backup_permits,
             runtimes,
             audit: AuditLog::start(audit)?,
             published: AtomicBool::new(false),
             published_notify: Notify::new(),
-            authority,
+            ca_files: authority,
         });
-        store.node.spawn_supervised("key expiry", expire::run(store.clone(), stop.clone()));
+        store.node.spawn_supervised("key expiry", expire::run_expiry_loop(store.clone(), stop.clone()));
         store.node.spawn_supervised(
             "the cluster version check",
-            members::version::run(store.clone(), stop.clone()),
+            members::version::run_version_upgrade_loop(store.clone(), stop.clone()),
         );
-        store
-            .node
-            .spawn_supervised("empty directory cleanup", empty_dir_cleanup::run(store.clone(), stop.clone()));
+        store.node.spawn_supervised(
+            "empty directory cleanup",
+            empty_dir_cleanup::run_cleanup_loop(store.clone(), stop.clone()),
+        );
         Ok(store)
     }
 
-    fn mark_published(&self) {
+    fn mark_member_published(&self) {
         self.published.store(true, Ordering::Release);
         self.published_notify.notify_waiters();
     }
@@ -215,11 +217,12 @@ impl Store {
     }
 
     pub fn members(&self) -> Vec<MemberInfo> {
-        members::list::local_members(&self.node)
+        members::list::locally_known_members(&self.node)
     }
 
-    /// Like [`Self::members`], but waits briefly after startup if the list is incomplete.
-    async fn members_for_clients(&self) -> Vec<MemberInfo> {
+    /// Returns the member list. If this node has just started and some members' client URLs are still unknown, first
+    /// waits briefly for the node to catch up.
+    async fn members_after_catch_up(&self) -> Vec<MemberInfo> {
         if !members::list::all_have_client_urls(&self.members()) {
             self.wait_for_startup_catch_up().await;
         }
@@ -287,7 +290,7 @@ impl Store {
             return Ok(());
         }
         let (sender, notified) = oneshot::channel();
-        self.reads.send(sender).await.map_err(|_| StoreError::Stopping)?;
+        self.read_queue.send(sender).await.map_err(|_| StoreError::Stopping)?;
         match tokio::time::timeout(read_barrier::READ_TIMEOUT, notified).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => {
@@ -297,8 +300,8 @@ impl Store {
         }
     }
 
-    /// Waits briefly after startup until the node has reapplied its log. The node needs a leader to tell it which
-    /// entries are committed.
+    /// Waits until this node has reapplied its Raft log after startup. Reapplying requires a leader, so the wait gives
+    /// up a few seconds after startup.
     async fn wait_for_startup_catch_up(&self) {
         if self.is_published() {
             return;
@@ -329,7 +332,8 @@ impl Store {
         hub.subscribe(request, || state.read(), history_and_index).map_err(|error| self.watch_error(error))
     }
 
-    /// Feeds a lagging watch its next events from the history. Fails if they have been dropped.
+    /// Queues the next events from the event history for a watch that has fallen behind. Fails if the history no longer
+    /// contains those events.
     pub fn advance_watch(&self, subscription: &mut Subscription) -> Result<(), CommandError> {
         let (state, hub) = (self.node.state(), &self.pending.hub);
         hub.advance(subscription, || state.read(), history_and_index)
@@ -345,8 +349,8 @@ impl Store {
         }
     }
 
-    /// Subscribes to the locally applied users and roles. An update is visible here before any later event reaches a
-    /// watcher.
+    /// Returns a receiver for this node's current users and roles. A permission change appears in the receiver before
+    /// any later key change is delivered to watchers.
     pub fn auth(&self) -> watched::Receiver<Arc<AuthState>> {
         self.pending.auth.subscribe()
     }
@@ -355,17 +359,18 @@ impl Store {
         &self.passwords
     }
 
-    /// Adds reads to the store statistics, including the internal lookups that etcd would count.
+    /// Adds `gets` to the read counters of `/v2/stats/store`. As in etcd, these counters also include internal lookups,
+    /// such as those of users and roles.
     pub fn count_gets(&self, gets: OperationCount) {
-        self.gets.success.fetch_add(gets.success, Ordering::Relaxed);
-        self.gets.fail.fetch_add(gets.fail, Ordering::Relaxed);
+        self.read_counters.success.fetch_add(gets.success, Ordering::Relaxed);
+        self.read_counters.fail.fetch_add(gets.fail, Ordering::Relaxed);
     }
 
     /// Returns the replicated operation counts plus this node's reads.
     pub fn counters(&self) -> OperationCounters {
         let mut counters = *self.node.state().read().keyspace.counters();
-        counters.gets.success += self.gets.success.load(Ordering::Relaxed);
-        counters.gets.fail += self.gets.fail.load(Ordering::Relaxed);
+        counters.gets.success += self.read_counters.success.load(Ordering::Relaxed);
+        counters.gets.fail += self.read_counters.fail.load(Ordering::Relaxed);
         counters
     }
 

@@ -25,14 +25,15 @@ const MAX_CACHED_RESULTS: usize = 1024;
 #[error("cannot hash the password: {0}")]
 pub struct HashError(String);
 
-/// Keyed digest of a stored hash and a presented password.
+/// Key of the password cache: the SHA-256 of a per-process secret, the user's stored hash and the password that the
+/// client sent.
 type PasswordCacheKey = [u8; 32];
 
 pub struct PasswordHasher {
     /// Limits concurrent bcrypt work, to leave CPU for requests without passwords.
     permits: Arc<Semaphore>,
     /// Secret that is hashed into every cache key. It is random per process, so that cache keys are useless elsewhere.
-    key: [u64; 2],
+    cache_key_secret: [u64; 2],
     cache: Mutex<PasswordCache>,
 }
 
@@ -46,7 +47,7 @@ impl PasswordHasher {
     pub fn new() -> io::Result<Self> {
         let slots = std::thread::available_parallelism().map_or(1, |count| (count.get() / 2).max(1));
         let key = [crate::raft::random_id()?, crate::raft::random_id()?];
-        Ok(Self { permits: Arc::new(Semaphore::new(slots)), key, cache: Mutex::default() })
+        Ok(Self { permits: Arc::new(Semaphore::new(slots)), cache_key_secret: key, cache: Mutex::default() })
     }
 
     pub async fn hash(&self, password: String) -> Result<PasswordHash, HashError> {
@@ -89,8 +90,10 @@ impl PasswordHasher {
     }
 
     fn cache_key(&self, hash: &PasswordHash, password: &[u8]) -> PasswordCacheKey {
-        let digest =
-            self.key.iter().fold(Sha256::new(), |digest, part| digest.chain_update(part.to_le_bytes()));
+        let digest = self
+            .cache_key_secret
+            .iter()
+            .fold(Sha256::new(), |digest, part| digest.chain_update(part.to_le_bytes()));
         digest.chain_update(hash.as_str()).chain_update([0]).chain_update(password).finalize().into()
     }
 }

@@ -38,11 +38,12 @@ pub struct BatchNotProposed;
 /// watchers, metrics and subscribers to the auth state.
 #[derive(Debug)]
 pub struct PendingBatches {
-    node: u64,
+    member_id: u64,
     start_epoch: u64,
-    waiting: Mutex<HashMap<u64, oneshot::Sender<BatchResults>>>,
+    waiters: Mutex<HashMap<u64, oneshot::Sender<BatchResults>>>,
     pub hub: Arc<WatcherHub>,
-    /// Locally applied users and roles. Updated before later events reach watchers.
+    /// Publishes this node's current users and roles. A permission change is published before any later key change is
+    /// delivered to watchers.
     pub auth: watch::Sender<Arc<AuthState>>,
     fanout: WatchEventFanout,
     pub metrics: Arc<StoreMetrics>,
@@ -60,9 +61,9 @@ impl PendingBatches {
         let hub = Arc::new(WatcherHub::new(max_watchers));
         let fanout = WatchEventFanout::start(hub.clone(), metrics.clone())?;
         Ok(Self {
-            node,
+            member_id: node,
             start_epoch,
-            waiting: Mutex::default(),
+            waiters: Mutex::default(),
             hub,
             auth: watch::Sender::default(),
             fanout,
@@ -72,15 +73,16 @@ impl PendingBatches {
 
     /// Registers `waiter` for the results of batch `seq` and returns the batch id.
     pub fn register(&self, seq: u64, waiter: oneshot::Sender<BatchResults>) -> BatchId {
-        self.waiting.lock().expect("pending batches lock poisoned").insert(seq, waiter);
-        BatchId { node: self.node, session: self.start_epoch, seq }
+        self.waiters.lock().expect("pending batches lock poisoned").insert(seq, waiter);
+        BatchId { node: self.member_id, start_epoch: self.start_epoch, seq }
     }
 
-    /// Stops waiting for a batch. If `leaderless`, the waiter gets [`BatchNotProposed`]. Otherwise the waiter's channel is
-    /// closed, which signals an unknown outcome.
-    pub fn abandon(&self, batch_id: BatchId, leaderless: bool) {
+    /// Stops tracking a write batch that has no result. If `had_no_leader` is set, the task that waits for the batch
+    /// receives [`BatchNotProposed`]. Otherwise its channel is closed, which means that the batch may or may not be
+    /// applied.
+    pub fn abandon(&self, batch_id: BatchId, had_no_leader: bool) {
         if let Some(waiter) = self.take_waiter(batch_id)
-            && leaderless
+            && had_no_leader
         {
             // The receiver may have been dropped.
             let _ = waiter.send(Err(BatchNotProposed));
@@ -88,10 +90,10 @@ impl PendingBatches {
     }
 
     fn take_waiter(&self, batch_id: BatchId) -> Option<oneshot::Sender<BatchResults>> {
-        if (batch_id.node, batch_id.session) != (self.node, self.start_epoch) {
+        if (batch_id.node, batch_id.start_epoch) != (self.member_id, self.start_epoch) {
             return None;
         }
-        self.waiting.lock().expect("pending batches lock poisoned").remove(&batch_id.seq)
+        self.waiters.lock().expect("pending batches lock poisoned").remove(&batch_id.seq)
     }
 }
 
@@ -103,7 +105,10 @@ impl ApplyObserver for PendingBatches {
         if let Some(auth) = outcome.auth {
             self.auth.send_replace(auth);
         }
-        self.fanout.send(EventBatch { changes: outcome.changes, replaced_after: outcome.replaced_after });
+        self.fanout.send(EventBatch {
+            changes: outcome.changes,
+            events_before_restore: outcome.changes_before_restore,
+        });
         let Some(waiter) = self.take_waiter(outcome.batch_id) else { return };
         let (raft_index, raft_term) = (outcome.log_id.index, **outcome.log_id.committed_leader_id());
         let results = outcome.results.into_iter().map(|result| {

@@ -9,27 +9,29 @@ use crate::raft::RaftNode;
 
 pub const MAX_QUEUED_READS: usize = 65_536;
 
-/// Limit on concurrent ReadIndex rounds. With two, one round can collect or notify readers while the other waits for the
-/// quorum.
-const MAX_CONCURRENT_READ_ROUNDS: usize = 2;
+/// Maximum number of concurrent Raft ReadIndex requests. Each request serves a batch of reads. A limit of two lets the
+/// next batch start while the previous batch waits for the quorum.
+const MAX_CONCURRENT_READ_BATCHES: usize = 2;
 
-/// When network latency is high, an extra ReadIndex round may start at this interval even if [`MAX_CONCURRENT_READ_ROUNDS`] are
-/// already running. The number of rounds stays bounded, because each ends within [`READ_TIMEOUT`].
+/// Interval at which new Raft ReadIndex requests may start on a high-latency network, regardless of the usual
+/// concurrency limit. Their number stays bounded, because each request ends within [`READ_TIMEOUT`].
 const PIPELINED_READ_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum number of yields before a round starts, so that ready readers can join it.
+/// Maximum number of times that the read batcher yields to other tasks before it closes a batch. Yielding lets more
+/// reads join the batch.
 const MAX_YIELDS_PER_BATCH: usize = 4;
 
 /// How long a read may wait for a leader with a quorum.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Channel that wakes a read once the local state is recent enough. It is dropped if the ReadIndex round fails.
+/// Channel that wakes a linearizable read once this node has caught up with the leader. The sender is dropped if
+/// catching up fails.
 pub type ReadWaiter = oneshot::Sender<()>;
 
-/// Groups queued reads into ReadIndex rounds until the queue is closed. For linearizability, a read joins only a round
-/// that starts after the read arrived.
+/// Groups queued reads into batches and makes one Raft ReadIndex request per batch, until the queue is closed. A read
+/// never joins a request that has already started, because it could then return stale data.
 pub async fn run(node: Arc<RaftNode>, mut queue: mpsc::Receiver<ReadWaiter>) {
-    let rounds = Arc::new(Semaphore::new(MAX_CONCURRENT_READ_ROUNDS));
+    let rounds = Arc::new(Semaphore::new(MAX_CONCURRENT_READ_BATCHES));
     while let Some(first) = queue.recv().await {
         let round = tokio::select! {
             biased;

@@ -6,44 +6,45 @@
 
 use std::time::{Duration, Instant};
 
-/// Time between batches of refreshes on a busy node, and the longest delay of a refresh.
-const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which a busy node proposes batches of TTL refreshes. No refresh is delayed for longer than this.
+const REFRESH_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Number of batches that a previously quiet node sends without delay.
+/// Burst size of the rate limiter for TTL refreshes: the number of batches that a node may propose without delay after a
+/// quiet period.
 const MAX_BURST_BATCHES: u32 = 10;
 
-/// Minimum time between a client's TTL refreshes for them to be delayed for batching. Faster clients are served
-/// immediately.
+/// A TTL refresh is delayed for batching only if the client's previous refresh was at least this long ago. This avoids
+/// slowing down clients that refresh keys in quick succession.
 pub const MIN_CLIENT_IDLE_TIME: Duration = Duration::from_millis(5);
 
-/// Limits how long a TTL refresh is delayed for batching: at most `1 / REMAINING_TTL_DIVISOR` of the key's remaining
-/// TTL.
-const REMAINING_TTL_DIVISOR: u32 = 20;
+/// Minimum ratio of a key's remaining TTL to the time by which its refresh is delayed for batching. A value of 20 limits
+/// the delay to 5% of the remaining TTL.
+const MIN_TTL_TO_REFRESH_DELAY_RATIO: u32 = 20;
 
 /// Returns the longest time for which a TTL refresh may be delayed for batching.
 ///
 /// `client_pause` is the time since the previous refresh on the same connection was answered. The delay never exceeds
 /// it, so a client that refreshes many keys in a row is not throttled.
 pub fn max_delay(client_pause: Duration, remaining_ttl: Duration) -> Duration {
-    BATCH_INTERVAL.min(client_pause).min(remaining_ttl / REMAINING_TTL_DIVISOR)
+    REFRESH_BATCH_INTERVAL.min(client_pause).min(remaining_ttl / MIN_TTL_TO_REFRESH_DELAY_RATIO)
 }
 
 /// Token bucket that limits how often batches of TTL refreshes are proposed.
 pub struct TtlRefreshRateLimiter {
-    /// Time at which the bucket is full again.
-    full_at: Instant,
+    /// Time at which the rate limiter's token bucket will be full again.
+    bucket_full_at: Instant,
 }
 
 impl TtlRefreshRateLimiter {
     pub fn new(now: Instant) -> Self {
-        Self { full_at: now }
+        Self { bucket_full_at: now }
     }
 
-    /// Takes a token, and returns the time until which a batch that starts `now` should stay open.
+    /// Takes a rate limit token for a new batch of TTL refreshes. Returns the time at which the batch may be proposed.
     pub fn reserve(&mut self, now: Instant) -> Instant {
-        let burst = BATCH_INTERVAL * MAX_BURST_BATCHES;
-        let debt = self.full_at.saturating_duration_since(now).min(burst) + BATCH_INTERVAL;
-        self.full_at = now + debt;
+        let burst = REFRESH_BATCH_INTERVAL * MAX_BURST_BATCHES;
+        let debt = self.bucket_full_at.saturating_duration_since(now).min(burst) + REFRESH_BATCH_INTERVAL;
+        self.bucket_full_at = now + debt;
         now + debt.saturating_sub(burst)
     }
 }
@@ -61,7 +62,7 @@ mod tests {
         for now in (1..=3000).map(|number| start + SECOND * number / 300) {
             if now > open_until {
                 open_until = pacer.reserve(now);
-                assert!(open_until <= now + BATCH_INTERVAL);
+                assert!(open_until <= now + REFRESH_BATCH_INTERVAL);
                 batches += 1;
             }
         }
@@ -79,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_fast_client_or_a_near_expiry_shortens_the_delay() {
-        assert_eq!(max_delay(SECOND * 3, SECOND * 7), BATCH_INTERVAL);
+        assert_eq!(max_delay(SECOND * 3, SECOND * 7), REFRESH_BATCH_INTERVAL);
         assert_eq!(max_delay(SECOND / 100, SECOND * 7), SECOND / 100);
         assert_eq!(max_delay(SECOND * 3, SECOND / 10), SECOND / 200);
     }

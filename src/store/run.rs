@@ -30,15 +30,15 @@ use crate::repeats::LogThrottle;
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval at which a starting node logs again that it has no leader.
-const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
+const NO_LEADER_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long open requests have to finish when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// State of a node that listens and has opened its data directory.
+/// Phase of a running store node, as shown by `systemctl status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreNodePhase {
-    /// A new member waits for the cluster that it joins or bootstraps.
+    /// The node is new and is waiting to join or bootstrap a cluster.
     Joining,
     /// The node knows no leader that has a quorum.
     NoLeader,
@@ -48,7 +48,7 @@ pub enum StoreNodePhase {
 
 impl StoreNodePhase {
     /// The line that `systemctl status` shows.
-    pub fn status(self) -> &'static str {
+    pub fn systemd_status_line(self) -> &'static str {
         match self {
             Self::Joining => "no leader: waiting to join or bootstrap the cluster",
             Self::NoLeader => "no leader: waiting for a quorum of members",
@@ -57,15 +57,15 @@ impl StoreNodePhase {
     }
 }
 
-/// Runs a node until `stop` and calls `report` on each phase change. The first phase is reported without waiting for
-/// other members.
+/// Runs a store node until `stop` is cancelled. Calls `report` whenever the node's [`StoreNodePhase`] changes. The first
+/// call does not wait for other members.
 ///
-/// Raft's tasks run on the caller's runtime. A single thread suits them best, because they exchange many messages and do
-/// little work. All other tasks run on `threads`.
+/// Raft's tasks run on the caller's runtime, which should be single-threaded because they mostly exchange messages. All
+/// other tasks run on `runtimes`.
 pub async fn run(
     settings: StoreSettings,
     limits: ClientLimits,
-    threads: &RuntimeHandles,
+    runtimes: &RuntimeHandles,
     stop: CancellationToken,
     report: fn(StoreNodePhase),
 ) -> Result<(), StoreNodeError> {
@@ -86,35 +86,35 @@ pub async fn run(
     }
     let store = {
         // Spawn the store's tasks on the client runtime.
-        let _entered = threads.clients.enter();
+        let _entered = runtimes.clients.enter();
         let options = StoreOptions::from_settings(&settings);
-        Store::start(node.clone(), pending, options, limits, threads.clone(), &inner_stop)
+        Store::start(node.clone(), pending, options, limits, runtimes.clone(), &inner_stop)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?
     };
-    if !listeners.certificates.is_empty() {
-        let gauge = store.metrics().http.certificate_seconds.clone();
-        let check = certificates::watch_certificates(listeners.certificates, gauge, inner_stop.clone());
+    if !listeners.tls_servers.is_empty() {
+        let gauge = store.metrics().http.certificate_seconds_left.clone();
+        let check = certificates::watch_certificates(listeners.tls_servers, gauge, inner_stop.clone());
         node.spawn_supervised("the certificate check", check);
     }
     let client_stop = CancellationToken::new();
     let connections = TaskTracker::new();
     for (listener, tls) in listeners.clients {
-        let listener = move_to_runtime(listener, &threads.clients)
+        let listener = move_to_runtime(listener, &runtimes.clients)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?;
         let serving = http::serve(store.clone(), listener, tls, client_stop.clone(), connections.clone());
-        connections.spawn_on(serving, &threads.clients);
+        connections.spawn_on(serving, &runtimes.clients);
     }
 
     let serve = async {
         report(StoreNodePhase::NoLeader);
         publish_member(&store, &settings, start_epoch).await?;
-        store.mark_published();
+        store.mark_member_published();
         log_ready(&settings, id.cluster);
-        report_phases(&node, report).await
+        report_phase_changes(&node, report).await
     };
     let result = tokio::select! {
         result = serve => result,
-        needed = node.state().cluster_version().wait_until_unsupported() => Err(StoreNodeError::VersionTooOld { needed, can: max_supported_version() }),
+        needed = node.state().cluster_version().wait_until_upgrade_required() => Err(StoreNodeError::VersionTooOld { needed, can: max_supported_version() }),
         reason = node.wait_for_failure() => Err(StoreNodeError::Failed(reason)),
         rejection = node.wait_until_rejected() => {
             let directory = settings.data_dir.display().to_string();
@@ -128,16 +128,16 @@ pub async fn run(
 
     drain_clients(&node, result.is_ok(), &client_stop, &connections).await;
     store.audit().flush().await;
-    stop_peers(&inner_stop, &tasks).await;
+    stop_peer_listeners(&inner_stop, &tasks).await;
     node.stop().await;
     result
 }
 
 /// Reports the `Serving` phase, and then reports a new phase whenever the node loses or regains its leader.
-async fn report_phases(node: &RaftNode, report: fn(StoreNodePhase)) -> ! {
+async fn report_phase_changes(node: &RaftNode, report: fn(StoreNodePhase)) -> ! {
     let wait_until = async |has_leader: bool| {
         while node.healthy_leader().is_some() != has_leader {
-            node.housekeeping.tick().await;
+            node.housekeeping_timer.tick().await;
         }
     };
     loop {
@@ -171,7 +171,7 @@ async fn drain_clients(
 }
 
 /// Cancels the background tasks and waits for the peer listeners and their connections to close.
-async fn stop_peers(stop: &CancellationToken, tasks: &TaskTracker) {
+async fn stop_peer_listeners(stop: &CancellationToken, tasks: &TaskTracker) {
     stop.cancel();
     tasks.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await.is_err() {
@@ -181,7 +181,7 @@ async fn stop_peers(stop: &CancellationToken, tasks: &TaskTracker) {
 
 /// Logs etcd's readiness lines, which scripts wait for.
 fn log_ready(settings: &StoreSettings, cluster: u64) {
-    let urls = settings.advertise_client.join(" ");
+    let urls = settings.advertise_client_urls.join(" ");
     tracing::info!("published {{Name:{} ClientURLs:[{urls}]}} to cluster {cluster:x}", settings.name);
     tracing::info!("enabled capabilities for version {}", http::ETCD_CAPABILITY_VERSION);
     tracing::info!("ready to serve client requests");
@@ -209,7 +209,7 @@ async fn start_raft_node(
     let mut storage = opened.map_err(io::Error::other).and_then(|opened| opened).map_err(data_dir_error)?;
     if settings.force_new_cluster {
         tracing::warn!("starting a single-member cluster; remove --force-new-cluster before the next start");
-        storage.force_new_cluster(&settings.advertise_peer).map_err(data_dir_error)?;
+        storage.force_new_cluster(&settings.advertise_peer_urls).map_err(data_dir_error)?;
     }
     if storage.join_record.is_none() {
         report(StoreNodePhase::Joining);
@@ -248,7 +248,7 @@ async fn ensure_joined(
         }
         return Ok(member);
     }
-    let candidate = member_config(settings, storage, &listeners.dialer).await?;
+    let candidate = resolve_bootstrap_config(settings, storage, &listeners.dialer).await?;
     let member = candidate.identity.member;
     let join_record =
         raft::join_or_bootstrap(storage, &listeners.peers, candidate).await.map_err(|error| match error {
@@ -268,7 +268,7 @@ async fn ensure_joined(
 }
 
 /// Determines the identity and peers of a node that has not joined its cluster yet.
-async fn member_config(
+async fn resolve_bootstrap_config(
     settings: &StoreSettings,
     storage: &Storage,
     dialer: &Dialer,
@@ -283,14 +283,14 @@ async fn member_config(
         return Ok(join::member_config(settings, dialer, identity.clone(), members, true));
     }
     let settings = &discovery::resolve_initial_cluster(settings).await?;
-    if settings.is_new_cluster && settings.join.is_none() {
+    if settings.is_new_cluster && settings.join_urls.is_none() {
         return Ok(join::initial_member_config(settings, dialer));
     }
     Ok(join::joining_member_config(settings, dialer).await?)
 }
 
-/// Writes this member's data directory id, start counter, name and client URLs to the replicated state. Waits
-/// indefinitely for a leader.
+/// Publishes this member's name and client URLs to the cluster. Also records the id of its data directory and how many
+/// times it has started. Waits indefinitely for a leader.
 async fn publish_member(
     store: &Store,
     settings: &StoreSettings,
@@ -301,13 +301,13 @@ async fn publish_member(
     let published = Command::Publish {
         id,
         name: settings.name.clone(),
-        client_urls: settings.advertise_client.clone(),
+        client_urls: settings.advertise_client_urls.clone(),
         version: max_supported_version(),
         #[cfg(debug_assertions)]
-        remark: crate::format::simulated_attribute("published"),
+        remark: crate::format::upgrade_test_field_value("published"),
     };
     let commands = [Command::Introduce { id, folder: data_dir_id, run: start_epoch }, published];
-    let log_throttle = LogThrottle::with_interval(WAIT_LOG_INTERVAL);
+    let log_throttle = LogThrottle::with_interval(NO_LEADER_LOG_INTERVAL);
     for command in commands {
         loop {
             match store.propose(command.clone()).await {
@@ -324,7 +324,7 @@ async fn publish_member(
                     break;
                 }
                 Err(StoreError::TimedOut | StoreError::NoLeader | StoreError::Busy) => {
-                    let waiting = store.node().waiting_reason();
+                    let waiting = store.node().explain_lack_of_progress();
                     if log_throttle.should_log(&waiting).is_some() {
                         tracing::info!(reason = %waiting, "waiting for a leader");
                     }

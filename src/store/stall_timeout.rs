@@ -12,24 +12,25 @@ pub struct StallTimeout {
 }
 
 impl StallTimeout {
-    /// Creates a full budget. `limit` is the longest allowed stall.
+    /// Creates the timeout for a new transfer. `limit` is the longest time that the client may stall.
     pub fn new(limit: Duration) -> Self {
         Self { limit, remaining: limit }
     }
 
-    /// Returns the timeout for the next wait.
+    /// Returns how much longer the client may stall before the transfer times out.
     pub fn remaining(&self) -> Duration {
         self.remaining
     }
 
-    /// Refills the budget by the time that `bytes` take at the minimum rate.
+    /// Records that `bytes` were transferred. Extends the remaining timeout by the time that they would take at the
+    /// minimum transfer rate.
     pub fn record_bytes(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let earned = Duration::from_secs(1) * bytes / MIN_BYTES_PER_SECOND;
         self.remaining = (self.remaining + earned).min(self.limit);
     }
 
-    /// Deducts `time` from the budget.
+    /// Records `time` spent waiting for the client, and shortens the remaining timeout by that amount.
     pub fn record_wait(&mut self, time: Duration) {
         self.remaining = self.remaining.saturating_sub(time);
     }

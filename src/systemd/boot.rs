@@ -4,13 +4,13 @@ use std::io;
 
 pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Set in Muster's unit files by `Environment=MUSTER_BOOT_ID=%b`.
+/// Environment variable that holds the boot id. Muster's unit files set it with `Environment=MUSTER_BOOT_ID=%b`.
 const BOOT_ID_VARIABLE: &str = "MUSTER_BOOT_ID";
 
-/// Returns the boot id in the kernel's dashed format.
+/// Returns the boot id, formatted as a UUID with dashes.
 ///
-/// Prefers the value from systemd: in a container, a sandboxed service has its own /proc, which shows the host's boot
-/// id.
+/// Uses the value that systemd passes in the environment, and falls back to /proc. In a container, /proc may show the
+/// host's boot id instead of the container's.
 pub fn boot_id() -> io::Result<String> {
     if let Some(id) = std::env::var(BOOT_ID_VARIABLE).ok().and_then(|id| to_dashed_uuid(&id)) {
         return Ok(id);

@@ -9,7 +9,7 @@ use zbus::{Connection, DynamicType, wire::DynamicDeserialize};
 
 use super::BusError;
 
-/// Timeout of one method call. It does not limit the job that a call starts.
+/// Timeout of one D-Bus method call. A systemd job that the call starts may run longer.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limit on pending D-Bus calls. It is below the system bus's limit of 128 (`max_replies_per_connection` in
@@ -119,8 +119,8 @@ where
     reply.body().deserialize().map_err(|cause| BusError::Call { what: what.into(), cause })
 }
 
-/// Errors by which the bus reports that the service will not reply (D-Bus specification), as happens while systemd
-/// re-executes.
+/// Names of the D-Bus errors that mean that the called service will not reply. They occur, for example, while systemd
+/// re-executes itself.
 const NO_REPLY_ERRORS: [&str; 6] =
     ["Disconnected", "NameHasNoOwner", "NoReply", "ServiceUnknown", "TimedOut", "Timeout"];
 
@@ -129,12 +129,12 @@ fn is_no_reply_error(name: &str) -> bool {
 }
 
 /// Transient error of the bus: the caller has too many pending calls.
-const LIMITS_EXCEEDED: &str = "org.freedesktop.DBus.Error.LimitsExceeded";
+const LIMITS_EXCEEDED_ERROR: &str = "org.freedesktop.DBus.Error.LimitsExceeded";
 
 /// Classifies a zbus error as a refusal, a lost connection or a failed call.
 fn classify_error(what: &str, cause: zbus::Error) -> BusError {
     match cause {
-        zbus::Error::MethodError(ref name, ..) if name.as_str() == LIMITS_EXCEEDED => {
+        zbus::Error::MethodError(ref name, ..) if name.as_str() == LIMITS_EXCEEDED_ERROR => {
             BusError::Call { what: what.into(), cause }
         }
         zbus::Error::MethodError(name, ..) if is_no_reply_error(&name) => {

@@ -6,7 +6,8 @@ use super::{BusError, UnitStatus};
 use crate::ids::UnitName;
 
 impl DbusServiceManager {
-    /// Lists `units`. Templates have no state in systemd, so they are returned separately with a placeholder status.
+    /// Queries systemd for `units`. Returns placeholder statuses for templates, which have no state in systemd, and
+    /// `ListUnitsByNames` rows for all other units.
     pub(super) async fn list_units(
         &self,
         units: &[UnitName],
@@ -18,23 +19,19 @@ impl DbusServiceManager {
         if units.is_empty() {
             return Ok((templates, Vec::new()));
         }
-        if let Some(rows) = self.rows_by_requested_name(&units).await? {
+        if let Some(rows) = self.list_units_by_names(&units).await? {
             return Ok((templates, rows));
         }
         let mut rows = Vec::new();
         for unit in units.chunks(1) {
-            rows.extend(self.rows_by_requested_name(unit).await?.unwrap_or_default());
+            rows.extend(self.list_units_by_names(unit).await?.unwrap_or_default());
         }
         Ok((templates, rows))
     }
 
-    /// Calls `ListUnitsByNames` and labels each row with the requested name, because systemd replaces an alias with the
-    /// primary name. Rows are matched to names by position. Returns `None` if that is impossible because systemd skipped
-    /// an invalid name.
-    async fn rows_by_requested_name(
-        &self,
-        units: &[UnitName],
-    ) -> Result<Option<Vec<SystemdUnitRow>>, BusError> {
+    /// Calls `ListUnitsByNames` and returns one row per unit. Each row carries the requested name, even if that name is
+    /// an alias. Returns `None` if systemd omitted a row, as it does for an invalid name.
+    async fn list_units_by_names(&self, units: &[UnitName]) -> Result<Option<Vec<SystemdUnitRow>>, BusError> {
         let mut rows: Vec<SystemdUnitRow> =
             self.call_manager("ListUnitsByNames", "", &unit_names(units)).await?;
         if rows.len() != units.len() {
@@ -58,7 +55,8 @@ impl DbusServiceManager {
             self.bus.property(unit, "DropInPaths"),
         )?;
         let defaults = UnitStatus::not_found(name);
-        let mut status = UnitStatus { load, active, sub, since_us, fragment, drop_ins, ..defaults };
+        let mut status =
+            UnitStatus { load, active, sub, since_us, fragment_path: fragment, drop_ins, ..defaults };
         if status.load != "loaded" {
             return Ok(Some(status));
         }
@@ -82,7 +80,7 @@ impl DbusServiceManager {
                 }
             }
             if status.active == "failed" {
-                status.exit = Some(self.bus.property(service, "ExecMainStatus").await?);
+                status.exit_status = Some(self.bus.property(service, "ExecMainStatus").await?);
             }
             status.result = result;
         }

@@ -20,22 +20,22 @@ use crate::ids::UnitName;
 pub struct FakeSystemd {
     state: Arc<Mutex<FakeSystemdState>>,
     changes: broadcast::Sender<UnitChange>,
-    released: Arc<Notify>,
+    jobs_unblocked: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct FakeSystemdState {
     linked: BTreeMap<UnitName, PathBuf>,
     units: BTreeMap<UnitName, UnitStatus>,
-    fail_start: BTreeSet<UnitName>,
-    refuse_start: BTreeMap<UnitName, String>,
+    failing_units: BTreeSet<UnitName>,
+    start_errors: BTreeMap<UnitName, String>,
     blocked: BTreeSet<UnitName>,
     host_units: BTreeMap<UnitName, UnitOrigin>,
-    refuse_reload: Option<String>,
-    refuse_origins: Option<String>,
-    refuse_status: Option<String>,
-    panic_in: Option<&'static str>,
-    hidden: BTreeSet<UnitName>,
+    daemon_reload_error: Option<String>,
+    unit_lookup_error: Option<String>,
+    status_query_error: Option<String>,
+    panicking_method: Option<&'static str>,
+    hidden_until_reload: BTreeSet<UnitName>,
     kept_loaded: BTreeSet<UnitName>,
     unit_path: Vec<PathBuf>,
     calls: Vec<String>,
@@ -47,7 +47,7 @@ struct FakeSystemdState {
 impl Default for FakeSystemd {
     fn default() -> Self {
         let (changes, _) = broadcast::channel(CHANGE_QUEUE_LEN);
-        Self { state: Arc::default(), changes, released: Arc::default() }
+        Self { state: Arc::default(), changes, jobs_unblocked: Arc::default() }
     }
 }
 
@@ -57,7 +57,7 @@ impl FakeSystemd {
     }
 
     /// Creates a manager whose timestamps count from `at_us`, in Unix microseconds.
-    pub fn starting_at(at_us: u64) -> Self {
+    pub fn with_start_time(at_us: u64) -> Self {
         let fake = Self::default();
         fake.state().epoch_us = at_us;
         fake
@@ -74,49 +74,50 @@ impl FakeSystemd {
 
     /// Makes every later start job of `unit` fail.
     pub fn fail_start(&self, unit: &UnitName) {
-        self.state().fail_start.insert(unit.clone());
+        self.state().failing_units.insert(unit.clone());
     }
 
     /// Rejects every later start of `unit` with `message`.
     pub fn refuse_start(&self, unit: &UnitName, message: &str) {
-        self.state().refuse_start.insert(unit.clone(), message.into());
+        self.state().start_errors.insert(unit.clone(), message.into());
     }
 
     pub fn add_host_unit(&self, unit: &UnitName, origin: UnitOrigin) {
         self.state().host_units.insert(unit.clone(), origin);
     }
 
-    /// Fails daemon-reloads with `message`, until called with `None`.
-    pub fn refuse_reload(&self, message: Option<&str>) {
-        self.state().refuse_reload = message.map(Into::into);
+    /// Makes every daemon-reload fail with `message`. Passing `None` makes reloads succeed again.
+    pub fn set_daemon_reload_error(&self, message: Option<&str>) {
+        self.state().daemon_reload_error = message.map(Into::into);
     }
 
-    /// Fails `origins` queries with `message`, until called with `None`.
-    pub fn refuse_origins(&self, message: Option<&str>) {
-        self.state().refuse_origins = message.map(Into::into);
+    /// Makes every lookup of unit origins fail with `message`. Passing `None` makes the lookups succeed again.
+    pub fn set_unit_lookup_error(&self, message: Option<&str>) {
+        self.state().unit_lookup_error = message.map(Into::into);
     }
 
-    /// Fails status queries with `message`, until called with `None`.
-    pub fn refuse_status(&self, message: Option<&str>) {
-        self.state().refuse_status = message.map(Into::into);
+    /// Makes every unit status query fail with `message`. Passing `None` makes the queries succeed again.
+    pub fn set_status_query_error(&self, message: Option<&str>) {
+        self.state().status_query_error = message.map(Into::into);
     }
 
-    /// Makes the next call of `method` panic: `start`, `last_lines` or `self_report`.
+    /// Makes the next call of `method` panic. Supported methods are `start`, `last_lines` and `read_notify_state`.
     pub fn panic_once(&self, method: &'static str) {
-        self.state().panic_in = Some(method);
+        self.state().panicking_method = Some(method);
     }
 
     fn panic_if_scripted(&self, method: &str) {
-        let scripted = self.state().panic_in.take_if(|name| *name == method);
+        let scripted = self.state().panicking_method.take_if(|name| *name == method);
         assert!(scripted.is_none(), "scripted panic in {method}");
     }
 
     /// Makes starts of `unit` fail with `NoSuchUnit` until the next daemon-reload.
     pub fn hide_until_reload(&self, unit: &UnitName) {
-        self.state().hidden.insert(unit.clone());
+        self.state().hidden_until_reload.insert(unit.clone());
     }
 
-    /// Keeps `unit` loaded without its file until the next daemon-reload, as if another unit referred to it.
+    /// Keeps `unit` loaded after its file is removed, until the next daemon-reload. The real systemd does this if
+    /// another unit refers to the unit.
     pub fn keep_loaded(&self, unit: &UnitName) {
         self.state().kept_loaded.insert(unit.clone());
     }
@@ -132,7 +133,7 @@ impl FakeSystemd {
 
     pub fn unblock_jobs(&self) {
         self.state().blocked.clear();
-        self.released.notify_waiters();
+        self.jobs_unblocked.notify_waiters();
     }
 
     /// Changes a unit's active state without the agent, as `systemctl stop` or a crash would.
@@ -148,7 +149,7 @@ impl FakeSystemd {
     async fn run_job(&self, verb: &str, unit: &UnitName) -> Result<JobResult, BusError> {
         self.state().calls.push(format!("{verb} {unit}"));
         loop {
-            let released = self.released.notified();
+            let released = self.jobs_unblocked.notified();
             if !self.state().blocked.contains(unit) {
                 break;
             }
@@ -171,13 +172,13 @@ impl FakeSystemdState {
             name: format!("org.freedesktop.systemd1.{name}"),
             message: message.into(),
         };
-        if let Some(message) = self.refuse_start.get(unit) {
+        if let Some(message) = self.start_errors.get(unit) {
             return Err(refusal("BadUnitSetting", message));
         }
-        if !self.linked.contains_key(unit) || self.hidden.contains(unit) {
+        if !self.linked.contains_key(unit) || self.hidden_until_reload.contains(unit) {
             return Err(refusal("NoSuchUnit", "no such unit"));
         }
-        if self.fail_start.contains(unit) {
+        if self.failing_units.contains(unit) {
             self.enter_state(unit, "failed");
             return Ok(JobResult::Failed);
         }
@@ -290,12 +291,12 @@ impl ServiceManager for FakeSystemd {
             let refusal = {
                 let mut state = self.state();
                 state.calls.push("reload".into());
-                state.refuse_reload.clone()
+                state.daemon_reload_error.clone()
             };
             if let Some(message) = refusal {
                 return Err(refusal_error("Reload", message));
             }
-            self.state().hidden.clear();
+            self.state().hidden_until_reload.clear();
             self.state().kept_loaded.clear();
             let _ = self.changes.send(UnitChange::Everything);
             Ok(())
@@ -314,8 +315,11 @@ impl ServiceManager for FakeSystemd {
         .boxed()
     }
 
-    fn self_report<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>> {
-        self.panic_if_scripted("self_report");
+    fn read_notify_state<'a>(
+        &'a self,
+        _: &'a UnitName,
+    ) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>> {
+        self.panic_if_scripted("read_notify_state");
         async { Ok(ServiceNotifyState::default()) }.boxed()
     }
 
@@ -326,7 +330,7 @@ impl ServiceManager for FakeSystemd {
     fn status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>> {
         async move {
             let state = self.state();
-            if let Some(message) = &state.refuse_status {
+            if let Some(message) = &state.status_query_error {
                 return Err(refusal_error("GetAll", message.clone()));
             }
             let lookup = |unit: &UnitName| {
@@ -341,15 +345,18 @@ impl ServiceManager for FakeSystemd {
         .boxed()
     }
 
-    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
+    fn look_up_units<'a>(
+        &'a self,
+        units: &'a [UnitName],
+    ) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
         async move {
             let state = self.state();
-            if let Some(message) = &state.refuse_origins {
+            if let Some(message) = &state.unit_lookup_error {
                 return Err(refusal_error("GetUnit", message.clone()));
             }
             let free = |unit: &UnitName| {
                 let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
-                UnitOrigin { id, load, fragment: String::new(), active }
+                UnitOrigin { id, load, fragment_path: String::new(), active }
             };
             let lookup = |unit: &UnitName| state.host_units.get(unit).cloned().unwrap_or_else(|| free(unit));
             Ok(units.iter().map(lookup).collect())
@@ -357,7 +364,7 @@ impl ServiceManager for FakeSystemd {
         .boxed()
     }
 
-    fn unit_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {
+    fn unit_search_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {
         async { Ok(self.state().unit_path.clone()) }.boxed()
     }
 
@@ -378,7 +385,7 @@ impl ServiceManager for FakeSystemd {
         async { Ok("running".to_string()) }.boxed()
     }
 
-    fn changes(&self) -> broadcast::Receiver<UnitChange> {
+    fn subscribe_to_changes(&self) -> broadcast::Receiver<UnitChange> {
         self.changes.subscribe()
     }
 }

@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use super::JobResult;
 
-/// Number of recent job results to keep. A job can end before its caller has read the job's path and started to wait.
-/// This limit is far above the number of jobs that can end in that time.
+/// Number of recent systemd job results to keep. They are kept because a job can finish before its caller starts waiting
+/// for it. The limit is far above the number of jobs that can finish in that gap.
 const MAX_RECENT_RESULTS: usize = 4096;
 
 /// Shared table of job results and waiters; cheap to clone.

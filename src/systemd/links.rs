@@ -29,8 +29,8 @@ pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError>
     std::os::unix::fs::symlink(file, &link).map_err(file_error("create", &link))
 }
 
-/// Corrects a symlink that systemd has just created while enabling `files`. Removes the symlink if it enables another
-/// unit through `Also=`. If the symlink is an alias, points it at the unit's main symlink in `directory`.
+/// Corrects a symlink that systemd has just created while enabling `files`. A symlink that enables another unit through
+/// `Also=` is removed. A symlink for an alias is redirected to the unit's primary name in `directory`.
 pub(super) fn fix_enabled_link(
     directory: &Path,
     files: &[PathBuf],
@@ -69,7 +69,8 @@ pub(super) fn remove_unit_links(directory: &Path, units: &[UnitName]) -> Result<
     Ok(())
 }
 
-/// Removes one link, and its dependency directory if that becomes empty.
+/// Removes a symlink. Also removes its parent if that is a `.wants`, `.requires` or `.upholds` directory and is now
+/// empty.
 fn remove_link(link: &Path) -> Result<(), BusError> {
     match fs::remove_file(link) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error("remove", link)(error)),

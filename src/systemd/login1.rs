@@ -20,37 +20,39 @@ const ROOT_CHECK_INHIBITORS: u64 = 1;
 const KEXEC_REBOOT: u64 = 1 << 1;
 /// `SD_LOGIND_SOFT_REBOOT`: restarts only user space.
 const SOFT_REBOOT: u64 = 1 << 2;
-const UNKNOWN_METHOD: &str = "org.freedesktop.DBus.Error.UnknownMethod";
+const UNKNOWN_METHOD_ERROR: &str = "org.freedesktop.DBus.Error.UnknownMethod";
 
 /// A lock that blocks shutdown (systemd-inhibit(1)).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inhibitor {
     /// Human-readable name of the lock's holder.
-    pub who: String,
+    pub holder: String,
     /// Human-readable reason for the lock.
-    pub why: String,
+    pub reason: String,
     pub uid: u32,
     pub pid: u32,
 }
 
 impl fmt::Display for Inhibitor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { who, why: reason, uid, pid } = self;
-        write!(f, "shutdown is inhibited by {who}: {reason} (PID {pid}, UID {uid})")
+        let Self { holder, reason, uid, pid } = self;
+        write!(f, "shutdown is inhibited by {holder}: {reason} (PID {pid}, UID {uid})")
     }
 }
 
-/// Reply of `ListInhibitors`: what (joined by `:`), who, why, mode, UID, PID.
+/// Reply of logind's `ListInhibitors`. Each row has the inhibited operations (separated by `:`), the holder's name, the
+/// reason, the mode, the UID and the PID.
 type InhibitorRows = Vec<(String, String, String, String, u32, u32)>;
 
 /// Returns the inhibitors that block shutdown. logind handles delay inhibitors itself.
 pub async fn shutdown_inhibitors(bus: &Bus) -> Result<Vec<Inhibitor>, BusError> {
     let rows: InhibitorRows = bus.call(LOGIND_MANAGER, "ListInhibitors", &()).await?;
     let blocking = rows.into_iter().filter(|(what, _, _, mode, ..)| blocks_shutdown(what, mode));
-    Ok(blocking.map(|(_, who, reason, _, uid, pid)| Inhibitor { who, why: reason, uid, pid }).collect())
+    Ok(blocking.map(|(_, holder, reason, _, uid, pid)| Inhibitor { holder, reason, uid, pid }).collect())
 }
 
-/// Returns whether an inhibitor blocks shutdown. `block-weak` (systemd 257) behaves like the earlier `block`.
+/// Returns whether an inhibitor blocks shutdown. Both the mode `block` and the mode `block-weak`, added in systemd 257,
+/// count as blocking.
 fn blocks_shutdown(what: &str, mode: &str) -> bool {
     matches!(mode, "block" | "block-weak") && what.split(':').any(|what| what == "shutdown")
 }
@@ -90,7 +92,7 @@ pub async fn shut_down(bus: &Bus, kind: ShutdownMethod) -> Result<(), BusError> 
         ShutdownMethod::PowerOff => ("PowerOffWithFlags", ROOT_CHECK_INHIBITORS, Some("PowerOff")),
     };
     match (bus.call(LOGIND_MANAGER, method, &(flags,)).await, legacy_method) {
-        (Err(BusError::Refused { name, .. }), Some(legacy_method)) if name == UNKNOWN_METHOD => {
+        (Err(BusError::Refused { name, .. }), Some(legacy_method)) if name == UNKNOWN_METHOD_ERROR => {
             let interactive = false;
             bus.call(LOGIND_MANAGER, legacy_method, &(interactive,)).await
         }
@@ -139,7 +141,7 @@ mod tests {
 
     #[test]
     fn inhibitor_displays_owner_and_reason() {
-        let apt = Inhibitor { who: "apt".into(), why: "upgrade".into(), uid: 0, pid: 7 };
+        let apt = Inhibitor { holder: "apt".into(), reason: "upgrade".into(), uid: 0, pid: 7 };
         assert_eq!(apt.to_string(), "shutdown is inhibited by apt: upgrade (PID 7, UID 0)");
     }
 }

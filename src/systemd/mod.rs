@@ -87,7 +87,7 @@ impl JobResult {
 /// A unit's state as reported by systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitStatus {
-    /// The name used in the request, which may be an alias.
+    /// Name under which the unit was queried. It may be an alias.
     pub name: UnitName,
     /// Load state: `loaded`, `not-found`, `error`, …
     pub load: String,
@@ -102,14 +102,15 @@ pub struct UnitStatus {
     pub since_us: u64,
     /// The unit is a `oneshot` service that has exited successfully.
     pub finished: bool,
-    /// The unit is a `oneshot` service without `RemainAfterExit=`, and systemd has no record of whether it ran.
+    /// Whether the unit is a `oneshot` service that may have run and then been unloaded. Without `RemainAfterExit=`,
+    /// systemd keeps no record of such a run.
     pub is_unloaded_oneshot: bool,
     /// Exit status or signal of the main process, if the service has failed.
-    pub exit: Option<i32>,
+    pub exit_status: Option<i32>,
     /// The `Condition…=` that prevented the last start; empty if none did.
     pub failed_condition: String,
     /// Path of the unit file; empty if there is none.
-    pub fragment: String,
+    pub fragment_path: String,
     pub drop_ins: Vec<String>,
 }
 
@@ -125,9 +126,9 @@ impl UnitStatus {
             since_us: 0,
             finished: false,
             is_unloaded_oneshot: false,
-            exit: None,
+            exit_status: None,
             failed_condition: String::new(),
-            fragment: String::new(),
+            fragment_path: String::new(),
             drop_ins: Vec::new(),
         }
     }
@@ -149,16 +150,16 @@ pub struct ServiceNotifyState {
     pub status: String,
 }
 
-/// The unit and unit file that systemd resolves a name to.
+/// Result of looking up a unit name in systemd: the unit's primary name, its file and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitOrigin {
-    /// The primary name, which differs from the requested name for an alias.
+    /// Primary name of the unit. It differs from the queried name if that name is an alias.
     pub id: String,
     /// Load state: `loaded`, `not-found`, `masked`, …
     pub load: String,
     /// Path of the unit file; empty if there is none.
-    pub fragment: String,
-    /// Active state.
+    pub fragment_path: String,
+    /// systemd's active state of the unit, such as `active` or `failed`.
     pub active: String,
 }
 
@@ -195,17 +196,18 @@ pub enum BusError {
         #[source]
         cause: zbus::Error,
     },
-    /// A link in systemd's runtime directory cannot be changed.
+    /// A unit symlink in systemd's runtime directory cannot be created, listed or removed.
     #[error("cannot {action} {}", path.display())]
     File {
-        /// `create`, `read` or `remove`.
+        /// The file operation that failed: `create`, `read` or `remove`.
         action: &'static str,
-        /// The link or its directory.
+        /// Path of the unit symlink or directory on which the operation failed.
         path: PathBuf,
         #[source]
         cause: Arc<std::io::Error>,
     },
-    /// The connection was unavailable, or was lost before the job ended. A queued job continues.
+    /// The connection to systemd was unavailable or was lost during the request. A job that systemd has already queued
+    /// keeps running.
     #[error("{what}: the connection to systemd was lost")]
     ConnectionLost {
         /// Description of the request.
@@ -220,7 +222,7 @@ impl BusError {
     }
 
     /// Returns whether the unit does not support the job type, such as a reload without `ExecReload=`.
-    pub fn is_not_applicable(&self) -> bool {
+    pub fn is_job_type_unsupported(&self) -> bool {
         matches!(self, Self::Refused { name, .. } if name == "org.freedesktop.systemd1.JobTypeNotApplicable")
     }
 
@@ -257,15 +259,16 @@ pub trait ServiceManager: Send + Sync {
     /// Returns a unit's last journal lines of this boot, oldest first.
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>>;
 
-    /// Enables unit files until the next reboot; [`Self::unlink`] undoes this. Ignores `Also=`: each cluster unit is
-    /// enabled by its own file, and host units stay unchanged.
+    /// Enables unit files until the next reboot. [`Self::unlink`] disables them again. `Also=` is ignored, so that
+    /// enabling a cluster unit never enables another unit.
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>>;
 
     /// Links unit files into the search path until the next reboot, replacing existing links. Loaded units need a
     /// [`Self::reload`] afterwards.
     fn link<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>>;
 
-    /// Undoes [`Self::link`]. Units that stay loaded need a [`Self::reload`] afterwards.
+    /// Removes the symlinks that [`Self::link`] created for `units`. If systemd still has one of the units loaded, call
+    /// [`Self::reload`] afterwards.
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<(), BusError>>;
 
     /// Runs a daemon-reload.
@@ -275,7 +278,10 @@ pub trait ServiceManager: Send + Sync {
     fn reset_failed<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<(), BusError>>;
 
     /// Reads a service's sd_notify(3) state. It must be polled, because no signal announces changes.
-    fn self_report<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>>;
+    fn read_notify_state<'a>(
+        &'a self,
+        unit: &'a UnitName,
+    ) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>>;
 
     /// Returns the status of each unit. Unknown units have the load state `not-found`.
     fn status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>>;
@@ -283,11 +289,12 @@ pub trait ServiceManager: Send + Sync {
     /// Like [`Self::status`], but reads only the load, active and sub states, in one call.
     fn brief_status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>>;
 
-    /// Resolves each name to its unit and file, in the order of `units`.
-    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>>;
+    /// Looks up the primary name, unit file and state of each unit. The results are in the order of `units`.
+    fn look_up_units<'a>(&'a self, units: &'a [UnitName])
+    -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>>;
 
     /// Returns the unit search path, including generator output directories.
-    fn unit_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>>;
+    fn unit_search_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>>;
 
     /// Returns the units whose files have changed since systemd loaded them.
     fn units_needing_reload<'a>(
@@ -299,7 +306,7 @@ pub trait ServiceManager: Send + Sync {
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>>;
 
     /// Subscribes to unit changes. A receiver that lags must reread all units.
-    fn changes(&self) -> broadcast::Receiver<UnitChange>;
+    fn subscribe_to_changes(&self) -> broadcast::Receiver<UnitChange>;
 }
 
 /// Handle of a service manager; cheap to clone.

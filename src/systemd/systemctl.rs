@@ -29,7 +29,7 @@ const CGROUP_ROOTS: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/s
 pub struct UnitInvocation {
     pub name: String,
     /// The `InvocationID` property.
-    pub invocation: String,
+    pub invocation_id: String,
     /// Path relative to the cgroup root; empty if the unit has no control group.
     pub cgroup: String,
     /// Time at which the unit last left the inactive state.
@@ -38,7 +38,8 @@ pub struct UnitInvocation {
     pub ended_us: u64,
 }
 
-/// Reads the clock of systemd's `…TimestampMonotonic` properties.
+/// Returns the current `CLOCK_MONOTONIC` time in microseconds. systemd's `…TimestampMonotonic` properties use the same
+/// clock.
 pub fn monotonic_us() -> u64 {
     let now = clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default();
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
@@ -49,26 +50,27 @@ pub async fn show_invocations(units: &[UnitName], timeout: Duration) -> Option<V
     // A template has no state, and naming one fails the whole command.
     let names = units.iter().filter(|unit| !unit.is_template()).map(UnitName::as_str);
     let arguments: Vec<&str> = [INVOCATION_PROPERTIES_ARG, "--"].into_iter().chain(names).collect();
-    run_show(&arguments, timeout).await.map(|output| parse_show_output(&output))
+    run_systemctl_show(&arguments, timeout).await.map(|output| parse_show_output(&output))
 }
 
 /// Reads the named unit properties (org.freedesktop.systemd1(5)). Returns `None` on failure or timeout.
 pub async fn read_properties(unit: &str, names: &[&str]) -> Option<BTreeMap<String, String>> {
     let output =
-        run_show(&[&format!("--property={}", names.join(",")), "--", unit], SYSTEMCTL_TIMEOUT).await?;
+        run_systemctl_show(&[&format!("--property={}", names.join(",")), "--", unit], SYSTEMCTL_TIMEOUT)
+            .await?;
     let pairs = output.lines().filter_map(|line| line.split_once('='));
     Some(pairs.map(|(name, value)| (name.into(), value.into())).collect())
 }
 
 /// Returns the major version of the running systemd, if it can be determined.
 pub async fn version() -> Option<u32> {
-    let output = run_show(&["--property=Version", "--value"], SYSTEMCTL_TIMEOUT).await?;
+    let output = run_systemctl_show(&["--property=Version", "--value"], SYSTEMCTL_TIMEOUT).await?;
     // Such as 252.39-1~deb12u1, 257.9 or 258~rc1.
     output.trim_start().split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// Returns the output of `systemctl show`, or `None` on failure or timeout.
-async fn run_show(arguments: &[&str], timeout: Duration) -> Option<String> {
+async fn run_systemctl_show(arguments: &[&str], timeout: Duration) -> Option<String> {
     let mut command = Command::new("systemctl");
     command.arg("show").args(arguments).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(timeout, command.output()).await.ok()?.ok()?;
@@ -95,7 +97,7 @@ fn parse_show_output(output: &str) -> Vec<UnitInvocation> {
         for (key, value) in block.lines().filter_map(|line| line.split_once('=')) {
             match key {
                 "Id" => parsed.name = value.into(),
-                "InvocationID" => parsed.invocation = value.into(),
+                "InvocationID" => parsed.invocation_id = value.into(),
                 "ControlGroup" => parsed.cgroup = value.into(),
                 "InactiveExitTimestampMonotonic" => parsed.began_us = value.parse().unwrap_or_default(),
                 "InactiveEnterTimestampMonotonic" => parsed.ended_us = value.parse().unwrap_or_default(),
@@ -155,7 +157,7 @@ mod tests {
             Id=b.service\nInvocationID=\nControlGroup=\nInactiveExitTimestampMonotonic=0\nInactiveEnterTimestampMonotonic=9\n";
         let a = UnitInvocation {
             name: "a.service".into(),
-            invocation: "1f".into(),
+            invocation_id: "1f".into(),
             cgroup: "/system.slice/a.service".into(),
             began_us: 7,
             ended_us: 0,

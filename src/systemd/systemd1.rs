@@ -48,10 +48,10 @@ pub(super) struct DbusServiceManager {
     jobs: JobTracker,
     /// The D-Bus connection that receives systemd's signals. Jobs must be requested on this connection, or their results
     /// could be missed.
-    subscribed: watch::Receiver<Option<Connection>>,
+    subscribed_connection: watch::Receiver<Option<Connection>>,
     changes: broadcast::Sender<UnitChange>,
     /// Units pinned with `RefUnit`, so that systemd keeps their result after they exit.
-    referenced: Arc<Mutex<BTreeSet<UnitName>>>,
+    referenced_units: Arc<Mutex<BTreeSet<UnitName>>>,
     _listener: AbortOnDropHandle<()>,
 }
 
@@ -80,9 +80,9 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
         bus,
         aliases,
         jobs,
-        subscribed,
+        subscribed_connection: subscribed,
         changes,
-        referenced,
+        referenced_units: referenced,
         _listener: listener,
     }))
 }
@@ -110,7 +110,8 @@ pub async fn active_units(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>,
     Ok(active.map(|(name, _)| name.to_string()).collect())
 }
 
-/// A connection and its signal streams, which are subscribed before any request is sent.
+/// A D-Bus connection with its streams of systemd signals. The streams are opened before any request is sent, so that no
+/// signal is missed.
 struct SystemdSignals {
     connection: Connection,
     stream: stream::SelectAll<MessageStream>,
@@ -155,7 +156,8 @@ pub(super) async fn subscribe(connection: &Connection) -> Result<(), BusError> {
     }
 }
 
-/// Forwards signals forever, reconnecting as needed.
+/// Receives systemd's D-Bus signals and passes them on as job results and unit changes. Runs forever and reconnects as
+/// needed.
 async fn listen_for_signals(
     bus: Bus,
     first: SystemdSignals,
@@ -194,7 +196,7 @@ async fn listen_for_signals(
     }
 }
 
-/// Forwards one connection's signals until its stream ends.
+/// Passes systemd's signals on as job results and unit changes, until the D-Bus connection closes.
 async fn forward_signals(
     signals: &mut SystemdSignals,
     jobs: &JobTracker,
@@ -274,9 +276,10 @@ impl DbusServiceManager {
         call_on_connection(&connection, MANAGER, method, what.trim_end(), body).await
     }
 
-    /// Waits up to [`CALL_TIMEOUT`] for a subscribed connection.
+    /// Returns the D-Bus connection that receives systemd's signals. During a reconnect, waits up to [`CALL_TIMEOUT`]
+    /// and then returns `None`.
     async fn connection(&self) -> Option<Connection> {
-        let mut subscribed = self.subscribed.clone();
+        let mut subscribed = self.subscribed_connection.clone();
         let ready = tokio::time::timeout(CALL_TIMEOUT, subscribed.wait_for(Option::is_some)).await;
         ready.ok()?.ok()?.clone()
     }
@@ -295,19 +298,19 @@ impl DbusServiceManager {
         ended.await.ok_or_else(|| BusError::ConnectionLost { what: format!("{method} {unit}") })
     }
 
-    /// Keeps a unit loaded for the lifetime of the connection. If this fails, systemd may forget the unit's result when
-    /// the unit exits.
+    /// Calls `RefUnit`, so that systemd keeps the unit and its result loaded after the unit exits. The reference ends
+    /// when the D-Bus connection closes. Errors are only logged.
     async fn ref_unit(&self, unit: &UnitName) {
-        if self.referenced.lock().expect("unit references lock poisoned").insert(unit.clone())
+        if self.referenced_units.lock().expect("unit references lock poisoned").insert(unit.clone())
             && let Err(error) = self.call_manager::<_, ()>("RefUnit", unit.as_str(), &unit.as_str()).await
         {
             tracing::debug!(%unit, %error, "RefUnit failed; the unit's result may be lost when it exits");
-            self.referenced.lock().expect("unit references lock poisoned").remove(unit);
+            self.referenced_units.lock().expect("unit references lock poisoned").remove(unit);
         }
     }
 
     async fn unref_unit(&self, unit: &UnitName) {
-        if self.referenced.lock().expect("unit references lock poisoned").remove(unit) {
+        if self.referenced_units.lock().expect("unit references lock poisoned").remove(unit) {
             // Fails if the reference belonged to an earlier connection.
             let _ = self.call_manager::<_, ()>("UnrefUnit", unit.as_str(), &unit.as_str()).await;
         }
@@ -321,7 +324,7 @@ impl DbusServiceManager {
     async fn read_origin(&self, unit: &UnitName) -> Result<UnitOrigin, BusError> {
         let not_found = || {
             let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
-            Ok(UnitOrigin { id, load, fragment: String::new(), active })
+            Ok(UnitOrigin { id, load, fragment_path: String::new(), active })
         };
         if unit.is_template() {
             return not_found();
@@ -338,7 +341,7 @@ impl DbusServiceManager {
             self.bus.property(object, "FragmentPath"),
             self.bus.property(object, "ActiveState"),
         )?;
-        Ok(UnitOrigin { id, load, fragment, active })
+        Ok(UnitOrigin { id, load, fragment_path: fragment, active })
     }
 }
 
@@ -448,7 +451,10 @@ impl ServiceManager for DbusServiceManager {
         .boxed()
     }
 
-    fn self_report<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>> {
+    fn read_notify_state<'a>(
+        &'a self,
+        unit: &'a UnitName,
+    ) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>> {
         async move {
             let path = self.load_unit(unit).await?;
             let interface = "org.freedesktop.systemd1.Service";
@@ -476,11 +482,14 @@ impl ServiceManager for DbusServiceManager {
         .boxed()
     }
 
-    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
+    fn look_up_units<'a>(
+        &'a self,
+        units: &'a [UnitName],
+    ) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
         futures_util::future::try_join_all(units.iter().map(|unit| self.read_origin(unit))).boxed()
     }
 
-    fn unit_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {
+    fn unit_search_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {
         async move {
             let directories: Vec<String> = self.bus.property(MANAGER, "UnitPath").await?;
             Ok(directories.into_iter().map(PathBuf::from).collect())
@@ -511,7 +520,7 @@ impl ServiceManager for DbusServiceManager {
         system_state(&self.bus).boxed()
     }
 
-    fn changes(&self) -> broadcast::Receiver<UnitChange> {
+    fn subscribe_to_changes(&self) -> broadcast::Receiver<UnitChange> {
         self.changes.subscribe()
     }
 }

@@ -127,7 +127,8 @@ async fn start_and_wait(
     Ok(None)
 }
 
-/// Returns the unit's properties (systemd.service(5), systemd.exec(5)), except those that control when it is unloaded.
+/// Returns the properties of the transient service that runs `command` (systemd.service(5), systemd.exec(5)). The caller
+/// adds the properties that control unloading, such as `CollectMode`.
 pub(super) fn unit_properties(command: &TransientCommand) -> Vec<(&'static str, Variant<'static>)> {
     let argv = command.argv.clone();
     let program = argv.first().cloned().unwrap_or_default();

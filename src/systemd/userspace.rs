@@ -7,7 +7,7 @@ use super::{Bus, BusError, systemd1};
 ///
 /// # Errors
 /// The bus or systemd cannot be reached.
-pub async fn userspace_start(bus: &Bus) -> Result<u64, BusError> {
+pub async fn userspace_start_time_us(bus: &Bus) -> Result<u64, BusError> {
     let (object, property) = userspace_start_property(systemd1::version(bus).await?);
     bus.property(object, property).await
 }

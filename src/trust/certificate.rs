@@ -10,8 +10,8 @@ use super::{TrustError, pem};
 pub struct Certificate {
     /// Subject common name, which access control uses as the user name.
     pub common_name: Option<String>,
-    /// Organizational unit of the subject. The cluster's CA uses it for the id under which a certificate and its
-    /// renewals are revoked.
+    /// Organizational unit (OU) of the subject. The cluster's CA stores an id here that stays the same across renewals.
+    /// Certificates are revoked by this id.
     pub organizational_unit: Option<String>,
     /// Common name of the issuer.
     pub issuer: Option<String>,
@@ -72,7 +72,7 @@ impl Certificate {
         Self::from_der(first)
     }
 
-    /// Parses all certificates in a PEM text. Returns none if any is malformed.
+    /// Parses all certificates in a PEM text. Returns an empty list if any of them is malformed.
     pub fn all_from_pem(text: &str) -> Vec<Self> {
         let all = pem::parse_certificates(text).unwrap_or_default();
         all.iter().map(|der| Self::from_der(der)).collect::<Result<_, _>>().unwrap_or_default()

@@ -64,8 +64,8 @@ pub fn token(input: &[u8]) {
     }
 }
 
-/// Fuzzes a PEM signing request, or a DER body that gets a valid signature. Of the requested names, only IP addresses
-/// may reach the certificate.
+/// Fuzzes the handling of certificate signing requests. `input` is either a PEM request, or a DER request body that this
+/// function signs first. Checks that the issued certificate copies no names from the request except IP addresses.
 pub fn signing_request(input: &[u8]) {
     thread_local! {
         static SIGNER: (Signer, CertificateAuthority) =

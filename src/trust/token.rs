@@ -52,7 +52,7 @@ pub struct ParsedJoinToken {
     /// Between one and [`MAX_TOKEN_ADDRESSES`] store addresses.
     addresses: Vec<TokenAddress>,
     /// Fingerprint of the CA that the store's certificates must chain to.
-    pub authority: Fingerprint,
+    pub ca_fingerprint: Fingerprint,
     pub secret: JoinSecret,
 }
 
@@ -144,7 +144,7 @@ impl ParsedJoinToken {
         if addresses.is_empty() || addresses.len() > MAX_TOKEN_ADDRESSES {
             return Err(TokenError::Addresses(addresses.len()));
         }
-        Ok(Self { addresses, authority, secret })
+        Ok(Self { addresses, ca_fingerprint: authority, secret })
     }
 
     /// Returns the store addresses in the token. There is always at least one.
@@ -154,7 +154,7 @@ impl ParsedJoinToken {
 
     /// Returns the token text, which contains the secret.
     pub fn reveal(&self) -> String {
-        let mut bytes = [&self.authority.0[..], &self.secret.0].concat();
+        let mut bytes = [&self.ca_fingerprint.0[..], &self.secret.0].concat();
         for TokenAddress { host, port } in &self.addresses {
             match host {
                 TokenHost::Ip(IpAddr::V4(ip)) => {
@@ -199,12 +199,12 @@ impl FromStr for ParsedJoinToken {
         if crc32fast::hash(content) != u32::from_be_bytes(*checksum) {
             return Err(TokenError::Damaged);
         }
-        parse_content(content).ok_or(TokenError::Damaged)
+        parse_token_payload(content).ok_or(TokenError::Damaged)
     }
 }
 
 /// Parses the decoded token bytes, without the checksum.
-fn parse_content(bytes: &[u8]) -> Option<ParsedJoinToken> {
+fn parse_token_payload(bytes: &[u8]) -> Option<ParsedJoinToken> {
     let (authority, rest) = bytes.split_first_chunk()?;
     let (secret, mut rest) = rest.split_first_chunk()?;
     let mut addresses = Vec::new();

@@ -123,11 +123,12 @@ impl EnrolledCluster {
         let certificates =
             self.machines[0].directory.read(EnrollmentFile::Authority).expect("a file").expect("a file");
         let now = RecordTime::new(wall_time());
-        put(&client, CA_RECORD_KEY, &AuthorityRecord { certificates, since: now, change: None }, None).await;
+        put(&client, CA_RECORD_KEY, &AuthorityRecord { certificates, since: now, rotation: None }, None)
+            .await;
         for (i, machine) in self.machines.iter().enumerate() {
             let id = &machine.id;
             let admitted = AdmissionRecord {
-                names: vec![
+                common_names: vec![
                     builtin_roles::machine_user_name(id),
                     builtin_roles::store_user_name(id),
                     builtin_roles::ROOT.into(),
@@ -136,8 +137,8 @@ impl EnrolledCluster {
                 machine: Some(id.clone()),
                 hostname: format!("m{i}"),
                 since: now,
-                until: RecordTime::new(wall_time() + CERTIFICATE_LIFETIME),
-                holds: HolderCaState::default(),
+                expires_at: RecordTime::new(wall_time() + CERTIFICATE_LIFETIME),
+                ca_state: HolderCaState::default(),
             };
             put(
                 &client,
@@ -146,8 +147,8 @@ impl EnrolledCluster {
                 Some(ADMISSION_TTL_SECONDS),
             )
             .await;
-            client.ensure_machine(id).await.expect("a user");
-            client.ensure_store_node(id).await.expect("a user");
+            client.ensure_machine_account(id).await.expect("a user");
+            client.ensure_store_node_user(id).await.expect("a user");
         }
         client.ensure_shared_roles().await.expect("roles");
         client.ensure_user(builtin_roles::ROOT, &[builtin_roles::ROOT.into()]).await.expect("a user");
@@ -174,13 +175,13 @@ impl EnrolledCluster {
         let (directory, urls) = (&self.machines[machine].directory, self.urls());
         let addresses: [IpAddr; 0] = [];
         sync_certificates(directory, &urls, "", &addresses, wall_time()).await?;
-        let _key_lock = directory.lock_keys()?;
+        let _key_lock = directory.lock_ca_keys()?;
         let trusted = self.client(machine).trusted_certificates().await?;
         let members = self.client(machine).members().await?;
         let (keys, missing) = fetch_ca_keys(directory, &trusted, &members).await?;
         let node = Client::new(&directory.client_settings(urls, Some(EnrollmentFile::Store)))?;
         node.report_ca_status(&HolderCaState {
-            keys: Some(fingerprint_strings(&keys)),
+            held_ca_keys: Some(fingerprint_strings(&keys)),
             ..HolderCaState::default()
         })
         .await?;

@@ -122,11 +122,11 @@ pub async fn put_unit(client: &Client, unit: &str, text: &str, desired: DesiredU
         options,
         desired,
         generation,
-        partition: Default::default(),
-        stop_within: None,
-        verb: Default::default(),
-        template: None,
-        scale: None,
+        on_partition: Default::default(),
+        stop_seconds: None,
+        job_type: Default::default(),
+        service_template: None,
+        replicas_override: None,
     };
     let value = serde_json::to_string(&record).expect("a record");
     client.put(&model::unit_record_key(&unit), &put(value)).await.expect("a record");

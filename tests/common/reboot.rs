@@ -306,5 +306,5 @@ pub async fn until(
 
 /// Whether any reboot in progress reports that it is blocked.
 pub fn has_blocked_reboot(overview: &RebootGroupStatus) -> bool {
-    overview.machines.iter().any(|line| line.phase != "requested" && line.waits_for.is_some())
+    overview.machines.iter().any(|line| line.phase != "requested" && line.wait_reason.is_some())
 }

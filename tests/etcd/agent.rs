@@ -90,12 +90,12 @@ fn bad_units_block_no_others_and_manual_stop_is_kept() {
         until("the failure", async || {
             state(&client, "m1", "fails.service")
                 .await
-                .is_some_and(|s| s.active == "failed" && s.request == 1)
+                .is_some_and(|s| s.active == "failed" && s.unit_generation == 1)
         })
         .await;
         until("the refusal", async || {
             let refused = state(&client, "m1", "refused.service").await;
-            refused.is_some_and(|state| state.problem.contains("bad setting") && state.request == 1)
+            refused.is_some_and(|state| state.error.contains("bad setting") && state.unit_generation == 1)
         })
         .await;
         assert!(!machine.is_active("hangs.service"));
@@ -234,7 +234,8 @@ fn presence_survives_slow_state_publishing() {
 fn local_and_reserved_unit_names_are_refused() {
     with_machine(async |_etcd, machine, client| {
         let (id, fragment) = ("host.service".into(), "/usr/lib/systemd/system/host.service".into());
-        let origin = UnitOrigin { id, load: "loaded".into(), fragment, active: "active".into() };
+        let origin =
+            UnitOrigin { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
         machine.systemd.add_host_unit(&name("host.service"), origin);
         for (unit, reason) in [
             (
@@ -247,7 +248,7 @@ fn local_and_reserved_unit_names_are_refused() {
             launch(&client, unit, PLAIN_UNIT).await;
             until("the refusal", async || {
                 let refused = state(&client, "m1", unit).await;
-                refused.is_some_and(|s| s.refused && s.request == 1 && s.problem.contains(reason))
+                refused.is_some_and(|s| s.refused && s.unit_generation == 1 && s.error.contains(reason))
             })
             .await;
             client
@@ -268,33 +269,33 @@ fn failed_daemon_reload_is_reported_and_retried() {
         launch(&client, "a.service", PLAIN_UNIT).await;
         until("the unit", async || machine.is_active("a.service")).await;
         machine.systemd.clear_calls();
-        machine.systemd.refuse_reload(Some("no space in /run"));
+        machine.systemd.set_daemon_reload_error(Some("no space in /run"));
         put_unit(&client, "a.service", CONFLICTING_UNIT, DesiredUnitState::Launched, 2).await;
         until("the failure", async || {
             state(&client, "m1", "a.service").await.is_some_and(|state| {
-                state.problem.contains("daemon-reload failed") && state.problem.contains("no space in /run")
+                state.error.contains("daemon-reload failed") && state.error.contains("no space in /run")
             })
         })
         .await;
         launch(&client, "b.service", PLAIN_UNIT).await;
         until("another unit", async || machine.is_active("b.service")).await;
         assert!(!machine.systemd.calls().contains(&"start a.service".into()), "it has the old text");
-        machine.systemd.refuse_reload(None);
+        machine.systemd.set_daemon_reload_error(None);
         until("the new text", async || {
             let state = state(&client, "m1", "a.service").await;
-            state.is_some_and(|s| s.active == "active" && s.request == 2 && s.problem.is_empty())
+            state.is_some_and(|s| s.active == "active" && s.unit_generation == 2 && s.error.is_empty())
         })
         .await;
 
         // A removed unit keeps its state record until systemd has unloaded it.
         machine.systemd.keep_loaded(&name("a.service"));
-        machine.systemd.refuse_reload(Some("no space in /run"));
+        machine.systemd.set_daemon_reload_error(Some("no space in /run"));
         client.delete("/muster/units/a.service", &DeleteOptions::default()).await.expect("a removal");
         until("the failure", async || {
-            state(&client, "m1", "a.service").await.is_some_and(|s| s.problem.contains("no space in /run"))
+            state(&client, "m1", "a.service").await.is_some_and(|s| s.error.contains("no space in /run"))
         })
         .await;
-        machine.systemd.refuse_reload(None);
+        machine.systemd.set_daemon_reload_error(None);
         until("the unit state to be deleted", async || state(&client, "m1", "a.service").await.is_none())
             .await;
     });
@@ -312,8 +313,7 @@ fn name_conflicts_are_rechecked_after_daemon_reload() {
         until("the refusal", async || {
             let refused = state(&client, "m1", "web.service").await;
             refused.is_some_and(|s| {
-                s.refused
-                    && s.problem.contains(&format!("it conflicts with the local file {}", file.display()))
+                s.refused && s.error.contains(&format!("it conflicts with the local file {}", file.display()))
             })
         })
         .await;
@@ -331,11 +331,12 @@ fn name_conflicts_are_rechecked_after_daemon_reload() {
         let put = |value: String| PutOptions { value: Some(value), ..Default::default() };
         client.put(&record, &put(serde_json::to_string(&wanted).expect("a record"))).await.expect("a record");
         until("the agent to report the missing unit file", async || {
-            state(&client, "m1", "late.service").await.is_some_and(|s| s.problem.contains("not in the store"))
+            state(&client, "m1", "late.service").await.is_some_and(|s| s.error.contains("not in the store"))
         })
         .await;
         let (id, fragment) = ("late.service".into(), "/etc/systemd/system/late.service".into());
-        let origin = UnitOrigin { id, load: "loaded".into(), fragment, active: "active".into() };
+        let origin =
+            UnitOrigin { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
         machine.systemd.add_host_unit(&name("late.service"), origin);
         Systemd::new(machine.systemd.clone()).reload().await.expect("the reload succeeds");
         client.put(&key, &put(text)).await.expect("a text");
@@ -350,10 +351,11 @@ fn name_conflicts_are_rechecked_after_daemon_reload() {
 fn local_unit_state_is_not_published_while_origin_is_unknown() {
     with_machine(async |_etcd, machine, client| {
         let (id, fragment) = ("host.service".into(), "/etc/systemd/system/host.service".into());
-        let origin = UnitOrigin { id, load: "loaded".into(), fragment, active: "active".into() };
+        let origin =
+            UnitOrigin { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
         machine.systemd.add_host_unit(&name("host.service"), origin);
         machine.systemd.set_active_state(&name("host.service"), "active");
-        machine.systemd.refuse_origins(Some("too busy"));
+        machine.systemd.set_unit_lookup_error(Some("too busy"));
         launch(&client, "host.service", PLAIN_UNIT).await;
         let mut reported = None;
         until("the error to be reported", async || {
@@ -362,12 +364,12 @@ fn local_unit_state_is_not_published_while_origin_is_unknown() {
         })
         .await;
         let reported = reported.expect("the condition held");
-        assert!(reported.problem.contains("too busy"), "{reported:?}");
+        assert!(reported.error.contains("too busy"), "{reported:?}");
         assert_eq!(
             (reported.load.as_str(), reported.active.as_str(), reported.main_pid),
             ("not-found", "inactive", None)
         );
-        machine.systemd.refuse_origins(None);
+        machine.systemd.set_unit_lookup_error(None);
         until("the refusal", async || state(&client, "m1", "host.service").await.is_some_and(|s| s.refused))
             .await;
     });
@@ -377,17 +379,17 @@ fn local_unit_state_is_not_published_while_origin_is_unknown() {
 fn unit_not_found_starts_after_daemon_reload() {
     with_machine(async |_etcd, machine, client| {
         machine.systemd.hide_until_reload(&name("a.service"));
-        machine.systemd.refuse_reload(Some("no space in /run"));
+        machine.systemd.set_daemon_reload_error(Some("no space in /run"));
         launch(&client, "a.service", PLAIN_UNIT).await;
         until("the failure", async || {
             let state = state(&client, "m1", "a.service").await;
-            state.is_some_and(|s| s.problem.contains("daemon-reload failed: ") && s.request == 0)
+            state.is_some_and(|s| s.error.contains("daemon-reload failed: ") && s.unit_generation == 0)
         })
         .await;
-        machine.systemd.refuse_reload(None);
+        machine.systemd.set_daemon_reload_error(None);
         until("the unit", async || {
             let state = state(&client, "m1", "a.service").await;
-            state.is_some_and(|s| s.active == "active" && s.request == 1 && s.problem.is_empty())
+            state.is_some_and(|s| s.active == "active" && s.unit_generation == 1 && s.error.is_empty())
         })
         .await;
     });

@@ -18,8 +18,10 @@ fn restarted_agent_adopts_running_units() {
     with_machine(async |etcd, mut machine, client| {
         launch(&client, "a.service", PLAIN_UNIT).await;
         until("the unit", async || machine.is_active("a.service")).await;
-        until("its state", async || state(&client, "m1", "a.service").await.is_some_and(|s| s.request == 1))
-            .await;
+        until("its state", async || {
+            state(&client, "m1", "a.service").await.is_some_and(|s| s.unit_generation == 1)
+        })
+        .await;
         let before = machine.systemd.get(&name("a.service"));
 
         machine.stop_agent().await.expect("an orderly end");
@@ -104,8 +106,10 @@ fn stop_keeps_unit_loaded_and_destroy_removes_it() {
         assert!(token.contains(&format!("MUSTER_GENERATION={generation}\n")), "{token}");
 
         put_unit(&client, "a.service", PLAIN_UNIT, DesiredUnitState::Loaded, 2).await;
-        until("the stop", async || state(&client, "m1", "a.service").await.is_some_and(|s| s.request == 2))
-            .await;
+        until("the stop", async || {
+            state(&client, "m1", "a.service").await.is_some_and(|s| s.unit_generation == 2)
+        })
+        .await;
         assert!(!machine.is_active("a.service") && file.exists());
 
         client.delete("/muster/units/a.service", &DeleteOptions::default()).await.expect("a removal");
@@ -184,7 +188,7 @@ fn unit_file_is_replaced_in_place() {
             .await;
         until("the new text", async || {
             let state = state(&client, &machines[host].name, "a.service").await;
-            state.is_some_and(|state| state.request == 2 && state.active == "active")
+            state.is_some_and(|state| state.unit_generation == 2 && state.active == "active")
         })
         .await;
         let text = std::fs::read_to_string(machines[host].disk.path().join("run/units/a.service"));

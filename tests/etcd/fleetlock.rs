@@ -44,11 +44,13 @@ async fn holds_lock(fixture: &RebootFixture, name: &str) -> bool {
 async fn assert_refused(fixture: &RebootFixture, outcome: Result<(), FleetLockError>, reason: &str) {
     let refusal = outcome.expect_err("it is refused");
     assert!(refusal.status == 423 && refusal.value.contains(reason), "{refusal:?}");
-    fixture.until("the idle state", |overview| overview.machines.is_empty() && overview.available == 1).await;
+    fixture
+        .until("the idle state", |overview| overview.machines.is_empty() && overview.free_slots == 1)
+        .await;
 }
 
 fn is_ready(overview: &muster::reboot::overview::RebootGroupStatus) -> bool {
-    overview.machines.iter().any(|line| line.phase == "leaving" && line.holds)
+    overview.machines.iter().any(|line| line.phase == "leaving" && line.holds_lock)
 }
 
 #[tokio::test]
@@ -67,7 +69,7 @@ async fn local_client_reboot_goes_through_all_phases() {
     *fixture.machine.state_after_boot.lock().expect("the state") = "degraded";
     fixture.machine.shutdown.notify_one();
     fixture.until("back", |overview| overview.machines.iter().any(|line| line.phase == "checking")).await;
-    server.release_grant(&caller("m1")).await.expect("a response");
+    server.release_client_lock(&caller("m1")).await.expect("a response");
     assert!(holds_lock(&fixture, "m1").await);
     fixture.machine.set_system_state("running");
     fixture.until_done(2).await;
@@ -81,7 +83,7 @@ async fn release_without_reboot_leaves_no_state() {
     let server = server(&fixture, settings());
     for _ in 0..3 {
         server.grant_reboot(&caller("m1")).await.expect("a free lock");
-        server.release_grant(&caller("m1")).await.expect("a response");
+        server.release_client_lock(&caller("m1")).await.expect("a response");
         assert!(!holds_lock(&fixture, "m1").await);
     }
     fixture.until_done(1).await;
@@ -172,7 +174,7 @@ async fn reboot_blockers_apply_to_fleetlock_clients() {
     fixture.records().remove_pause(None).await.expect("no pause");
     for name in ["m1", "m2"] {
         server.grant_reboot(&caller(name)).await.expect("a free lock");
-        server.release_grant(&caller(name)).await.expect("a response");
+        server.release_client_lock(&caller(name)).await.expect("a response");
     }
 }
 
@@ -182,7 +184,7 @@ async fn release_keeps_lock_held_by_user_or_coordinator() {
     fixture.start_rebootd(settings());
     let server = server(&fixture, settings());
     fixture.lock().acquire(&id("m1")).await.expect("a free lock");
-    server.release_grant(&caller("m1")).await.expect("a response");
+    server.release_client_lock(&caller("m1")).await.expect("a response");
     assert!(holds_lock(&fixture, "m1").await, "a manual lock must be kept");
     fixture.lock().release(&id("m1")).await.expect("a lock");
 
@@ -190,15 +192,15 @@ async fn release_keeps_lock_held_by_user_or_coordinator() {
     let mut holder = RebootRecord::new(RecordTime::new(jiff::Timestamp::now()), "b".into(), "kernel".into());
     (holder.phase, holder.took_lock) = (RebootPhase::Checking, true);
     fixture.records().put_reboot(&id("m2"), &holder).await.expect("a record");
-    server.release_grant(&caller("m2")).await.expect("a response");
+    server.release_client_lock(&caller("m2")).await.expect("a response");
     assert!(holds_lock(&fixture, "m2").await);
     // The coordinator releases only a lock that it took itself, so the client must retry.
     holder.took_lock = false;
     fixture.records().put_reboot(&id("m2"), &holder).await.expect("a record");
-    let refusal = server.release_grant(&caller("m2")).await.expect_err("not yet");
+    let refusal = server.release_client_lock(&caller("m2")).await.expect_err("not yet");
     assert!(refusal.status == 423 && refusal.value.contains("kernel"), "{refusal:?}");
     fixture.records().remove_reboot(&id("m2")).await.expect("no record");
-    server.release_grant(&caller("m2")).await.expect("a response");
+    server.release_client_lock(&caller("m2")).await.expect("a response");
     assert!(!holds_lock(&fixture, "m2").await);
 }
 
@@ -211,7 +213,7 @@ async fn hook_failure_is_reported_to_client() {
     std::fs::write(&program, "").expect("a program");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("a mode");
     fixture.machine.statuses.lock().expect("the statuses").insert("hook", 1);
-    let settings = RebootdSettings { hooks: hooks.path().into(), ..settings() };
+    let settings = RebootdSettings { hooks_dir: hooks.path().into(), ..settings() };
     fixture.start_rebootd(settings.clone());
     let server = server(&fixture, settings);
     assert_refused(&fixture, server.grant_reboot(&caller("m1")).await, "10-no exited with status 1").await;
@@ -237,7 +239,9 @@ async fn client_disconnect_leaves_no_state() {
         result = server.grant_reboot(&caller) => panic!("{result:?}"),
         _ = fixture.until("draining", is_draining) => {}
     }
-    fixture.until("the idle state", |overview| overview.machines.is_empty() && overview.available == 1).await;
+    fixture
+        .until("the idle state", |overview| overview.machines.is_empty() && overview.free_slots == 1)
+        .await;
     assert_eq!(fixture.machine.boots(), 1);
 }
 
@@ -250,7 +254,7 @@ async fn zincati_id_matches_machine_without_agent() {
     fixture.lock().acquire(&machine).await.expect("a free lock");
     let zincati = caller("975228d46dc94622b9bbe16671e2b58d");
     server.grant_reboot(&zincati).await.expect("it has the slot");
-    server.release_grant(&zincati).await.expect("a response");
+    server.release_client_lock(&zincati).await.expect("a response");
     assert_eq!(fixture.lock().read().await.expect("the lock").semaphore.free_slots(), 1);
 }
 

@@ -104,7 +104,7 @@ async fn refresh_keeps_value_and_notifies_no_watcher() {
     assert_eq!((now.ttl, now.pid, now.source), (30, None, HeartbeatSource::Beat));
     let lines = list_heartbeats(&client, Some("web")).await.expect("a list").heartbeats;
     assert_eq!((lines.len(), lines[0].state), (1, "alive"));
-    assert!(lines[0].left.is_some_and(|left| (28..=30).contains(&left)));
+    assert!(lines[0].remaining_ttl.is_some_and(|left| (28..=30).contains(&left)));
 }
 
 #[tokio::test]
@@ -177,7 +177,7 @@ async fn heartbeat_is_removed_on_success_and_left_to_expire_on_failure() {
     assert_eq!(run("3"), Some(3));
     let left = beats().await;
     assert_eq!(
-        (left.len(), left[0].beat.as_ref().map(|beat| beat.source)),
+        (left.len(), left[0].record.as_ref().map(|beat| beat.source)),
         (1, Some(HeartbeatSource::Command))
     );
     assert_eq!(run("0"), Some(0));

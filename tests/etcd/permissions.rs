@@ -94,7 +94,7 @@ impl CapturedLog {
 async fn reboot_in_each_group(root: &Client, client: &Client, sentinel: PathBuf) {
     let none_pending = |all: &RebootGroupStatus| all.machines.iter().all(|m| !m.is_pending());
     let waits = |all: &RebootGroupStatus| {
-        all.machines.iter().any(|m| m.waits_for.as_ref().is_some_and(|reason| reason.contains("quorum")))
+        all.machines.iter().any(|m| m.wait_reason.as_ref().is_some_and(|reason| reason.contains("quorum")))
     };
     for (name, is_over) in [
         ("members", &waits as &dyn Fn(&RebootGroupStatus) -> bool),
@@ -217,11 +217,11 @@ impl Round {
             options,
             desired,
             generation: 1,
-            partition: Default::default(),
-            stop_within: None,
-            verb: Default::default(),
-            template: None,
-            scale: None,
+            on_partition: Default::default(),
+            stop_seconds: None,
+            job_type: Default::default(),
+            service_template: None,
+            replicas_override: None,
         };
         let record = serde_json::to_string(&record).expect("a record");
         root.put(&model::unit_file_key(&hash), &put(text)).await.expect("a text");

@@ -90,7 +90,7 @@ async fn concurrent_requests_reboot_sequentially() {
         overview.machines.is_empty() && machines.iter().all(|machine| machine.boots() == 2)
     });
     tokio::select! {
-        overview = all => assert_eq!((overview.available, overview.max), (1, 1)),
+        overview = all => assert_eq!((overview.free_slots, overview.max), (1, 1)),
         ended = tasks.join_next() => panic!("a coordinator ended: {ended:?}"),
     }
     assert_eq!(counter.max_down.load(Ordering::SeqCst), 1);
@@ -103,15 +103,15 @@ async fn unhealthy_machine_keeps_lock_and_reports_reason() {
     *fixture.machine.state_after_boot.lock().expect("the state") = "degraded";
     fixture.request_reboot().await;
     let stuck = fixture.until("stuck", has_blocked_reboot).await;
-    assert_eq!(stuck.available, 0);
+    assert_eq!(stuck.free_slots, 0);
     assert_eq!(stuck.machines[0].phase, "checking");
     assert_eq!(
-        stuck.machines[0].waits_for.as_deref(),
+        stuck.machines[0].wait_reason.as_deref(),
         Some("the system state is degraded, but was running before the reboot")
     );
     fixture.machine.set_system_state("running");
     let free = fixture.until("free", |overview| overview.machines.is_empty()).await;
-    assert_eq!(free.available, 1);
+    assert_eq!(free.free_slots, 1);
     assert_eq!(fixture.machine.boots(), 2);
 }
 
@@ -120,7 +120,7 @@ fn reboot_in_phase(phase: RebootPhase) -> RebootRecord {
     RebootRecord {
         phase,
         took_lock: true,
-        system_before: Some("running".into()),
+        system_state_before: Some("running".into()),
         ..RebootRecord::new(
             serde_json::from_str("\"2026-01-31T12:00:00Z\"").expect("a time"),
             "boot-1".into(),
@@ -153,7 +153,7 @@ async fn restarted_coordinator_resumes_any_phase() {
         records.put_reboot(&id, &holder).await.expect("a record");
         fixture.start_rebootd(settings());
         let free = fixture.until("free", |overview| overview.machines.is_empty()).await;
-        assert_eq!(free.available, 1, "{phase}");
+        assert_eq!(free.free_slots, 1, "{phase}");
         let reboots = usize::from(phase <= RebootPhase::Leaving);
         assert_eq!(fixture.machine.boots() - 1, reboots, "reboots after a start in {phase}");
         fixture.tasks.shutdown().await;
@@ -166,11 +166,12 @@ async fn reboot_can_be_cancelled_during_final_quorum_check() {
     let (id, records) = (fixture.machine.id.clone(), fixture.records());
     fixture.lock().acquire(&id).await.expect("a free lock");
     fixture.request_reboot().await;
-    let holder = RebootRecord { signs: vec![trigger_fingerprint()], ..reboot_in_phase(RebootPhase::Leaving) };
+    let holder =
+        RebootRecord { triggers: vec![trigger_fingerprint()], ..reboot_in_phase(RebootPhase::Leaving) };
     records.put_reboot(&id, &holder).await.expect("a record");
     fixture.start_rebootd(RebootdSettings { keep_quorum: true, ..settings() });
     let seen = fixture.until("waiting", has_blocked_reboot).await;
-    assert_eq!((seen.machines[0].phase.as_str(), seen.available), ("leaving", 0));
+    assert_eq!((seen.machines[0].phase.as_str(), seen.free_slots), ("leaving", 0));
     records.remove_request(&id, None).await.expect("the request");
     fixture.until_done(1).await;
     assert_eq!(
@@ -190,7 +191,7 @@ async fn lock_lost_before_shutdown_is_awaited_again() {
     *fixture.machine.lock_to_lose.lock().expect("the lock") = Some(fixture.lock());
     fixture.start_rebootd(settings());
     let waits = |overview: &RebootGroupStatus| {
-        overview.machines.iter().any(|line| line.phase == "waiting-for-lock" && line.waits_for.is_some())
+        overview.machines.iter().any(|line| line.phase == "waiting-for-lock" && line.wait_reason.is_some())
     };
     fixture.until("waiting", waits).await;
     assert_eq!(fixture.machine.boots(), 1);
@@ -257,7 +258,7 @@ async fn manual_lock_survives_reboot() {
     let after = fixture.until("back", |overview| {
         fixture.machine.boots() == 2 && overview.machines.iter().all(|line| line.phase == "locked")
     });
-    assert!(after.await.machines[0].holds);
+    assert!(after.await.machines[0].holds_lock);
 }
 
 #[tokio::test]
@@ -268,7 +269,7 @@ async fn cancel_while_waiting_for_lock_leaves_no_state() {
     fixture.request_reboot().await;
     let waiting = fixture.until("waiting", has_blocked_reboot).await;
     assert_eq!(
-        waiting.machines[1].waits_for.as_deref(),
+        waiting.machines[1].wait_reason.as_deref(),
         Some("the lock is taken: 1 of 1 slots held by other")
     );
     let request = RebootGroup::default().request_key(&fixture.machine.id);
@@ -298,18 +299,18 @@ async fn quorum_check_blocks_reboot_without_taking_lock() {
     fixture.start_rebootd(RebootdSettings { keep_quorum: true, ..settings() });
     fixture.request_reboot().await;
     let stays = fixture.until("stays", has_blocked_reboot).await;
-    let reason = stays.machines[0].waits_for.as_deref().expect("a reason");
+    let reason = stays.machines[0].wait_reason.as_deref().expect("a reason");
     assert!(reason.starts_with("the store would lose its quorum: 0 of 1"), "{reason}");
-    assert_eq!((stays.available, fixture.machine.boots()), (1, 1));
+    assert_eq!((stays.free_slots, fixture.machine.boots()), (1, 1));
 }
 
 /// Waits until the reboot is blocked for the reason `wanted`, and asserts that the lock is free.
 async fn wait_until_blocked_without_lock(fixture: &RebootFixture, wanted: &str) {
     let seen = fixture.until(wanted, |overview| {
-        overview.machines.iter().any(|line| line.waits_for.as_deref() == Some(wanted))
+        overview.machines.iter().any(|line| line.wait_reason.as_deref() == Some(wanted))
     });
     let seen = seen.await;
-    assert_eq!((seen.machines[0].phase.as_str(), seen.available), ("waiting-for-lock", 1), "{seen:?}");
+    assert_eq!((seen.machines[0].phase.as_str(), seen.free_slots), ("waiting-for-lock", 1), "{seen:?}");
 }
 
 #[tokio::test]
@@ -351,7 +352,7 @@ async fn drain_waits_until_old_assignment_is_removed() {
     fixture.request_reboot().await;
     let waits = |overview: &RebootGroupStatus| {
         let line = overview.machines.first();
-        line.and_then(|line| line.waits_for.as_deref()) == Some("waiting for units to move: web.service")
+        line.and_then(|line| line.wait_reason.as_deref()) == Some("waiting for units to move: web.service")
     };
     fixture.until("waiting for its unit", waits).await;
     // A request during the drain does not cause a second reboot.
@@ -475,7 +476,7 @@ async fn inhibited_reboot_can_be_cancelled() {
 /// Whether the only machine ignores its trigger for the given reason.
 fn is_trigger_ignored(overview: &RebootGroupStatus, reason: &str) -> bool {
     let line = overview.machines.first().filter(|line| line.phase == "answered");
-    line.and_then(|line| line.waits_for.as_deref()).is_some_and(|reported| reported.contains(reason))
+    line.and_then(|line| line.wait_reason.as_deref()).is_some_and(|reported| reported.contains(reason))
 }
 
 const NOT_CLEARED_REASON: &str =
@@ -483,12 +484,12 @@ const NOT_CLEARED_REASON: &str =
 const TOO_SOON_REASON: &str = "less than an hour ago";
 
 fn trigger_fingerprint() -> TriggerFingerprint {
-    TriggerFingerprint { content: "x".into(), modified: 1 }
+    TriggerFingerprint { content_hash: "x".into(), mtime_nanos: 1 }
 }
 
 /// Returns settings that trigger a reboot when `sentinel` exists.
 fn sentinel_settings(sentinel: &std::path::Path) -> RebootdSettings {
-    RebootdSettings { strategy: RebootStrategy::Lock, sentinels: vec![sentinel.into()], ..settings() }
+    RebootdSettings { strategy: RebootStrategy::Lock, sentinel_files: vec![sentinel.into()], ..settings() }
 }
 
 #[tokio::test]
@@ -499,7 +500,7 @@ async fn persistent_sentinel_triggers_once_but_requests_still_work() {
     std::fs::write(&sentinel, "please").expect("the file");
     fixture.start_rebootd(sentinel_settings(&sentinel));
     let seen = fixture.until("answered", |overview| is_trigger_ignored(overview, NOT_CLEARED_REASON)).await;
-    assert_eq!((fixture.machine.boots(), seen.available), (2, 1));
+    assert_eq!((fixture.machine.boots(), seen.free_slots), (2, 1));
 
     fixture.request_reboot().await;
     fixture
@@ -525,7 +526,7 @@ async fn sentinel_created_after_boot_is_new_trigger() {
     *fixture.machine.state_after_boot.lock().expect("the state") = "degraded";
     fixture.start_rebootd(sentinel_settings(&sentinel));
     fixture
-        .until("checking", |o| o.machines.iter().any(|l| l.phase == "checking" && l.waits_for.is_some()))
+        .until("checking", |o| o.machines.iter().any(|l| l.phase == "checking" && l.wait_reason.is_some()))
         .await;
     assert!(!sentinel.exists(), "the reboot must remove the first sentinel");
     std::fs::write(&sentinel, "please").expect("the file");
@@ -584,7 +585,11 @@ async fn auto_method_skips_reboot_without_outdated_processes() {
         .expect("the other reboot managers")
         .push("locksmithd.service".into());
     fixture.start_rebootd(auto.clone());
-    fixture.until("the other reboot manager to be reported", |overview| !overview.rivals.is_empty()).await;
+    fixture
+        .until("the other reboot manager to be reported", |overview| {
+            !overview.other_reboot_managers.is_empty()
+        })
+        .await;
     let has_checked = || {
         fixture
             .machine
@@ -611,7 +616,8 @@ async fn wait_until_blocked(fixture: &RebootFixture, phase: &str, reason: &str) 
     let reported = |overview: &RebootGroupStatus| {
         let line = overview.machines.iter().find(|line| line.machine == fixture.machine.id);
         line.is_some_and(|line| {
-            line.phase == phase && line.waits_for.as_deref().is_some_and(|reported| reported.contains(reason))
+            line.phase == phase
+                && line.wait_reason.as_deref().is_some_and(|reported| reported.contains(reason))
         })
     };
     fixture.until(reason, reported).await
@@ -638,8 +644,9 @@ async fn reboot_waits_for_window_unless_requested_now() {
     fixture.start_rebootd(RebootdSettings { windows, ..settings() });
     fixture.request_reboot().await;
     let seen = wait_until_blocked(&fixture, "waiting-for-window", "opens at 2199-12-31T00:00:00Z").await;
-    assert_eq!((seen.available, fixture.machine.boots()), (1, 1));
-    let request = RebootRequest { reason: "at once".into(), now: true, ..RebootRequest::default() };
+    assert_eq!((seen.free_slots, fixture.machine.boots()), (1, 1));
+    let request =
+        RebootRequest { reason: "at once".into(), ignore_windows: true, ..RebootRequest::default() };
     fixture.records().put_request(&fixture.machine.id, &request).await.expect("a request");
     fixture.until_done(2).await;
 }
@@ -653,7 +660,7 @@ async fn pause_blocks_reboot_without_holding_lock() {
     assert_eq!(code, Some(0), "{output}");
     fixture.request_reboot().await;
     let seen = wait_until_blocked(&fixture, "waiting-for-window", "paused: holidays").await;
-    assert_eq!((seen.available, seen.paused.as_deref()), (1, Some("holidays")));
+    assert_eq!((seen.free_slots, seen.pause_reason.as_deref()), (1, Some("holidays")));
     let (code, output) = run_reboot_cli(&fixture, &["resume"]);
     assert_eq!(code, Some(0), "{output}");
     fixture.until_done(2).await;
@@ -674,7 +681,7 @@ async fn hooks_and_commands_run_in_order_and_gate_release() {
     fixture.machine.statuses.lock().expect("the statuses").insert("health", 3);
     let args = |text: &str| Some(vec![text.to_string()]);
     fixture.start_rebootd(RebootdSettings {
-        hooks: hooks.path().into(),
+        hooks_dir: hooks.path().into(),
         block_command: args("/bin/may-go"),
         health_command: args("/bin/is-well"),
         notify_command: args("/bin/tell"),
@@ -683,7 +690,7 @@ async fn hooks_and_commands_run_in_order_and_gate_release() {
     });
     fixture.request_reboot().await;
     let seen = wait_until_blocked(&fixture, "checking", "/bin/is-well exited with status 3").await;
-    assert_eq!((seen.available, fixture.machine.boots()), (0, 2));
+    assert_eq!((seen.free_slots, fixture.machine.boots()), (0, 2));
     fixture.until("stuck", |overview| overview.machines[0].stuck).await;
     fixture.machine.statuses.lock().expect("the statuses").clear();
     fixture.until_done(2).await;
@@ -702,8 +709,8 @@ async fn stuck_machine_stops_rollout() {
     fixture.lock().set_max(5).await.expect("raise the maximum");
     fixture.lock().acquire(&id("sick")).await.expect("a slot");
     let sick = RebootRecord {
-        stuck: true,
-        waits_for: Some("it is sick".into()),
+        health_timed_out: true,
+        blocked_by: Some("it is sick".into()),
         ..reboot_in_phase(RebootPhase::Checking)
     };
     fixture.records().put_reboot(&id("sick"), &sick).await.expect("a record");
@@ -723,7 +730,7 @@ async fn lost_after_frees_slot_of_lost_machine() {
     fixture.lock().acquire(&id("gone")).await.expect("a slot");
     fixture.start_rebootd(RebootdSettings { lost_after: Some(Duration::from_millis(300)), ..settings() });
     fixture.request_reboot().await;
-    fixture.until("done", |overview| fixture.machine.boots() == 2 && overview.available == 1).await;
+    fixture.until("done", |overview| fixture.machine.boots() == 2 && overview.free_slots == 1).await;
 }
 
 /// Registers a presence for `machine` with a different boot id.
@@ -862,7 +869,7 @@ async fn request_wait_reports_done_or_cancelled() {
     };
     let waiting = request_and_wait("first");
     let requested = fixture.until("asked", is_requested("first")).await;
-    let why = requested.machines[0].waits_for.as_deref().unwrap_or_default();
+    let why = requested.machines[0].wait_reason.as_deref().unwrap_or_default();
     assert!(why.contains("rebootd has not picked up the request"), "{why}");
     fixture.records().remove_request(&fixture.machine.id, None).await.expect("the request");
     let (code, output) = waiting.await.expect("completion");
@@ -909,7 +916,7 @@ async fn unknown_group_or_machine_fails_without_changes() {
         let (code, output) = run_reboot_cli(&fixture, &[verb]);
         assert!(code == Some(1) && output.contains(&unknown), "{verb}: {output}");
     }
-    fixture.until("untouched", |overview| overview.machines.is_empty() && overview.available == 1).await;
+    fixture.until("untouched", |overview| overview.machines.is_empty() && overview.free_slots == 1).await;
 
     // On a clone, these commands would affect the original machine.
     register_other_boot(&fixture.client, this.trim(), 60).await;
@@ -920,7 +927,7 @@ async fn unknown_group_or_machine_fails_without_changes() {
             "{verb}: {output}"
         );
     }
-    fixture.until("untouched", |overview| overview.machines.is_empty() && overview.available == 1).await;
+    fixture.until("untouched", |overview| overview.machines.is_empty() && overview.free_slots == 1).await;
     let delete = DeleteOptions { recursive: true, ..DeleteOptions::default() };
     fixture.client.delete(&format!("/muster/machines/{}", this.trim()), &delete).await.expect("a presence");
 
@@ -977,7 +984,10 @@ async fn record_rewrite_during_slow_shutdown_keeps_priority() {
         request_reboot(&client, &machine.id).await;
         lock.acquire(&machine.id).await.expect("a slot");
         records
-            .put_reboot(&machine.id, &RebootRecord { member, ..reboot_in_phase(RebootPhase::Leaving) })
+            .put_reboot(
+                &machine.id,
+                &RebootRecord { store_member_id: member, ..reboot_in_phase(RebootPhase::Leaving) },
+            )
             .await
             .expect("a record");
     }
@@ -988,7 +998,7 @@ async fn record_rewrite_during_slow_shutdown_keeps_priority() {
         overview
             .machines
             .iter()
-            .any(|line| line.waits_for.as_ref().is_some_and(|reason| reason.contains("(n1 unavailable)")))
+            .any(|line| line.wait_reason.as_ref().is_some_and(|reason| reason.contains("(n1 unavailable)")))
     })
     .await;
 
@@ -1017,7 +1027,7 @@ async fn an_unreadable_hook_directory_blocks_the_reboot() {
     let hooks = tempfile::tempdir().expect("create a directory");
     // A symlink loop makes the directory unreadable even for root.
     std::os::unix::fs::symlink("pre-reboot.d", hooks.path().join("pre-reboot.d")).expect("a link");
-    fixture.start_rebootd(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..settings() });
     fixture.request_reboot().await;
     fixture.until("decided", |overview| has_blocked_reboot(overview) || fixture.machine.boots() > 1).await;
     assert_eq!(fixture.machine.boots(), 1, "it rebooted without its hooks");
@@ -1069,10 +1079,10 @@ async fn an_aborted_reboot_runs_the_post_hooks_once() {
             )
             .await
             .expect("a record");
-        fixture.start_rebootd(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+        fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..settings() });
         fixture
             .until(cause, |seen| {
-                seen.available == 1 && (seen.machines.is_empty() || has_blocked_reboot(seen))
+                seen.free_slots == 1 && (seen.machines.is_empty() || has_blocked_reboot(seen))
             })
             .await;
         assert_eq!((hook_runs(&fixture, "post-reboot.d"), fixture.machine.boots()), (1, 1), "{cause}");
@@ -1085,14 +1095,14 @@ async fn a_failed_pre_hook_is_undone_and_a_failed_undo_stops_the_rollout() {
     let Some(mut fixture) = RebootFixture::start() else { return };
     let hooks = hook_pair();
     fixture.machine.statuses.lock().expect("the statuses").insert("hook", 1);
-    fixture.start_rebootd(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..settings() });
     fixture.request_reboot().await;
     wait_until_blocked(&fixture, "waiting-for-lock", "post-reboot.d/hook exited with status 1").await;
-    fixture.until("stopped", |seen| seen.machines[0].stuck && seen.available == 0).await;
+    fixture.until("stopped", |seen| seen.machines[0].stuck && seen.free_slots == 0).await;
     fixture.tasks.shutdown().await;
     fixture.machine.statuses.lock().expect("the statuses").clear();
     fixture.machine.commands_run.lock().expect("the commands").clear();
-    fixture.start_rebootd(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..settings() });
     fixture.until_done(2).await;
     assert_eq!((hook_runs(&fixture, "pre-reboot.d"), hook_runs(&fixture, "post-reboot.d")), (1, 2));
 }
@@ -1118,7 +1128,10 @@ async fn a_second_attempt_to_leave_records_the_userspace_start_again() {
         ended = coordinator.run() => panic!("{ended:?}"),
         requested = tokio::time::timeout(WAIT_TIMEOUT, fixture.machine.shutdown.notified()) => requested.expect("a shutdown"),
     }
-    assert_eq!(records.read_reboot(&m1).await.expect("a read").expect("a record").0.userspace, Some(1));
+    assert_eq!(
+        records.read_reboot(&m1).await.expect("a read").expect("a record").0.userspace_started_at,
+        Some(1)
+    );
 }
 
 #[tokio::test]
@@ -1129,13 +1142,13 @@ async fn a_required_reboot_is_reported_when_the_strategy_is_off() {
     std::fs::write(sentinel.with_extension("pkgs"), "libc6\ndbus\nlibc6\n").expect("the list");
     std::fs::write(&sentinel, "").expect("the file");
     fixture.start_rebootd(RebootdSettings { strategy: RebootStrategy::Off, ..sentinel_settings(&sentinel) });
-    let seen = fixture.until("required", |seen| !seen.required.is_empty()).await;
+    let seen = fixture.until("required", |seen| !seen.required_reboots.is_empty()).await;
     let metrics = muster::reboot::metrics::render(&seen, &id("m1"), true, Timestamp::now());
     assert!(metrics.contains("muster_reboot_required{group=\"default\"} 1"), "{metrics}");
     let (_, status) = run_reboot_cli(&fixture, &["status"]);
     assert!(status.contains("m1 needs a reboot") && status.contains("exists (libc6 dbus)"), "{status}");
     std::fs::remove_file(&sentinel).expect("the file");
-    fixture.until("no longer required", |seen| seen.required.is_empty()).await;
+    fixture.until("no longer required", |seen| seen.required_reboots.is_empty()).await;
     assert_eq!(fixture.machine.boots(), 1);
 }
 
@@ -1244,7 +1257,7 @@ async fn an_aborted_reboot_stays_pending_if_a_post_hook_removes_its_sentinel() {
     *fixture.machine.removed_by_post_hook.lock().expect("the file") = Some(sentinel.clone());
     let unlocked = RebootRecord { pre_hooks_started: true, ..reboot_in_phase(RebootPhase::Draining) };
     fixture.records().put_reboot(&id("m1"), &unlocked).await.expect("a record");
-    fixture.start_rebootd(RebootdSettings { hooks: hooks.path().into(), ..sentinel_settings(&sentinel) });
+    fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..sentinel_settings(&sentinel) });
     fixture.until_done(2).await;
     assert_eq!(hook_runs(&fixture, "post-reboot.d"), 2);
 }
@@ -1256,7 +1269,7 @@ async fn a_failed_undo_stops_the_rollout_after_an_earlier_unlock() {
     fixture.machine.statuses.lock().expect("the statuses").insert("hook", 1);
     let unlocked = RebootRecord { pre_hooks_started: true, ..reboot_in_phase(RebootPhase::Draining) };
     fixture.records().put_reboot(&id("m1"), &unlocked).await.expect("a record");
-    fixture.start_rebootd(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..settings() });
     fixture.until("stopped", |seen| seen.machines.iter().any(|line| line.stuck)).await;
 }
 

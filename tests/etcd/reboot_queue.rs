@@ -24,7 +24,7 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
     let ahead: Vec<_> = (10..30).map(|number| id(&format!("ahead{number}"))).collect();
     let queued = RebootRecord {
         phase: RebootPhase::WaitingForLock,
-        ready: true,
+        checks_passed: true,
         ..RebootRecord::new(RecordTime::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into())
     };
     for machine in &ahead {
@@ -44,7 +44,7 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
             status.machines.last().is_some_and(|last| {
                 last.machine == story.machine.id
                     && last.phase == "waiting-for-lock"
-                    && last.waits_for.is_some()
+                    && last.wait_reason.is_some()
             })
         })
         .await;

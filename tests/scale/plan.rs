@@ -86,12 +86,12 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
             generation: 1,
             reason,
             since: String::new(),
-            request: 1,
-            finished: None,
+            unit_generation: 1,
+            finished_generation: None,
             failures: Default::default(),
         };
         cluster.running.insert(unit.clone(), [machine].into());
-        cluster.schedule.insert(unit, record);
+        cluster.placements.insert(unit, record);
     }
 }
 
@@ -103,7 +103,7 @@ fn stored_keys(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] 
     }
     let units = cluster.units.iter().map(|(unit, record)| (model::unit_record_key(unit), file(text(record))));
     let schedule =
-        cluster.schedule.iter().map(|(unit, record)| (model::placement_key(unit), file(text(record))));
+        cluster.placements.iter().map(|(unit, record)| (model::placement_key(unit), file(text(record))));
     let info = |id: &MachineId| {
         let text = format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b"}}"#);
         (model::machine_info_key(id), file(text))
@@ -126,7 +126,14 @@ fn measure_one_more_unit(cluster: &ClusterState) {
         empty: &'a BTreeMap<String, VersionedValue>,
     ) -> ClusterEntries<'a> {
         let [units, schedule, machines] = all;
-        ClusterEntries { units, schedule, machines, settings: empty, assignments: empty, reboots: empty }
+        ClusterEntries {
+            units,
+            placements: schedule,
+            machines,
+            settings: empty,
+            assignments: empty,
+            reboots: empty,
+        }
     }
     let (mut cached, mut errors) = ClusterState::read(&trees([&units, &schedule, &machines], &empty));
     cached.may_declare_dead = true;

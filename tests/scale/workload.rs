@@ -35,11 +35,11 @@ pub fn unit_record(number: usize, options: &str) -> UnitRecord {
         options: UnitOptions::parse(&unit_name(number), &text).expect("valid unit options"),
         desired: DesiredUnitState::Launched,
         generation: 1,
-        partition: Default::default(),
-        stop_within: None,
-        verb: Default::default(),
-        template: None,
-        scale: None,
+        on_partition: Default::default(),
+        stop_seconds: None,
+        job_type: Default::default(),
+        service_template: None,
+        replicas_override: None,
     }
 }
 

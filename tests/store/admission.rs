@@ -73,8 +73,14 @@ fn error_message(answer: &RawResponse) -> String {
 fn make_token(url: &str, machines: Option<u32>, ttl: u64, change: impl FnOnce(&mut JoinToken)) -> JoinSecret {
     let secret = JoinSecret::generate().expect("a secret");
     let since = RecordTime::new(wall_time());
-    let mut token =
-        JoinToken { part: JoinRole::Auto, machines, since, until: None, revoked: false, used: vec![] };
+    let mut token = JoinToken {
+        role: JoinRole::Auto,
+        max_uses: machines,
+        created_at: since,
+        expires_at: None,
+        revoked: false,
+        uses: vec![],
+    };
     change(&mut token);
     let value = serde_json::to_string(&token).expect("serialize to JSON");
     let form = format!("ttl={ttl}&value={}", byte_serialize(value.as_bytes()).collect::<String>());

@@ -13,7 +13,9 @@ use jiff::Timestamp;
 use muster::chain::format_error_chain;
 use muster::client::{Client, GetOptions, PutOptions};
 use muster::clock::wall_time;
-use muster::enrollment::{CaRotation, EnrollmentDir, EnrollmentFile, LocalCertificate, renew, sign_locally};
+use muster::enrollment::{
+    CaRotation, EnrollmentDir, EnrollmentFile, LocalCertificate, renew, renew_with_local_ca,
+};
 use muster::ids::AdmissionId;
 use muster::model::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, HolderCaState, REASON_REMOVED, RevocationRecord,
@@ -76,7 +78,7 @@ async fn finish_stage(cluster: &EnrolledCluster, rotation: &CaRotation, stage: R
         for machine in 0..cluster.machines.len() {
             cluster.sync_with_ca(machine).await.expect("apply the CA change on the machine");
         }
-        let change = rotation.step(wall_time()).await.expect("step the rotation");
+        let change = rotation.advance_stage(wall_time()).await.expect("step the rotation");
         if change.is_none_or(|change| change.stage != stage || change.pending.is_empty()) {
             return;
         }
@@ -85,7 +87,13 @@ async fn finish_stage(cluster: &EnrolledCluster, rotation: &CaRotation, stage: R
 }
 
 async fn current_stage(rotation: &CaRotation) -> Option<RotationStage> {
-    rotation.status(wall_time()).await.expect("the store answers").trusted.change.map(|change| change.stage)
+    rotation
+        .status(wall_time())
+        .await
+        .expect("the store answers")
+        .ca_record
+        .rotation
+        .map(|change| change.stage)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +121,7 @@ async fn ca_rotation_survives_coordinator_crashes_under_writes() {
 
     // Simulate a machine that announces a new CA and then loses its key before any peer has a copy.
     cluster.rotation(0).begin(&[], wall_time()).await.expect("begin the rotation");
-    let lost = cluster.rotation(0).status(wall_time()).await.expect("the store answers").authorities;
+    let lost = cluster.rotation(0).status(wall_time()).await.expect("the store answers").ca_fingerprints;
     directory(0)
         .save_authority_keys([&PrivateKey::from_pem(&old.key_pem()).expect("a key")])
         .expect("access the file");
@@ -121,7 +129,7 @@ async fn ca_rotation_survives_coordinator_crashes_under_writes() {
     for machine in [1, 2] {
         cluster.rotation(machine).begin(&[], wall_time()).await.expect("begin the rotation");
     }
-    let known = cluster.rotation(2).status(wall_time()).await.expect("the store answers").authorities;
+    let known = cluster.rotation(2).status(wall_time()).await.expect("the store answers").ca_fingerprints;
     assert_eq!((known.len(), &known[0]), (2, &lost[0]));
     assert_ne!(known[1], lost[1]);
 
@@ -185,7 +193,7 @@ async fn rotation_reports_removed_members_and_rejects_forged_renewals() {
     rotation.begin(&[], wall_time()).await.expect("begin the rotation");
     // Remove a member that may have received the new CA key.
     let revocation = RevocationRecord {
-        names: vec![builtin_roles::store_user_name(&"f".repeat(32).parse().expect("an id"))],
+        common_names: vec![builtin_roles::store_user_name(&"f".repeat(32).parse().expect("an id"))],
         hostname: "m9".into(),
         reason: REASON_REMOVED.into(),
         since: RecordTime::new(wall_time() + Duration::from_secs(1)),
@@ -228,7 +236,7 @@ async fn rotation_reports_removed_members_and_rejects_forged_renewals() {
         }
         let thief_client =
             Client::new(&thief.client_settings(urls.clone(), Some(EnrollmentFile::Store))).expect("a client");
-        let refused = thief_client.authority_key().await.expect_err("it is forged");
+        let refused = thief_client.fetch_ca_private_key().await.expect_err("it is forged");
         assert!(refused.to_string().contains("not issued by this cluster"), "{refused}");
         thief.remove(EnrollmentFile::Root).expect("it is there");
         thief.remove(EnrollmentFile::Store).expect("it is there");
@@ -326,13 +334,13 @@ async fn rotation_waits_for_absent_machines_and_users_unless_skipped() {
         let machine = machine.map(|id| id.parse().expect("an id"));
         let names = vec![name];
         let admitted = AdmissionRecord {
-            names,
+            common_names: names,
             keys: None,
             machine,
             hostname: "m9".into(),
             since: now,
-            until,
-            holds: holds.clone(),
+            expires_at: until,
+            ca_state: holds.clone(),
         };
         let value = Some(serde_json::to_string(&admitted).expect("a record"));
         let options = PutOptions { value, ttl: Some(ADMISSION_TTL_SECONDS), ..PutOptions::default() };
@@ -342,14 +350,14 @@ async fn rotation_waits_for_absent_machines_and_users_unless_skipped() {
     let rotation = cluster.rotation(0);
     rotation.begin(&[], wall_time()).await.expect("begin the rotation");
     cluster.sync_with_ca(0).await.expect("apply the CA change on the machine");
-    let change = rotation.step(wall_time()).await.expect("step the rotation").expect("a change");
+    let change = rotation.advance_stage(wall_time()).await.expect("step the rotation").expect("a change");
     assert!(change.to_string().ends_with("1 of 2; waiting for m9/ffffffff (unavailable)"), "{change}");
 
     let absent = builtin_roles::machine_user_name(&absent.parse().expect("an id"));
     rotation.begin(std::slice::from_ref(&absent), wall_time()).await.expect("resume the rotation");
     finish_stage(&cluster, &rotation, RotationStage::Trust).await;
     cluster.sync_with_ca(0).await.expect("apply the CA change on the machine");
-    let change = rotation.step(wall_time()).await.expect("step the rotation").expect("a change");
+    let change = rotation.advance_stage(wall_time()).await.expect("step the rotation").expect("a change");
     assert!(change.to_string().ends_with("1 of 2; waiting for ann"), "{change}");
     rotation.begin(&["ann".into()], wall_time()).await.expect("resume the rotation");
     finish_stage(&cluster, &rotation, RotationStage::Renew).await;
@@ -374,7 +382,7 @@ async fn cluster_recovers_after_all_certificates_expired() {
     for machine in &cluster.machines[..2] {
         let authority = machine.directory.load_signing_ca().expect("a key").expect("an authority");
         for held in LocalCertificate::load_all(&machine.directory).expect("certificates") {
-            sign_locally(&machine.directory, &authority, &held, "", &[], wall_time())
+            renew_with_local_ca(&machine.directory, &authority, &held, "", &[], wall_time())
                 .await
                 .expect("a certificate");
         }

@@ -44,7 +44,7 @@ async fn start_with_auth(users: &[(&str, &[String])]) -> (Cluster, Client) {
     root.put_user("root", "p").await.expect("a user");
     root.ensure_role(&builtin_roles::guest_role()).await.expect("a role");
     root.ensure_shared_roles().await.expect("roles");
-    root.ensure_machine(&id(ID)).await.expect("a machine");
+    root.ensure_machine_account(&id(ID)).await.expect("a machine");
     for (user, roles) in users {
         root.put_user(user, "p").await.expect("a user");
         root.grant_roles(user, roles).await.expect("roles");
@@ -159,7 +159,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
     let machine = builtin_roles::machine_user_name(&id(ID));
     assert_eq!(root.user(&machine).await.expect("a user").roles, ["machine".into(), machine.clone()]);
     assert_eq!(root.ensure_shared_roles().await.expect("roles"), Vec::<String>::new());
-    assert!(!root.ensure_machine(&id(ID)).await.expect("a machine"), "there is nothing left to do");
+    assert!(!root.ensure_machine_account(&id(ID)).await.expect("a machine"), "there is nothing left to do");
 
     // Simulate manual edits: change a built-in role and revoke it from a machine.
     root.grant_permission("machine", "/muster/units/*", muster::client::PermissionKind::Write)
@@ -170,7 +170,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
         .expect("a right");
     root.revoke_roles(&machine, &["machine".into()]).await.expect("a role");
     assert_eq!(root.ensure_shared_roles().await.expect("roles"), ["machine"]);
-    assert!(root.ensure_machine(&id(ID)).await.expect("a machine"));
+    assert!(root.ensure_machine_account(&id(ID)).await.expect("a machine"));
     let expected =
         builtin_roles::shared_roles().into_iter().find(|role| role.name == "machine").expect("a role");
     let AuthRole { permissions: rights, .. } = root.role("machine").await.expect("a role");
@@ -180,7 +180,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
 
     // Concurrent calls converge on the same result.
     let (other, second) = (id(OTHER), client(&cluster.nodes[0], "root"));
-    let (one, two) = tokio::join!(root.ensure_machine(&other), second.ensure_machine(&other));
+    let (one, two) = tokio::join!(root.ensure_machine_account(&other), second.ensure_machine_account(&other));
     assert!(one.expect("a machine") | two.expect("a machine"));
     assert_eq!(
         root.user(&builtin_roles::machine_user_name(&id(OTHER))).await.expect("a user").roles.len(),

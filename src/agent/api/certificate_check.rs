@@ -17,20 +17,20 @@ use crate::trust::authority::TrustedAuthorities;
 /// Time that a request waits for the revocation list to be loaded for the first time.
 const REVOCATION_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time between checks of the certificate of a client whose stream is open.
+/// Interval at which a client's certificate is validated again while a response is being streamed to that client.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct CertificateChecker {
     client: Client,
     /// Mirror of the revocation list. It is opened on first use, because many agents never see a client certificate.
     revocations: OnceLock<Mirror>,
-    /// Path of the listener's trusted CA file.
+    /// Path of the file with the CA certificates that the agent API trusts for client authentication.
     ca_file: Option<PathBuf>,
 }
 
 impl CertificateChecker {
-    pub(super) fn new(client: Client, authorities: Option<PathBuf>) -> Self {
-        Self { client, revocations: OnceLock::new(), ca_file: authorities }
+    pub(super) fn new(client: Client, ca_file: Option<PathBuf>) -> Self {
+        Self { client, revocations: OnceLock::new(), ca_file }
     }
 
     /// Checks that a client certificate is still valid.
@@ -53,7 +53,7 @@ impl CertificateChecker {
     }
 
     /// Resolves when the certificate stops being valid. Never resolves for `None`.
-    pub(super) async fn until_invalid(
+    pub(super) async fn wait_until_invalid(
         self: Arc<Self>,
         certificate: Option<Arc<Certificate>>,
     ) -> AgentApiError {
@@ -77,13 +77,13 @@ impl CertificateChecker {
         }
         // Check the issuer against the current CA file. A client with a stolen CA key may have connected before that CA
         // was replaced.
-        let authorities = self.ca_file.as_ref().map(std::fs::read).transpose().map_err(|error| {
+        let ca_pem = self.ca_file.as_ref().map(std::fs::read).transpose().map_err(|error| {
             AgentApiError::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!("cannot read the trusted CA file: {error}"),
             )
         })?;
-        if authorities.is_some_and(|pem| {
+        if ca_pem.is_some_and(|pem| {
             TrustedAuthorities::from_pem(&String::from_utf8_lossy(&pem)).is_from_removed_ca(certificate)
         }) {
             return refuse("the CA that issued the certificate was replaced");
@@ -101,8 +101,8 @@ impl CertificateChecker {
     }
 }
 
-/// Returns the id under which the certificate's holder was admitted to the cluster. Revocations refer to this id. Only
-/// certificates from the cluster's own CA have one.
+/// Returns the admission id in a certificate. This id is assigned when a machine or user joins the cluster, and the
+/// revocation list refers to it. Returns `None` if the certificate has no such id, as is the case with an external CA.
 fn admission_id(certificate: &Certificate) -> Option<AdmissionId> {
     certificate.organizational_unit.as_ref()?.parse().ok()
 }

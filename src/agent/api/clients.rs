@@ -33,26 +33,32 @@ enum CallerIdentity {
 /// The store clients that serve API requests. There is one client per identity, so that the store applies each caller's
 /// own permissions.
 pub(super) struct StoreClients {
-    pub(super) certificates: Arc<CertificateChecker>,
+    pub(super) certificate_checker: Arc<CertificateChecker>,
     /// Store client with this machine's identity. It cannot change units if access control is enabled.
-    machine: Client,
+    machine_client: Client,
     /// Store client with the credentials that the `muster` CLI uses on this machine.
     cli_client: Client,
     settings: ClientSettings,
-    /// Cached clients of other callers, newest first.
+    /// Cached store clients for API callers that sent a password or a client certificate, newest first.
     caller_clients: Mutex<VecDeque<(CallerIdentity, Client)>>,
 }
 
 impl StoreClients {
-    /// Creates the store clients. `authorities` is the path of the listener's trusted CA file.
+    /// Creates the store clients. `ca_file` is the path of the listener's trusted CA file.
     pub(super) fn new(
-        machine: Client,
+        machine_client: Client,
         settings: ClientSettings,
-        authorities: Option<PathBuf>,
+        ca_file: Option<PathBuf>,
     ) -> Result<Self, ClientError> {
-        let certificates = Arc::new(CertificateChecker::new(machine.clone(), authorities));
+        let certificate_checker = Arc::new(CertificateChecker::new(machine_client.clone(), ca_file));
         let cli_client = Client::new(&settings)?;
-        Ok(Self { certificates, machine, cli_client, settings, caller_clients: Mutex::default() })
+        Ok(Self {
+            certificate_checker,
+            machine_client,
+            cli_client,
+            settings,
+            caller_clients: Mutex::default(),
+        })
     }
 
     /// Returns the store client for a request. It uses the first identity that applies:
@@ -66,7 +72,7 @@ impl StoreClients {
     /// The certificate is no longer valid, or the store is unreachable.
     pub(super) async fn for_request(&self, request: &Request<Bytes>) -> Result<Client, AgentApiError> {
         if let Some(certificate) = client_certificate(request) {
-            self.certificates.verify(certificate).await?;
+            self.certificate_checker.verify(certificate).await?;
         }
         if let Some(credentials) = parse_basic_credentials(request) {
             return Ok(self.for_caller(CallerIdentity::Password(credentials))?);
@@ -76,17 +82,17 @@ impl StoreClients {
         }
         let name = client_certificate(request).and_then(|certificate| certificate.common_name.as_ref());
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-        let Some(name) = name.filter(|_| !is_read) else { return Ok(self.machine.clone()) };
+        let Some(name) = name.filter(|_| !is_read) else { return Ok(self.machine_client.clone()) };
         // Only Muster's store can act on behalf of another user. etcd would run the request with the agent's own
         // permissions.
-        if self.machine.member_statuses().await?.is_some() {
+        if self.machine_client.member_statuses().await?.is_some() {
             return Ok(self.for_caller(CallerIdentity::Certificate(name.clone()))?);
         }
-        Ok(if name == ROOT { self.cli_client.clone() } else { self.machine.clone() })
+        Ok(if name == ROOT { self.cli_client.clone() } else { self.machine_client.clone() })
     }
 
-    /// Checks that the caller may read the logs of `units`. Write permission suffices for any unit, read permission only
-    /// for cluster units.
+    /// Checks that the API caller may read the logs of `units`. A caller with write permission may read the logs of both
+    /// cluster units and local units. A caller with only read permission is limited to cluster units.
     ///
     /// # Errors
     /// Access is denied, or the store is unreachable.
@@ -96,7 +102,7 @@ impl StoreClients {
         units: &[UnitName],
     ) -> Result<(), AgentApiError> {
         if let Some(certificate) = client_certificate(request) {
-            self.certificates.verify(certificate).await?;
+            self.certificate_checker.verify(certificate).await?;
         }
         let credentials = parse_basic_credentials(request);
         let has_password = credentials.is_some();
@@ -107,9 +113,10 @@ impl StoreClients {
                 (self.for_caller(CallerIdentity::Password(credentials))?, name)
             }
             (None, Some(HttpPeer::Socket)) => return Ok(()),
-            (None, Some(HttpPeer::Network(Some(certificate)))) => {
-                (self.machine.clone(), certificate.common_name.clone().unwrap_or_else(|| "nobody".into()))
-            }
+            (None, Some(HttpPeer::Network(Some(certificate)))) => (
+                self.machine_client.clone(),
+                certificate.common_name.clone().unwrap_or_else(|| "nobody".into()),
+            ),
             (None, Some(HttpPeer::Network(None)) | None) => {
                 let reason = "reading unit logs requires a client certificate or a connection through /run/muster/fleet.sock";
                 return Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
@@ -125,7 +132,7 @@ impl StoreClients {
                 // password.
                 None if has_password => UnitPermissions { read: true, write: false },
                 None => {
-                    let is_allowed = name == ROOT || !self.machine.is_auth_enabled().await?;
+                    let is_allowed = name == ROOT || !self.machine_client.is_auth_enabled().await?;
                     UnitPermissions { read: is_allowed, write: is_allowed }
                 }
             };
@@ -170,8 +177,8 @@ pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certif
     }
 }
 
-/// Fails unless `client` can read the unit's record in the store. A unit that exists only on this host has no such
-/// record.
+/// Checks that `unit` is a cluster unit, by reading its record from the store. Fails if there is no record or if
+/// `client` may not read it.
 async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), AgentApiError> {
     let is_known = match registry::read_raw_record(client, unit).await? {
         Some(_) => true,

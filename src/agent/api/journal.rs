@@ -38,10 +38,10 @@ const DEFAULT_STATUS_LINES: u32 = 10;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time between two checks of the rights of a client whose stream is open.
+/// Interval at which a client's permissions are checked again while the journal is being streamed to that client.
 const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time after which a stream is closed if the store has not confirmed the client's rights.
+/// Maximum time for which a journal stream stays open without a successful check of the client's permissions.
 const REAUTHORIZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles a request under `/muster/v1/`. Returns `None` for other paths.
@@ -102,8 +102,8 @@ async fn journal_response(
     let access_lost = async move {
         let authorize = || clients.authorize_logs(&request, &units);
         tokio::select! {
-            api_error = clients.certificates.clone().until_invalid(client_certificate(&request).cloned()) => api_error,
-            api_error = until_unauthorized(authorize, REAUTHORIZE_INTERVAL, REAUTHORIZE_TIMEOUT) => api_error,
+            api_error = clients.certificate_checker.clone().wait_until_invalid(client_certificate(&request).cloned()) => api_error,
+            api_error = wait_until_unauthorized(authorize, REAUTHORIZE_INTERVAL, REAUTHORIZE_TIMEOUT) => api_error,
         }
     };
     tokio::spawn(stream_journal(query, mode, chunks, access_lost, permit));
@@ -114,7 +114,7 @@ async fn journal_response(
 
 /// Waits until a client loses its authorization, by calling `authorize` every `interval`. Returns the denial, or a 503
 /// error if no call has succeeded for `timeout`.
-async fn until_unauthorized<F: Future<Output = Result<(), AgentApiError>>>(
+async fn wait_until_unauthorized<F: Future<Output = Result<(), AgentApiError>>>(
     mut authorize: impl FnMut() -> F,
     interval: Duration,
     timeout: Duration,
@@ -187,7 +187,7 @@ async fn stream_entries(
     };
     let entries = query.read(&JournalReadMode::Once)?;
     let last_cursor = if query.is_reversed() {
-        send_reversed(entries, chunks).await?
+        send_entries_oldest_first(entries, chunks).await?
     } else {
         send_all_entries(entries, chunks).await?
     };
@@ -202,7 +202,7 @@ async fn stream_entries(
 
 /// Sends journal entries oldest first, although `entries` yields them newest first. Buffers at most
 /// [`MAX_BUFFERED_BYTES`]. Returns the cursor of the newest entry.
-async fn send_reversed(
+async fn send_entries_oldest_first(
     mut entries: JournalEntries,
     chunks: &mpsc::Sender<Bytes>,
 ) -> Result<Option<String>, JournalError> {
@@ -230,7 +230,8 @@ async fn send_reversed(
     Ok(newest)
 }
 
-/// Forwards all entries and returns the last cursor. A slow client blocks journalctl instead of filling a buffer.
+/// Sends all journal entries to the client and returns the cursor of the last entry. If the client reads slowly,
+/// journalctl is blocked, so memory use stays bounded.
 async fn send_all_entries(
     mut entries: JournalEntries,
     chunks: &mpsc::Sender<Bytes>,
@@ -246,7 +247,7 @@ async fn send_all_entries(
             Ok(Err(error)) => return Err(error),
             Err(_) => chunk.push(b'\n'),
         }
-        if entries.has_more() && chunk.len() < MAX_CHUNK_BYTES {
+        if entries.has_buffered_entry() && chunk.len() < MAX_CHUNK_BYTES {
             continue;
         }
         if chunks.send(std::mem::take(&mut chunk).into()).await.is_err() {
@@ -257,8 +258,8 @@ async fn send_all_entries(
 
 /// Handles `GET /muster/v1/status?unit=web.service`, which returns the output and exit status of `systemctl status`.
 ///
-/// The journal lines are read separately, because systemctl may find none in a container. There, a service can see a
-/// different boot id than systemd does.
+/// The journal lines are read with a separate journalctl call. In a container, systemctl may look for them under the
+/// wrong boot id and find none.
 async fn status_response(
     api: &AgentApi,
     request: &Request<Bytes>,
@@ -295,11 +296,11 @@ mod tests {
         let (unavailable, denied) = (StatusCode::SERVICE_UNAVAILABLE, StatusCode::FORBIDDEN);
         let failure = |status| Err(AgentApiError::new(status, ""));
         let mut replies = [failure(unavailable), Ok(()), failure(denied)].into_iter();
-        let short = until_unauthorized(|| ready(replies.next().unwrap()), tick, REAUTHORIZE_TIMEOUT);
+        let short = wait_until_unauthorized(|| ready(replies.next().unwrap()), tick, REAUTHORIZE_TIMEOUT);
         assert_eq!(short.await.status, denied);
-        let failing = until_unauthorized(|| ready(failure(unavailable)), tick, 10 * tick);
+        let failing = wait_until_unauthorized(|| ready(failure(unavailable)), tick, 10 * tick);
         assert_eq!(failing.await.status, unavailable);
-        assert_eq!(until_unauthorized(pending, tick, 10 * tick).await.status, unavailable);
+        assert_eq!(wait_until_unauthorized(pending, tick, 10 * tick).await.status, unavailable);
     }
 
     #[test]

@@ -26,26 +26,26 @@ use fleet::ListCache;
 /// State shared by the request handlers.
 pub struct AgentApi {
     clients: Arc<StoreClients>,
-    pages: ListCache,
+    list_cache: ListCache,
     journal_permits: Arc<Semaphore>,
     metrics: Option<Arc<AgentMetrics>>,
 }
 
 impl AgentApi {
     /// Creates the API. The client `machine` has this machine's identity, and `cli_settings` has the credentials of the local
-    /// `muster` CLI. `authorities` is the path of the CA file that verifies network clients.
+    /// `muster` CLI. `ca_file` is the path of the CA file that verifies network clients.
     ///
     /// # Errors
     /// No client can be built from `cli_settings`.
     pub fn new(
         machine: Client,
         cli_settings: ClientSettings,
-        authorities: Option<PathBuf>,
+        ca_file: Option<PathBuf>,
     ) -> Result<Self, ClientError> {
         let readers = Arc::new(Semaphore::new(journal::MAX_JOURNAL_READERS));
         Ok(Self {
-            clients: Arc::new(StoreClients::new(machine, cli_settings, authorities)?),
-            pages: ListCache::default(),
+            clients: Arc::new(StoreClients::new(machine, cli_settings, ca_file)?),
+            list_cache: ListCache::default(),
             journal_permits: readers,
             metrics: None,
         })
@@ -63,7 +63,7 @@ impl AgentApi {
 
     /// Serves requests until the future is dropped.
     pub async fn serve(self: Arc<Self>, server: HttpServer) {
-        let never = server.for_large_bodies().serve(move |request| {
+        let never = server.allow_large_bodies().serve(move |request| {
             let api = self.clone();
             async move {
                 if let Some(metrics) = api.metrics.as_ref().filter(|_| request.uri().path() == "/metrics") {
@@ -81,7 +81,7 @@ impl AgentApi {
     /// Serves `/metrics`, even while the store is unreachable.
     async fn metrics_response(&self, metrics: &AgentMetrics, request: &Request<Bytes>) -> Response<String> {
         if let Some(certificate) = clients::client_certificate(request) {
-            let outcome = self.clients.certificates.verify(certificate).await;
+            let outcome = self.clients.certificate_checker.verify(certificate).await;
             if let Err(api_error) = outcome
                 && api_error.status == StatusCode::FORBIDDEN
             {

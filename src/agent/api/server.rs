@@ -24,9 +24,9 @@ pub struct AgentApiServer {
     /// Network address to listen on, with its TLS settings.
     pub listen: Option<ListenAddress>,
     /// Store client settings with this machine's identity.
-    pub machine: ClientSettings,
+    pub machine_settings: ClientSettings,
     /// Store client settings that the `muster` CLI uses on this machine.
-    pub cli: ClientSettings,
+    pub cli_settings: ClientSettings,
     pub metrics: Arc<AgentMetrics>,
 }
 
@@ -39,13 +39,14 @@ impl AgentApiServer {
     }
 
     async fn serve(self) {
-        let Self { sockets, listen, machine, cli, metrics } = self;
+        let Self { sockets, listen, machine_settings, cli_settings, metrics } = self;
         if sockets.is_empty() && listen.is_none() {
             return;
         }
         let tls = listen.as_ref().and_then(|(_, tls)| tls.as_ref());
-        let authorities = tls.and_then(|tls| tls.trusted_ca_file.clone());
-        let open = async || AgentApi::new(Client::new(&machine)?, cli.clone(), authorities.clone());
+        let ca_file = tls.and_then(|tls| tls.trusted_ca_file.clone());
+        let open =
+            async || AgentApi::new(Client::new(&machine_settings)?, cli_settings.clone(), ca_file.clone());
         let Ok(api) = START_BACKOFF.retry(open, log_start_errors::<ClientError>()).await;
         let api = Arc::new(api.with_metrics(metrics));
         let mut serving = JoinSet::new();
@@ -65,9 +66,10 @@ impl AgentApiServer {
     }
 }
 
-/// Returns an error handler that logs each distinct error once and never gives up.
+/// Returns the error callback for the retry loop that starts the API server. The callback logs each distinct error once
+/// and always requests another attempt.
 fn log_start_errors<E: std::error::Error>() -> impl Fn(E) -> Result<(), Infallible> {
-    let error_log = LogThrottle::until_reset();
+    let error_log = LogThrottle::once_until_reset();
     move |error| {
         let reason = format_error_chain(&error);
         if error_log.should_log(&reason).is_some() {

@@ -18,7 +18,7 @@ use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
 use super::{GUARD_FAILURE_WINDOW_US, RETRY_DELAY, UnitDriver};
 
-/// A unit whose file is written but not yet linked.
+/// A unit whose file has been written but is not yet linked into systemd's search path.
 struct WrittenUnit<'a> {
     unit: &'a UnitName,
     generation: u64,
@@ -30,7 +30,7 @@ impl UnitDriver {
     pub(super) async fn apply_steps(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         let known = desired.keys().chain(self.managed.keys()).chain(&self.needs_reload);
         let observed = known.map(|unit| (unit.clone(), self.observe_unit(unit)));
-        let texts = self.texts.keys().cloned().collect();
+        let texts = self.fetched_unit_files.keys().cloned().collect();
         let steps = plan_steps(desired, &observed.collect(), &texts);
         // Batch the writes, since many files cost systemd no more than one.
         let writes = steps.iter().filter_map(|step| match step {
@@ -55,18 +55,18 @@ impl UnitDriver {
         let deferred = self.services_awaiting_sockets(desired);
         // Reload systemd only if a file has changed. Otherwise every retry of a failing write would cause a reload.
         let has_new_files =
-            !written.is_empty() || self.needs_reload.iter().any(|unit| !self.deferred.contains_key(unit));
+            !written.is_empty() || self.needs_reload.iter().any(|unit| !self.retry_times.contains_key(unit));
         for step in steps {
             match step {
                 UnitStep::Reload if !has_new_files => {}
                 UnitStep::Start { unit, .. }
-                    if deferred.contains(&unit) || self.awaits_predecessor(&unit, desired) => {}
+                    if deferred.contains(&unit) || self.must_wait_for_dependency(&unit, desired) => {}
                 step => self.apply_step(step).await,
             }
         }
         // Fetched unit files are cached only until they are written.
         if self.running_jobs.is_empty() {
-            self.texts.clear();
+            self.fetched_unit_files.clear();
         }
     }
 
@@ -78,7 +78,7 @@ impl UnitDriver {
                 .filter(|installed| installed.generation.is_some())
                 .map(|installed| installed.hash.clone()),
             generation: installed.and_then(|installed| installed.generation),
-            is_partial: installed.is_some_and(|installed| installed.generation.is_none()),
+            is_partly_installed: installed.is_some_and(|installed| installed.generation.is_none()),
             is_running: self
                 .statuses
                 .get(unit)
@@ -87,11 +87,11 @@ impl UnitDriver {
             loaded: self.statuses.get(unit).is_none_or(|status| status.load != "not-found"),
             completed: installed
                 .and_then(|installed| installed.completed.as_ref())
-                .map(|completed| completed.ticket),
+                .map(|completed| completed.request),
             needs_reload,
-            busy: self.is_name_blocked(unit)
+            busy: self.may_have_name_conflict(unit)
                 || self.running_jobs.contains_key(unit)
-                || self.deferred.contains_key(unit),
+                || self.retry_times.contains_key(unit),
             has_job: self.running_jobs.contains_key(unit),
             starting: self.running_jobs.get(unit).is_some_and(|job| job.is_start),
             recovery: self.context.lost_heartbeats.borrow().get(unit).map(|loss| match loss.on_lost {
@@ -104,7 +104,8 @@ impl UnitDriver {
     /// Restarts the `OnPartition=stop` units that systemd stopped because this machine lost its lease. Deletes the
     /// record that each unit was already started, so that the next reconciliation starts the unit again.
     pub(super) fn restart_after_guard_failure(&mut self) {
-        let Some(guard) = self.statuses.get(&self.guard).filter(|guard| guard.active == "failed") else {
+        let Some(guard) = self.statuses.get(&self.lease_guard_unit).filter(|guard| guard.active == "failed")
+        else {
             return;
         };
         // A timestamp of 0 also counts, because systemd forgets the stop time when it unloads a unit.
@@ -133,7 +134,7 @@ impl UnitDriver {
 
     /// Returns whether a local, non-cluster unit may already have this name. If so, the agent must not act on the unit
     /// or report its systemd state.
-    pub(super) fn is_name_blocked(&self, unit: &UnitName) -> bool {
+    pub(super) fn may_have_name_conflict(&self, unit: &UnitName) -> bool {
         !self.managed.contains_key(unit)
             && !self.needs_reload.contains(unit)
             && self.name_checker.is_blocked(unit)
@@ -147,7 +148,7 @@ impl UnitDriver {
             UnitStep::Reload => self.daemon_reload().await,
             // Skip a unit whose file write has just failed.
             UnitStep::Start { unit, .. } | UnitStep::MarkCompleted { unit, .. }
-                if self.deferred.contains_key(&unit) => {}
+                if self.retry_times.contains_key(&unit) => {}
             UnitStep::Start { unit, request } if is_trigger(&unit) => self.start_trigger(unit, request).await,
             UnitStep::Start { unit, request } => self.spawn_job(unit, Some(request), true),
             UnitStep::Stop { unit, request } => self.spawn_job(unit, request, false),
@@ -160,12 +161,7 @@ impl UnitDriver {
                 }
                 self.mark_completed(
                     &unit,
-                    CompletedRequest {
-                        ticket: request,
-                        problem: String::new(),
-                        failed: false,
-                        refused: false,
-                    },
+                    CompletedRequest { request, problem: String::new(), failed: false, refused: false },
                 );
             }
         }
@@ -185,10 +181,10 @@ impl UnitDriver {
         }
         let mut written = Vec::new();
         // The store's endpoints may have changed.
-        self.context.files.set_unit_environment(&self.context.me, &self.context.client.endpoints());
+        self.context.files.set_unit_environment(&self.context.machine_id, &self.context.client.endpoints());
         for (unit, hash, generation, stop_within) in units {
-            let Some(text) = self.texts.get(hash) else { continue };
-            match self.check_install(unit, text).await {
+            let Some(text) = self.fetched_unit_files.get(hash) else { continue };
+            match self.check_install_section(unit, text).await {
                 Ok(needs_enable) => to_enable.extend(needs_enable.then_some(unit)),
                 Err((kind, problem)) => {
                     self.retry_later(unit.clone(), kind, problem);
@@ -279,13 +275,13 @@ impl UnitDriver {
         linked
     }
 
-    /// Runs a daemon-reload. A failure is recorded for every unit with changed files.
+    /// Runs a daemon-reload. If the reload fails, schedules a retry for every unit whose files have changed.
     async fn daemon_reload(&mut self) {
         match self.context.systemd.reload().await {
             Ok(()) => {
                 for unit in std::mem::take(&mut self.needs_reload) {
                     if !self.managed.contains_key(&unit) {
-                        self.drop_status(&unit);
+                        self.remove_cached_status(&unit);
                     }
                 }
             }
@@ -298,10 +294,12 @@ impl UnitDriver {
         }
     }
 
-    /// Returns the members of `units` that are still stopped. Queries systemd again for `OnPartition=stop` units,
-    /// because a timer, path or socket may have just started them. They cannot start after this query, because the store
-    /// no longer assigns them to this machine.
-    async fn confirm_stopped(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
+    /// Returns those of `units` that are still stopped, so that their files can be removed.
+    ///
+    /// The state of each `OnPartition=stop` unit is read from systemd again, because a timer, path or socket may have
+    /// just started the unit. A later start is impossible: such a unit needs the store's permission to start, and it is
+    /// no longer assigned to this machine.
+    async fn filter_stopped_units(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         let is_guarded =
             |unit: &UnitName| self.managed.get(unit).is_some_and(|installed| installed.stop_within.is_some());
         let (guarded, mut stopped): (Vec<_>, Vec<_>) = units.into_iter().partition(is_guarded);
@@ -327,7 +325,7 @@ impl UnitDriver {
 
     /// Removes the files of stopped units.
     async fn remove_units(&mut self, units: Vec<UnitName>) {
-        let units = self.confirm_stopped(units).await;
+        let units = self.filter_stopped_units(units).await;
         if units.is_empty() {
             return;
         }
@@ -363,7 +361,7 @@ impl UnitDriver {
             if still_loaded.contains(&unit) {
                 self.needs_reload.insert(unit);
             } else {
-                self.drop_status(&unit);
+                self.remove_cached_status(&unit);
             }
         }
     }
@@ -386,7 +384,7 @@ impl UnitDriver {
     }
 
     /// Drops the cached systemd state of a removed unit.
-    fn drop_status(&mut self, unit: &UnitName) {
+    fn remove_cached_status(&mut self, unit: &UnitName) {
         self.needs_reload.remove(unit);
         self.statuses.remove(unit);
         self.stale_statuses.remove(unit);
@@ -409,6 +407,6 @@ impl UnitDriver {
         if self.problems.record(&unit, kind, &problem, Instant::now()) {
             tracing::warn!(%unit, error = %problem, "cannot apply the unit's desired state; retrying");
         }
-        self.deferred.insert(unit, Instant::now() + RETRY_DELAY);
+        self.retry_times.insert(unit, Instant::now() + RETRY_DELAY);
     }
 }

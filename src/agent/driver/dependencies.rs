@@ -11,8 +11,7 @@ use crate::model::unitfile;
 use crate::systemd::UnitStatus;
 
 impl UnitDriver {
-    /// Returns the units whose start can be retried: systemd rejected it because a dependency was missing, and the agent
-    /// has since installed that dependency.
+    /// Returns the units that failed to start because of a missing dependency that has since been installed.
     pub(super) fn units_with_resolved_dependency(&self) -> Vec<UnitName> {
         let units = self.managed.iter().filter_map(|(unit, installed)| {
             let completed = installed.completed.as_ref().filter(|completed| completed.refused)?;
@@ -26,7 +25,7 @@ impl UnitDriver {
     /// Returns whether the start of a service must be delayed until another unit has started. This applies if the
     /// service names that unit in both `MachineOf=` and `After=`. The agent enforces the order, because systemd applies
     /// `After=` only to jobs that are already queued.
-    pub(super) fn awaits_predecessor(
+    pub(super) fn must_wait_for_dependency(
         &self,
         unit: &UnitName,
         desired: &BTreeMap<UnitName, UnitAssignment>,
@@ -57,9 +56,9 @@ impl UnitDriver {
         let Some(UnitAssignment::Assigned { request, .. }) = desired.get(unit) else { return false };
         let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
         request.launched
-            && completed.is_none_or(|completed| completed.ticket != *request)
-            && !self.deferred.contains_key(unit)
-            && !self.is_name_blocked(unit)
+            && completed.is_none_or(|completed| completed.request != *request)
+            && !self.retry_times.contains_key(unit)
+            && !self.may_have_name_conflict(unit)
             && !self.statuses.get(unit).is_some_and(UnitStatus::is_running)
     }
 }

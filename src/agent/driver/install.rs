@@ -15,7 +15,7 @@ use crate::systemd::BusError;
 impl UnitDriver {
     /// Validates the `[Install]` section and returns whether `unit` must be enabled. The error explains why this machine
     /// cannot enable the unit.
-    pub(super) async fn check_install(
+    pub(super) async fn check_install_section(
         &self,
         unit: &UnitName,
         text: &str,
@@ -28,17 +28,22 @@ impl UnitDriver {
         let bus_fault = |error: BusError| (ProblemKind::MachineFault, format_error_chain(&error));
         let (files, systemd, values) =
             (&self.context.files, &self.context.systemd, read_specifier_values(text));
-        let directories = systemd.unit_path().await.map_err(bus_fault)?;
+        let directories = systemd.unit_search_path().await.map_err(bus_fault)?;
         // A cluster unit must not become a requirement of a local unit. Stopping the cluster unit would then stop the
         // local unit too.
         for key in ["RequiredBy", "UpheldBy"] {
             let names = install_section_units(&entries, key, unit, &values).map_err(refusal)?;
-            for (name, origin) in names.iter().zip(systemd.origins(&names).await.map_err(bus_fault)?) {
+            for (name, origin) in names.iter().zip(systemd.look_up_units(&names).await.map_err(bus_fault)?) {
                 let is_managed = origin.id.parse::<UnitName>().is_ok_and(|id| self.managed.contains_key(&id));
-                let host_files = files.host_files(name, &directories);
+                let host_files = files.find_local_unit_files(name, &directories);
                 if !is_managed
-                    && host_units::host_conflict(name, &origin, &host_files, &files.fragment_paths(name))
-                        .is_some()
+                    && host_units::describe_name_conflict(
+                        name,
+                        &origin,
+                        &host_files,
+                        &files.fragment_paths(name),
+                    )
+                    .is_some()
                 {
                     return Err(refusal(format!(
                         "{key}={name}: a local unit must not depend on a cluster unit"
@@ -50,7 +55,7 @@ impl UnitDriver {
         for alias in install_section_units(&entries, "Alias", unit, &values).map_err(refusal)? {
             // Resolve symlinks fully, to recognize an alias that was created when this same unit was enabled earlier.
             let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
-            let host_file = files.host_files(&alias, &directories).into_iter().find(is_foreign);
+            let host_file = files.find_local_unit_files(&alias, &directories).into_iter().find(is_foreign);
             if let Some(reason) = reserved_reason(&alias).or(host_file) {
                 return Err(refusal(format!("Alias={alias}: the name belongs to a local unit ({reason})")));
             }

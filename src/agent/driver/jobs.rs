@@ -59,8 +59,7 @@ pub(super) struct RunningJob {
     /// Sequence number of the job, used to recognize the result of a superseded job.
     number: u64,
     pub is_start: bool,
-    /// The unit that this timer, path or socket activates. It is set only if that unit was not installed when the job
-    /// began.
+    /// If the job starts a timer, path or socket whose target unit is not installed, the name of that target unit.
     pub missing_target: Option<UnitName>,
     /// Handle that aborts the task that waits for the systemd job. The job itself keeps running.
     task: AbortHandle,
@@ -107,7 +106,7 @@ impl UnitDriver {
     }
 
     pub(super) fn spawn_job(&mut self, unit: UnitName, request: Option<UnitRequest>, start: bool) {
-        let verb = request.map(|request| request.verb).filter(|_| start);
+        let verb = request.map(|request| request.job_type).filter(|_| start);
         let job_name = match verb {
             None => "stopping",
             Some(UnitJobType::Start) => "starting",
@@ -119,7 +118,7 @@ impl UnitDriver {
         let is_guarded =
             start && self.managed.get(&unit).is_some_and(|installed| installed.stop_within.is_some());
         let (systemd, client, me) =
-            (self.context.systemd.clone(), self.context.client.clone(), self.context.me.clone());
+            (self.context.systemd.clone(), self.context.client.clone(), self.context.machine_id.clone());
         let (is_offline, files) = (self.is_offline_start, self.context.files.clone());
         let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active == "failed");
         let has_queued = Arc::new(AtomicBool::new(false));
@@ -152,7 +151,7 @@ impl UnitDriver {
                 has_queued.store(true, Ordering::Relaxed);
                 // Record the request now, so that a restarted agent does not repeat it.
                 let completed = request.map(|request| CompletedRequest {
-                    ticket: request,
+                    request,
                     problem: String::new(),
                     failed: false,
                     refused: false,
@@ -163,7 +162,7 @@ impl UnitDriver {
             };
             let (result, reload_failed) = match verb {
                 None => (systemd.stop(&unit).await, false),
-                Some(verb) => start_with_reload(&systemd, &unit, verb, &queued).await,
+                Some(verb) => start_with_reload_fallback(&systemd, &unit, verb, &queued).await,
             };
             let ended =
                 JobReport { result, reload_failed, queued: has_queued.load(Ordering::Relaxed), duration: began.elapsed() };
@@ -211,13 +210,13 @@ impl UnitDriver {
         }
     }
 
-    pub(super) fn handle_result(&mut self, outcome: Result<DriverTaskResult, tokio::task::JoinError>) {
+    pub(super) fn handle_task_result(&mut self, outcome: Result<DriverTaskResult, tokio::task::JoinError>) {
         match outcome {
             Ok(DriverTaskResult::Fetched { unit, hash, text }) => {
                 self.running_jobs.remove(&unit);
                 match text {
                     Ok(text) => {
-                        self.texts.insert(hash, text);
+                        self.fetched_unit_files.insert(hash, text);
                     }
                     Err(problem) => self.defer_unit(unit, problem),
                 }
@@ -236,10 +235,10 @@ impl UnitDriver {
             Ok(DriverTaskResult::RecoveryEnded { unit, request, problem }) => {
                 self.recovering.remove(&unit);
                 let completed = self.managed.get(&unit).and_then(|installed| installed.completed.as_ref());
-                if completed.is_some_and(|completed| completed.ticket == request) && !problem.is_empty() {
+                if completed.is_some_and(|completed| completed.request == request) && !problem.is_empty() {
                     self.mark_completed(
                         &unit,
-                        CompletedRequest { ticket: request, problem, failed: false, refused: false },
+                        CompletedRequest { request, problem, failed: false, refused: false },
                     );
                 }
             }
@@ -253,8 +252,10 @@ impl UnitDriver {
         }
     }
 
-    /// Restores the file that records the unit's last completed request, from the copy in memory. The agent writes that
-    /// file as soon as a start is queued, so it must undo the write if the start is then refused.
+    /// Rewrites the on-disk record of the unit's last completed request from the copy in memory.
+    ///
+    /// The agent records a start request as completed as soon as systemd queues the job. This function undoes that if
+    /// the start has to be retried.
     fn restore_completion_record(&mut self, unit: &UnitName) {
         let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
         let result = match completed {
@@ -274,7 +275,7 @@ impl UnitDriver {
         ended: &JobReport,
         missing_target: Option<UnitName>,
     ) {
-        let verb = match request.map(|request| request.verb) {
+        let verb = match request.map(|request| request.job_type) {
             Some(UnitJobType::Reload) if start => "reload",
             Some(UnitJobType::Restart) if start => "restart",
             _ if start => "start",
@@ -292,7 +293,7 @@ impl UnitDriver {
             Ok(JobResult::Done | JobResult::Skipped) => String::new(),
             Ok(result) => format!("the {verb} job ended with \"{}\"", result.as_str()),
             Err(error) if ended.reload_failed => daemon_reload_error(error),
-            Err(error) if error.is_not_applicable() => {
+            Err(error) if error.is_job_type_unsupported() => {
                 "cannot reload: the unit has no ExecReload=; run `muster unit restart` instead".into()
             }
             // systemd completes the job, and the unit's state shows the outcome.
@@ -315,7 +316,7 @@ impl UnitDriver {
                     && ended.result.as_ref().is_err_and(is_refusal)
                     && !self.statuses.get(&unit).is_some_and(|status| status.is_running());
                 let failed = matches!(ended.result, Ok(JobResult::Failed));
-                self.mark_completed(&unit, CompletedRequest { ticket: request, problem, failed, refused });
+                self.mark_completed(&unit, CompletedRequest { request, problem, failed, refused });
             }
             None if problem.is_empty() => {}
             _ if ended.reload_failed => self.retry_later(unit, ProblemKind::MachineFault, problem),
@@ -330,9 +331,9 @@ async fn failed_exec_condition(systemd: &Systemd, unit: &UnitName) -> bool {
     status.is_ok_and(|status| status.iter().any(|status| status.result == "exec-condition"))
 }
 
-/// Starts, restarts or reloads a unit. If systemd does not find the unit, runs a daemon-reload and retries; systemd
-/// before 246 needs this. Returns the job's result and whether the daemon-reload failed.
-async fn start_with_reload(
+/// Starts, restarts or reloads a unit. If systemd does not find the unit, runs a daemon-reload and tries again, which is
+/// necessary before systemd 246. Returns the job's result and a flag that is true if the daemon-reload failed.
+async fn start_with_reload_fallback(
     systemd: &Systemd,
     unit: &UnitName,
     verb: UnitJobType,

@@ -11,7 +11,7 @@ use crate::model::failure::OnHeartbeatLost;
 /// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
 pub type LostHeartbeats = BTreeMap<UnitName, LostHeartbeat>;
 
-/// A lost heartbeat. It is detected locally, so detection works without the store.
+/// Describes the loss of a unit's heartbeat. The agent detects the loss locally, even while the store is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostHeartbeat {
     pub on_lost: OnHeartbeatLost,

@@ -41,7 +41,7 @@ use crate::agent::metrics::AgentMetrics;
 use crate::agent::name_check::UnitNameChecker;
 use crate::agent::presence::UnitStates;
 use crate::agent::saved_units::SavedUnits;
-use crate::agent::start_permission::clean_up_placeholders;
+use crate::agent::start_permission::clean_up_placeholder_states;
 use crate::agent::steps::UnitAssignment;
 use lost_heartbeats::lost_heartbeats_changed;
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
@@ -50,26 +50,27 @@ use jobs::{DriverTaskResult, RunningJob};
 use problems::UnitProblems;
 
 /// Minimum time between two reconciliation rounds. Changes that arrive in this time are handled together.
-const MIN_ROUND_DELAY: Duration = Duration::from_millis(5);
+const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Limit on concurrent journal reads for failed units.
 const MAX_JOURNAL_READERS: usize = 4;
 
-/// Tolerance in microseconds for attributing a unit's stop to a failure of the lease guard service. The unit may have
-/// stopped up to this long before the recorded time of that failure.
+/// Tolerance, in microseconds, for deciding whether a unit stopped because this machine lost its lease. A unit that
+/// stopped more than this long before the lease was lost must have stopped for another reason.
 const GUARD_FAILURE_WINDOW_US: u64 = 2_000_000;
 
 pub struct DriverContext {
     pub client: Client,
     pub systemd: Systemd,
     pub files: AgentFiles,
-    pub me: MachineId,
+    pub machine_id: MachineId,
     /// Mirror of this machine's assignment records.
     pub assignments: Mirror,
-    /// Channel on which the driver sends the units to save for the next boot.
+    /// Channel for the list of running units. The list is saved to disk, so that the units can start after a reboot even
+    /// if the store is unreachable.
     pub saved_units: watch::Sender<SavedUnits>,
-    /// Channel on which the driver sends the unit states to publish.
+    /// Channel that passes the current unit states to the task that writes them to the store.
     pub states: watch::Sender<UnitStates>,
     /// Tells whether this machine still owns its machine id in the store. The driver applies assignments only while it
     /// does.
@@ -87,59 +88,59 @@ pub struct UnitDriver {
     /// Descriptions of local changes to each unit.
     drifts: BTreeMap<UnitName, Vec<String>>,
     /// systemd's unit search path; empty until it has been read.
-    unit_path: Vec<PathBuf>,
+    unit_search_path: Vec<PathBuf>,
     /// Units whose status must be read from systemd again.
     stale_statuses: BTreeSet<UnitName>,
-    texts: BTreeMap<String, String>,
+    fetched_unit_files: BTreeMap<String, String>,
     running_jobs: BTreeMap<UnitName, RunningJob>,
     job_counter: u64,
     name_checker: UnitNameChecker,
     /// Units whose files were changed or removed since the last daemon-reload.
     needs_reload: BTreeSet<UnitName>,
     /// Time of the next retry for each unit whose last attempt failed.
-    deferred: BTreeMap<UnitName, Instant>,
+    retry_times: BTreeMap<UnitName, Instant>,
     problems: UnitProblems,
-    handovers: PendingMoves,
+    pending_moves: PendingMoves,
     /// Failure time and last journal lines of each failed unit. The lines are `None` while they are being read.
     failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
     journal_permits: Arc<Semaphore>,
     jobs: JoinSet<DriverTaskResult>,
-    /// Units whose recovery program is running.
+    /// Units whose `OnHeartbeatLost=` program is currently running.
     recovering: BTreeSet<UnitName>,
-    /// Name of the lease guard service.
-    guard: UnitName,
-    /// Whether the driver is starting units while the store is unreachable, from the list that was saved before the
-    /// reboot.
+    /// Name of the systemd service that holds this machine's lease. `OnPartition=stop` units stop when that service
+    /// exits.
+    lease_guard_unit: UnitName,
+    /// Whether the store was unreachable at boot, so that the driver is starting the units from its saved list.
     is_offline_start: bool,
 }
 
 impl UnitDriver {
-    /// Adopts the units that a previous agent left and publishes their states.
+    /// Creates the driver. It takes over the units that an earlier agent process installed, and publishes their states.
     ///
     /// # Errors
     /// The agent's directories cannot be read.
     pub async fn new(context: DriverContext) -> Result<Self, AgentFileError> {
         let managed = context.files.scan_units()?;
         let mut driver = Self {
-            changes: context.systemd.changes(),
+            changes: context.systemd.subscribe_to_changes(),
             stale_statuses: managed.keys().cloned().collect(),
             managed,
             statuses: BTreeMap::new(),
             drifts: BTreeMap::new(),
-            unit_path: Vec::new(),
-            texts: BTreeMap::new(),
+            unit_search_path: Vec::new(),
+            fetched_unit_files: BTreeMap::new(),
             running_jobs: BTreeMap::new(),
             job_counter: 0,
             recovering: BTreeSet::new(),
             name_checker: UnitNameChecker::default(),
             needs_reload: BTreeSet::new(),
-            deferred: BTreeMap::new(),
+            retry_times: BTreeMap::new(),
             problems: UnitProblems::default(),
-            handovers: PendingMoves::new(context.client.clone()),
+            pending_moves: PendingMoves::new(context.client.clone()),
             failure_output: BTreeMap::new(),
             journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
-            guard: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
+            lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
             is_offline_start: false,
             context,
         };
@@ -157,11 +158,12 @@ impl UnitDriver {
         Ok(driver)
     }
 
-    /// Reconciles until `stop`. Units and systemd jobs keep running afterwards.
+    /// Keeps this machine's units in their desired state until `stop` is cancelled. Units and systemd jobs keep running
+    /// afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
         self.is_offline_start = false;
-        let DriverContext { client, me, assignments, files, id_claim, .. } = &self.context;
-        let cleanup = clean_up_placeholders(
+        let DriverContext { client, machine_id: me, assignments, files, id_claim, .. } = &self.context;
+        let cleanup = clean_up_placeholder_states(
             client.clone(),
             me.clone(),
             assignments.clone(),
@@ -171,15 +173,15 @@ impl UnitDriver {
         let _cleanup = AbortOnDropHandle::new(tokio::spawn(cleanup));
         loop {
             let wake = self.reconcile_once().await;
-            let earliest_round = Instant::now() + MIN_ROUND_DELAY;
+            let earliest_round = Instant::now() + MIN_RECONCILE_INTERVAL;
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.context.assignments.changed() => {}
-                () = self.handovers.next_completed() => {}
+                () = self.pending_moves.next_completed() => {}
                 () = self.context.id_claim.changed() => {}
                 () = lost_heartbeats_changed(&mut self.context.lost_heartbeats) => {}
                 change = self.changes.recv() => self.handle_unit_change(change),
-                Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_result(outcome),
+                Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_task_result(outcome),
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
             sleep_until(earliest_round).await;
@@ -193,7 +195,7 @@ impl UnitDriver {
                 }
             }
             while let Some(outcome) = self.jobs.try_join_next() {
-                self.handle_result(outcome);
+                self.handle_task_result(outcome);
             }
         }
     }
@@ -201,12 +203,12 @@ impl UnitDriver {
     /// Reconciles all units once. Returns the time at which to reconcile again even if nothing changes.
     async fn reconcile_once(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        self.deferred.retain(|_, until| *until > now);
+        self.retry_times.retain(|_, until| *until > now);
         let desired = self.current_assignments();
-        if !self.statuses.contains_key(&self.guard)
+        if !self.statuses.contains_key(&self.lease_guard_unit)
             && self.managed.values().any(|installed| installed.stop_within.is_some())
         {
-            self.stale_statuses.insert(self.guard.clone());
+            self.stale_statuses.insert(self.lease_guard_unit.clone());
         }
         for unit in desired.iter().flat_map(BTreeMap::keys) {
             if !self.statuses.contains_key(unit) && !self.managed.contains_key(unit) {
@@ -226,16 +228,18 @@ impl UnitDriver {
                     || self.managed.contains_key(unit)
                     || self.needs_reload.contains(unit)
             };
-            self.deferred
-                .retain(|unit, _| is_relevant(unit) && !self.problems.is_outdated(unit, desired.get(unit)));
+            self.retry_times.retain(|unit, _| {
+                is_relevant(unit) && !self.problems.has_assignment_changed(unit, desired.get(unit))
+            });
             self.restart_after_guard_failure();
             self.apply_assignments(&desired).await;
             self.problems.update(&desired, |unit| {
-                self.deferred.contains_key(unit) || self.running_jobs.contains_key(unit)
+                self.retry_times.contains_key(unit) || self.running_jobs.contains_key(unit)
             });
             self.save_running_units();
             let of_interest = |unit: &UnitName| {
-                *unit == self.guard && self.managed.values().any(|installed| installed.stop_within.is_some())
+                *unit == self.lease_guard_unit
+                    && self.managed.values().any(|installed| installed.stop_within.is_some())
                     || self.managed.contains_key(unit)
                     || desired.contains_key(unit)
                     || self.needs_reload.contains(unit)
@@ -248,7 +252,7 @@ impl UnitDriver {
         self.read_failure_output();
         self.publish_states();
         retry_at = retry_at.or_else(|| (!self.stale_statuses.is_empty()).then_some(now));
-        self.deferred.values().copied().chain(retry_at).min()
+        self.retry_times.values().copied().chain(retry_at).min()
     }
 
     /// Installs, starts, stops and removes units to match `desired`. First checks that no new unit has the same name as
@@ -262,7 +266,8 @@ impl UnitDriver {
         self.apply_steps(desired).await;
     }
 
-    /// Returns the current assignments, or `None` until the mirror has loaded.
+    /// Returns the units that are assigned to this machine. Returns `None` if the assignments have not been loaded from
+    /// the store yet.
     fn current_assignments(&mut self) -> Option<BTreeMap<UnitName, UnitAssignment>> {
         let assignments = self.context.assignments.read(DirectoryTree::clone)?;
         let managed = self.managed.keys().cloned().collect();
@@ -270,13 +275,14 @@ impl UnitDriver {
         // A moved unit keeps running here until it runs on its new machine.
         let is_running = |unit: &UnitName| self.statuses.get(unit).is_none_or(UnitStatus::is_running);
         desired.moved_away.retain(|unit, _| is_running(unit));
-        for unit in self.handovers.update(&desired.moved_away) {
+        for unit in self.pending_moves.update(&desired.moved_away) {
             desired.units.insert(unit, UnitAssignment::Unchanged);
         }
         Some(desired.units)
     }
 
-    /// Reads the stale unit statuses from systemd. Returns the time of the retry if that fails.
+    /// Refreshes the outdated entries of the unit status cache from systemd. If the query fails, returns the time at
+    /// which to retry it.
     async fn refresh_statuses(
         &mut self,
         desired: Option<&BTreeMap<UnitName, UnitAssignment>>,
@@ -291,9 +297,9 @@ impl UnitDriver {
         let (removing, staying): (Vec<UnitName>, Vec<UnitName>) =
             self.stale_statuses.iter().cloned().partition(is_being_removed);
         let systemd = &self.context.systemd;
-        if self.unit_path.is_empty() {
+        if self.unit_search_path.is_empty() {
             // If systemd is unreachable, the status query below reports it.
-            self.unit_path = systemd.unit_path().await.unwrap_or_default();
+            self.unit_search_path = systemd.unit_search_path().await.unwrap_or_default();
         }
         let result = tokio::try_join!(systemd.status(&staying), systemd.brief_status(&removing));
         match result {
@@ -317,7 +323,7 @@ impl UnitDriver {
     fn update_drift(&mut self, statuses: &[UnitStatus]) {
         for status in statuses {
             let unit = &status.name;
-            let (files, directories) = (&self.context.files, &self.unit_path);
+            let (files, directories) = (&self.context.files, &self.unit_search_path);
             let found = self
                 .managed
                 .get(unit)

@@ -11,13 +11,14 @@ use crate::model::{self, unitfile};
 use super::UnitDriver;
 
 impl UnitDriver {
-    /// Starts the units that ran before the boot without asking the store. Skips `OnPartition=stop` units.
+    /// Starts the units that were running before the reboot. Does not contact the store, and therefore skips
+    /// `OnPartition=stop` units.
     pub async fn start_saved_units(&mut self, saved: &SavedUnits) {
         let is_missing = |unit: &UnitName| !self.managed.contains_key(unit);
         let missing: Vec<_> = saved
             .units
             .iter()
-            .filter(|(unit, entry)| is_missing(unit) && entry.told.stop_within.is_none())
+            .filter(|(unit, entry)| is_missing(unit) && entry.assignment.stop_seconds.is_none())
             .collect();
         if missing.is_empty() {
             return;
@@ -27,10 +28,12 @@ impl UnitDriver {
             "store unreachable; starting the units that ran before the boot"
         );
         let mut desired = BTreeMap::new();
-        for (unit, SavedUnit { told: assigned, text }) in missing {
-            let (hash, generation, request) = (unitfile::hash(text), assigned.generation, assigned.request);
-            self.texts.insert(hash.clone(), text.clone());
-            let unit_request = UnitRequest { generation, request, launched: true, verb: assigned.verb };
+        for (unit, SavedUnit { assignment: assigned, text }) in missing {
+            let (hash, generation, request) =
+                (unitfile::hash(text), assigned.generation, assigned.unit_generation);
+            self.fetched_unit_files.insert(hash.clone(), text.clone());
+            let unit_request =
+                UnitRequest { generation, request, launched: true, job_type: assigned.job_type };
             desired.insert(
                 unit.clone(),
                 UnitAssignment::Assigned { hash, request: unit_request, stop_within: None },
@@ -62,13 +65,13 @@ impl UnitDriver {
         let assigned: BTreeMap<_, _> =
             assigned.into_iter().filter(|(unit, assigned)| runs(unit, assigned)).collect();
         self.context.saved_units.send_if_modified(|saved| {
-            let entry = saved.units.iter().map(|(unit, entry)| (unit, &entry.told));
+            let entry = saved.units.iter().map(|(unit, entry)| (unit, &entry.assignment));
             if entry.eq(assigned.iter()) {
                 return false;
             }
             let read = |(unit, assigned): (UnitName, AssignmentRecord)| {
                 let text = std::fs::read_to_string(self.context.files.unit_path(&unit)).ok()?;
-                Some((unit, SavedUnit { told: assigned, text }))
+                Some((unit, SavedUnit { assignment: assigned, text }))
             };
             saved.units = assigned.into_iter().filter_map(read).collect();
             true

@@ -18,7 +18,7 @@ const FAULT_GRACE_PERIOD: Duration = Duration::from_secs(20);
 pub(super) enum ProblemKind {
     /// An error that moving the unit would not fix, such as a store outage.
     Transient,
-    /// An error of this machine that may pass, such as a full `/run`.
+    /// A local error that may be temporary, such as a full `/run`.
     MachineFault,
     /// This machine rejects the unit.
     Refusal,
@@ -69,14 +69,14 @@ impl UnitProblems {
     }
 
     /// Returns whether the unit's assignment has changed since its last failed attempt.
-    pub fn is_outdated(&self, unit: &UnitName, current: Option<&UnitAssignment>) -> bool {
+    pub fn has_assignment_changed(&self, unit: &UnitName, current: Option<&UnitAssignment>) -> bool {
         self.0
             .get(unit)
             .and_then(|problem| problem.assignment.as_ref())
             .is_some_and(|old| Some(old) != current)
     }
 
-    pub fn text(&self, unit: &UnitName) -> Option<&str> {
+    pub fn error_message(&self, unit: &UnitName) -> Option<&str> {
         self.0.get(unit).map(|problem| problem.text.as_str())
     }
 
@@ -84,8 +84,8 @@ impl UnitProblems {
         self.0.iter().map(|(unit, problem)| (unit, problem.text.as_str()))
     }
 
-    /// Returns the unit file hash and the request that this machine refuses to carry out, if any. A local error counts
-    /// as a refusal once it has lasted for [`FAULT_GRACE_PERIOD`].
+    /// If this machine has given up on `unit`, returns the unit file hash and the request that failed. The machine gives
+    /// up at once if it rejects the unit, and after [`FAULT_GRACE_PERIOD`] if a local error persists.
     pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, UnitRequest)> {
         let problem = self.0.get(unit)?;
         let Some(UnitAssignment::Assigned { hash, request, .. }) = &problem.assignment else { return None };
@@ -107,7 +107,7 @@ mod tests {
     }
 
     fn desired(request: u64) -> BTreeMap<UnitName, UnitAssignment> {
-        let ticket = UnitRequest { generation: 7, request, launched: true, verb: Default::default() };
+        let ticket = UnitRequest { generation: 7, request, launched: true, job_type: Default::default() };
         [(unit(), UnitAssignment::Assigned { hash: "h".into(), request: ticket, stop_within: None })].into()
     }
 
@@ -135,8 +135,8 @@ mod tests {
         problems.update(&desired(1), |_| true);
         problems.update(&desired(2), |_| true);
         assert_eq!(problems.refused_request(&unit(), now).unwrap().1.request, 1);
-        assert!(problems.is_outdated(&unit(), desired(2).get(&unit())));
+        assert!(problems.has_assignment_changed(&unit(), desired(2).get(&unit())));
         problems.update(&desired(2), |_| false);
-        assert_eq!(problems.text(&unit()), None);
+        assert_eq!(problems.error_message(&unit()), None);
     }
 }

@@ -11,8 +11,9 @@ use crate::systemd::UnitStatus;
 use super::UnitDriver;
 
 impl UnitDriver {
-    /// Marks the state of a unit that this machine refuses, so that the scheduler tries another machine.
-    fn with_refusal(&self, unit: &UnitName, state: UnitState) -> UnitState {
+    /// Returns `state` with the `refused` flag set if this machine cannot run the unit. The flag makes the scheduler try
+    /// another machine.
+    fn mark_if_refused(&self, unit: &UnitName, state: UnitState) -> UnitState {
         if let Some((hash, refused_request)) = self.problems.refused_request(unit, Instant::now()) {
             let (generation, request) = (refused_request.generation, refused_request.request);
             return UnitState {
@@ -20,7 +21,7 @@ impl UnitDriver {
                 finished: false,
                 hash: hash.into(),
                 generation,
-                request,
+                unit_generation: request,
                 ..state
             };
         }
@@ -46,7 +47,7 @@ impl UnitDriver {
             }
             let installed = self.managed.get(unit);
             let completed = installed.and_then(|installed| installed.completed.as_ref());
-            let problem = self.problems.text(unit).filter(|_| !(starts && status.is_running()));
+            let problem = self.problems.error_message(unit).filter(|_| !(starts && status.is_running()));
             let problem =
                 problem.or(completed.map(|completed| completed.problem.as_str())).unwrap_or_default();
             let hint = match completed {
@@ -54,7 +55,7 @@ impl UnitDriver {
                 _ if !status.failed_condition.is_empty() => {
                     format!("not started: {} is not met", status.failed_condition)
                 }
-                Some(completed) if completed.failed && completed.ticket.launched => {
+                Some(completed) if completed.failed && completed.request.launched => {
                     format!("systemd refused to start the unit; run `muster unit logs {unit}` for details")
                 }
                 _ => String::new(),
@@ -62,23 +63,23 @@ impl UnitDriver {
             let problem = if hint.is_empty() { problem } else { &hint };
             let hash = installed.map(|installed| installed.hash.as_str());
             let state =
-                report::unit_state(status, hash, completed.map(|completed| completed.ticket), problem);
-            let state = if status.is_running() { state } else { self.with_refusal(unit, state) };
+                report::unit_state(status, hash, completed.map(|completed| completed.request), problem);
+            let state = if status.is_running() { state } else { self.mark_if_refused(unit, state) };
             let log = output.and_then(|(_, lines)| lines.clone()).unwrap_or_default();
             let drift = self.drifts.get(unit).cloned().unwrap_or_default();
             // If a started oneshot service is no longer loaded, it has succeeded, because systemd keeps failed units
             // loaded.
             let was_done = status.is_unloaded_oneshot
-                && completed.is_some_and(|completed| completed.ticket.launched && !completed.failed);
+                && completed.is_some_and(|completed| completed.request.launched && !completed.failed);
             let finished = state.finished || was_done && problem.is_empty();
             let lost = self.context.lost_heartbeats.borrow().get(unit).map(|loss| loss.since);
-            Some((unit.clone(), UnitState { log, drift, finished, lost, ..state }))
+            Some((unit.clone(), UnitState { log, drift, finished, heartbeat_lost_at: lost, ..state }))
         };
         let known = self.statuses.iter().filter(|(unit, _)| {
             self.managed.contains_key(*unit)
-                || self.problems.text(unit).is_some() && !self.is_name_blocked(unit)
+                || self.problems.error_message(unit).is_some() && !self.may_have_name_conflict(unit)
         });
-        let blocked = self.problems.iter().filter(|(unit, _)| self.is_name_blocked(unit));
+        let blocked = self.problems.iter().filter(|(unit, _)| self.may_have_name_conflict(unit));
         let blocked = blocked.map(|(unit, problem)| (unit.clone(), report::not_installed_state(problem)));
         let mut states: UnitStates =
             known.filter_map(state).chain(blocked).chain(self.name_checker.refused_states()).collect();

@@ -43,7 +43,7 @@ impl UnitDriver {
         // Record completion first, so that a restarted agent does not run the program again.
         self.mark_completed(
             &unit,
-            CompletedRequest { ticket: request, problem: String::new(), failed: false, refused: false },
+            CompletedRequest { request, problem: String::new(), failed: false, refused: false },
         );
         self.recovering.insert(unit.clone());
         let on_panic =
@@ -62,7 +62,8 @@ impl UnitDriver {
     }
 }
 
-/// Returns the command that requests a normal reboot, which respects windows, other reboots and budgets.
+/// Returns the `muster reboot request` command line for a unit that has lost its heartbeat. The requested reboot still
+/// waits for the reboot window, the reboot lock and the disruption budgets.
 fn reboot_request_command(unit: &UnitName) -> Vec<String> {
     let muster = std::env::current_exe().map_or("/usr/bin/muster".into(), |path| path.display().to_string());
     let reason = format!("the heartbeat of {unit} was lost");

@@ -53,7 +53,8 @@ impl UnitDriver {
     pub(super) fn retry_triggers(&mut self, written: &BTreeSet<UnitName>) {
         let should_retry = |unit: &&UnitName| {
             let completed = self.managed.get(*unit).and_then(|installed| installed.completed.as_ref());
-            let Some(completed) = completed.filter(|completed| completed.failed && completed.ticket.launched)
+            let Some(completed) =
+                completed.filter(|completed| completed.failed && completed.request.launched)
             else {
                 return false;
             };
@@ -70,8 +71,8 @@ impl UnitDriver {
         self.retry_starts(triggers);
     }
 
-    /// Makes `units` start again after a daemon-reload, by deleting the record that their start request was already
-    /// handled.
+    /// Schedules a daemon-reload and another start attempt for `units`. To do so, marks each unit's start request as not
+    /// yet handled.
     pub(super) fn retry_starts(&mut self, units: Vec<UnitName>) {
         for unit in units {
             if let Err(error) = self.context.files.remove_completed_request(&unit) {
@@ -94,8 +95,8 @@ impl UnitDriver {
         let is_unfetched = |(socket, assignment): (&UnitName, &UnitAssignment)| {
             matches!(assignment, UnitAssignment::Assigned { request, .. } if request.launched)
                 && !self.managed.contains_key(socket)
-                && !self.is_name_blocked(socket)
-                && self.problems.text(socket).is_none()
+                && !self.may_have_name_conflict(socket)
+                && self.problems.error_message(socket).is_none()
         };
         if sockets.clone().any(is_unfetched) {
             return desired.keys().filter(|unit| unit.suffix() == "service").cloned().collect();
@@ -104,8 +105,8 @@ impl UnitDriver {
             let UnitAssignment::Assigned { request, .. } = assignment else { return None };
             let completed = self.managed.get(socket)?.completed.as_ref();
             let is_pending = request.launched
-                && completed.is_none_or(|completed| completed.ticket != *request)
-                && !self.deferred.contains_key(socket)
+                && completed.is_none_or(|completed| completed.request != *request)
+                && !self.retry_times.contains_key(socket)
                 && !self.statuses.get(socket).is_some_and(UnitStatus::is_running);
             if is_pending { self.unit_activated_by(socket) } else { None }
         });

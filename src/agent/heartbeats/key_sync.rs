@@ -15,11 +15,11 @@ pub struct DesiredHeartbeat {
     pub health: UnitHealth,
     /// The serialized heartbeat record.
     pub value: String,
-    /// Seconds without a beat after which the heartbeat is lost.
+    /// TTL of the heartbeat, in seconds.
     pub ttl: u64,
     pub unhealthy_seconds: u64,
-    /// Whether the key has its own TTL and must be refreshed periodically. Otherwise it expires with the machine's
-    /// directory.
+    /// Whether the heartbeat key has its own TTL and must be refreshed periodically. A key without a TTL expires
+    /// together with the machine's registration in the store.
     pub has_own_ttl: bool,
 }
 
@@ -99,7 +99,7 @@ impl HeartbeatKeys {
             .min()
     }
 
-    /// Records a write that may or may not have been applied.
+    /// Records that the write of a heartbeat key failed. The store may still have applied the write.
     pub fn record_failure(&mut self, write: &WriteOp) {
         let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
         if let Some(stored) = self.known.get_mut(key) {
@@ -131,8 +131,8 @@ impl HeartbeatKeys {
         self.known.remove(key);
     }
 
-    /// Replaces the cached keys with those read from the store. Their TTLs are unknown, so they are treated as keys
-    /// without a TTL.
+    /// Replaces the cached heartbeat keys with key-value pairs read from the store. The pairs carry no TTL, so each key
+    /// is assumed to have none.
     pub fn load(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
         self.known = keys
             .into_iter()
@@ -145,7 +145,7 @@ impl HeartbeatKeys {
 mod tests {
     use super::*;
 
-    /// A time at which keys written at time zero are due.
+    /// A time by which heartbeat keys that were written at time zero need a refresh.
     const LATER: Duration = Duration::from_secs(4);
 
     fn entry(health: UnitHealth, value: &str, has_own_ttl: bool) -> DesiredHeartbeat {

@@ -16,7 +16,7 @@ use crate::client::{Backoff, Client};
 use crate::clock::wall_time;
 use crate::config::AgentSettings;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
-use crate::heartbeat::rounds::{HeartbeatLoop, any_health_changed, run_heartbeat_loop};
+use crate::heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_health_change};
 use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{self, FINAL_REQUEST_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
@@ -39,8 +39,8 @@ use super::report;
 use key_sync::{DesiredHeartbeat, HeartbeatKeys};
 use run_history::{RunHistory, UnitRun};
 
-/// Longest time between rounds, as a fallback for missed change notifications.
-const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
+const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub struct UnitHeartbeatSender {
     client: Client,
@@ -52,11 +52,11 @@ pub struct UnitHeartbeatSender {
     /// The states of the units that the agent runs.
     states: watch::Receiver<UnitStates>,
     files: AgentFiles,
-    /// Host units that also get heartbeats.
+    /// Local, non-cluster units for which the agent also sends heartbeats.
     host_units: Vec<UnitName>,
     /// Reports lost heartbeats to the driver.
-    lost: watch::Sender<LostHeartbeats>,
-    /// Tracks how long the current run of each unit has been unhealthy.
+    lost_heartbeats: watch::Sender<LostHeartbeats>,
+    /// Tracks how long each unit has been unhealthy. The time resets when the unit restarts.
     unhealthy: FirstSeenTracker<(UnitName, UnitRun)>,
     epoch: Instant,
 }
@@ -87,7 +87,7 @@ impl UnitHeartbeat {
             // it.
             "failed" => self.gives_up_on_failure.then_some(ttl),
             "active" | "reloading" if !self.is_healthy() => {
-                self.history.loss_timeout(current_run(state), ttl)
+                self.history.loss_timeout(current_invocation(state), ttl)
             }
             // systemd's own timeouts cover starting and stopping.
             _ => None,
@@ -95,7 +95,7 @@ impl UnitHeartbeat {
     }
 }
 
-fn current_run(state: &UnitState) -> UnitRun {
+fn current_invocation(state: &UnitState) -> UnitRun {
     (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
 }
 
@@ -103,34 +103,34 @@ fn current_run(state: &UnitState) -> UnitRun {
 type UnitHeartbeats = BTreeMap<UnitName, (String, Option<UnitHeartbeat>)>;
 
 impl UnitHeartbeatSender {
-    /// Creates the sender. It reads unit states from `published` and reports lost heartbeats on `lost`.
+    /// Creates the sender. It reads unit states from `published` and reports lost heartbeats on `lost_heartbeats`.
     pub fn new(
         context: &DriverContext,
         settings: &AgentSettings,
         published: watch::Receiver<UnitStates>,
-        lost: watch::Sender<LostHeartbeats>,
+        lost_heartbeats: watch::Sender<LostHeartbeats>,
     ) -> Self {
         Self {
             client: context.client.clone(),
             systemd: context.systemd.clone(),
-            me: context.me.clone(),
+            me: context.machine_id.clone(),
             presence_ttl: settings.presence_ttl,
             id_claim: context.id_claim.clone(),
             states: published,
             files: context.files.clone(),
             host_units: settings.heartbeat_units.clone(),
-            lost,
+            lost_heartbeats,
             unhealthy: FirstSeenTracker::default(),
             epoch: Instant::now(),
         }
     }
 
-    /// Sends heartbeats until the future `other` completes. If the machine is shutting down, the keys are then deleted.
-    /// Otherwise they stay for a restarted agent to take over.
+    /// Sends unit heartbeats until the future `other` completes. Afterwards, deletes the heartbeat keys if the machine
+    /// is shutting down. If only the agent exits, the keys stay in the store for the next agent process.
     pub async fn run_until<T>(self, other: impl Future<Output = T>) -> T {
         let (systemd, host_units) = (self.systemd.clone(), self.host_units.clone());
         let (heartbeats, host_states, keys) = Default::default();
-        let backoff = Backoff::for_ttl(self.presence_ttl);
+        let backoff = Backoff::for_ttl_refresh(self.presence_ttl);
         let mut rounds =
             AgentHeartbeatLoop { sender: self, heartbeats, host_states, keys, keys_loaded: false, backoff };
         let ended = tokio::select! {
@@ -153,26 +153,26 @@ impl UnitHeartbeatSender {
         let timeout = |(unit, state): (&UnitName, &UnitState)| {
             let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
             let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
-            Some(((unit.clone(), current_run(state)), timeout))
+            Some(((unit.clone(), current_invocation(state)), timeout))
         };
         let timeout: BTreeMap<(UnitName, UnitRun), Duration> = states.iter().filter_map(timeout).collect();
         let unhealthy = self.unhealthy.update(timeout.keys().cloned().collect(), self.epoch.elapsed());
-        let (mut losses, mut next) = (LostHeartbeats::new(), MAX_ROUND_INTERVAL);
+        let (mut losses, mut next) = (LostHeartbeats::new(), MAX_UPDATE_INTERVAL);
         for (unit_run, time) in unhealthy {
             let left =
-                timeout.get(&unit_run).map_or(MAX_ROUND_INTERVAL, |timeout| timeout.saturating_sub(time));
+                timeout.get(&unit_run).map_or(MAX_UPDATE_INTERVAL, |timeout| timeout.saturating_sub(time));
             let (unit, _) = unit_run;
             let Some((_, Some(heartbeat))) = heartbeats.get_mut(&unit) else { continue };
             if left.is_zero() {
                 heartbeat.history.mark_lost();
                 let began = RecordTime::new(wall_time().checked_sub(time).unwrap_or_else(|_| wall_time()));
-                let since = self.lost.borrow().get(&unit).map_or(began, |loss| loss.since);
+                let since = self.lost_heartbeats.borrow().get(&unit).map_or(began, |loss| loss.since);
                 losses.insert(unit, LostHeartbeat { on_lost: heartbeat.on_lost.clone(), since });
             } else {
                 next = next.min(left);
             }
         }
-        self.lost.send_if_modified(|known| {
+        self.lost_heartbeats.send_if_modified(|known| {
             let differs = *known != losses;
             *known = losses;
             differs
@@ -182,7 +182,7 @@ impl UnitHeartbeatSender {
 
     /// Runs file I/O on tokio's blocking pool. The calling task must not block, because it also renews the scheduler's
     /// lease.
-    async fn with_files<T: Send + 'static>(
+    async fn run_blocking_file_io<T: Send + 'static>(
         &self,
         unit: &UnitName,
         access: impl FnOnce(&AgentFiles, &UnitName) -> io::Result<T> + Send + 'static,
@@ -201,8 +201,8 @@ impl UnitHeartbeatSender {
             if is_known || state.hash.is_empty() || state.refused {
                 continue;
             }
-            let read = self.with_files(unit, |files, unit| {
-                Ok((std::fs::read_to_string(files.unit_path(unit))?, files.run_history(unit)))
+            let read = self.run_blocking_file_io(unit, |files, unit| {
+                Ok((std::fs::read_to_string(files.unit_path(unit))?, files.read_run_history(unit)))
             });
             let (text, history) = match read.await {
                 Ok(texts) => texts,
@@ -219,7 +219,7 @@ impl UnitHeartbeatSender {
             let config = heartbeat_options::parse_options(unit, &text).ok().flatten();
             let options = UnitOptions::parse(unit, &text).unwrap_or_default();
             let heartbeat = config.map(|config| UnitHeartbeat {
-                on_lost: options.on_lost,
+                on_lost: options.on_heartbeat_lost,
                 gives_up_on_failure: options.on_failure.is_give_up(),
                 history: serde_json::from_str(&history).unwrap_or_default(),
                 ..self.new_heartbeat(unit, config)
@@ -293,11 +293,11 @@ impl UnitHeartbeatSender {
         let is_healthy = heartbeat.is_healthy();
         let systemd_health = unit_health(&state.active);
         if systemd_health == UnitHealth::Healthy
-            && heartbeat.history.observe(current_run(state), is_healthy, now)
+            && heartbeat.history.record_health(current_invocation(state), is_healthy, now)
         {
             self.save_history(unit, heartbeat).await;
         }
-        let verdict = systemd_health.with_checks(is_healthy);
+        let verdict = systemd_health.with_check_result(is_healthy);
         heartbeat.statistics.observe(
             verdict == UnitHealth::Healthy,
             state.main_pid,
@@ -310,8 +310,8 @@ impl UnitHeartbeatSender {
             ttl,
             source: HeartbeatSource::Agent,
             pid: state.main_pid,
-            place: ServiceInfo { status, ..heartbeat.options.service_info.clone() },
-            counts,
+            service_info: ServiceInfo { status, ..heartbeat.options.service_info.clone() },
+            counters: counts,
         };
         // Keys in the machine's directory expire with that directory, so store a heartbeat with a longer TTL outside it.
         let key = if ttl > presence_ttl {
@@ -337,13 +337,14 @@ impl UnitHeartbeatSender {
         Some((key, entry))
     }
 
-    /// Saves the run history for a restarted agent, if the unit has an `OnHeartbeatLost=` action.
+    /// Saves a unit's health history to disk, so that it survives an agent restart. Does nothing unless the unit has an
+    /// `OnHeartbeatLost=` action.
     async fn save_history(&self, unit: &UnitName, heartbeat: &UnitHeartbeat) {
         if heartbeat.on_lost.is_nothing() {
             return;
         }
         let serialized = serde_json::to_string(&heartbeat.history).unwrap_or_default();
-        let write = self.with_files(unit, move |files, unit| {
+        let write = self.run_blocking_file_io(unit, move |files, unit| {
             files.write_run_history(unit, &serialized).map_err(io::Error::other)
         });
         if let Err(error) = write.await {
@@ -351,7 +352,7 @@ impl UnitHeartbeatSender {
         }
     }
 
-    /// Loads the heartbeat keys in this machine's directory. Returns false if the read fails.
+    /// Reads this machine's existing heartbeat keys from the store into `keys`. Returns false if the read fails.
     async fn load_keys(&self, keys: &mut HeartbeatKeys) -> bool {
         match self.client.read_tree(&model::machine_dir(&self.me)).await {
             Ok(tree) => {
@@ -397,14 +398,14 @@ impl UnitHeartbeatSender {
     }
 }
 
-/// The sender and the state that it carries from one round to the next.
+/// State of the loop that periodically writes the heartbeats of this machine's units.
 struct AgentHeartbeatLoop {
     sender: UnitHeartbeatSender,
     heartbeats: UnitHeartbeats,
     host_states: UnitStates,
     keys: HeartbeatKeys,
-    /// Whether the existing heartbeat keys have been read from the store. They must be read before the first write,
-    /// because a previous agent may have left keys that have no TTL.
+    /// Whether this machine's existing heartbeat keys have been read from the store. This must happen before the first
+    /// write, so that stale keys from an earlier agent process are found and deleted.
     keys_loaded: bool,
     backoff: Backoff,
 }
@@ -416,7 +417,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         let is_complete = sender.load_unit_options(&states, heartbeats).await;
         *host_states = sender.host_unit_states(std::mem::take(host_states)).await;
         let mut wanted = BTreeMap::new();
-        let mut interval = if is_complete { MAX_ROUND_INTERVAL } else { sender.presence_ttl / 3 };
+        let mut interval = if is_complete { MAX_UPDATE_INTERVAL } else { sender.presence_ttl / 3 };
         for (unit, state) in states.iter().chain(&*host_states) {
             let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
             let time = sender.epoch.elapsed();
@@ -452,7 +453,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             .filter_map(|(_, heartbeat)| heartbeat.as_mut()?.health.as_mut())
             .collect();
         tokio::select! {
-            () = any_health_changed(monitors) => {}
+            () = wait_for_any_health_change(monitors) => {}
             () = self.sender.id_claim.changed() => self.keys_loaded = false,
             // An error means that the agent is shutting down.
             Ok(()) = self.sender.states.changed() => {}

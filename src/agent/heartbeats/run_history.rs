@@ -4,49 +4,55 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies one run of a unit: by main PID, or by placement generation if there is no main process.
+/// Identifies one invocation of a unit, as (main PID, placement generation). The generation is 0 if the unit has a main
+/// process.
 pub type UnitRun = (Option<u32>, u64);
 
 /// Health history of one unit. The serialized fields survive an agent restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHistory {
-    /// The latest run in which the unit was healthy.
-    began: Option<UnitRun>,
-    /// Longest time that any run took to become healthy, in seconds.
-    warm_up: u64,
-    /// The current run and the time it was first seen.
+    /// The most recent invocation of the unit that became healthy.
+    #[serde(rename = "began")]
+    last_healthy_run: Option<UnitRun>,
+    /// Longest time that the unit has needed to become healthy after a start, in seconds.
+    #[serde(rename = "warm_up")]
+    max_warm_up_seconds: u64,
+    /// The unit's current invocation, and the monotonic time at which the agent first saw it.
     #[serde(skip)]
-    present: Option<(UnitRun, Duration)>,
+    current_run: Option<(UnitRun, Duration)>,
     /// The heartbeat was lost and the unit has not been healthy since.
     #[serde(skip)]
     is_lost: bool,
 }
 
 impl RunHistory {
-    /// Records a run's health at monotonic time `now`. Returns whether the history must be saved.
-    pub fn observe(&mut self, run: UnitRun, is_healthy: bool, now: Duration) -> bool {
-        let since = match self.present {
+    /// Records whether the unit invocation `run` is healthy at monotonic time `now`. Returns true if the history has
+    /// changed and must be saved to disk.
+    pub fn record_health(&mut self, run: UnitRun, is_healthy: bool, now: Duration) -> bool {
+        let since = match self.current_run {
             Some((known, since)) if known == run => since,
             _ => now,
         };
-        self.present = Some((run, since));
+        self.current_run = Some((run, since));
         self.is_lost &= !is_healthy;
-        if !is_healthy || self.began == Some(run) {
+        if !is_healthy || self.last_healthy_run == Some(run) {
             return false;
         }
-        self.began = Some(run);
-        self.warm_up = self.warm_up.max(now.saturating_sub(since).as_secs());
+        self.last_healthy_run = Some(run);
+        self.max_warm_up_seconds = self.max_warm_up_seconds.max(now.saturating_sub(since).as_secs());
         true
     }
 
-    /// Returns how long the unit may be unhealthy in `run` before its heartbeat counts as lost. Returns `None`, meaning
-    /// no limit, while a normally started unit has not yet become healthy.
+    /// Returns how long the unit invocation `run` may be unhealthy before its heartbeat counts as lost.
+    ///
+    /// An invocation that has never been healthy is still starting, so it has no limit (`None`). The exception is a
+    /// restart after a lost heartbeat, which gets a limited time to become healthy.
     pub fn loss_timeout(&self, run: UnitRun, ttl: Duration) -> Option<Duration> {
-        if self.began == Some(run) {
+        if self.last_healthy_run == Some(run) {
             return Some(ttl);
         }
         // A run that follows a lost heartbeat gets only a limited time to warm up.
-        self.is_lost.then(|| ttl + 2 * Duration::from_secs(self.warm_up))
+        self.is_lost.then(|| ttl + 2 * Duration::from_secs(self.max_warm_up_seconds))
     }
 
     pub fn mark_lost(&mut self) {
@@ -67,9 +73,11 @@ mod tests {
     #[test]
     fn loss_timeout_starts_after_the_first_healthy_check() {
         let (mut history, run) = (RunHistory::default(), (Some(7), 0));
-        assert!(!history.observe(run, false, seconds(100)));
+        assert!(!history.record_health(run, false, seconds(100)));
         assert_eq!(history.loss_timeout(run, TTL), None);
-        assert!(history.observe(run, true, seconds(130)) && !history.observe(run, true, seconds(131)));
+        assert!(
+            history.record_health(run, true, seconds(130)) && !history.record_health(run, true, seconds(131))
+        );
         assert_eq!(
             (history.loss_timeout(run, TTL), history.loss_timeout((Some(8), 0), TTL)),
             (Some(TTL), None)
@@ -83,12 +91,12 @@ mod tests {
     #[test]
     fn loss_timeout_after_recovery_allows_for_startup_time() {
         let mut history = RunHistory::default();
-        history.observe((Some(7), 0), false, seconds(100));
-        history.observe((Some(7), 0), true, seconds(130));
+        history.record_health((Some(7), 0), false, seconds(100));
+        history.record_health((Some(7), 0), true, seconds(130));
         history.mark_lost();
-        history.observe((Some(8), 0), false, seconds(200));
+        history.record_health((Some(8), 0), false, seconds(200));
         assert_eq!(history.loss_timeout((Some(8), 0), TTL), Some(seconds(70)));
-        history.observe((Some(8), 0), true, seconds(230));
+        history.record_health((Some(8), 0), true, seconds(230));
         assert_eq!(history.loss_timeout((Some(9), 0), TTL), None, "restart after a healthy run");
     }
 }

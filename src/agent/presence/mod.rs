@@ -41,21 +41,21 @@ pub type UnitStates = BTreeMap<UnitName, UnitState>;
 
 /// Keeps this machine registered and publishes its unit states.
 pub struct MachinePresence {
-    link: ReachabilityClient,
+    store: ReachabilityClient,
     info: MachineInfo,
     ttl: Duration,
     states: watch::Receiver<UnitStates>,
-    /// Tells other tasks whether the machine is registered. While it is, the value is a channel with the registration's
-    /// expiry time.
+    /// Channel that tells other tasks about this machine's registration. It holds `None` while the machine is
+    /// unregistered. Otherwise it holds a receiver for the registration's expiry time.
     registered: watch::Sender<Option<watch::Receiver<Instant>>>,
 }
 
 struct MachineRegistration {
-    /// Creation index of the machine's directory.
-    created: u64,
-    /// Modified index of the machine info.
+    /// Store index at which this machine's registration directory was created.
+    created_index: u64,
+    /// Store index at which this machine's `info` key was last written.
     info_index: u64,
-    /// Values already in the directory, by key.
+    /// Keys and values that already existed in this machine's store directory when the agent registered.
     states: BTreeMap<String, String>,
     valid_until: Instant,
 }
@@ -70,13 +70,15 @@ impl MachinePresence {
         states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        Self { link: ReachabilityClient { client, reachability, epoch }, info, ttl, states, registered }
+        Self { store: ReachabilityClient { client, reachability, epoch }, info, ttl, states, registered }
     }
 
-    /// Keeps the machine registered until `stop`. Then marks the agent as stopped and leaves the registration to expire.
+    /// Keeps this machine registered in the store until `stop` is cancelled. Then records that the agent has stopped,
+    /// and lets the registration expire.
     ///
     /// # Errors
-    /// Another machine has the same id; the conflict is recorded in the store. All other errors are retried.
+    /// Fails if another machine has the same id, after recording the conflict in the store. All other errors are
+    /// retried.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), DuplicateMachineId> {
         loop {
             let registration = tokio::select! {
@@ -89,20 +91,20 @@ impl MachinePresence {
                     let (hostname, addresses) = (self.info.hostname.clone(), self.info.addresses.clone());
                     let (boot_id, since) = (self.info.boot_id.clone(), RecordTime::new(wall_time()));
                     let record = RefusedMachineRecord { hostname, addresses, boot_id, since };
-                    claim::record_duplicate_id(&self.link.client, &self.info.id, &record).await;
+                    claim::record_duplicate_id(&self.store.client, &self.info.id, &record).await;
                     return Err(duplicate);
                 }
             };
             let (until, expiry) = watch::channel(registration.valid_until);
             let refresher = PresenceRefresher {
-                link: self.link.clone(),
+                store: self.store.clone(),
                 dir: model::machine_dir(&self.info.id),
                 ttl: self.ttl,
-                created: registration.created,
+                created_index: registration.created_index,
                 valid_until: until,
             };
             let mut publisher = StatePublisher::new(
-                self.link.client.clone(),
+                self.store.client.clone(),
                 expiry.clone(),
                 registration.states,
                 registration.info_index,
@@ -122,7 +124,7 @@ impl MachinePresence {
             // Suspend all work, because another machine may hold the id now.
             self.registered.send_replace(None);
             tracing::warn!(reason = cause, "lost this machine's registration; registering again");
-            self.link.record_presence_lost();
+            self.store.record_presence_lost();
         }
     }
 
@@ -137,14 +139,14 @@ impl MachinePresence {
         // This watch detects that the store was restored from a backup. A restore ends all watches, and may revert
         // published keys without sending events.
         let info_key = model::machine_info_key(&self.info.id);
-        let mut info_watch = Some(self.link.client.watch(&info_key, false, None));
+        let mut info_watch = Some(self.store.client.watch(&info_key, false, None));
         let mut is_restored = false;
-        let mut backoff = Backoff::for_ttl(self.ttl);
+        let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         loop {
             if is_restored && let Ok(seen) = publisher.resync_after_restore(&self.info).await {
                 is_restored = false;
                 // Watch again from the index just read, because another restore may follow.
-                info_watch = Some(self.link.client.watch(&info_key, false, seen));
+                info_watch = Some(self.store.client.watch(&info_key, false, seen));
             }
             let current = states.borrow_and_update().clone();
             let outcome = publisher.publish(&current, &self.info).await;
@@ -170,7 +172,7 @@ impl MachinePresence {
                 () = wait_for_change(&mut states) => {}
                 () = wait_for_change(&mut expiry) => {
                     self.info.addresses = facts::routable_addresses();
-                    info_watch.get_or_insert_with(|| self.link.client.watch(&info_key, false, None));
+                    info_watch.get_or_insert_with(|| self.store.client.watch(&info_key, false, None));
                 }
                 event = watched => if let Err(error) = event {
                     is_restored |= matches!(error, ClientError::HistoryCleared { .. });
@@ -182,10 +184,11 @@ impl MachinePresence {
         }
     }
 
-    /// Claims the machine id by creating its directory, or by taking over one that no other machine owns.
+    /// Registers this machine by creating its directory in the store. If the directory already exists and no other
+    /// machine owns it, reuses the directory.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
-        let mut backoff = Backoff::for_ttl(self.ttl);
-        let outage_log = LogThrottle::until_reset();
+        let mut backoff = Backoff::for_ttl_refresh(self.ttl);
+        let outage_log = LogThrottle::once_until_reset();
         loop {
             match self.try_register().await? {
                 Ok(registration) => return Ok(registration),
@@ -212,52 +215,62 @@ impl MachinePresence {
         };
         loop {
             let sent_at = Instant::now();
-            match self.link.track_request(self.link.client.put(&dir, &create)).await {
+            match self.store.track_request(self.store.client.put(&dir, &create)).await {
                 Ok(created) => {
-                    return Ok(self.register_new(created.node.created_index, sent_at + self.ttl).await);
+                    return Ok(self
+                        .finish_new_registration(created.node.created_index, sent_at + self.ttl)
+                        .await);
                 }
                 Err(error) if error.is_already_exists() => {}
                 Err(error) => return Ok(Err(error)),
             }
             let found =
-                claim::resolve_ownership(&self.link.client, &self.info.id, &self.info.boot_id, true).await?;
+                claim::wait_until_id_available(&self.store.client, &self.info.id, &self.info.boot_id, true)
+                    .await?;
             if let Some(found) = found {
-                return Ok(self.take_over(found).await);
+                return Ok(self.take_over_registration(found).await);
             }
         }
     }
 
-    /// Writes the machine info into a newly created directory.
-    async fn register_new(&self, created: u64, until: Instant) -> Result<MachineRegistration, ClientError> {
+    /// Completes a new registration by writing the `info` key into this machine's newly created store directory.
+    async fn finish_new_registration(
+        &self,
+        created_index: u64,
+        valid_until: Instant,
+    ) -> Result<MachineRegistration, ClientError> {
         let info_index = self.claim_id(None).await?;
-        Ok(MachineRegistration { created, info_index, states: BTreeMap::new(), valid_until: until })
+        Ok(MachineRegistration { created_index, info_index, states: BTreeMap::new(), valid_until })
     }
 
     /// Takes over the machine's registration directory in the store, which an earlier agent process on this machine
     /// created.
-    async fn take_over(&self, found: StoredRegistration) -> Result<MachineRegistration, ClientError> {
+    async fn take_over_registration(
+        &self,
+        found: StoredRegistration,
+    ) -> Result<MachineRegistration, ClientError> {
         let info_index = match (&found.owner, found.info_index) {
             (PresenceOwner::ThisBoot, Some(index)) => index,
             (_, index) => self.claim_id(index).await?,
         };
         let sent_at = Instant::now();
         let refreshed = self
-            .link
-            .track_request(self.link.client.put(&found.dir.key, &refresh::refresh_options(self.ttl)))
+            .store
+            .track_request(self.store.client.put(&found.dir.key, &refresh::refresh_options(self.ttl)))
             .await?;
         let mut states = BTreeMap::new();
         collect_values(&found.dir, &mut states);
         states.remove(&model::machine_info_key(&self.info.id));
         Ok(MachineRegistration {
-            created: refreshed.node.created_index,
+            created_index: refreshed.node.created_index,
             info_index,
             states,
             valid_until: sent_at + self.ttl,
         })
     }
 
-    /// Claims the machine id by writing the machine info. The key must still have the index `prev_index`, or must not exist
-    /// if that is `None`. Returns the new index.
+    /// Claims the machine id by writing this machine's `info` key with a compare-and-swap on `prev_index`. If
+    /// `prev_index` is `None`, the key must not exist yet. Returns the store index of the write.
     async fn claim_id(&self, prev_index: Option<u64>) -> Result<u64, ClientError> {
         let claim = MachineInfo { registering: true, ..self.info.clone() };
         let put = PutOptions {
@@ -267,7 +280,7 @@ impl MachinePresence {
             ..Default::default()
         };
         let key = model::machine_info_key(&self.info.id);
-        Ok(self.link.track_request(self.link.client.put(&key, &put)).await?.node.modified_index)
+        Ok(self.store.track_request(self.store.client.put(&key, &put)).await?.node.modified_index)
     }
 }
 

@@ -13,7 +13,7 @@ use super::UnitStates;
 
 #[derive(Debug)]
 pub(super) enum PublishError {
-    /// A write failed, or the registration may have expired.
+    /// Publishing must be retried, because a write failed or this machine's registration may have expired.
     Retry,
     /// This machine no longer owns its id: its info key was deleted or now holds another boot id.
     IdTaken,
@@ -22,34 +22,36 @@ pub(super) enum PublishError {
 /// Writes this machine's unit states and machine info to the store. Each registration gets a new publisher.
 pub(super) struct StatePublisher {
     client: Client,
-    until: watch::Receiver<Instant>,
+    valid_until: watch::Receiver<Instant>,
     /// Unit states known to be in the store, by key.
-    confirmed: BTreeMap<String, String>,
+    stored_states: BTreeMap<String, String>,
     /// The machine info that was last written.
     published_info: Option<String>,
-    /// Modified index of the machine info. Each write is conditional on it, so that only one machine can hold the id.
-    index: u64,
+    /// Store index at which this machine's `info` key was last written. The next write is a compare-and-swap on this
+    /// index, which detects another machine with the same id.
+    info_index: u64,
 }
 
 impl StatePublisher {
-    /// Creates a publisher. `confirmed` has the unit states already in the store, and `index` is the modified index of
-    /// the machine info.
+    /// Creates a publisher. `stored_states` holds the unit states that are already in the store. `info_index` is the store index
+    /// at which this machine's `info` key was last written.
     pub fn new(
         client: Client,
-        until: watch::Receiver<Instant>,
-        confirmed: BTreeMap<String, String>,
-        index: u64,
+        valid_until: watch::Receiver<Instant>,
+        stored_states: BTreeMap<String, String>,
+        info_index: u64,
     ) -> Self {
-        Self { client, until, confirmed, published_info: None, index }
+        Self { client, valid_until, stored_states, published_info: None, info_index }
     }
 
-    /// Reads the machine's directory again after the store was restored from a backup, because a restore sends no
-    /// events. Returns the store index if the directory exists.
+    /// Reloads this machine's published unit states after the store was restored from a backup. A restore can change
+    /// keys without sending watch events. Returns the current store index, or `None` if the machine is no longer
+    /// registered.
     pub async fn resync_after_restore(&mut self, info: &MachineInfo) -> Result<Option<u64>, ClientError> {
         let dir = model::machine_dir(&info.id);
         let found = self.client.read_tree(&dir).await?;
-        self.confirmed = found.files.into_iter().map(|(key, file)| (key, file.value)).collect();
-        self.confirmed.remove(&model::machine_info_key(&info.id));
+        self.stored_states = found.files.into_iter().map(|(key, file)| (key, file.value)).collect();
+        self.stored_states.remove(&model::machine_info_key(&info.id));
         self.published_info = None;
         Ok(found.exists.then_some(found.index))
     }
@@ -65,13 +67,13 @@ impl StatePublisher {
         for (unit, state) in states {
             let (key, value) =
                 (model::unit_state_key(&info.id, unit), serde_json::to_string(state).unwrap_or_default());
-            if self.confirmed.get(&key) != Some(&value) {
+            if self.stored_states.get(&key) != Some(&value) {
                 changes.push((key, Some(value)));
             }
         }
         let is_stale = |key: &&String| matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(unit))) if !states.contains_key(&unit));
-        changes.extend(self.confirmed.keys().filter(is_stale).map(|key| (key.clone(), None)));
-        if !changes.is_empty() && !is_registration_valid(&self.until) {
+        changes.extend(self.stored_states.keys().filter(is_stale).map(|key| (key.clone(), None)));
+        if !changes.is_empty() && !is_registration_valid(&self.valid_until) {
             return Err(PublishError::Retry);
         }
         let write = |(key, value): &(String, Option<String>)| match value {
@@ -82,14 +84,14 @@ impl StatePublisher {
         let mut result = Ok(());
         for ((key, value), outcome) in changes.into_iter().zip(self.client.write_all(&writes).await) {
             match (outcome, value) {
-                (Ok(_), Some(value)) => drop(self.confirmed.insert(key, value)),
-                (Ok(_), None) => drop(self.confirmed.remove(&key)),
-                (Err(error), None) if error.is_not_found() => drop(self.confirmed.remove(&key)),
+                (Ok(_), Some(value)) => drop(self.stored_states.insert(key, value)),
+                (Ok(_), None) => drop(self.stored_states.remove(&key)),
+                (Err(error), None) if error.is_not_found() => drop(self.stored_states.remove(&key)),
                 (Err(error), _) => {
                     tracing::debug!(key, %error, "cannot publish a unit state; retrying");
                     // The write may have been applied. An empty value matches no real state, so the next attempt writes
                     // or deletes the key again.
-                    self.confirmed.insert(key, String::new());
+                    self.stored_states.insert(key, String::new());
                     result = Err(PublishError::Retry);
                 }
             }
@@ -103,19 +105,22 @@ impl StatePublisher {
         if self.published_info.as_ref() == Some(&value) {
             return Ok(());
         }
-        if !is_registration_valid(&self.until) {
+        if !is_registration_valid(&self.valid_until) {
             return Err(PublishError::Retry);
         }
         let key = model::machine_info_key(&info.id);
-        let put =
-            PutOptions { value: Some(value.clone()), prev_index: Some(self.index), ..Default::default() };
+        let put = PutOptions {
+            value: Some(value.clone()),
+            prev_index: Some(self.info_index),
+            ..Default::default()
+        };
         match self.client.put(&key, &put).await {
             Ok(response) => {
-                (self.index, self.published_info) = (response.node.modified_index, Some(value));
+                (self.info_index, self.published_info) = (response.node.modified_index, Some(value));
                 Ok(())
             }
             Err(error) if error.is_compare_failed() || error.is_not_found() => {
-                self.check_conflict(info).await
+                self.handle_info_write_conflict(info).await
             }
             Err(error) => {
                 tracing::debug!(key, %error, "cannot publish the machine info; retrying");
@@ -124,9 +129,9 @@ impl StatePublisher {
         }
     }
 
-    /// Handles a failed conditional write of the machine info. The cause is a lost response, a manual edit or another
-    /// machine.
-    async fn check_conflict(&mut self, info: &MachineInfo) -> Result<(), PublishError> {
+    /// Finds out why a compare-and-swap of this machine's `info` key failed. Returns `IdTaken` if the key was deleted or
+    /// another machine has written it. Otherwise returns `Retry`.
+    async fn handle_info_write_conflict(&mut self, info: &MachineInfo) -> Result<(), PublishError> {
         match self.client.get(&model::machine_info_key(&info.id), &GetOptions::linearizable()).await {
             Ok(response) => {
                 let found =
@@ -134,7 +139,7 @@ impl StatePublisher {
                 if found.is_some_and(|found| found.boot_id != info.boot_id) {
                     return Err(PublishError::IdTaken);
                 }
-                self.index = response.node.modified_index;
+                self.info_index = response.node.modified_index;
                 Err(PublishError::Retry)
             }
             Err(error) if error.is_not_found() => Err(PublishError::IdTaken),

@@ -22,30 +22,31 @@ pub(super) fn refresh_options(ttl: Duration) -> PutOptions {
 }
 
 pub(super) struct PresenceRefresher {
-    pub link: ReachabilityClient,
-    /// The machine's directory.
+    pub store: ReachabilityClient,
+    /// Key of this machine's registration directory in the store.
     pub dir: String,
     pub ttl: Duration,
     /// Store index at which the machine's directory was created. If the index changes, the directory was recreated and
     /// this registration is lost.
-    pub created: u64,
+    pub created_index: u64,
     /// Earliest time at which the registration can expire; updated after each refresh.
     pub valid_until: watch::Sender<Instant>,
 }
 
 impl PresenceRefresher {
-    /// Refreshes until the registration is lost, and returns the reason.
+    /// Keeps refreshing the TTL of this machine's registration. Returns only when the registration is lost, with a
+    /// description of the cause.
     pub async fn run(self) -> &'static str {
         let refresh = refresh_options(self.ttl);
         // Counted from when the last refresh was sent, so that latency is not added to the interval.
         let mut refresh_at = *self.valid_until.borrow() - (self.ttl - self.ttl / 3);
-        let mut backoff = Backoff::for_ttl(self.ttl);
-        let outage_log = LogThrottle::until_reset();
+        let mut backoff = Backoff::for_ttl_refresh(self.ttl);
+        let outage_log = LogThrottle::once_until_reset();
         loop {
             sleep_until(refresh_at).await;
             let sent = Instant::now();
-            match self.link.track_request(self.link.client.put(&self.dir, &refresh)).await {
-                Ok(response) if response.node.created_index != self.created => {
+            match self.store.track_request(self.store.client.put(&self.dir, &refresh)).await {
+                Ok(response) if response.node.created_index != self.created_index => {
                     return "recreated by another process";
                 }
                 Ok(_) => {

@@ -14,10 +14,10 @@ const FILE_MODE: u32 = 0o600;
 pub struct BackupTarget {
     path: PathBuf,
     temp_path: PathBuf,
-    force: bool,
+    may_overwrite: bool,
     /// The open temporary file, or `None` if the backup goes to standard output.
     file: Option<File>,
-    written: u64,
+    bytes_written: u64,
 }
 
 impl BackupTarget {
@@ -28,8 +28,13 @@ impl BackupTarget {
     pub fn open(path: &Path, force: bool) -> Result<Self, Failure> {
         let mut temp_path = path.as_os_str().to_owned();
         temp_path.push(".part");
-        let mut target =
-            Self { path: path.into(), temp_path: temp_path.into(), force, file: None, written: 0 };
+        let mut target = Self {
+            path: path.into(),
+            temp_path: temp_path.into(),
+            may_overwrite: force,
+            file: None,
+            bytes_written: 0,
+        };
         if path != Path::new("-") {
             target.refuse_to_overwrite()?;
             let file = OpenOptions::new()
@@ -48,7 +53,7 @@ impl BackupTarget {
     }
 
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.written += bytes.len() as u64;
+        self.bytes_written += bytes.len() as u64;
         let result = match &mut self.file {
             Some(file) => file.write_all(bytes),
             None => io::stdout().write_all(bytes),
@@ -56,20 +61,22 @@ impl BackupTarget {
         result.map_err(|e| self.write_failure(&e))
     }
 
-    /// Discards the bytes written so far. Returns `false` if some have already gone to standard output.
+    /// Empties the backup file so that the backup can start over. Returns `false` if that is impossible because bytes
+    /// were already written to standard output.
     pub fn truncate(&mut self) -> Result<bool, Failure> {
         let result = match &mut self.file {
             Some(file) => file.set_len(0).and_then(|()| file.rewind()).map(|()| true),
-            None => Ok(self.written == 0),
+            None => Ok(self.bytes_written == 0),
         };
-        self.written = 0;
+        self.bytes_written = 0;
         result.map_err(|e| self.write_failure(&e))
     }
 
-    /// Syncs the temporary file and renames it to the final path.
+    /// Completes the backup: syncs the temporary file and renames it to the destination path.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the final path has appeared meanwhile and `force` is not set.
+    /// Fails on an I/O error. Without `--force`, also fails if another process has created the destination in the
+    /// meantime.
     pub fn finish(self) -> Result<(), Failure> {
         let Some(file) = &self.file else {
             return io::stdout().flush().map_err(|e| self.write_failure(&e));
@@ -92,7 +99,7 @@ impl BackupTarget {
     }
 
     fn refuse_to_overwrite(&self) -> Result<(), Failure> {
-        if self.force || !self.path.exists() {
+        if self.may_overwrite || !self.path.exists() {
             return Ok(());
         }
         Err(Failure::usage(format!(

@@ -51,7 +51,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let path = args.file.ok_or_else(|| Failure::usage("missing output file for the backup"))?;
     let mut target = BackupTarget::open(&path, args.force)?;
     let result = match &args.data_dir {
-        Some(directory) => read_data_dir(directory, &mut target),
+        Some(directory) => write_backup_from_data_dir(directory, &mut target),
         None => {
             create_client(context).and_then(|client| block_on(download_with_failover(&client, &mut target)))
         }
@@ -105,7 +105,7 @@ async fn download_with_failover(
             Ok(summary) => return Ok(summary),
             Err(failure) => failure,
         };
-        download.reject();
+        download.mark_endpoint_failed();
         if attempts >= max_attempts || !target.truncate()? {
             return Err(failure);
         }
@@ -141,7 +141,7 @@ async fn receive_backup(
 }
 
 /// Writes a backup from the data directory of a stopped node.
-fn read_data_dir(directory: &Path, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
+fn write_backup_from_data_dir(directory: &Path, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
     let mut reader = BackupReader::default();
     store::backup_data_dir(directory, |chunk| {
         reader.push(chunk);

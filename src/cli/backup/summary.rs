@@ -10,7 +10,7 @@ use super::display_name;
 use crate::store::{BackupSummary, KeyCounts};
 
 #[derive(Serialize)]
-struct BackupDocument<'a> {
+struct BackupSummaryJson<'a> {
     file: &'a str,
     index: u64,
     #[serde(flatten)]
@@ -19,7 +19,8 @@ struct BackupDocument<'a> {
     sha256: String,
     cluster: String,
     member: String,
-    taken: String,
+    #[serde(rename = "taken")]
+    created_at: String,
     version: &'a str,
 }
 
@@ -30,13 +31,14 @@ pub fn format_checksum(checksum: &[u8]) -> String {
 
 pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> Result<String, Failure> {
     let BackupSummary { info, index, counts, bytes, sha256, .. } = summary;
-    let taken = Timestamp::from_nanosecond(info.wall.into()).map_or_else(|_| "-".into(), |t| t.to_string());
+    let taken = Timestamp::from_nanosecond(info.created_unix_nanos.into())
+        .map_or_else(|_| "-".into(), |t| t.to_string());
     let (checksum, file) = (format_checksum(sha256), display_name(path));
-    let (cluster, member) = (format!("{:x}", info.cluster), format!("{:x}", info.member));
+    let (cluster, member) = (format!("{:x}", info.cluster_id), format!("{:x}", info.member_id));
     match format {
         Format::Json => {
             let (index, counts, bytes, version) = (*index, *counts, *bytes, &*info.version);
-            let document = BackupDocument {
+            let document = BackupSummaryJson {
                 file: &file,
                 index,
                 counts,
@@ -44,7 +46,7 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
                 sha256: checksum,
                 cluster,
                 member,
-                taken,
+                created_at: taken,
                 version,
             };
             serde_json::to_string(&document).map(|text| text + "\n").map_err(Failure::new)
@@ -72,7 +74,7 @@ mod tests {
 
     #[test]
     fn summary_renders_as_json_and_text() {
-        let info = BackupInfo { cluster: 10, member: 11, wall: 0, version: "1.2".into() };
+        let info = BackupInfo { cluster_id: 10, member_id: 11, created_unix_nanos: 0, version: "1.2".into() };
         let counts = KeyCounts { keys: 1, directories: 2, expiring: 3 };
         let (sha256, chain) = ([7; 32], [0; 32]);
         let needs = crate::format::CURRENT_VERSION;

@@ -42,12 +42,12 @@ pub(super) async fn list_certificates(client: &Client, format: Format) -> Result
     let rows: Vec<Vec<String>> = all
         .iter()
         .map(|(admission, issued, revoked)| {
-            let remaining = match now.seconds_until(issued.until.into()) {
+            let remaining = match now.seconds_until(issued.expires_at.into()) {
                 _ if *revoked => "revoked".into(),
                 0 => "expired".into(),
                 remaining => table::format_duration(remaining),
             };
-            let names = issued.names.join(",");
+            let names = issued.common_names.join(",");
             vec![admission.to_string(), issued.hostname.clone(), names, issued.since.to_string(), remaining]
         })
         .collect();
@@ -68,7 +68,7 @@ pub(in crate::cli) async fn ca_warnings(client: &Client) -> Result<Vec<String>, 
             "CA rotation in progress ({change}): to resume it, run `muster cert rotate-ca` on a store member"
         ));
     }
-    for bearer in scene.members_without_key() {
+    for bearer in scene.members_without_ca_key() {
         remarks.push(format!(
             "{} cannot sign certificates because it lacks the CA key: run `journalctl -u muster-agent` there",
             bearer.display_name
@@ -84,16 +84,19 @@ pub(in crate::cli) async fn ca_warnings(client: &Client) -> Result<Vec<String>, 
 
 /// Revokes all certificates of a machine. Returns whether any were newly revoked.
 pub(in crate::cli) async fn revoke_machine(client: &Client, id: &MachineId) -> Result<bool, Failure> {
-    let barred =
-        revoke_matching(client, REASON_REMOVED, |_, admitted| admitted.machine.as_ref() == Some(id)).await?;
+    let barred = revoke_matching_certificates(client, REASON_REMOVED, |_, admitted| {
+        admitted.machine.as_ref() == Some(id)
+    })
+    .await?;
     Ok(barred > 0)
 }
 
 /// Revokes all certificates of a user. Returns the number newly revoked.
 pub(in crate::cli) async fn revoke_user(client: &Client, name: &str) -> Result<usize, Failure> {
-    let is_theirs =
-        |_: &AdmissionId, admitted: &AdmissionRecord| admitted.machine.is_none() && admitted.names == [name];
-    revoke_matching(client, "they were revoked", is_theirs).await
+    let is_theirs = |_: &AdmissionId, admitted: &AdmissionRecord| {
+        admitted.machine.is_none() && admitted.common_names == [name]
+    };
+    revoke_matching_certificates(client, "they were revoked", is_theirs).await
 }
 
 /// Runs `muster cert revoke`. `user_or_id` is a user name, or an ID from the ADMISSION column of `muster cert ls`. Only
@@ -103,14 +106,14 @@ pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Re
     let admission = user_or_id.parse::<AdmissionId>().ok();
     let is_selected = |known: &AdmissionId, record: &AdmissionRecord| {
         let is_selected =
-            admission.as_ref() == Some(known) || record.names.iter().any(|name| name == user_or_id);
+            admission.as_ref() == Some(known) || record.common_names.iter().any(|name| name == user_or_id);
         let is_machine = record.machine.is_some() && (is_selected || record.hostname == user_or_id);
         if is_machine {
             machines.insert(record.hostname.clone());
         }
         is_selected && !is_machine
     };
-    let count = revoke_matching(client, "they were revoked", is_selected).await?;
+    let count = revoke_matching_certificates(client, "they were revoked", is_selected).await?;
     let machines: Vec<String> = machines.into_iter().collect();
     match (count, machines.as_slice()) {
         (0, [machine]) => Err(Failure::new(format!(
@@ -134,7 +137,7 @@ pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Re
 
 /// Revokes the certificates of each machine or user whose [`AdmissionRecord`] satisfies `is_selected`. Returns the
 /// number of records that were newly revoked.
-async fn revoke_matching(
+async fn revoke_matching_certificates(
     client: &Client,
     reason: &str,
     mut is_selected: impl FnMut(&AdmissionId, &AdmissionRecord) -> bool,
@@ -149,17 +152,21 @@ async fn revoke_matching(
         if revocations.contains_key(&revocation_key) {
             continue;
         }
-        let AdmissionRecord { names, hostname, .. } = record;
-        let revocation =
-            RevocationRecord { names, hostname, reason: reason.into(), since: RecordTime::new(wall_time()) };
+        let AdmissionRecord { common_names: names, hostname, .. } = record;
+        let revocation = RevocationRecord {
+            common_names: names,
+            hostname,
+            reason: reason.into(),
+            since: RecordTime::new(wall_time()),
+        };
         put_certificate_record(client, &revocation_key, &revocation).await?;
         count += 1;
     }
     Ok(count)
 }
 
-/// Stores a record about issued or revoked certificates. The key's TTL lasts as long as a server could still accept
-/// those certificates.
+/// Writes a record of issued or revoked certificates to the store at `key`. The record has a TTL and expires only after
+/// the certificates have become unusable.
 pub(in crate::cli) async fn put_certificate_record(
     client: &Client,
     key: &str,

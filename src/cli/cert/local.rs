@@ -7,7 +7,8 @@ use crate::cli::{Failure, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::enrollment::{
-    EnrollmentDir, EnrollmentFile, LocalCertificate, fetch_ca_keys, fingerprint_strings, renew, sign_locally,
+    EnrollmentDir, EnrollmentFile, LocalCertificate, fetch_ca_keys, fingerprint_strings, renew,
+    renew_with_local_ca,
 };
 use crate::model::certificate::HolderCaState;
 
@@ -19,28 +20,29 @@ fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertific
     Ok(installed)
 }
 
-fn print_renewed(directory: &EnrollmentDir, installed: &LocalCertificate) -> Result<(), Failure> {
+fn print_renewed_certificate(directory: &EnrollmentDir, installed: &LocalCertificate) -> Result<(), Failure> {
     let name = installed.certificate.common_name.as_deref().unwrap_or_default();
     outln!("{name}: renewed {}", directory.path(installed.file).display());
     Ok(())
 }
 
 /// Renews all certificates through the store at `endpoints`.
-pub(super) fn renew_all(endpoints: &[Url]) -> Result<(), Failure> {
+pub(super) fn renew_all_certificates(endpoints: &[Url]) -> Result<(), Failure> {
     let (directory, host) = (EnrollmentDir::system()?, LocalMachine::detect()?);
     let installed = installed_certificates(&directory)?;
     block_on(async {
         for installed in &installed {
-            let renewed = renew(&directory, installed, endpoints, &host.name, &host.addresses, wall_time());
+            let renewed =
+                renew(&directory, installed, endpoints, &host.hostname, &host.addresses, wall_time());
             renewed.await?;
-            print_renewed(&directory, installed)?;
+            print_renewed_certificate(&directory, installed)?;
         }
         Ok(())
     })
 }
 
 /// Signs all of this machine's certificates with the local copy of the CA key.
-pub(super) fn sign_all_locally() -> Result<(), Failure> {
+pub(super) fn sign_certificates_locally() -> Result<(), Failure> {
     require_root()?;
     let (directory, host) = (EnrollmentDir::system()?, LocalMachine::detect()?);
     let installed = installed_certificates(&directory)?;
@@ -52,19 +54,24 @@ pub(super) fn sign_all_locally() -> Result<(), Failure> {
         )
     })?;
     for installed in &installed {
-        let signed =
-            sign_locally(&directory, &authority, installed, &host.name, &host.addresses, wall_time());
+        let signed = renew_with_local_ca(
+            &directory,
+            &authority,
+            installed,
+            &host.hostname,
+            &host.addresses,
+            wall_time(),
+        );
         block_on(async { signed.await.map_err(Failure::new) })?;
-        print_renewed(&directory, installed)?;
+        print_renewed_certificate(&directory, installed)?;
     }
     Ok(())
 }
 
-/// Decrypts the CA key for the store node before the node starts. Without the key, the node serves requests but cannot
-/// sign certificates.
+/// Decrypts the CA key before the local store node starts. The node needs the key only to sign certificates.
 ///
-/// If the node's certificate expired while the machine was off, also signs new certificates locally. Normal renewal
-/// would deadlock: the agent waits for the node, and the other members reject the node's expired certificate.
+/// If the node's own certificate has expired, this function also signs new certificates for this machine. The agent
+/// could not renew them, because it waits for the node, which cannot rejoin the cluster with an expired certificate.
 pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     let directory = EnrollmentDir::system()?;
     directory.unseal_keys_for_store().map_err(|error| {
@@ -77,18 +84,24 @@ pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     let is_expired = |installed: &LocalCertificate| {
         installed.file == EnrollmentFile::Store && installed.certificate.is_expired(now)
     };
-    if LocalCertificate::load_all(&directory)?.iter().any(is_expired) { sign_all_locally() } else { Ok(()) }
+    if LocalCertificate::load_all(&directory)?.iter().any(is_expired) {
+        sign_certificates_locally()
+    } else {
+        Ok(())
+    }
 }
 
-/// Fetches the CA keys that this store member lacks, and reports the keys it holds to the store.
+/// Fetches missing CA private keys from the other store members. Then records in the store which CA keys this member
+/// has.
 pub(super) async fn sync_ca_keys(client: &Client) -> Result<(), Failure> {
     require_root()?;
     let directory = EnrollmentDir::system()?;
-    let _key_lock = directory.lock_keys()?;
+    let _key_lock = directory.lock_ca_keys()?;
     let trusted = client.trusted_certificates().await?;
     let members = client.members().await?;
     let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await?;
-    let report = HolderCaState { keys: Some(fingerprint_strings(&local_keys)), ..HolderCaState::default() };
+    let report =
+        HolderCaState { held_ca_keys: Some(fingerprint_strings(&local_keys)), ..HolderCaState::default() };
     let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))?;
     node.report_ca_status(&report).await?;
     missing.map_or(Ok(()), |error| Err(Failure::new(error)))

@@ -66,9 +66,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let client = Client::new(&context.client_settings()?)?;
             block_on(list::revoke_certificates(&client, &whose))
         }
-        CertSubcommand::Renew => local::renew_all(&context.client_settings()?.endpoints),
+        CertSubcommand::Renew => local::renew_all_certificates(&context.client_settings()?.endpoints),
         CertSubcommand::Recover => {
-            local::sign_all_locally()?;
+            local::sign_certificates_locally()?;
             progress!("run this command on the other store members too; no restart is needed");
             Ok(())
         }

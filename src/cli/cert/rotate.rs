@@ -17,8 +17,9 @@ use crate::model::lookup::{self, KnownMachine};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Number of consecutive polls without progress after which [`stalled_hint`] is printed.
-const POLLS_BEFORE_HINT: u32 = 20;
+/// Number of consecutive polls in which the CA rotation makes no progress before the command prints troubleshooting
+/// advice.
+const STALLED_POLLS_BEFORE_HINT: u32 = 20;
 
 /// Replace the cluster's CA without downtime
 ///
@@ -54,20 +55,20 @@ impl RotateCa {
         let rotation = CaRotation::new(client.clone(), directory);
         let rotation_status = block_on(async {
             let rotation_status = rotation.status(wall_time()).await?;
-            let skipped = resolve_holders(&rotation_status, &self.without)?;
-            if rotation_status.trusted.change.is_some() {
+            let skipped = resolve_common_names(&rotation_status, &self.without)?;
+            if rotation_status.ca_record.rotation.is_some() {
                 progress!("resuming an unfinished CA rotation");
             }
             rotation.begin(&skipped, wall_time()).await?;
             complete_rotation(&rotation).await?;
             let rotation_status = rotation.status(wall_time()).await?;
-            token::revoke_all(&client).await?;
+            token::revoke_all_tokens(&client).await?;
             Ok::<_, Failure>(rotation_status)
         })?;
-        let fingerprint = rotation_status.authorities.first().cloned().unwrap_or_default();
+        let fingerprint = rotation_status.ca_fingerprints.first().cloned().unwrap_or_default();
         match context.output {
             Format::Json => {
-                jsonln!(json!({ "authority": fingerprint, "since": rotation_status.trusted.since }))
+                jsonln!(json!({ "authority": fingerprint, "since": rotation_status.ca_record.since }))
             }
             Format::Simple | Format::Extended => {
                 outln!("the cluster has a new CA, SHA-256 {fingerprint}");
@@ -78,11 +79,11 @@ impl RotateCa {
     }
 }
 
-/// Advances the rotation through its remaining stages and prints the progress.
+/// Runs the remaining stages of a CA rotation and prints its progress.
 async fn complete_rotation(rotation: &CaRotation) -> Result<(), Failure> {
     let (mut last_line, mut unchanged_polls) = (String::new(), 0);
     loop {
-        let (line, change) = match rotation.step(wall_time()).await {
+        let (line, change) = match rotation.advance_stage(wall_time()).await {
             Ok(None) => return Ok(()),
             Ok(Some(change)) => (change.to_string(), Some(change)),
             Err(EnrollmentError::Store(error)) if error.is_unavailable() => {
@@ -97,7 +98,9 @@ async fn complete_rotation(rotation: &CaRotation) -> Result<(), Failure> {
         last_line = line;
         match change {
             Some(change) if change.pending.is_empty() => continue,
-            Some(change) if unchanged_polls == POLLS_BEFORE_HINT => progress!("{}", stalled_hint(&change)),
+            Some(change) if unchanged_polls == STALLED_POLLS_BEFORE_HINT => {
+                progress!("{}", stalled_rotation_hint(&change))
+            }
             _ => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,7 +117,7 @@ async fn print_rotation_status(client: &Client, format: Format) -> Result<(), Fa
                     change.pending.iter().map(|holder| &holder.display_name).collect();
                 json!({ "stage": change.stage, "all": change.total, "missing": missing })
             });
-            jsonln!(json!({ "authorities": rotation_status.authorities, "change": change }));
+            jsonln!(json!({ "authorities": rotation_status.ca_fingerprints, "change": change }));
         }
         (_, Some(change)) => outln!("{change}"),
         (_, None) => outln!("no CA rotation in progress"),
@@ -123,7 +126,7 @@ async fn print_rotation_status(client: &Client, format: Format) -> Result<(), Fa
 }
 
 /// Resolves the machine and user names given to `--without` to certificate common names.
-fn resolve_holders(rotation_status: &RotationStatus, texts: &[String]) -> Result<Vec<String>, Failure> {
+fn resolve_common_names(rotation_status: &RotationStatus, texts: &[String]) -> Result<Vec<String>, Failure> {
     let to_machine = |holder: &CertificateHolder| {
         let hostname = holder.display_name.rsplit_once('/').map(|(hostname, _)| hostname.to_string());
         Some(KnownMachine { id: holder.machine.clone()?, hostname })
@@ -139,8 +142,8 @@ fn resolve_holders(rotation_status: &RotationStatus, texts: &[String]) -> Result
     texts.iter().map(find).collect()
 }
 
-/// Tells the operator what to do about the certificate holders that block the rotation.
-fn stalled_hint(change: &RotationProgress) -> String {
+/// Returns advice for the operator about the machines and users that a stalled CA rotation is waiting for.
+fn stalled_rotation_hint(change: &RotationProgress) -> String {
     let mut lines: Vec<String> = Vec::new();
     if change.pending.iter().any(|holder| holder.machine.is_some()) {
         lines.push(

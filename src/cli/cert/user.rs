@@ -40,13 +40,13 @@ pub(in crate::cli) async fn issue_user_certificate(
     let request = key.signing_request(&[]).and_then(|request| SigningRequest::from_pem(&request))?;
     let signed = authority.sign(&request, &subject, &admission, now)?;
     let admitted = AdmissionRecord {
-        names: vec![name.into()],
+        common_names: vec![name.into()],
         keys: None,
         machine: None,
         hostname: String::new(),
         since: RecordTime::new(now),
-        until: RecordTime::new(now + CERTIFICATE_LIFETIME),
-        holds: HolderCaState {
+        expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
+        ca_state: HolderCaState {
             signed_by: Some(vec![authority.fingerprint().to_string()]),
             ..HolderCaState::default()
         },
@@ -54,10 +54,10 @@ pub(in crate::cli) async fn issue_user_certificate(
     put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
     client.ensure_user(name, &[]).await?;
     let (cert_file, key_file) = (out.join(format!("{name}.crt")), out.join(format!("{name}.key")));
-    EnrollmentDir::export(&key_file, &key.to_pem(), 0o600)?;
-    EnrollmentDir::export(&cert_file, &signed, 0o644)?;
+    EnrollmentDir::write_external_file(&key_file, &key.to_pem(), 0o600)?;
+    EnrollmentDir::write_external_file(&cert_file, &signed, 0o644)?;
     let trusted = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
-    EnrollmentDir::export(&ca_file, &trusted, 0o644)?;
+    EnrollmentDir::write_external_file(&ca_file, &trusted, 0o644)?;
     outln!(
         "wrote {} and {} for {name}, valid for 30 days; to revoke them, run: muster cert revoke {admission}",
         cert_file.display(),

@@ -15,7 +15,7 @@ const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] =
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct LocalMachine {
     pub id: MachineId,
-    pub name: String,
+    pub hostname: String,
     /// Addresses at which other machines may reach this one.
     pub addresses: Vec<IpAddr>,
 }
@@ -28,7 +28,7 @@ impl LocalMachine {
         let id = facts::machine_id().map_err(to_failure)?;
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         Ok(Self {
-            name: name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.short().into()),
+            hostname: name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.short().into()),
             addresses: facts::routable_addresses()
                 .iter()
                 .filter_map(|address| address.parse().ok())
@@ -124,7 +124,7 @@ mod tests {
 
     fn host(addresses: &[&str]) -> LocalMachine {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        LocalMachine { id: "m1".parse().unwrap(), name: "m1".into(), addresses }
+        LocalMachine { id: "m1".parse().unwrap(), hostname: "m1".into(), addresses }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::client::{Client, ClientError, PutOptions};
 use crate::clock::wall_time;
 use crate::enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, FirstMemberConfig, GeneratedConfig, LocalCertificate,
-    MachineRole, is_store_local_only, require_generated,
+    MachineRole, check_config_unedited, is_store_local_only,
 };
 use crate::ids::AdmissionId;
 use crate::model::certificate::{self, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState};
@@ -26,7 +26,7 @@ use crate::trust::authority::{
 };
 use crate::trust::fingerprint::Fingerprint;
 
-/// Time allowed for the store to respond after systemd reports it as running.
+/// Time allowed for the store to respond after systemd has started `muster-store.service`.
 const STORE_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -58,7 +58,7 @@ impl Init {
         let advertised_host = host.advertised_host(self.listen.as_deref())?;
         require_local_address(&advertised_host)?;
         install::offer_install_if_missing()?;
-        machine_id::require_unchanged()?;
+        machine_id::require_unchanged_machine_id()?;
         let directory = EnrollmentDir::system()?;
         if self.listen.is_some() {
             require_same_address(&directory, &advertised_host)?;
@@ -86,7 +86,7 @@ impl Init {
             services.start_daemons(changed).await?;
             let spec = TokenSpec {
                 role: JoinRole::Auto,
-                machines: Some(FIRST_TOKEN_MAX_USES),
+                max_machines: Some(FIRST_TOKEN_MAX_USES),
                 lifetime: Some(FIRST_TOKEN_TTL),
             };
             let new_token = token::create_token(&client, &directory, &spec).await?;
@@ -97,7 +97,7 @@ impl Init {
                         true => "is the first machine of the cluster. On the next two machines",
                         false => "is already in a cluster. To add other machines",
                     };
-                    progress!("\n{} {summary}, run this within an hour:\n", host.name);
+                    progress!("\n{} {summary}, run this within an hour:\n", host.hostname);
                     outln!("{}", new_token.join_command());
                 }
             }
@@ -106,8 +106,8 @@ impl Init {
     }
 }
 
-/// Fails if this machine is already configured with an address other than `advertised_host`. Certificates, other machines and
-/// the member list all refer to the configured address.
+/// Fails if this machine is already configured with an address other than `advertised_host`. The address cannot simply
+/// be changed, because it also appears in certificates and in the member list.
 fn require_same_address(directory: &EnrollmentDir, advertised_host: &str) -> Result<(), Failure> {
     let config = directory.read(EnrollmentFile::Config)?;
     if config.is_none_or(|text| text.contains(&GeneratedConfig::client_url(advertised_host))) {
@@ -129,7 +129,7 @@ fn create_missing_files(
     now: Timestamp,
 ) -> Result<bool, Failure> {
     let to_failure = |error: EnrollmentError| Failure::new(error);
-    let has_config = require_generated(directory).map_err(to_failure)?;
+    let has_config = check_config_unedited(directory).map_err(to_failure)?;
     if has_config && directory.read(EnrollmentFile::Authority).map_err(to_failure)?.is_none() {
         return Err(Failure::new(format!(
             "{} is left over from another cluster: run `muster leave --force` to clean up",
@@ -152,7 +152,7 @@ fn create_missing_files(
     let subjects = [
         (
             EnrollmentFile::Store,
-            CertificateSubject::Store { id: host.id.clone(), hostname: host.name.clone(), addresses },
+            CertificateSubject::Store { id: host.id.clone(), hostname: host.hostname.clone(), addresses },
         ),
         (EnrollmentFile::Root, CertificateSubject::Root),
         (EnrollmentFile::Machine, CertificateSubject::Machine(host.id.clone())),
@@ -186,8 +186,12 @@ fn write_config(
 ) -> Result<(), Failure> {
     let authority = directory.read(EnrollmentFile::Authority)?.unwrap_or_default();
     let token = Fingerprint::first_in_pem(&authority).map(|known| known.to_string()).unwrap_or_default();
-    let first_member =
-        FirstMemberConfig { name: host.name.clone(), host: advertised_host.into(), token, is_local_only };
+    let first_member = FirstMemberConfig {
+        name: host.hostname.clone(),
+        host: advertised_host.into(),
+        cluster_token: token,
+        is_local_only,
+    };
     let endpoints = vec![GeneratedConfig::client_url(advertised_host)];
     GeneratedConfig { role: MachineRole::FirstMember(first_member), endpoints }
         .write(directory)
@@ -243,8 +247,8 @@ async fn enable_access_control(client: &Client, host: &LocalMachine) -> Result<(
         // Without an existing guest role, enabling access control would give guests full access.
         client.ensure_role(&builtin_roles::guest_role()).await?;
         client.ensure_user(builtin_roles::ROOT, &[builtin_roles::ROOT.into()]).await?;
-        client.ensure_machine(&host.id).await?;
-        client.ensure_store_node(&host.id).await?;
+        client.ensure_machine_account(&host.id).await?;
+        client.ensure_store_node_user(&host.id).await?;
         match client.set_auth_enabled(true).await {
             // Access control is already enabled.
             Err(ClientError::Http { status: 409, .. }) => Ok(()),
@@ -270,20 +274,23 @@ async fn record_first_certificates(
     });
     let Some(admission) = admission else { return Ok(()) };
     let record = AdmissionRecord {
-        names: installed.iter().filter_map(|installed| installed.certificate.common_name.clone()).collect(),
+        common_names: installed
+            .iter()
+            .filter_map(|installed| installed.certificate.common_name.clone())
+            .collect(),
         // The agent reports `keys` and `holds` once it runs.
         keys: None,
         machine: Some(host.id.clone()),
-        hostname: host.name.clone(),
+        hostname: host.hostname.clone(),
         since: RecordTime::new(now),
-        until: RecordTime::new(now + CERTIFICATE_LIFETIME),
-        holds: HolderCaState::default(),
+        expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
+        ca_state: HolderCaState::default(),
     };
     cert::put_certificate_record(client, &certificate::admission_record_key(&admission), &record).await?;
     let node_entry = StoreNodeEntry { admission, peer_url: GeneratedConfig::peer_url(advertised_host) };
     put_if_absent(client, STORE_NODES_KEY, &StoreNodes([(host.id.clone(), node_entry)].into())).await?;
     let certificates = directory.read(EnrollmentFile::Authority)?.unwrap_or_default();
-    let trusted = AuthorityRecord { certificates, since: RecordTime::new(now), change: None };
+    let trusted = AuthorityRecord { certificates, since: RecordTime::new(now), rotation: None };
     // Keep an existing record: it may describe a CA rotation in progress.
     put_if_absent(client, CA_RECORD_KEY, &trusted).await
 }
@@ -316,7 +323,7 @@ mod tests {
 
     fn host() -> LocalMachine {
         let id = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
-        LocalMachine { id, name: "m1".into(), addresses: vec!["10.0.0.1".parse().unwrap()] }
+        LocalMachine { id, hostname: "m1".into(), addresses: vec!["10.0.0.1".parse().unwrap()] }
     }
 
     #[test]

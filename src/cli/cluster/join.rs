@@ -8,14 +8,15 @@ use url::Url;
 use super::host::require_local_address;
 use super::services::{LocalServices, STORE_UNIT};
 use super::{
-    LocalMachine, REMOVED_MESSAGE, create_client, is_removed, parse_urls, progress, promotion, require_root,
+    LocalMachine, MACHINE_REMOVED_MESSAGE, create_client, indicates_machine_removed, parse_urls, progress,
+    promotion, require_root,
 };
 use crate::cli::{Context, Failure, block_on, install, machine_id};
 use crate::client::ClientError;
 use crate::clock::wall_time;
 use crate::enrollment::{
-    EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, require_generated,
-    unverified_settings, update_endpoints,
+    EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, check_config_unedited,
+    insecure_client_settings, update_endpoints,
 };
 use crate::model::RecordTime;
 use crate::model::certificate::{CertificateRequests, JoinRequest, JoinResponse};
@@ -24,10 +25,10 @@ use crate::trust::fingerprint::Fingerprint;
 use crate::trust::token::{ParsedJoinToken, TokenError};
 
 /// Argument that makes the command read the token from standard input.
-const STDIN_TOKEN: &str = "-";
+const READ_STDIN_ARGUMENT: &str = "-";
 
-/// Time for which joining is retried. Retries cover a brief cluster outage, and the up to 10 seconds until this
-/// machine's registration from its previous boot expires.
+/// Time for which a failed join request is retried. It covers a brief cluster outage. It also covers a machine that has
+/// just rebooted, which cannot join until its old registration expires (up to 10 seconds).
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -59,9 +60,9 @@ impl Join {
         let advertised_host = host.advertised_host(self.listen.as_deref())?;
         require_local_address(&advertised_host)?;
         install::offer_install_if_missing()?;
-        machine_id::require_unchanged()?;
+        machine_id::require_unchanged_machine_id()?;
         let directory = EnrollmentDir::system()?;
-        let configured = require_generated(&directory)?;
+        let configured = check_config_unedited(&directory)?;
         block_on(async {
             let services = LocalServices::connect().await?;
             let is_new = obtain_certificates(&directory, &host, &advertised_host, &token).await?;
@@ -76,7 +77,7 @@ impl Join {
                 services.start(STORE_UNIT, is_new).await?;
                 let endpoint = parse_urls(&[GeneratedConfig::client_url(&advertised_host)])?;
                 let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
-                promotion::promote_replicas(&client, &host.name).await?;
+                promotion::promote_replicas(&client, &host.hostname).await?;
                 let members = client.members().await?;
                 update_endpoints(&directory, &members)?;
             }
@@ -87,7 +88,7 @@ impl Join {
             } else {
                 "is already in the cluster, so the token was not used; it is"
             };
-            outln!("{} {outcome} {role}", host.name);
+            outln!("{} {outcome} {role}", host.hostname);
             Ok(())
         })
     }
@@ -96,7 +97,7 @@ impl Join {
 /// Parses the token from the argument, or from standard input for `-`.
 fn read_token(argument: &str) -> Result<ParsedJoinToken, Failure> {
     let mut text = argument.to_string();
-    if argument == STDIN_TOKEN {
+    if argument == READ_STDIN_ARGUMENT {
         text.clear();
         // Read at most 64 KiB, which is more than any token needs.
         let mut input = std::io::stdin().lock().take(1 << 16);
@@ -120,7 +121,7 @@ async fn obtain_certificates(
     // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
     let is_unused = directory.is_unused()?;
     if let Some(saved_ca) = saved_ca.filter(|_| !is_unused)
-        && token.authority.find_certificate(&saved_ca).is_none()
+        && token.ca_fingerprint.find_certificate(&saved_ca).is_none()
     {
         return Err(Failure::new(format!(
             "this machine already belongs to another cluster ({} exists): run `muster leave` first",
@@ -138,7 +139,7 @@ async fn obtain_certificates(
         directory.write(EnrollmentFile::Root, &store.root)?;
         directory.write(EnrollmentFile::Store, &store.store)?;
         let key = create_client(&directory.client_settings(endpoints, Some(EnrollmentFile::Store)))?
-            .authority_key()
+            .fetch_ca_private_key()
             .await;
         let key = key.map_err(|error| Failure::new(format!("cannot fetch the CA key: {error}")))?;
         let keys = PrivateKey::all_from_pem(&key)?;
@@ -156,8 +157,8 @@ async fn refresh_members(directory: &EnrollmentDir, token: &ParsedJoinToken) -> 
         create_client(&directory.client_settings(token_endpoints(token)?, Some(EnrollmentFile::Machine)))?
             .members()
             .await;
-    if is_removed(&members) {
-        return Err(Failure::new(REMOVED_MESSAGE));
+    if indicates_machine_removed(&members) {
+        return Err(Failure::new(MACHINE_REMOVED_MESSAGE));
     }
     update_endpoints(directory, &members?)?;
     Ok(())
@@ -168,8 +169,8 @@ fn token_endpoints(token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
     parse_urls(&texts)
 }
 
-/// Fetches the CA certificate, checks it against the token's fingerprint and saves it as trusted. Returns the token's
-/// endpoints.
+/// Fetches the cluster's CA certificate and saves it as trusted if it matches the fingerprint in the join token. Returns
+/// the store endpoints listed in the token.
 async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
     let all = token_endpoints(token)?;
     let deadline = Instant::now() + JOIN_TIMEOUT;
@@ -177,22 +178,23 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
     loop {
         let mut errors = Vec::new();
         for endpoint in &all {
-            let response =
-                create_client(&unverified_settings(vec![endpoint.clone()]))?.trusted_certificates().await;
+            let response = create_client(&insecure_client_settings(vec![endpoint.clone()]))?
+                .trusted_certificates()
+                .await;
             match response {
                 // The token names a CA that is being replaced. The nodes already use the new CA, or soon will.
                 Ok(certificates)
                     if Fingerprint::all_in_pem(&certificates)
                         .iter()
                         .skip(1)
-                        .any(|old| *old == token.authority) =>
+                        .any(|old| *old == token.ca_fingerprint) =>
                 {
                     return Err(Failure::new(
                         "the cluster's CA is being rotated, and the token is for the old CA: run `muster token \
                          create` on a store member for a new token",
                     ));
                 }
-                Ok(certificates) => match token.authority.find_certificate(&certificates) {
+                Ok(certificates) => match token.ca_fingerprint.find_certificate(&certificates) {
                     Some(authority) => {
                         directory.write(EnrollmentFile::Authority, &authority)?;
                         progress!("verified that the cluster at {endpoint} matches the token");
@@ -202,7 +204,7 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
                         return Err(Failure::new(format!(
                             "the server at {endpoint} does not match the token (expected CA {}): the connection may \
                              be intercepted, or the CA was rotated after the token was created; no secret was sent",
-                            token.authority
+                            token.ca_fingerprint
                         )));
                     }
                 },
@@ -225,7 +227,7 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
     }
 }
 
-/// Exchanges the token's secret for certificates.
+/// Sends the join token's secret to the cluster and returns the certificates that the cluster issues for this machine.
 async fn request_certificates(
     directory: &EnrollmentDir,
     host: &LocalMachine,
@@ -249,7 +251,7 @@ async fn request_certificates(
         let join_request = JoinRequest {
             secret: token.secret.reveal(),
             machine: host.id.clone(),
-            hostname: host.name.clone(),
+            hostname: host.hostname.clone(),
             time: RecordTime::new(wall_time()),
             peer_url: GeneratedConfig::peer_url(advertised_host),
             requests: requests.clone(),
@@ -271,7 +273,7 @@ async fn request_certificates(
     }
 }
 
-/// Writes the configuration with the current members as endpoints.
+/// Writes this machine's `muster.toml`, with the client URLs of the current store members as endpoints.
 async fn write_config(
     directory: &EnrollmentDir,
     host: &LocalMachine,
@@ -288,8 +290,8 @@ async fn write_config(
     let own_url = GeneratedConfig::client_url(advertised_host);
     members.retain(|member| *member != own_url);
     let (role, endpoints) = if has_store {
-        let (name, host) = (host.name.clone(), advertised_host.into());
-        let joining = JoiningMemberConfig { name, host, members: members.clone(), is_read_replica: true };
+        let (name, host) = (host.hostname.clone(), advertised_host.into());
+        let joining = JoiningMemberConfig { name, host, join_urls: members.clone(), is_read_replica: true };
         (MachineRole::Member(joining), [vec![own_url], members].concat())
     } else {
         (MachineRole::Helper, members)

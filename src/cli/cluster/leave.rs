@@ -7,16 +7,19 @@ use futures_util::future::join_all;
 use url::Url;
 
 use super::services::{DAEMON_UNITS, LocalServices, STORE_UNIT};
-use super::{LocalMachine, REMOVED_MESSAGE, create_client, is_removed, parse_urls, progress, require_root};
+use super::{
+    LocalMachine, MACHINE_REMOVED_MESSAGE, create_client, indicates_machine_removed, parse_urls, progress,
+    require_root,
+};
 use crate::agent::cluster_watchdog;
 use crate::agent::files::AgentFiles;
 use crate::cli::machine_id::MachineIdChange;
 use crate::cli::terminal::signals::{SIGINT_STATUS, ShutdownSignals};
-use crate::cli::unit::{drain, set_leaving};
+use crate::cli::unit::{drain, set_machine_leaving};
 use crate::cli::{Context, Failure, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, MemberInfo};
 use crate::config::{AgentFragment, AgentSettings, StoreFragment, StoreSettings};
-use crate::enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, require_generated};
+use crate::enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, check_config_unedited};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::reboot::cleanup;
@@ -29,7 +32,7 @@ const NO_CREDENTIALS_MESSAGE: &str = "cannot authenticate to the cluster because
  clean up here, then `muster machine remove` on another machine";
 
 /// Maximum number of attempts to list the store's members.
-const MAX_ATTEMPTS: usize = 3;
+const MAX_MEMBER_LIST_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Remove this machine from its cluster
@@ -58,7 +61,7 @@ impl Leave {
     pub fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
         let directory = EnrollmentDir::system()?;
-        let is_configured = require_generated(&directory)?;
+        let is_configured = check_config_unedited(&directory)?;
         let has = |file| directory.has_file(file).map_err(Failure::new);
         if directory.is_unused()? {
             return remove_partial_join(&directory);
@@ -73,9 +76,10 @@ impl Leave {
         let store_settings: StoreSettings = fragment.try_into()?;
         let agent: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
         let endpoints = context.client_settings()?.endpoints;
-        let is_other = |url: &Url| !store_settings.listen_client.contains(url);
+        let is_other = |url: &Url| !store_settings.listen_client_urls.contains(url);
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
-        let can_contact = !self.skips_cluster() && is_configured && has_credentials(&directory, has_store)?;
+        let can_contact =
+            !self.must_leave_offline() && is_configured && has_credentials(&directory, has_store)?;
         if !can_contact && !self.force {
             return Err(Failure::new(NO_CREDENTIALS_MESSAGE));
         }
@@ -91,9 +95,9 @@ impl Leave {
             // The store may have members that the configuration does not list.
             let preferred = machine(if others.is_empty() { &endpoints } else { &others })?;
             let listed = list_members_with_retry(&preferred).await;
-            let removed = is_removed(&listed);
+            let removed = indicates_machine_removed(&listed);
             if removed && !self.force {
-                return Err(Failure::new(REMOVED_MESSAGE));
+                return Err(Failure::new(MACHINE_REMOVED_MESSAGE));
             }
             let listed = listed.unwrap_or_default().into_iter().flat_map(|member| member.client_urls);
             for url in parse_urls(&listed.collect::<Vec<_>>())? {
@@ -106,9 +110,11 @@ impl Leave {
             let as_root = directory.client_settings(preferred.collect(), Some(EnrollmentFile::Root));
             let node = (has_store && !removed).then(|| create_client(&as_root)).transpose()?;
             let member = match &node {
-                Some(store) => {
-                    self.skip_if_forced(own_member(store, &store_settings.advertise_peer).await)?.flatten()
-                }
+                Some(store) => self
+                    .ignore_error_if_forced(
+                        find_local_member(store, &store_settings.advertise_peer_urls).await,
+                    )?
+                    .flatten(),
                 None => None,
             };
             let store = machine(&endpoints)?;
@@ -121,15 +127,17 @@ impl Leave {
             }
             self.stop_services(&services, &agent).await?;
             let store = if others.is_empty() { None } else { Some(machine(&others)?) };
-            self.skip_if_forced(deregister_machine(store.as_ref(), &host.id).await)?;
+            self.ignore_error_if_forced(deregister_machine(store.as_ref(), &host.id).await)?;
             remove_local_state(&services, &directory, &host, has_store).await
         })
     }
 
-    /// Returns whether to leave without contacting the cluster. This is the case if `--force` is set and the machine ID
-    /// has changed. Such a machine may be a clone that holds the original machine's certificates, and its requests would
-    /// remove the original.
-    fn skips_cluster(&self) -> bool {
+    /// Returns whether `muster leave` must not contact the cluster, which is the case if `--force` is set and the
+    /// machine ID has changed.
+    ///
+    /// A changed ID suggests that this machine is a clone. A clone has the original machine's certificates, so the
+    /// cluster would remove the original machine by mistake.
+    fn must_leave_offline(&self) -> bool {
         let may_be_clone = self.force && MachineIdChange::detect().is_some();
         if may_be_clone {
             progress!(
@@ -161,9 +169,9 @@ impl Leave {
     ) -> Result<(), Failure> {
         let mut signals = ShutdownSignals::listen()?;
         if should_drain {
-            let request_drain = async || set_leaving(store, id, true).await;
+            let request_drain = async || set_machine_leaving(store, id, true).await;
             tokio::select! {
-                drained = drain(store, id, self.wait, request_drain) => drop(self.skip_if_forced(drained)?),
+                drained = drain(store, id, self.wait, request_drain) => drop(self.ignore_error_if_forced(drained)?),
                 signal = signals.recv() => {
                     let reason = format!("{signal}: this machine stays in the cluster; units that have already moved may move back");
                     return Err(Failure::with_code(SIGINT_STATUS, reason));
@@ -177,14 +185,14 @@ impl Leave {
             std::process::exit(SIGINT_STATUS.into());
         });
         if let Some((node, member)) = node {
-            self.skip_if_forced(leave_store(node, &member).await)?;
+            self.ignore_error_if_forced(leave_store(node, &member).await)?;
         }
         Ok(())
     }
 
     /// Handles the result of a step that `--force` may skip. If the step failed and `--force` is set, prints the error
     /// and returns `None`. Without `--force`, returns the error with a hint about that flag.
-    fn skip_if_forced<T>(&self, outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    fn ignore_error_if_forced<T>(&self, outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
         match outcome {
             Err(failure) if self.force => {
                 progress!("skipping a failed step: {}", failure.message);
@@ -240,13 +248,13 @@ async fn remove_local_state(
     for file in EnrollmentFile::ALL {
         directory.remove(file)?;
     }
-    outln!("{} has left the cluster", host.name);
+    outln!("{} has left the cluster", host.hostname);
     Ok(())
 }
 
 /// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.
 async fn cancel_leaving(store: &Client, id: &MachineId) {
-    if let Err(failure) = set_leaving(store, id, false).await {
+    if let Err(failure) = set_machine_leaving(store, id, false).await {
         progress!(
             "cannot cancel the drain: {}; no units are placed on this machine until you run `systemctl restart \
              muster-agent`",
@@ -255,12 +263,12 @@ async fn cancel_leaving(store: &Client, id: &MachineId) {
     }
 }
 
-/// Lists the store's members, retrying after errors. If this machine's certificate is revoked, the server may close the
-/// connection before the client has read the rejection.
+/// Lists the store's members and retries after errors. Retrying helps to detect a revoked certificate, because the
+/// server's rejection sometimes arrives only as a closed connection.
 async fn list_members_with_retry(store: &Client) -> Result<Vec<MemberInfo>, ClientError> {
     let mut listed = store.members().await;
-    for _ in 1..MAX_ATTEMPTS {
-        if listed.is_ok() || is_removed(&listed) {
+    for _ in 1..MAX_MEMBER_LIST_ATTEMPTS {
+        if listed.is_ok() || indicates_machine_removed(&listed) {
             break;
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -270,7 +278,7 @@ async fn list_members_with_retry(store: &Client) -> Result<Vec<MemberInfo>, Clie
 }
 
 /// Returns this machine's store member, or `None` if it was already removed. Fails if it is the last member.
-async fn own_member(store: &Client, peer_urls: &[String]) -> Result<Option<MemberInfo>, Failure> {
+async fn find_local_member(store: &Client, peer_urls: &[String]) -> Result<Option<MemberInfo>, Failure> {
     let members = store.members().await?;
     let (own, others): (Vec<MemberInfo>, Vec<MemberInfo>) =
         members.into_iter().partition(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
@@ -286,8 +294,8 @@ async fn leave_store(store: &Client, own: &MemberInfo) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops and removes the cluster's units that are still on this machine after the agent has exited. If `keep_units` is set,
-/// removes only the units with `OnPartition=stop`.
+/// Stops and removes the cluster units that remain on this machine after its agent has exited. If `keep_units` is set,
+/// only units with `OnPartition=stop` are stopped and removed.
 async fn stop_cluster_units(
     services: &LocalServices,
     agent: &AgentSettings,
@@ -322,12 +330,12 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
     if let Err(error) = budget::remove_machine(store, id).await {
         progress!("cannot remove this machine from budgets, which still count it: {error}");
     }
-    revocation_result(store.revoke_own_certificates().await)
+    report_revocation(store.revoke_own_certificates().await)
 }
 
 /// Reports the result of revoking this machine's certificates. Status 403 counts as success, because it means that they
 /// are already revoked.
-fn revocation_result(outcome: Result<(), ClientError>) -> Result<(), Failure> {
+fn report_revocation(outcome: Result<(), ClientError>) -> Result<(), Failure> {
     match outcome {
         Ok(()) | Err(ClientError::Http { status: 403, .. }) => {
             progress!("this machine's certificates are revoked");

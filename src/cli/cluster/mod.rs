@@ -35,20 +35,20 @@ pub(super) fn require_root() -> Result<(), Failure> {
 
 /// Returns whether a request for the member list was denied. Every machine in the cluster may list the members, so a
 /// denial means that this machine was removed.
-pub(super) fn is_removed<T>(members: &Result<T, ClientError>) -> bool {
+pub(super) fn indicates_machine_removed<T>(members: &Result<T, ClientError>) -> bool {
     members
         .as_ref()
         .is_err_and(|error| error.is_denied() || matches!(error, ClientError::Http { status: 403, .. }))
 }
 
-/// Returns whether any endpoint denies this machine access. Asks all endpoints, because the local store node may not
-/// know that the machine was removed.
+/// Returns whether any store member rejects this machine because the machine was removed from the cluster. Asks every
+/// endpoint, because the local store node may not have learned of the removal.
 pub(super) async fn is_rejected_by_members(client: &Client) -> bool {
-    let is_rejected_by = async |url| is_removed(&client.with_endpoint(url).members().await);
+    let is_rejected_by = async |url| indicates_machine_removed(&client.with_endpoint(url).members().await);
     join_all(client.endpoints().into_iter().map(is_rejected_by)).await.contains(&true)
 }
 
-pub(super) const REMOVED_MESSAGE: &str = "this machine was removed from its cluster: run `muster leave --force` to clean up, then `muster join` with a new \
+pub(super) const MACHINE_REMOVED_MESSAGE: &str = "this machine was removed from its cluster: run `muster leave --force` to clean up, then `muster join` with a new \
  token to rejoin";
 
 fn parse_urls(texts: &[String]) -> Result<Vec<Url>, Failure> {

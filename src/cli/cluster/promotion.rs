@@ -20,7 +20,7 @@ pub(super) async fn promote_replicas(client: &Client, own_name: &str) -> Result<
     loop {
         let statuses = client.member_statuses().await.ok().flatten();
         let members = statuses.map(|statuses| statuses.members).unwrap_or_default();
-        match next_step(&members, own_name) {
+        match next_promotion_step(&members, own_name) {
             PromotionStep::Promote(ids) => {
                 let voters = members.iter().filter(|member| member.role == ReportedMemberRole::Voter).count()
                     + ids.len();
@@ -65,13 +65,13 @@ enum PromotionStep {
     Done,
     /// The store has fewer than three members.
     TooFewMembers,
-    /// A replica has not caught up, or the member list is unavailable.
+    /// Promotion must wait, because a read replica has not caught up with the leader or the member list is unavailable.
     Wait,
     /// IDs of the members to promote.
     Promote(Vec<String>),
 }
 
-fn next_step(members: &[MemberStatus], own_name: &str) -> PromotionStep {
+fn next_promotion_step(members: &[MemberStatus], own_name: &str) -> PromotionStep {
     let voters = members.iter().filter(|member| member.role != ReportedMemberRole::Replica).count();
     // If the store already has enough voters, promote only the joining member. Any other read replica is meant to stay
     // one.
@@ -117,12 +117,15 @@ mod tests {
         let one = member("1", ReportedMemberRole::Voter, 0);
         let (two, three) =
             (member("2", ReportedMemberRole::Replica, 5), member("3", ReportedMemberRole::Replica, 5));
-        assert_eq!(next_step(&[], "1"), PromotionStep::Wait);
-        assert_eq!(next_step(std::slice::from_ref(&one), "1"), PromotionStep::Done);
-        assert_eq!(next_step(&[one.clone(), two.clone()], "2"), PromotionStep::TooFewMembers);
+        assert_eq!(next_promotion_step(&[], "1"), PromotionStep::Wait);
+        assert_eq!(next_promotion_step(std::slice::from_ref(&one), "1"), PromotionStep::Done);
+        assert_eq!(next_promotion_step(&[one.clone(), two.clone()], "2"), PromotionStep::TooFewMembers);
         let late = MemberStatus { lag: Some(100_000), ..three.clone() };
-        assert_eq!(next_step(&[one.clone(), two.clone(), late], "3"), PromotionStep::Wait);
-        assert_eq!(next_step(&[one, two, three], "3"), PromotionStep::Promote(vec!["2".into(), "3".into()]));
+        assert_eq!(next_promotion_step(&[one.clone(), two.clone(), late], "3"), PromotionStep::Wait);
+        assert_eq!(
+            next_promotion_step(&[one, two, three], "3"),
+            PromotionStep::Promote(vec!["2".into(), "3".into()])
+        );
     }
 
     #[test]
@@ -130,7 +133,7 @@ mod tests {
         let voters = ["1", "2", "3"].map(|id| member(id, ReportedMemberRole::Voter, 0));
         let is_candidate = |id| member(id, ReportedMemberRole::Replica, 0);
         let members = [&voters[..], &[is_candidate("4"), is_candidate("5")]].concat();
-        assert_eq!(next_step(&members, "5"), PromotionStep::Promote(vec!["5".into()]));
-        assert_eq!(next_step(&members, "1"), PromotionStep::Done);
+        assert_eq!(next_promotion_step(&members, "5"), PromotionStep::Promote(vec!["5".into()]));
+        assert_eq!(next_promotion_step(&members, "1"), PromotionStep::Done);
     }
 }

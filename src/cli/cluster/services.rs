@@ -14,13 +14,13 @@ pub(super) const STORE_UNIT: &str = "muster-store.service";
 /// Services that run on every machine.
 pub(super) const DAEMON_UNITS: [&str; 2] = ["muster-agent.service", "muster-rebootd.service"];
 
-/// Interval between "still starting" messages.
+/// Interval between the progress messages printed while a service is still starting.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Time for which a call is retried while systemd does not answer.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time for which a D-Bus call is retried while systemd does not answer.
+const SYSTEMD_BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Connection to the local systemd for managing Muster's services.
@@ -40,7 +40,7 @@ impl LocalServices {
     /// configuration.
     pub async fn start(&self, unit: &str, restart: bool) -> Result<(), Failure> {
         self.enable(&[unit]).await?;
-        self.start_enabled(unit, restart).await
+        self.start_and_wait(unit, restart).await
     }
 
     async fn enable(&self, units: &[&str]) -> Result<(), Failure> {
@@ -63,7 +63,7 @@ impl LocalServices {
         }
     }
 
-    async fn start_enabled(&self, unit: &str, restart: bool) -> Result<(), Failure> {
+    async fn start_and_wait(&self, unit: &str, restart: bool) -> Result<(), Failure> {
         let name = parse_unit_name(unit)?;
         if restart {
             retry_while_busy(&format!("stop {unit}"), || self.systemd.stop(&name)).await?;
@@ -99,7 +99,7 @@ impl LocalServices {
     pub async fn start_daemons(&self, restart: bool) -> Result<(), Failure> {
         let [agent, rebootd] = DAEMON_UNITS;
         self.enable(&DAEMON_UNITS).await?;
-        tokio::try_join!(self.start_enabled(agent, restart), self.start_enabled(rebootd, restart)).map(drop)
+        tokio::try_join!(self.start_and_wait(agent, restart), self.start_and_wait(rebootd, restart)).map(drop)
     }
 
     /// Disables and stops a unit.
@@ -129,12 +129,13 @@ impl LocalServices {
     }
 }
 
-/// Repeats an idempotent call while systemd is too busy to answer. `action` completes the sentence "cannot …".
+/// Retries an idempotent D-Bus call while systemd is too busy to answer. `action` describes the call in messages, for
+/// example "reload systemd".
 async fn retry_while_busy<T, F>(action: &str, mut call: impl FnMut() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, BusError>>,
 {
-    let deadline = tokio::time::Instant::now() + BUSY_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + SYSTEMD_BUSY_TIMEOUT;
     loop {
         match call().await {
             Err(error) if is_transient(&error) && tokio::time::Instant::now() < deadline => {
@@ -178,7 +179,7 @@ pub(in crate::cli) async fn wait_until_store_serves() -> bool {
                 return false;
             }
             // A node of version 0.1 sets no status, and is active only once it serves.
-            if is("StatusText", StoreNodePhase::Serving.status()) || is("StatusText", "") {
+            if is("StatusText", StoreNodePhase::Serving.systemd_status_line()) || is("StatusText", "") {
                 return true;
             }
         }

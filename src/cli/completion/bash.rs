@@ -8,8 +8,10 @@ use std::path::Path;
 use clap::Command;
 use clap_complete::env::EnvCompleter;
 
-/// Bash adapter for clap's completion. Its script splits the command line only at white space. It then trims each
-/// candidate to the part after the last typed `@`, `:` or `=`, because bash replaces only that part.
+/// Connects clap's completion engine to bash.
+///
+/// Bash treats `@`, `:` and `=` as word breaks, which would split unit names and URLs. The generated script therefore
+/// matches whole arguments, and gives bash only the part of each match that follows the last word break.
 #[derive(Debug)]
 pub(super) struct BashCompleter;
 

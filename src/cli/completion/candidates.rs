@@ -16,20 +16,22 @@ use crate::model::budget::BUDGETS_DIR;
 use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
 
-/// Timeout for fetching completion candidates from the store. It keeps the shell responsive, but allows the 2 s that a
-/// TLS handshake and a read through a distant follower take.
+/// Timeout for fetching completion candidates from the store. It is short, because the shell blocks meanwhile. It must
+/// exceed 2 seconds, which a request to a distant store node can take.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Commands that accept unit files as well as unit names.
-const FILE_COMMANDS: [&str; 2] = ["start", "submit"];
+const COMMANDS_ACCEPTING_FILES: [&str; 2] = ["start", "submit"];
 
 /// Attaches a completer to each argument according to its value name, such as `UNIT` or `KEY`.
 pub(super) fn attach_completers(command: Command) -> Command {
-    let takes_files = FILE_COMMANDS.contains(&command.get_name());
-    command.mut_args(|argument| with_candidates(argument, takes_files)).mut_subcommands(attach_completers)
+    let takes_files = COMMANDS_ACCEPTING_FILES.contains(&command.get_name());
+    command
+        .mut_args(|argument| with_value_completer(argument, takes_files))
+        .mut_subcommands(attach_completers)
 }
 
-fn with_candidates(argument: Arg, takes_files: bool) -> Arg {
+fn with_value_completer(argument: Arg, takes_files: bool) -> Arg {
     let value_name = argument.get_value_names().and_then(|names| names.first()).map(|name| name.to_string());
     let completer = match value_name.unwrap_or_else(|| argument.get_id().as_str().to_uppercase()).as_str() {
         "UNIT" if takes_files => ArgValueCompleter::new(complete_unit_or_file),
@@ -46,7 +48,8 @@ fn with_candidates(argument: Arg, takes_files: bool) -> Arg {
     argument.add(completer)
 }
 
-/// Returns the names that start with `word`.
+/// Fetches names from the store with the function `names`, and returns those that start with `word` as completion
+/// candidates.
 fn matching_names(
     word: &OsStr,
     names: impl AsyncFn(&Client) -> Result<Vec<String>, Failure>,
@@ -125,7 +128,8 @@ fn complete_key(word: &OsStr) -> Vec<CompletionCandidate> {
     keys.filter(|key| key.starts_with(&word)).map(CompletionCandidate::new).collect()
 }
 
-/// Queries the store selected by the flags typed so far. Returns `None` on an error or timeout.
+/// Runs `query` against the store, with the connection flags of the command line that is being completed. Returns `None`
+/// on an error or timeout.
 fn query_store<T>(query: impl AsyncFnOnce(Client) -> Result<T, Failure>) -> Option<T> {
     let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
     let typed = Cli::command().ignore_errors(true).try_get_matches_from(words).ok()?;

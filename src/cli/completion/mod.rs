@@ -11,8 +11,9 @@ use clap_complete::env::{CompleteEnv, Elvish, Fish, Powershell, Shells, Zsh};
 use super::{Cli, Failure, manual};
 use crate::cli::terminal::say;
 
-/// Environment variable that marks a completion request. The script sets it to the shell's name.
-const COMPLETE_VARIABLE: &str = "_MUSTER_COMPLETE";
+/// Environment variable that asks `muster` for completions instead of running a command. The completion script sets it
+/// to the shell's name.
+const COMPLETION_ENV_VAR: &str = "_MUSTER_COMPLETE";
 
 const SHELLS: Shells<'static> = Shells(&[&bash::BashCompleter, &Elvish, &Fish, &Powershell, &Zsh]);
 
@@ -33,7 +34,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     let shell =
         SHELLS.completer(&name).ok_or_else(|| Failure::usage(format!("unsupported shell: {name}")))?;
     let mut script = Vec::new();
-    shell.write_registration(COMPLETE_VARIABLE, "muster", "muster", "muster", &mut script)?;
+    shell.write_registration(COMPLETION_ENV_VAR, "muster", "muster", "muster", &mut script)?;
     if args.shell == clap_complete::Shell::Zsh {
         // If the script is autoloaded as _muster, it must also serve the first completion itself (zshcompsys(1)).
         script.extend_from_slice(
@@ -46,8 +47,8 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
 
 /// Handles a shell's completion request. Returns `None` for a normal invocation.
 pub(super) fn handle_completion_request() -> Option<ExitCode> {
-    let command = || candidates::attach_completers(manual::with_topics(Cli::command()));
-    let shells = CompleteEnv::with_factory(command).var(COMPLETE_VARIABLE).shells(SHELLS);
+    let command = || candidates::attach_completers(manual::add_help_topics(Cli::command()));
+    let shells = CompleteEnv::with_factory(command).var(COMPLETION_ENV_VAR).shells(SHELLS);
     match shells.try_complete(std::env::args_os(), None) {
         Ok(true) => Some(ExitCode::SUCCESS),
         Ok(false) => None,

@@ -21,51 +21,54 @@ const PRESENCE_TTL: Duration = Duration::from_secs(4);
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(20);
 const OUTAGE_DURATION: Duration = Duration::from_secs(12);
 
-/// Stack size of a simulated machine's thread. It equals that of a main thread, on which the agent normally runs.
+/// Stack size of the thread that runs a simulated machine's agent. A real agent runs on the main thread, so this is the
+/// usual size of a main thread's stack.
 const STACK_BYTES: usize = 8 << 20;
 
-/// The demo's machines, which lose power in turn.
+/// The simulated machines of `muster demo`. One machine after another suffers a simulated power outage.
 pub(super) struct SimulatedMachines {
-    folder: PathBuf,
+    directory: PathBuf,
     endpoints: Vec<String>,
-    power: Vec<CancellationToken>,
-    boots: usize,
-    next: usize,
-    is_down: bool,
-    since: Instant,
+    power_off_tokens: Vec<CancellationToken>,
+    boot_count: usize,
+    outage_machine_index: usize,
+    is_outage_active: bool,
+    last_power_change: Instant,
 }
 
 impl SimulatedMachines {
     pub fn boot(directory: &Path, endpoints: &[String]) -> Self {
         let (directory, endpoints) = (directory.to_path_buf(), endpoints.to_vec());
         let mut machines = Self {
-            folder: directory,
+            directory,
             endpoints,
-            power: Vec::new(),
-            boots: 0,
-            next: 1,
-            is_down: false,
-            since: Instant::now(),
+            power_off_tokens: Vec::new(),
+            boot_count: 0,
+            outage_machine_index: 1,
+            is_outage_active: false,
+            last_power_change: Instant::now(),
         };
-        machines.power = (0..MACHINE_COUNT).map(|number| machines.start(number)).collect();
+        machines.power_off_tokens = (0..MACHINE_COUNT).map(|number| machines.start(number)).collect();
         machines
     }
 
     /// Starts or ends a power outage if one is due. Returns a status line.
     pub fn tick(&mut self) -> String {
-        let name = machine_name(self.next);
-        if self.since.elapsed() > if self.is_down { OUTAGE_DURATION } else { OUTAGE_INTERVAL } {
-            self.since = Instant::now();
-            if self.is_down {
-                self.power[self.next] = self.start(self.next);
-                self.next = (self.next + 1) % MACHINE_COUNT;
+        let name = machine_name(self.outage_machine_index);
+        if self.last_power_change.elapsed()
+            > if self.is_outage_active { OUTAGE_DURATION } else { OUTAGE_INTERVAL }
+        {
+            self.last_power_change = Instant::now();
+            if self.is_outage_active {
+                self.power_off_tokens[self.outage_machine_index] = self.start(self.outage_machine_index);
+                self.outage_machine_index = (self.outage_machine_index + 1) % MACHINE_COUNT;
             } else {
-                self.power[self.next].cancel();
+                self.power_off_tokens[self.outage_machine_index].cancel();
             }
-            self.is_down = !self.is_down;
+            self.is_outage_active = !self.is_outage_active;
         }
-        let seconds_left = |time: Duration| time.saturating_sub(self.since.elapsed()).as_secs();
-        match self.is_down {
+        let seconds_left = |time: Duration| time.saturating_sub(self.last_power_change.elapsed()).as_secs();
+        match self.is_outage_active {
             true => format!(
                 "{name} has lost power, so its units move to other machines. It restarts in {} s.",
                 seconds_left(OUTAGE_DURATION)
@@ -73,17 +76,17 @@ impl SimulatedMachines {
             false => format!(
                 "In {} s, {} will lose power.",
                 seconds_left(OUTAGE_INTERVAL),
-                self::machine_name(self.next)
+                self::machine_name(self.outage_machine_index)
             ),
         }
     }
 
     /// Boots a machine on its own thread. Cancelling the returned token simulates a power loss.
     fn start(&mut self, number: usize) -> CancellationToken {
-        self.boots += 1;
-        let (power, boot) = (CancellationToken::new(), self.boots);
+        self.boot_count += 1;
+        let (power, boot) = (CancellationToken::new(), self.boot_count);
         let (directory, endpoints, power_loss) =
-            (self.folder.join(format!("machine-{number}-{boot}")), self.endpoints.clone(), power.clone());
+            (self.directory.join(format!("machine-{number}-{boot}")), self.endpoints.clone(), power.clone());
         let run_machine = move || {
             // Errors are ignored: they are expected after a power loss and at the end of the demo.
             let _ = block_on(async {
@@ -104,7 +107,7 @@ fn machine_name(number: usize) -> String {
 
 /// Runs the agent of one simulated machine until the future is dropped.
 async fn run_simulated_agent(
-    folder: PathBuf,
+    machine_dir: PathBuf,
     endpoints: Vec<String>,
     number: usize,
     boot: usize,
@@ -113,9 +116,9 @@ async fn run_simulated_agent(
         presence_ttl: Some(HumanDuration(PRESENCE_TTL)),
         hostname: Some(machine_name(number)),
         machine_id: Some(format!("{:032x}", 0xa1_u128 + number as u128).chars().rev().collect()),
-        run_directory: Some(folder.join("run")),
-        state_directory: Some(folder.join("state")),
-        systemd_directory: Some(folder.join("systemd")),
+        run_directory: Some(machine_dir.join("run")),
+        state_directory: Some(machine_dir.join("state")),
+        systemd_directory: Some(machine_dir.join("systemd")),
         ..AgentFragment::default()
     };
     let settings = AgentSettings::try_from(fragment)?;
@@ -127,7 +130,7 @@ async fn run_simulated_agent(
     info.boot_id = format!("{}-{boot}", info.boot_id);
     let fragment = ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() };
     let client = Client::new(&ClientSettings::try_from(fragment)?)?;
-    let systemd = Systemd::new(FakeSystemd::starting_at(now.as_microsecond().unsigned_abs()));
+    let systemd = Systemd::new(FakeSystemd::with_start_time(now.as_microsecond().unsigned_abs()));
     let metrics = AgentMetrics::new()?;
     agent::run(&settings, client, systemd, info, metrics, CancellationToken::new())
         .await

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::failure::propagate_status;
+use super::failure::propagate_exit_status;
 use super::terminal::screen::RefreshingScreen;
 use super::terminal::signals::ShutdownSignals;
 use super::unit::PrivateTempDir;
@@ -79,7 +79,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
             if let Some((program, arguments)) = args.command.split_first() {
                 let mut command = nodes.command(program, directory.path());
                 let status = command.args(arguments).status().await;
-                return propagate_status(
+                return propagate_exit_status(
                     status.map_err(|error| {
                         Failure::with_code(127, format!("{}: {error}", program.display()))
                     })?,
@@ -130,7 +130,7 @@ async fn wait_for_leader(client: &Client, nodes: &DemoNodes, started_at: Instant
 /// Returns the status screen once the cluster is healthy.
 async fn wait_until_healthy(client: &Client, started_at: Instant) -> Result<String, Failure> {
     loop {
-        let (is_healthy, text) = status::health_and_screen(client).await;
+        let (is_healthy, text) = status::fetch_health_and_status_text(client).await;
         if is_healthy {
             errln!("demo: a cluster of three is up after {:.1} s", started_at.elapsed().as_secs_f32());
             return Ok(text);
@@ -153,7 +153,7 @@ async fn show_live_status(
 ) -> Result<(), Failure> {
     let mut screen = RefreshingScreen::default();
     loop {
-        let (_, text) = status::health_and_screen(client).await;
+        let (_, text) = status::fetch_health_and_status_text(client).await;
         let outage_status = machines.tick();
         screen.show(format!(
             "{text}\n\

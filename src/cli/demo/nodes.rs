@@ -19,9 +19,9 @@ const EMPTY_CONFIG_DIR: &str = "configuration";
 
 /// Store node processes, killed on drop.
 pub(super) struct DemoNodes {
-    ports: Vec<u16>,
-    running: RefCell<Vec<Child>>,
-    folder: PathBuf,
+    client_ports: Vec<u16>,
+    processes: RefCell<Vec<Child>>,
+    directory: PathBuf,
 }
 
 impl DemoNodes {
@@ -66,18 +66,23 @@ impl DemoNodes {
             .map(start)
             .collect::<Result<_, std::io::Error>>();
         let running = running.map_err(|error| Failure::new(format!("cannot start a node: {error}")))?;
-        Ok(Self { ports: clients.to_vec(), running: RefCell::new(running), folder: directory.into() })
+        Ok(Self {
+            client_ports: clients.to_vec(),
+            processes: RefCell::new(running),
+            directory: directory.into(),
+        })
     }
 
-    /// Fails if a node has exited, with the last error from its log if there is one.
+    /// Checks that all of the demo's store nodes are still running. If one has exited, the error quotes the last error
+    /// message in that node's log.
     pub fn require_running(&self) -> Result<(), Failure> {
-        for (name, node) in NODE_NAMES.iter().zip(self.running.borrow_mut().iter_mut()) {
+        for (name, node) in NODE_NAMES.iter().zip(self.processes.borrow_mut().iter_mut()) {
             if let Ok(Some(status)) = node.try_wait() {
                 let error_text =
-                    std::fs::read_to_string(self.folder.join(format!("{name}.log"))).unwrap_or_default();
+                    std::fs::read_to_string(self.directory.join(format!("{name}.log"))).unwrap_or_default();
                 let last = error_text.lines().rev().find_map(|line| line.strip_prefix("muster: "));
                 let fallback =
-                    format!("{status}; check that {} has a few megabytes free", self.folder.display());
+                    format!("{status}; check that {} has a few megabytes free", self.directory.display());
                 return Err(Failure::new(format!("a store node exited: {}", last.unwrap_or(&fallback))));
             }
         }
@@ -86,7 +91,7 @@ impl DemoNodes {
 
     /// Returns the nodes' client URLs.
     pub fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|port| loopback_url(*port)).collect()
+        self.client_ports.iter().map(|port| loopback_url(*port)).collect()
     }
 
     /// Builds a command whose `MUSTER_ENDPOINTS` points to the demo nodes.
@@ -134,7 +139,8 @@ fn isolated_command(program: &OsStr, directory: &Path) -> Command {
     command
 }
 
-/// Returns whether an environment variable configures Muster or etcd, and so could select another cluster.
+/// Returns whether an environment variable configures Muster or etcd. The demo removes such variables, because they
+/// could direct a command to a real cluster.
 fn is_config_variable(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     name.starts_with("MUSTER_") || name.starts_with("ETCD")

@@ -10,24 +10,24 @@ use tokio::time::timeout;
 use url::Url;
 
 use super::{Finding, records};
-use crate::cli::cluster::{is_rejected_by_members, is_removed};
+use crate::cli::cluster::{indicates_machine_removed, is_rejected_by_members};
 use crate::cli::unit::ClusterView;
 use crate::cli::{Context, status};
 use crate::client::{Client, MemberInfo};
 use crate::clock::wall_time;
 
 const NETWORK_CHECK_NAME: &str = "network";
-/// Time after which a probed host counts as off or firewalled.
+/// Timeout for probing a host. A host that does not respond in time is reported as down or blocked by a firewall.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PROBED_AGENTS: usize = 64;
-/// Largest clock difference to a store member that passes the check. A larger one affects certificate validity and makes
-/// recorded times misleading.
+/// Largest accepted difference between this machine's clock and a store member's clock. A larger difference disturbs
+/// certificate validation and makes timestamps misleading.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 5;
 
 pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
     // Connect with the machine's certificate, which grants all reads needed here; the `root` user has a certificate only
     // on store members. Invalid settings were already reported by the configuration check.
-    let Ok(settings) = context.machine_settings() else { return Vec::new() };
+    let Ok(settings) = context.machine_client_settings() else { return Vec::new() };
     let client = match Client::new(&settings) {
         Ok(client) => client,
         Err(error) => {
@@ -38,7 +38,10 @@ pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
     let listed = client.members().await;
     let has_no_leader = listed.is_ok() && client.leader().await.is_err();
     let members = match listed {
-        refused if is_removed(&refused) || has_no_leader && is_rejected_by_members(&client).await => {
+        refused
+            if indicates_machine_removed(&refused)
+                || has_no_leader && is_rejected_by_members(&client).await =>
+        {
             return vec![Finding::failed(
                 "cluster",
                 "access denied because this machine was removed",
@@ -132,18 +135,20 @@ async fn check_member_ports(members: &[MemberInfo]) -> Vec<Finding> {
     }
 }
 
-/// Probes the agents that serve logs and unit states to other machines.
+/// Checks that this machine can connect to the HTTP API of the cluster's agents.
 async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
     let probe_target = |info: &crate::model::machine::MachineInfo| {
-        Some((info.hostname.clone(), Url::parse(info.api.as_deref()?).ok()?))
+        Some((info.hostname.clone(), Url::parse(info.api_url.as_deref()?).ok()?))
     };
     let targets = view.machines.values().filter_map(probe_target).take(MAX_PROBED_AGENTS).collect();
     probe_ports(targets, "on that machine, run `systemctl status muster-agent` and check the firewall; until then, its logs can only be \
      read locally").await
 }
 
-/// Reports a machine whose agent is marked as stopped in the store. The report suggests `systemctl restart`, because the
-/// agent may in fact be running. In version 0.1, a second agent process on the same machine could leave the mark set.
+/// Returns a failed check if the store records a machine's agent as stopped.
+///
+/// The suggested fix is `systemctl restart`, not `start`, because version 0.1 could wrongly record a running agent as
+/// stopped.
 fn check_agent_stopped(info: &crate::model::machine::MachineInfo) -> Option<Finding> {
     let name = &info.hostname;
     info.agent_stopped.then(|| {

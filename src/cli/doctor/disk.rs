@@ -12,7 +12,7 @@ use crate::config::{StoreFragment, StoreSettings};
 
 const DISK_CHECK_NAME: &str = "disk";
 const FLUSH_SAMPLES: usize = 15;
-/// Size of each test write, comparable to a small write to the Raft log.
+/// Size of each write used to measure flush latency. It is comparable to a small write to the Raft log.
 const TEST_WRITE_BYTES: usize = 4096;
 /// Longest median flush time that passes the check. With slower flushes, a busy follower may miss Raft heartbeats.
 const MAX_FLUSH_TIME: Duration = Duration::from_millis(25);
@@ -52,7 +52,7 @@ pub(super) fn check_data_disk(context: &Context) -> Vec<Finding> {
         ),
         _ => Finding::ok(DISK_CHECK_NAME, format!("{path} has {} GiB free", free_bytes >> 30)),
     };
-    let flush = match measure_flush(&directory) {
+    let flush = match measure_flush_latency(&directory) {
         Err(error) => {
             Finding::unknown(DISK_CHECK_NAME, format!("cannot measure the flush latency in {path}: {error}"))
         }
@@ -73,7 +73,7 @@ pub(super) fn check_data_disk(context: &Context) -> Vec<Finding> {
 }
 
 /// Returns the median duration of a small write followed by `fdatasync`.
-fn measure_flush(directory: &Path) -> std::io::Result<Duration> {
+fn measure_flush_latency(directory: &Path) -> std::io::Result<Duration> {
     let path = directory.join(format!("doctor-{}.tmp", std::process::id()));
     let measured: std::io::Result<Duration> = (|| {
         let mut file = std::fs::File::create(&path)?;

@@ -11,7 +11,7 @@ const CERTIFICATE_CHECK_NAME: &str = "certificates";
 const KEY_CHECK_NAME: &str = "keys";
 const SECONDS_PER_DAY: i64 = 86_400;
 
-/// Checks the files written by `muster init` or `muster join`, if there are any.
+/// Checks the expiry of this machine's certificates and the file permissions of its private keys.
 pub(super) fn check_certificates_and_keys(now: Timestamp) -> Vec<Finding> {
     let Ok(directory) = EnrollmentDir::system() else { return Vec::new() };
     let installed = match LocalCertificate::load_all(&directory) {

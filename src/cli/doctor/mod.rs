@@ -42,26 +42,39 @@ enum FindingStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Finding {
     /// Name of the check.
-    check: &'static str,
+    #[serde(rename = "check")]
+    check_name: &'static str,
     state: FindingStatus,
     /// Description of the result.
-    says: String,
+    #[serde(rename = "says")]
+    message: String,
     /// Command or action that fixes the problem.
     #[serde(skip_serializing_if = "Option::is_none")]
-    mend: Option<String>,
+    #[serde(rename = "mend")]
+    suggested_fix: Option<String>,
 }
 
 impl Finding {
     fn ok(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: FindingStatus::Ok, says: message.into(), mend: None }
+        Self { check_name: check, state: FindingStatus::Ok, message: message.into(), suggested_fix: None }
     }
 
     fn failed(check: &'static str, message: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { check, state: FindingStatus::Wrong, says: message.into(), mend: Some(fix.into()) }
+        Self {
+            check_name: check,
+            state: FindingStatus::Wrong,
+            message: message.into(),
+            suggested_fix: Some(fix.into()),
+        }
     }
 
     fn unknown(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: FindingStatus::Unknown, says: message.into(), mend: None }
+        Self {
+            check_name: check,
+            state: FindingStatus::Unknown,
+            message: message.into(),
+            suggested_fix: None,
+        }
     }
 }
 
@@ -74,8 +87,10 @@ pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
         all.extend(files::check_certificates_and_keys(wall_time()));
         all.extend(disk::check_data_disk(context));
         match setup_fault {
-            Some(fault) => all
-                .push(Finding::unknown("cluster", format!("not checked until the {} is fixed", fault.check))),
+            Some(fault) => all.push(Finding::unknown(
+                "cluster",
+                format!("not checked until the {} is fixed", fault.check_name),
+            )),
             None => all.extend(cluster::check_cluster(context).await),
         }
         Ok(all)
@@ -83,7 +98,7 @@ pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
     match context.output {
         Format::Json => jsonln!(serde_json::to_string_pretty(&findings)?),
         Format::Simple | Format::Extended => {
-            let colours = ColourMode::for_output();
+            let colours = ColourMode::detect_for_stdout();
             colours.print(context.output, &render_findings(&findings, colours))?;
         }
     }
@@ -101,12 +116,16 @@ fn render_findings(findings: &[Finding], colours: ColourMode) -> String {
             FindingStatus::Wrong => ("FAIL", Colour::Red),
             FindingStatus::Unknown => ("?", Colour::Yellow),
         };
-        let fix = finding.mend.as_ref().map(|fix| format!(": {}", strip_controls(fix))).unwrap_or_default();
+        let fix = finding
+            .suggested_fix
+            .as_ref()
+            .map(|fix| format!(": {}", strip_controls(fix)))
+            .unwrap_or_default();
         format!(
             "{}  {:<15}{}{fix}\n",
             colours.paint(&format!("{label:<5}"), colour),
-            finding.check,
-            strip_controls(&finding.says)
+            finding.check_name,
+            strip_controls(&finding.message)
         )
     };
     let failures = findings.iter().filter(|finding| finding.state == FindingStatus::Wrong).count();
@@ -141,20 +160,23 @@ fn check_configuration(context: &Context) -> Vec<Finding> {
         .map(|fault| {
             Finding::failed(
                 "configuration",
-                context.with_source(fault),
+                context.append_setting_source(fault),
                 "fix the file, then restart the services that read it (see `muster help settings`)",
             )
         })
         .collect();
     match failures.is_empty() {
         true => {
-            vec![Finding::ok("configuration", format!("all settings are valid{}", endpoints_note(context)))]
+            vec![Finding::ok(
+                "configuration",
+                format!("all settings are valid{}", describe_configured_endpoints(context)),
+            )]
         }
         false => failures,
     }
 }
 
-fn endpoints_note(context: &Context) -> String {
+fn describe_configured_endpoints(context: &Context) -> String {
     let endpoints = context.section::<ClientFragment>().ok().and_then(|client| client.endpoints);
     endpoints.map(|urls| format!(", the store is at {}", urls.join(", "))).unwrap_or_default()
 }

@@ -18,8 +18,9 @@ const CHECKED_SERVICES: [(&str, &str, &str); 3] = [
     ("muster-rebootd", "muster-rebootd.service", include_str!("../../../units/muster-rebootd.service")),
 ];
 
-/// Key under which a service's last error message from the journal is added to the map of its systemd properties.
-const REASON_PROPERTY: &str = "reason";
+/// Name of a pseudo-property that holds a service's last error message from the journal. `muster doctor` adds it to the
+/// properties that it reads from systemd.
+const LAST_ERROR_PROPERTY: &str = "reason";
 
 const QUERIED_PROPERTIES: [&str; 10] = [
     "LoadState",
@@ -66,7 +67,7 @@ pub(super) async fn check_services() -> Vec<Finding> {
                     || unit_properties.get("ActiveState").is_some_and(|state| state == "failed"))
                     && let Some(reason) = last_error_line(unit).await
                 {
-                    unit_properties.insert(REASON_PROPERTY.into(), reason);
+                    unit_properties.insert(LAST_ERROR_PROPERTY.into(), reason);
                 }
                 check_unit(check, &unit_properties, text)
             }
@@ -81,7 +82,7 @@ fn is_starting(properties: &BTreeMap<String, String>) -> bool {
     let has_property = |name: &str, value: &str| properties.get(name).is_some_and(|actual| actual == value);
     has_property("ActiveState", "activating")
         || has_property("ActiveState", "active")
-            && has_property("StatusText", StoreNodePhase::Joining.status())
+            && has_property("StatusText", StoreNodePhase::Joining.systemd_status_line())
 }
 
 fn check_load_state(service: &'static str, load_state: &str) -> Option<Finding> {
@@ -111,11 +112,11 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
     match active {
         // `muster leave` can leave a unit disabled and failed.
         "failed" if !is_enabled => return vec![Finding::ok(check, "not enabled on this machine")],
-        "failed" if !property(REASON_PROPERTY).is_empty() => {
+        "failed" if !property(LAST_ERROR_PROPERTY).is_empty() => {
             let fix = format!(
                 "fix the error, then run `systemctl restart {check}` (details: `journalctl -u {check}`)"
             );
-            findings.push(failed(&format!("has failed: {}", property(REASON_PROPERTY)), fix));
+            findings.push(failed(&format!("has failed: {}", property(LAST_ERROR_PROPERTY)), fix));
         }
         "failed" => findings.push(failed(
             &format!("has failed ({})", property("Result")),
@@ -124,10 +125,10 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
         // The service is in a restart loop.
         _ if is_starting(unit_properties)
             && !matches!(property("NRestarts"), "" | "0")
-            && !property(REASON_PROPERTY).is_empty() =>
+            && !property(LAST_ERROR_PROPERTY).is_empty() =>
         {
             findings.push(failed(
-                &format!("fails to start: {}", property(REASON_PROPERTY)),
+                &format!("fails to start: {}", property(LAST_ERROR_PROPERTY)),
                 format!("fix the error (details: `journalctl -u {check}`)"),
             ));
         }
@@ -195,7 +196,10 @@ mod tests {
         ];
         let unit_properties =
             usual.iter().chain(changes).map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        check_unit("muster-agent", &unit_properties, "text").into_iter().map(|finding| finding.says).collect()
+        check_unit("muster-agent", &unit_properties, "text")
+            .into_iter()
+            .map(|finding| finding.message)
+            .collect()
     }
 
     #[test]
@@ -217,9 +221,9 @@ mod tests {
             ["is running but not enabled, so it will not start at boot"]
         );
         let joining = [
-            ("StatusText", StoreNodePhase::Joining.status()),
+            ("StatusText", StoreNodePhase::Joining.systemd_status_line()),
             ("NRestarts", "2"),
-            (REASON_PROPERTY, "unknown member"),
+            (LAST_ERROR_PROPERTY, "unknown member"),
         ];
         assert_eq!(findings_with(&joining), ["fails to start: unknown member"]);
         let both = findings_with(&[

@@ -27,15 +27,15 @@ pub(super) struct FlagSetting {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FlagSource {
     CommandLine(&'static str),
-    /// Name of an environment variable.
-    Variable(String),
+    /// The flag was set by the environment variable with this name.
+    EnvironmentVariable(String),
 }
 
 impl fmt::Display for FlagSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::CommandLine(name) => write!(f, "--{name}"),
-            Self::Variable(name) => write!(f, "environment variable {name}"),
+            Self::EnvironmentVariable(name) => write!(f, "environment variable {name}"),
         }
     }
 }
@@ -82,11 +82,12 @@ fn positional_argument_error(argument: &str) -> EtcdStartError {
     ))
 }
 
-/// Returns the flags set only by `ETCD_*` variables, and warnings about unknown or shadowed variables.
+/// Reads etcd flags from `ETCD_*` environment variables. Skips variables that are unknown or overridden on the command
+/// line, and returns a warning for each of them.
 ///
 /// # Errors
-/// Fails with status 1 on an invalid value, as etcd does.
-pub(super) fn from_environment(
+/// Fails with exit status 1 on an invalid value, as etcd does.
+pub(super) fn flags_from_environment(
     environment: &[(String, String)],
     command_line: &[FlagSetting],
 ) -> Result<(Vec<FlagSetting>, Vec<String>), EtcdStartError> {
@@ -107,7 +108,7 @@ pub(super) fn from_environment(
         let text = parse_value(flag, text).map_err(|reason| {
             EtcdStartError::invalid_flags(format!("invalid value \"{text}\" for {name}: {reason}"))
         })?;
-        settings.push(FlagSetting { flag, text, source: FlagSource::Variable(name.clone()) });
+        settings.push(FlagSetting { flag, text, source: FlagSource::EnvironmentVariable(name.clone()) });
     }
     Ok((settings, warnings))
 }

@@ -26,20 +26,20 @@ pub(super) enum EtcdFlagType {
     Number(&'static str),
     /// Comma-separated URLs.
     Urls(&'static str),
-    /// One of the listed values.
+    /// The flag takes one of the values in the slice. The string is the default value.
     Choice(&'static [&'static str], &'static str),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FlagHandling {
-    /// Sets the given keys in `[store]`.
+    /// The flag's value is assigned to these settings of the `[store]` configuration section.
     Sets(&'static [&'static str]),
     /// The flag is ignored because it makes no difference to a v2 client. The string is the explanation that is logged.
     Ignored(&'static str),
     /// The flag accepts only the listed values or an empty value. The string is the error message for any other value.
     Restricted(&'static [&'static str], &'static str),
     Logging,
-    /// Prints a text instead of starting the store.
+    /// The flag prints information instead of starting the store, as `--version` does.
     PrintsText,
 }
 
@@ -92,7 +92,8 @@ fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
     (!is_defined).then(|| flag(name.leak(), kind, Sets(setting.keys), setting.help))
 }
 
-/// The etcd flags that `muster store` lacks or defines differently, grouped under the headings of `etcd --help`.
+/// Definitions of the etcd flags that have no identical flag in `muster store`, grouped under the headings of `etcd
+/// --help`.
 const FLAG_GROUPS: &[(&str, &[EtcdFlag])] = &[
     ("Member", MEMBER_FLAGS),
     ("Clustering", CLUSTERING_FLAGS),

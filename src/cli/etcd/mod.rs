@@ -20,7 +20,7 @@ use args::{FlagSetting, FlagSource};
 use flags::{EtcdFlag, FlagHandling};
 
 /// Exit status of Go's `flag` package for a syntax error.
-const USAGE_STATUS: u8 = 2;
+const USAGE_EXIT_STATUS: u8 = 2;
 
 /// Error message and exit status of the `etcd` command.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,14 +35,15 @@ impl EtcdStartError {
         Self { code: 1, message: message.to_string() }
     }
 
-    /// Creates an error with status 1 and the prefix `etcd:`, for messages that etcd itself does not have.
+    /// Creates an error with exit status 1 whose message starts with `etcd:`. Used for errors that are specific to
+    /// Muster and imitate no message of etcd.
     fn with_etcd_prefix(message: impl std::fmt::Display) -> Self {
         Self::invalid_flags(format!("etcd: {message}"))
     }
 
     /// Creates a syntax error with status 2.
     fn usage(message: impl std::fmt::Display) -> Self {
-        Self { code: USAGE_STATUS, message: message.to_string() }
+        Self { code: USAGE_EXIT_STATUS, message: message.to_string() }
     }
 }
 
@@ -54,7 +55,7 @@ pub(super) fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             errln!("{}", error.message);
-            if error.code == USAGE_STATUS {
+            if error.code == USAGE_EXIT_STATUS {
                 errln!("{}", help::USAGE);
             }
             ExitCode::from(error.code)
@@ -79,7 +80,7 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
     let environment: Vec<(String, String)> = std::env::vars().collect();
     let options = EtcdStartOptions::resolve(flag_settings, &environment)?;
     let to_start_error = |failure: Failure| EtcdStartError::with_etcd_prefix(failure.message);
-    logging::init_with(options.level, options.output).map_err(to_start_error)?;
+    logging::init_with(options.log_level, options.log_output).map_err(to_start_error)?;
     for warning in &options.warnings {
         tracing::warn!("{warning}");
     }
@@ -90,21 +91,22 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
 #[derive(Debug)]
 struct EtcdStartOptions {
     settings: StoreSettings,
-    level: LevelFilter,
-    output: LogOutput,
+    log_level: LevelFilter,
+    log_output: LogOutput,
     /// Warnings about flags, logged once logging has started.
     warnings: Vec<String>,
 }
 
 impl EtcdStartOptions {
-    /// Merges flags and variables into validated settings. Flags take precedence.
+    /// Builds the start options from etcd's command-line flags and environment variables. A flag takes precedence over a
+    /// variable.
     fn resolve(
         mut flag_settings: Vec<FlagSetting>,
         environment: &[(String, String)],
     ) -> Result<Self, EtcdStartError> {
-        let (from_environment, mut warnings) = args::from_environment(environment, &flag_settings)?;
+        let (from_environment, mut warnings) = args::flags_from_environment(environment, &flag_settings)?;
         flag_settings.extend(from_environment);
-        let mut assignments = muster_variables(environment);
+        let mut assignments = settings_from_muster_env(environment);
         let (mut level, mut output) = (LevelFilter::INFO, LogOutput::Journal);
         for FlagSetting { flag, text, source } in &flag_settings {
             match flag.handling {
@@ -127,13 +129,13 @@ impl EtcdStartOptions {
             }
         }
         let settings = build_store_settings(&assignments, &flag_settings)?;
-        Ok(Self { settings, level, output, warnings })
+        Ok(Self { settings, log_level: level, log_output: output, warnings })
     }
 }
 
-/// Returns the source, setting key and value of each `MUSTER_STORE_*` variable. These variables configure settings for
-/// which etcd has no flag. etcd's flags and variables take precedence over them.
-fn muster_variables(environment: &[(String, String)]) -> Vec<SettingAssignment> {
+/// Returns the store settings given in `MUSTER_STORE_*` environment variables. These variables let users configure
+/// features for which etcd has no flag.
+fn settings_from_muster_env(environment: &[(String, String)]) -> Vec<SettingAssignment> {
     let to_assignment = |(name, text): &(String, String)| {
         let key = key_of_variable::<StoreFragment>(name)?;
         Some(SettingAssignment { origin: format!("environment variable {name}"), key, text: text.clone() })
@@ -252,9 +254,9 @@ mod tests {
         )
         .unwrap();
         let s = &plan.settings;
-        assert_eq!((s.name.as_str(), s.listen_client.len(), s.snapshot_count), ("m1", 2, Some(7)));
+        assert_eq!((s.name.as_str(), s.listen_client_urls.len(), s.snapshot_count), ("m1", 2, Some(7)));
         assert_eq!(s.election_timeout.as_millis(), 500);
-        assert_eq!(plan.output, LogOutput::Stderr);
+        assert_eq!(plan.log_output, LogOutput::Stderr);
         assert!(plan.warnings.iter().any(|warning| warning.contains("--logger")), "{:?}", plan.warnings);
     }
 
@@ -309,7 +311,7 @@ mod tests {
     fn etcd_0_4_flags_are_accepted() {
         let plan =
             plan("-addr 10.0.0.1:4001 -bind-addr 0.0.0.0 -peer-addr 10.0.0.1:7001 -v -name a", &[]).unwrap();
-        assert_eq!(plan.settings.advertise_client, ["http://10.0.0.1:4001"]);
-        assert_eq!(plan.settings.listen_peer[0].as_str(), "http://0.0.0.0:7001/");
+        assert_eq!(plan.settings.advertise_client_urls, ["http://10.0.0.1:4001"]);
+        assert_eq!(plan.settings.listen_peer_urls[0].as_str(), "http://0.0.0.0:7001/");
     }
 }

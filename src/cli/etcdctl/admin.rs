@@ -28,11 +28,11 @@ fn usage_error(message: &str) -> Failure {
 }
 
 fn require_no_arguments(args: &EtcdctlArgs) -> Result<(), Failure> {
-    if args.words.is_empty() { Ok(()) } else { Err(usage_error("No arguments accepted")) }
+    if args.positional.is_empty() { Ok(()) } else { Err(usage_error("No arguments accepted")) }
 }
 
 async fn run_member_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
-    match (verb, &args.words[..]) {
+    match (verb, &args.positional[..]) {
         ("list", _) => {
             require_no_arguments(args)?;
             let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
@@ -68,7 +68,7 @@ async fn run_user_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) 
     if matches!(verb, "grant" | "revoke") && roles.is_empty() {
         return Err(usage_error("No roles specified; please use `--roles`"));
     }
-    let [name] = &args.words[..] else { return Err(usage_error("Please provide a username")) };
+    let [name] = &args.positional[..] else { return Err(usage_error("Please provide a username")) };
     let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
     match verb {
         "add" => user::add_user(name, &client, &output).await,
@@ -87,7 +87,7 @@ async fn run_role_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) 
         return role::list_roles(&client, &output).await;
     }
     let permission = if matches!(verb, "grant" | "revoke") { Some(parse_permission(args)?) } else { None };
-    let [name] = &args.words[..] else { return Err(usage_error("Please provide a role name")) };
+    let [name] = &args.positional[..] else { return Err(usage_error("Please provide a role name")) };
     let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
     match (verb, permission) {
         ("grant", Some(permission)) => {
@@ -111,7 +111,7 @@ fn parse_permission(args: &EtcdctlArgs) -> Result<PermissionKind, Failure> {
     if canonical != path {
         return Err(usage_error(&format!("Not canonical path; please use `--path={canonical}`")));
     }
-    match (args.is_true("read"), args.is_true("write"), args.is_true("readwrite")) {
+    match (args.bool_flag("read"), args.bool_flag("write"), args.bool_flag("readwrite")) {
         (true, false, false) => Ok(PermissionKind::Read),
         (false, true, false) => Ok(PermissionKind::Write),
         (false, false, true) => Ok(PermissionKind::ReadWrite),

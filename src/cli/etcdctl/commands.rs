@@ -13,8 +13,8 @@ pub(super) struct EtcdctlCommand {
     /// Longer help text; may be empty.
     pub description: &'static str,
     pub flags: &'static [EtcdctlFlag],
-    /// Subcommands of a group.
-    pub commands: &'static [EtcdctlCommand],
+    /// Subcommands, such as `list` under `member`. Empty for a command without subcommands.
+    pub subcommands: &'static [EtcdctlCommand],
 }
 
 const fn flag(names: &'static [&'static str], kind: EtcdctlFlagType, help: &'static str) -> EtcdctlFlag {
@@ -27,7 +27,7 @@ const fn command(
     arguments: &'static str,
     flags: &'static [EtcdctlFlag],
 ) -> EtcdctlCommand {
-    EtcdctlCommand { name, help, arguments, description: "", flags, commands: &[] }
+    EtcdctlCommand { name, help, arguments, description: "", flags, subcommands: &[] }
 }
 
 const fn command_group(
@@ -35,7 +35,14 @@ const fn command_group(
     help: &'static str,
     commands: &'static [EtcdctlCommand],
 ) -> EtcdctlCommand {
-    EtcdctlCommand { name, help, arguments: "[arguments...]", description: "", flags: &[], commands }
+    EtcdctlCommand {
+        name,
+        help,
+        arguments: "[arguments...]",
+        description: "",
+        flags: &[],
+        subcommands: commands,
+    }
 }
 
 /// Flags accepted before the command name.
@@ -180,7 +187,7 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
                 "only if the key was last changed at this index (default: 0)",
             ),
         ],
-        commands: &[],
+        subcommands: &[],
     },
     command("setdir", "create a directory or turn a key into one", "<key>", &[TTL_FLAG]),
     command("update", "update an existing key", "<key> <value>", &[TTL_FLAG]),

@@ -21,8 +21,8 @@ use crate::client::{CURL_LOG_TARGET, Client, ClientError};
 use crate::config::{ClientSettings, ClientTls, Credentials, KeyPairFiles};
 
 /// Exit status if no endpoint accepts a connection while the member list is being fetched.
-const NO_CONNECTION_STATUS: u8 = 2;
-const USAGE_STATUS: u8 = 1;
+const NO_CONNECTION_EXIT_STATUS: u8 = 2;
+const USAGE_EXIT_STATUS: u8 = 1;
 
 /// Defaults of `--timeout` (per endpoint) and `--total-timeout`.
 const DEFAULT_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(5));
@@ -36,11 +36,12 @@ pub(super) struct EtcdctlContext {
 }
 
 impl EtcdctlContext {
-    /// Creates a context that uses the endpoints as given. Fails with status 1 on an invalid flag or variable.
+    /// Creates a context that connects to the configured endpoints without fetching the member list. Fails with exit
+    /// status 1 on an invalid flag or environment variable.
     pub async fn with_given_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
         let settings = build_client_settings(global).await?;
-        if global.is_true("debug") {
-            log_requests();
+        if global.bool_flag("debug") {
+            enable_request_logging();
             errln!("Cluster-Endpoints: {}", join_urls(&settings.endpoints, ", "));
         }
         Ok(Self { client: create_client(settings, global)?, output: output_from_flags(global) })
@@ -53,19 +54,19 @@ impl EtcdctlContext {
     /// client URL.
     pub async fn with_member_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
         let mut settings = build_client_settings(global).await?;
-        if global.is_true("debug") {
-            log_requests();
+        if global.bool_flag("debug") {
+            enable_request_logging();
         }
-        if !global.is_true("no-sync") {
-            if global.is_true("debug") {
+        if !global.bool_flag("no-sync") {
+            if global.bool_flag("debug") {
                 errln!("start to sync cluster using endpoints({})", join_urls(&settings.endpoints, ","));
             }
             settings.endpoints = fetch_member_endpoints(settings.clone(), global).await?;
-            if global.is_true("debug") {
+            if global.bool_flag("debug") {
                 errln!("got endpoints({}) after sync", join_urls(&settings.endpoints, ","));
             }
         }
-        if global.is_true("debug") {
+        if global.bool_flag("debug") {
             errln!("Cluster-Endpoints: {}", join_urls(&settings.endpoints, ", "));
         }
         Ok(Self { client: create_client(settings, global)?, output: output_from_flags(global) })
@@ -78,7 +79,7 @@ async fn fetch_member_endpoints(settings: ClientSettings, global: &EtcdctlArgs) 
     let configured = settings.endpoints.clone();
     if timeouts_from_flags(global).1.is_none() {
         errln!("Error:  context deadline exceeded");
-        return Err(Failure::with_code(NO_CONNECTION_STATUS, ""));
+        return Err(Failure::with_code(NO_CONNECTION_EXIT_STATUS, ""));
     }
     match create_client(settings, global)?.members().await {
         Ok(members) => {
@@ -95,10 +96,12 @@ async fn fetch_member_endpoints(settings: ClientSettings, global: &EtcdctlArgs) 
             let urls: Result<Vec<Url>, _> = texts.iter().map(|text| Url::parse(text)).collect();
             Ok(urls.map_or(configured, shuffle_urls))
         }
-        Err(ClientError::Unavailable { attempts }) if attempts.iter().all(|attempt| attempt.disconnected) => {
+        Err(ClientError::Unavailable { attempts })
+            if attempts.iter().all(|attempt| attempt.connection_failed) =>
+        {
             let error = ClientError::Unavailable { attempts };
             errln!("Error:  {}", output_from_flags(global).error_text(&error));
-            Err(Failure::with_code(NO_CONNECTION_STATUS, ""))
+            Err(Failure::with_code(NO_CONNECTION_EXIT_STATUS, ""))
         }
         Err(_) => Ok(configured),
     }
@@ -114,14 +117,14 @@ fn shuffle_urls(mut urls: Vec<Url>) -> Vec<Url> {
 
 /// Resolves the SRV records of `--discovery-srv`. Skips endpoints without TLS unless `--insecure-discovery` is set.
 async fn discover_endpoints(global: &EtcdctlArgs) -> Result<Vec<Url>, String> {
-    let domain = flag_or_variable(global, "discovery-srv", "ETCDCTL_DISCOVERY_SRV");
+    let domain = flag_or_env_value(global, "discovery-srv", "ETCDCTL_DISCOVERY_SRV");
     if domain.is_empty() {
         return Ok(Vec::new());
     }
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let name = variable("ETCDCTL_DISCOVERY_SRV_NAME");
     let found = srv::client_urls(&domain, name.as_deref(), None).await.map_err(|error| error.to_string())?;
-    if is_insecure(global) {
+    if allows_insecure_discovery(global) {
         return Ok(found);
     }
     let (secure, plain): (Vec<Url>, Vec<Url>) = found.into_iter().partition(|url| url.scheme() == "https");
@@ -131,16 +134,17 @@ async fn discover_endpoints(global: &EtcdctlArgs) -> Result<Vec<Url>, String> {
     Ok(secure)
 }
 
-/// Returns whether SRV records are trusted without TLS verification.
-fn is_insecure(global: &EtcdctlArgs) -> bool {
-    global.is_true("insecure-discovery")
+/// Returns whether `--insecure-discovery` or its environment variable is set. It permits endpoints without TLS in DNS
+/// SRV records.
+fn allows_insecure_discovery(global: &EtcdctlArgs) -> bool {
+    global.bool_flag("insecure-discovery")
         || std::env::var("ETCDCTL_INSECURE_DISCOVERY").is_ok_and(|value| !value.is_empty())
 }
 
 async fn build_client_settings(global: &EtcdctlArgs) -> Result<ClientSettings, Failure> {
     let usage_failure = |message: String| {
         errln!("{message}");
-        Failure::with_code(USAGE_STATUS, "")
+        Failure::with_code(USAGE_EXIT_STATUS, "")
     };
     let mut endpoints = discover_endpoints(global).await.map_err(usage_failure)?;
     if endpoints.is_empty() {
@@ -148,7 +152,7 @@ async fn build_client_settings(global: &EtcdctlArgs) -> Result<ClientSettings, F
         endpoints = endpoints::parse_endpoints(&value).map_err(usage_failure)?;
     }
     let tls = build_tls_settings(global).map_err(usage_failure)?;
-    let user = flag_or_variable(global, "username", "ETCDCTL_USERNAME");
+    let user = flag_or_env_value(global, "username", "ETCDCTL_USERNAME");
     let credentials = match user.split_once(':') {
         _ if user.is_empty() => None,
         Some((username, password)) => {
@@ -167,9 +171,9 @@ async fn build_client_settings(global: &EtcdctlArgs) -> Result<ClientSettings, F
 /// Builds the TLS settings. Like etcdctl, checks that the files are readable even if no endpoint uses TLS.
 fn build_tls_settings(global: &EtcdctlArgs) -> Result<ClientTls, String> {
     let [ca, cert, key] = [
-        flag_or_variable(global, "ca-file", "ETCDCTL_CA_FILE"),
-        flag_or_variable(global, "cert-file", "ETCDCTL_CERT_FILE"),
-        flag_or_variable(global, "key-file", "ETCDCTL_KEY_FILE"),
+        flag_or_env_value(global, "ca-file", "ETCDCTL_CA_FILE"),
+        flag_or_env_value(global, "cert-file", "ETCDCTL_CERT_FILE"),
+        flag_or_env_value(global, "key-file", "ETCDCTL_KEY_FILE"),
     ];
     if cert.is_empty() != key.is_empty() {
         return Err(format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"));
@@ -180,8 +184,8 @@ fn build_tls_settings(global: &EtcdctlArgs) -> Result<ClientTls, String> {
     let identity = (!cert.is_empty()).then(|| KeyPairFiles { cert: cert.into(), key: key.into() });
     let trusted_ca_file = (!ca.is_empty()).then(|| ca.into());
     // Verify servers against the discovery domain: an attacker who forges SRV records has no certificate for it.
-    let domain = flag_or_variable(global, "discovery-srv", "ETCDCTL_DISCOVERY_SRV");
-    let server_name = Some(domain).filter(|domain| !domain.is_empty() && !is_insecure(global));
+    let domain = flag_or_env_value(global, "discovery-srv", "ETCDCTL_DISCOVERY_SRV");
+    let server_name = Some(domain).filter(|domain| !domain.is_empty() && !allows_insecure_discovery(global));
     Ok(ClientTls { trusted_ca_file, identity, server_name, ..ClientTls::default() })
 }
 
@@ -197,7 +201,7 @@ fn timeouts_from_flags(global: &EtcdctlArgs) -> (Duration, Option<Duration>) {
 }
 
 fn create_client(settings: ClientSettings, global: &EtcdctlArgs) -> Result<Client, Failure> {
-    let client = Client::new(&settings).map_err(|error| Failure::with_code(USAGE_STATUS, error))?;
+    let client = Client::new(&settings).map_err(|error| Failure::with_code(USAGE_EXIT_STATUS, error))?;
     Ok(client.with_attempt_timeout(timeouts_from_flags(global).0))
 }
 
@@ -213,7 +217,7 @@ fn output_from_flags(global: &EtcdctlArgs) -> KvOutput {
 }
 
 /// Returns the flag's value, or the environment variable's if the flag is empty.
-fn flag_or_variable(global: &EtcdctlArgs, flag: &str, variable: &str) -> String {
+fn flag_or_env_value(global: &EtcdctlArgs, flag: &str, variable: &str) -> String {
     match global.string_flag(flag) {
         "" => std::env::var(variable).unwrap_or_default(),
         value => value.into(),
@@ -225,7 +229,7 @@ fn join_urls(urls: &[Url], separator: &str) -> String {
 }
 
 /// Logs all further requests to standard error.
-fn log_requests() {
+fn enable_request_logging() {
     let requests = Targets::new().with_target(CURL_LOG_TARGET, LevelFilter::DEBUG);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)

@@ -5,7 +5,7 @@ use url::Url;
 
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 
-/// Flags and variables that set the endpoints. The first non-empty one wins.
+/// Pairs of a flag and an environment variable that can set the endpoints, in order of precedence.
 const ENDPOINT_SOURCES: [(&str, &str); 3] =
     [("endpoints", "ETCDCTL_ENDPOINTS"), ("endpoint", "ETCDCTL_ENDPOINT"), ("peers", "ETCDCTL_PEERS")];
 
@@ -50,7 +50,8 @@ fn parse_endpoint(text: &str) -> Result<Url, String> {
     Url::parse(&full).map_err(|error| parse_error(&error.to_string()))
 }
 
-/// Returns whether Go's URL parser would find a scheme in `text`. It finds one in `localhost:2379`.
+/// Returns whether Go's URL parser would find a scheme in `text`. For example, Go treats `localhost` as the scheme of
+/// `localhost:2379`.
 fn has_scheme(text: &str) -> Result<bool, &'static str> {
     for (index, c) in text.char_indices() {
         match c {

@@ -31,7 +31,7 @@ pub(super) struct EtcdctlFlag {
     pub help: &'static str,
 }
 
-/// Parsed value of a flag. The last occurrence wins, except for lists.
+/// Parsed value of a flag. If a flag is repeated, a `List` collects all values and the other types keep the last value.
 #[derive(Clone, Debug, PartialEq)]
 enum FlagValue {
     Bool(bool),
@@ -58,9 +58,9 @@ impl GoDuration {
 pub(super) struct EtcdctlArgs {
     values: BTreeMap<&'static str, FlagValue>,
     /// The first positional argument and everything after it.
-    pub words: Vec<String>,
-    /// Number of positional arguments before `--`, or `None` without `--`.
-    pub before_dashes: Option<usize>,
+    pub positional: Vec<String>,
+    /// Number of positional arguments that precede the `--` separator. `None` if the command line has no separator.
+    pub args_before_separator: Option<usize>,
 }
 
 /// Parse error whose message imitates etcdctl's.
@@ -68,12 +68,12 @@ pub(super) struct EtcdctlArgs {
 pub(super) enum ParseFlagsError {
     /// A flag is unknown or malformed, or its value is missing or invalid.
     Syntax(String),
-    /// Both names of one flag were used.
+    /// The command line contains both a flag and its alias, such as `--recursive` and `-r`.
     DuplicateAlias(String),
 }
 
 impl EtcdctlArgs {
-    pub fn is_true(&self, name: &str) -> bool {
+    pub fn bool_flag(&self, name: &str) -> bool {
         self.values.get(name) == Some(&FlagValue::Bool(true))
     }
 
@@ -101,8 +101,10 @@ impl EtcdctlArgs {
     }
 }
 
-/// Moves a command's flags before its positional arguments, as urfave/cli 1.22 does. `--` stops the reordering and is
-/// placed after the flags. Also returns the number of positional arguments that preceded `--`.
+/// Reorders a command's arguments so that flags precede positional arguments, as etcdctl's parser (urfave/cli 1.22)
+/// does. Arguments after a `--` separator keep their order, and the separator moves to just after the flags.
+///
+/// Returns the reordered arguments and the number of positional arguments that preceded the separator.
 fn move_flags_to_front(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<String>, Option<usize>) {
     let (mut front, mut rest) = (Vec::new(), Vec::new());
     let mut may_be_value = false;
@@ -128,13 +130,13 @@ fn move_flags_to_front(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<Strin
     (front, None)
 }
 
-/// Parses a command's arguments after [`move_flags_to_front`] has moved the flags to the front.
-pub(super) fn parse_reordered(
+/// Parses a command's arguments, in which flags may come before or after the positional arguments.
+pub(super) fn parse_command_arguments(
     flags: &[&[EtcdctlFlag]],
     words: &[String],
 ) -> Result<EtcdctlArgs, ParseFlagsError> {
     let (words, before_dashes) = move_flags_to_front(flags, words);
-    parse_flags(flags, &words).map(|parsed| EtcdctlArgs { before_dashes, ..parsed })
+    parse_flags(flags, &words).map(|parsed| EtcdctlArgs { args_before_separator: before_dashes, ..parsed })
 }
 
 fn is_known_flag(flags: &[&[EtcdctlFlag]], word: &str) -> bool {
@@ -165,7 +167,7 @@ pub(super) fn parse_flags(
         parsed.set_flag(definition.names[0], name, definition.kind, value.into())?;
         spellings.push((definition.names[0], name));
     }
-    parsed.words = rest.to_vec();
+    parsed.positional = rest.to_vec();
     reject_duplicate_aliases(flags, &spellings)?;
     Ok(parsed)
 }
@@ -295,7 +297,7 @@ mod tests {
     }
 
     fn command(line: &str) -> Result<EtcdctlArgs, ParseFlagsError> {
-        parse_reordered(&[FLAGS], &words(line))
+        parse_command_arguments(&[FLAGS], &words(line))
     }
 
     fn refusal(line: &str) -> String {
@@ -309,19 +311,19 @@ mod tests {
     fn flags_may_follow_the_arguments_with_one_dash_or_two() {
         for line in ["--ttl 5 /k v", "/k --ttl 5 v", "/k v -ttl=5", "/k v --ttl 0x5"] {
             let parsed = command(line).expect(line);
-            assert_eq!((parsed.int_flag("ttl"), parsed.words), (5, words("/k v")), "{line}");
+            assert_eq!((parsed.int_flag("ttl"), parsed.positional), (5, words("/k v")), "{line}");
         }
     }
 
     #[test]
     fn boolean_flag_moves_the_next_argument_to_the_front() {
-        assert_eq!(command("/k -r v").expect("read").words, words("v /k"));
-        assert_eq!(command("/k -r=true v").expect("read").words, words("/k v"));
+        assert_eq!(command("/k -r v").expect("read").positional, words("v /k"));
+        assert_eq!(command("/k -r=true v").expect("read").positional, words("/k v"));
     }
 
     #[test]
     fn unknown_flag_is_positional_only_after_an_argument() {
-        assert_eq!(command("/k -x").expect("read").words, words("/k -x"));
+        assert_eq!(command("/k -x").expect("read").positional, words("/k -x"));
         assert_eq!(refusal("--nope /k"), "flag provided but not defined: -nope");
         assert_eq!(refusal("-rf /k"), "flag provided but not defined: -rf");
     }
@@ -330,14 +332,14 @@ mod tests {
     fn two_dashes_end_the_flags_and_are_dropped() {
         let parsed = command("/k --ttl 5 -- -1").expect("read");
         assert_eq!(
-            (parsed.int_flag("ttl"), parsed.words, parsed.before_dashes),
+            (parsed.int_flag("ttl"), parsed.positional, parsed.args_before_separator),
             (5, words("/k -1"), Some(1))
         );
-        assert_eq!(command("-- /k -1").expect("read").words, words("/k -1"));
+        assert_eq!(command("-- /k -1").expect("read").positional, words("/k -1"));
         // Reordering moves the key to the front together with the boolean flag. Flag parsing then stops at the key, so
         // `--` remains a positional argument.
         let parsed = command("-r /k -- echo").expect("read");
-        assert_eq!((parsed.words, parsed.before_dashes), (words("/k -- echo"), Some(0)));
+        assert_eq!((parsed.positional, parsed.args_before_separator), (words("/k -- echo"), Some(0)));
         assert_eq!(command("/k --with-value -- x").expect("read").string_flag("with-value"), "--");
     }
 

@@ -24,9 +24,9 @@ pub(super) fn render_main_page() -> String {
 /// Renders the help page of a command or group. `path` is its full name, such as `etcdctl member`.
 pub(super) fn render_command_page(path: &str, command: &EtcdctlCommand) -> String {
     let mut text = format!("NAME:\n   {path} - {}\n\nUSAGE:\n   {path}", command.help);
-    if !command.commands.is_empty() {
+    if !command.subcommands.is_empty() {
         text.push_str(" command [command options] [arguments...]\n\nCOMMANDS:\n");
-        text.push_str(&align_columns(&command_rows(command.commands)));
+        text.push_str(&align_columns(&command_rows(command.subcommands)));
         text.push_str("\nOPTIONS:\n");
         text.push_str(&render_options(&[HELP_FLAGS]));
         text.push_str("   \n");
@@ -47,9 +47,9 @@ pub(super) fn render_command_page(path: &str, command: &EtcdctlCommand) -> Strin
     text
 }
 
-/// Renders the page for `help COMMAND`. Unlike `--help`, it omits a group's subcommands.
+/// Renders the output of `etcdctl help COMMAND`. Unlike `etcdctl COMMAND --help`, it does not list subcommands.
 pub(super) fn render_topic_page(path: &str, command: &EtcdctlCommand) -> String {
-    if command.commands.is_empty() {
+    if command.subcommands.is_empty() {
         return render_command_page(path, command);
     }
     format!("NAME:\n   {path} - {}\n\nUSAGE:\n   {path} {}\n", command.help, command.arguments)

@@ -12,14 +12,14 @@ use crate::cli::Failure;
 use crate::cli::kv::directory::put_directory;
 use crate::cli::kv::exec_watch::{TerminationSignals, run_on_changes};
 use crate::cli::kv::input::value_or_stdin;
-use crate::cli::kv::output::bad_argument;
+use crate::cli::kv::output::report_invalid_argument;
 use crate::cli::kv::watch::{PrintChangesError, print_changes};
 use crate::cli::kv::{import, read, remove, write};
 use crate::client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
 
 /// Exit status that shells report for a process killed by SIGTERM.
 const SIGTERM_STATUS: u8 = 143;
-const DEFAULT_IMPORT_CLIENTS: i64 = 10;
+const DEFAULT_IMPORT_CONCURRENCY: i64 = 10;
 
 pub(super) async fn run_key_command(
     command: &str,
@@ -30,16 +30,18 @@ pub(super) async fn run_key_command(
     if command == "exec-watch" {
         return exec_watch(args, context).await;
     }
-    let key = match args.words.first() {
+    let key = match args.positional.first() {
         Some(key) => key,
         None if command == "ls" => "/",
-        None => return Err(bad_argument("key required")),
+        None => return Err(report_invalid_argument("key required")),
     };
-    let read_value = || value_or_stdin(args.words.get(1).cloned());
+    let read_value = || value_or_stdin(args.positional.get(1).cloned());
     let text = |flag| Some(args.string_flag(flag).to_string()).filter(|text| !text.is_empty());
     match command {
-        "get" => read::print_key_value(key, &get_options(args), client, output).await,
-        "ls" => read::list_keys(key, &get_options(args), args.is_true("p"), client, output).await,
+        "get" => read::print_key_value(key, &read_options_from_flags(args), client, output).await,
+        "ls" => {
+            read::list_keys(key, &read_options_from_flags(args), args.bool_flag("p"), client, output).await
+        }
         "set" => {
             let options = PutOptions {
                 value: Some(read_value()?),
@@ -50,7 +52,7 @@ pub(super) async fn run_key_command(
             };
             write::put_key(key, &options, client, output).await
         }
-        "mk" if args.is_true("in-order") => {
+        "mk" if args.bool_flag("in-order") => {
             write::create_in_order_key(key, &read_value()?, ttl_flag(args), client, output).await
         }
         "mk" | "update" => {
@@ -67,8 +69,8 @@ pub(super) async fn run_key_command(
         "updatedir" => put_directory(key, ttl_flag(args), Some(true), client, output).await,
         "rm" => {
             let options = DeleteOptions {
-                recursive: args.is_true("recursive"),
-                dir: args.is_true("dir"),
+                recursive: args.bool_flag("recursive"),
+                dir: args.bool_flag("dir"),
                 prev_value: text("with-value"),
                 prev_index: index_flag(args, "with-index"),
             };
@@ -84,15 +86,16 @@ pub(super) async fn run_key_command(
 }
 
 /// Builds the options of a read from the flags. Like etcdctl, always sets `recursive`, `sorted` and `quorum` explicitly.
-fn get_options(args: &EtcdctlArgs) -> GetOptions {
+fn read_options_from_flags(args: &EtcdctlArgs) -> GetOptions {
     GetOptions {
-        recursive: args.is_true("recursive"),
-        sorted: args.is_true("sort"),
-        quorum: Some(args.is_true("quorum")),
+        recursive: args.bool_flag("recursive"),
+        sorted: args.bool_flag("sort"),
+        quorum: Some(args.bool_flag("quorum")),
     }
 }
 
-/// Returns `--ttl` in seconds if it is positive. Reproduces the overflow of etcdctl's conversion to 64-bit nanoseconds.
+/// Returns the value of `--ttl` in seconds, or `None` if it is not positive. A huge value wraps around as it does in
+/// etcdctl, which converts the TTL to 64-bit nanoseconds.
 fn ttl_flag(args: &EtcdctlArgs) -> Option<u64> {
     const SECOND: i64 = 1_000_000_000;
     u64::try_from(args.int_flag("ttl").wrapping_mul(SECOND) / SECOND).ok().filter(|ttl| *ttl > 0)
@@ -106,18 +109,18 @@ fn index_flag(args: &EtcdctlArgs, flag: &str) -> Option<u64> {
 /// Starts a watch for changes after `--after-index`. As in etcdctl, the values 0 and -1 start at the current index.
 async fn start_watch(key: &str, args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<KeyWatch, Failure> {
     let after = index_flag(args, "after-index").filter(|index| *index != u64::MAX);
-    let mut watch = context.client.watch(key, args.is_true("recursive"), after);
-    watch.start().await.map_err(|error| context.output.store_failure(error))?;
+    let mut watch = context.client.watch(key, args.bool_flag("recursive"), after);
+    watch.start().await.map_err(|error| context.output.report_store_error(error))?;
     Ok(watch)
 }
 
 async fn run_watch(key: &str, args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), Failure> {
     let printed = async {
         let mut watch = start_watch(key, args, context).await?;
-        let (recursive, forever) = (args.is_true("recursive"), args.is_true("forever"));
+        let (recursive, forever) = (args.bool_flag("recursive"), args.bool_flag("forever"));
         print_changes(&mut watch, recursive, forever, &context.output).await.map_err(
             |stopped| match stopped {
-                PrintChangesError::Store(error) => context.output.store_failure(error),
+                PrintChangesError::Store(error) => context.output.report_store_error(error),
                 PrintChangesError::Stdout(failure) => failure,
             },
         )
@@ -129,15 +132,15 @@ async fn run_watch(key: &str, args: &EtcdctlArgs, context: &EtcdctlContext) -> R
 }
 
 async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), Failure> {
-    let words = &args.words;
+    let words = &args.positional;
     if words.len() < 2 {
-        return Err(bad_argument("key and command to exec required"));
+        return Err(report_invalid_argument("key and command to exec required"));
     }
     // Accept `KEY -- COMMAND` in all cases; etcdctl accepts it only after a boolean flag. Without `--`, the last
     // argument is the key.
     let (key, command) = if words.iter().skip(1).any(|word| word == "--") {
         (&words[0], words.get(2..).unwrap_or_default())
-    } else if args.before_dashes == Some(1) {
+    } else if args.args_before_separator == Some(1) {
         (&words[0], &words[1..])
     } else {
         (&words[words.len() - 1], &words[..words.len() - 1])
@@ -156,8 +159,10 @@ async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), 
     Ok(())
 }
 
-/// Kills this process with SIGTERM, so that the parent sees the same exit status as with etcdctl. The process has a
-/// SIGTERM handler that only `exec` removes, so it replaces itself with a shell that kills itself.
+/// Terminates this process with SIGTERM, so that its parent sees the same exit status as with etcdctl.
+///
+/// Raising the signal directly would only run the installed signal handler. This function therefore calls `exec` to
+/// become a shell, which sends SIGTERM to itself.
 fn raise_sigterm() -> Failure {
     // `exec` returns only on failure.
     let error = std::process::Command::new("/bin/sh").args(["-c", "kill -TERM $$"]).exec();
@@ -172,9 +177,9 @@ pub(super) async fn run_import(args: &EtcdctlArgs, global: &EtcdctlArgs) -> Resu
         outln!("no snapshot file provided (use --snap)");
         return Err(Failure::with_code(1, ""));
     }
-    let clients = if args.has_flag("c") { args.int_flag("c") } else { DEFAULT_IMPORT_CLIENTS };
+    let clients = if args.has_flag("c") { args.int_flag("c") } else { DEFAULT_IMPORT_CONCURRENCY };
     let clients = usize::try_from(clients).ok().and_then(NonZeroUsize::new);
-    let clients = clients.ok_or_else(|| bad_argument("-c must be at least 1"))?;
+    let clients = clients.ok_or_else(|| report_invalid_argument("-c must be at least 1"))?;
     let EtcdctlContext { client, output } = EtcdctlContext::with_member_endpoints(global).await?;
     import::import_snapshot(Path::new(path), args.list_flag("hidden"), clients, &client, &output).await
 }

@@ -22,7 +22,7 @@ use commands::{COMMANDS, EtcdctlCommand, GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS
 use context::EtcdctlContext;
 use flags::{EtcdctlArgs, EtcdctlFlag, ParseFlagsError};
 
-const USAGE_STATUS: u8 = 1;
+const USAGE_EXIT_STATUS: u8 = 1;
 const UNKNOWN_COMMAND_STATUS: u8 = 3;
 
 /// Entry point of `etcdctl`. Returns etcdctl's exit statuses.
@@ -33,27 +33,27 @@ pub(super) fn main() -> ExitCode {
 fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
     let words = words
         .map(|word| {
-            word.into_string().map_err(|_| Failure::with_code(USAGE_STATUS, "an argument is not UTF-8"))
+            word.into_string().map_err(|_| Failure::with_code(USAGE_EXIT_STATUS, "an argument is not UTF-8"))
         })
         .collect::<Result<Vec<_>, _>>()?;
     let global = match flags::parse_flags(&[GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS], &words) {
         Ok(global) => global,
         Err(error) => return Err(report_usage_error(error, ".", &help::render_main_page())),
     };
-    if global.is_true("help") {
+    if global.bool_flag("help") {
         out!("{}", help::render_main_page());
         return Ok(());
     }
-    if global.is_true("version") {
+    if global.bool_flag("version") {
         out!("{}", help::VERSION_TEXT);
         return Ok(());
     }
-    let Some((name, rest)) = global.words.split_first() else {
+    let Some((name, rest)) = global.positional.split_first() else {
         out!("{}", help::render_main_page());
         return Ok(());
     };
     match commands::find_command(COMMANDS, name) {
-        Some(group) if !group.commands.is_empty() => run_group(group, rest, &global),
+        Some(group) if !group.subcommands.is_empty() => run_subcommand(group, rest, &global),
         Some(command) => run_command(command, &format!("etcdctl {name}"), rest, &global),
         None if name == "help" || name == "h" => {
             print_help(COMMANDS, "etcdctl", rest.first(), &help::render_main_page())
@@ -63,24 +63,28 @@ fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
 }
 
 /// Runs a subcommand of a group, such as `member list`.
-fn run_group(group: &'static EtcdctlCommand, words: &[String], global: &EtcdctlArgs) -> Result<(), Failure> {
+fn run_subcommand(
+    group: &'static EtcdctlCommand,
+    words: &[String],
+    global: &EtcdctlArgs,
+) -> Result<(), Failure> {
     let path = format!("etcdctl {}", group.name);
     let page = help::render_command_page(&path, group);
     let parsed = match flags::parse_flags(&[HELP_FLAGS], words) {
         Ok(parsed) => parsed,
         Err(error) => return Err(report_usage_error(error, ".", &page)),
     };
-    let Some((name, rest)) = parsed.words.split_first().filter(|_| !parsed.is_true("help")) else {
+    let Some((name, rest)) = parsed.positional.split_first().filter(|_| !parsed.bool_flag("help")) else {
         out!("{page}");
         return Ok(());
     };
-    match commands::find_command(group.commands, name) {
+    match commands::find_command(group.subcommands, name) {
         Some(command) => run_command(command, &format!("{path} {name}"), rest, global),
         // Without a command name, this prints the top-level help, as etcdctl does.
         None if name == "help" || name == "h" => {
-            print_help(group.commands, &path, rest.first(), &help::render_main_page())
+            print_help(group.subcommands, &path, rest.first(), &help::render_main_page())
         }
-        None => print_help(group.commands, &path, Some(name), &page),
+        None => print_help(group.subcommands, &path, Some(name), &page),
     }
 }
 
@@ -113,14 +117,14 @@ fn run_command(
 ) -> Result<(), Failure> {
     let known: [&[EtcdctlFlag]; 2] = [command.flags, HELP_FLAGS];
     let page = help::render_command_page(path, command);
-    let parsed = match flags::parse_reordered(&known, words) {
+    let parsed = match flags::parse_command_arguments(&known, words) {
         Ok(parsed) => parsed,
         // After the command name, using both names of one flag is reported as an ordinary syntax error.
         Err(ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) => {
             return Err(report_usage_error(ParseFlagsError::Syntax(text), ":", &page));
         }
     };
-    if parsed.is_true("help") {
+    if parsed.bool_flag("help") {
         out!("{page}");
         return Ok(());
     }
@@ -128,7 +132,8 @@ fn run_command(
     block_on(dispatch_command(path, &parsed, global))
 }
 
-/// Prints the error to standard error, and again with the help page to standard output.
+/// Reports a usage error as etcdctl does. Standard output gets the error and the help page. Standard error gets only the
+/// error.
 fn report_usage_error(error: ParseFlagsError, punctuation: &str, page: &str) -> Failure {
     let printed = match &error {
         ParseFlagsError::Syntax(text) => crate::cli::terminal::say::print_text(format_args!(
@@ -140,7 +145,7 @@ fn report_usage_error(error: ParseFlagsError, punctuation: &str, page: &str) -> 
     };
     let (ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) = error;
     errln!("{text}");
-    printed.err().unwrap_or_else(|| Failure::with_code(USAGE_STATUS, ""))
+    printed.err().unwrap_or_else(|| Failure::with_code(USAGE_EXIT_STATUS, ""))
 }
 
 async fn dispatch_command(command: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
@@ -150,7 +155,7 @@ async fn dispatch_command(command: &str, args: &EtcdctlArgs, global: &EtcdctlArg
     match command {
         "cluster-health" => {
             let session = EtcdctlContext::with_given_endpoints(global).await?;
-            health::print_cluster_health(args.is_true("forever"), &session.client, &session.output).await
+            health::print_cluster_health(args.bool_flag("forever"), &session.client, &session.output).await
         }
         "backup" => run_backup(args).await,
         "import" => keys::run_import(args, global).await,
@@ -165,7 +170,7 @@ async fn dispatch_command(command: &str, args: &EtcdctlArgs, global: &EtcdctlArg
 async fn run_backup(args: &EtcdctlArgs) -> Result<(), Failure> {
     let usage_failure = |message: &str| {
         errln!("{message}");
-        Failure::with_code(USAGE_STATUS, "")
+        Failure::with_code(USAGE_EXIT_STATUS, "")
     };
     let (from, to) = (args.string_flag("data-dir"), args.string_flag("backup-dir"));
     if from.is_empty() || to.is_empty() {

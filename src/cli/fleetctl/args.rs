@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::cli::Failure;
 use crate::cli::go_flags::{GoFlag, GoFlagError, take_flag};
 
-const VALUE_FLAGS: [&str; 24] = [
+const FLAGS_WITH_VALUE: [&str; 24] = [
     "block-attempts",
     "ca-file",
     "cert-file",
@@ -81,7 +81,7 @@ impl FleetctlArgs {
             if is_remote {
                 break;
             }
-            let find = |name| VALUE_FLAGS.iter().chain(&BOOLEAN_FLAGS).find(|known| **known == name);
+            let find = |name| FLAGS_WITH_VALUE.iter().chain(&BOOLEAN_FLAGS).find(|known| **known == name);
             match take_flag(&mut rest, find, |name| BOOLEAN_FLAGS.contains(name)) {
                 Ok(Some(GoFlag { name, value, .. })) => {
                     let name =
@@ -104,7 +104,8 @@ impl FleetctlArgs {
         Ok(args)
     }
 
-    /// Returns a flag's value, falling back to its `FLEETCTL_…` environment variable.
+    /// Returns a flag's value. If the flag is absent, returns the value of the corresponding `FLEETCTL_*` environment
+    /// variable.
     pub(super) fn flag(&self, name: &str) -> Option<String> {
         let variable = format!("FLEETCTL_{}", name.to_uppercase().replace('-', "_"));
         let given = self.flags.get(name).cloned().or_else(|| std::env::var(variable).ok());
@@ -115,7 +116,7 @@ impl FleetctlArgs {
         self.flag(name).is_some_and(|value| crate::config::parse_bool(&value) != Ok(false))
     }
 
-    /// Parses a numeric flag; `default_value` is the default.
+    /// Returns the value of a numeric flag, or `default_value` if the flag is not set.
     pub(super) fn number_flag(&self, name: &str, default_value: u32) -> Result<u32, Failure> {
         match self.flag(name) {
             None => Ok(default_value),

@@ -23,13 +23,13 @@ use crate::model::unit::PlacementRecord;
 use crate::model::{self, MACHINES_DIR, MachineKey};
 use crate::serve::HttpPeer;
 
-/// Paths of the API sockets of fleetd and Muster's agent. If `--endpoint` names one of them, requests are handled in
-/// this process instead.
+/// Well-known socket paths of the local fleet API. If `--endpoint` is one of these paths, `fleetctl` does not connect to
+/// the socket but accesses the store directly.
 const LOCAL_SOCKETS: [&str; 3] = ["/var/run/fleet.sock", "/run/fleet.sock", "/run/muster/fleet.sock"];
 
 pub(super) enum FleetClient {
     Local(Box<LocalFleetApi>),
-    /// A server at a URL or Unix socket.
+    /// Sends requests to a fleet API server at a URL or Unix socket.
     Remote(Box<RemoteFleetApi>),
 }
 
@@ -72,7 +72,8 @@ pub(super) struct ListedMachine {
 }
 
 impl FleetClient {
-    /// Selects the local or a remote API from `--endpoint` and `--driver`.
+    /// Creates a client that either accesses the store directly or calls a fleet API server, depending on `--endpoint`
+    /// and `--driver`.
     pub(super) fn open(args: &FleetctlArgs) -> Result<Self, Failure> {
         if let Some(host) = args.flag("tunnel") {
             return Err(Failure::new(format!(
@@ -104,7 +105,8 @@ impl FleetClient {
         Ok(Self::Local(Box::new(LocalFleetApi { api, client, settings })))
     }
 
-    /// Sends a request. Returns the JSON body, `Null` if there is none, or `None` for 404.
+    /// Sends a request to the fleet API and returns the JSON response body. An empty body yields `Some(Value::Null)`.
+    /// HTTP status 404 yields `None`.
     pub(super) async fn request(
         &self,
         method: Method,
@@ -141,8 +143,8 @@ impl FleetClient {
         }
     }
 
-    /// Fetches all pages of a collection.
-    async fn get_all<T: for<'a> Deserialize<'a>>(&self, list: &str) -> Result<Vec<T>, Failure> {
+    /// Fetches all items of a paginated fleet API collection, such as `units` or `machines`.
+    async fn fetch_collection<T: for<'a> Deserialize<'a>>(&self, list: &str) -> Result<Vec<T>, Failure> {
         let (mut all, mut path) = (Vec::new(), list.to_string());
         loop {
             let mut page = self.request(Method::GET, &path, None).await?.unwrap_or_default();
@@ -160,26 +162,26 @@ impl FleetClient {
     }
 
     pub(super) async fn fetch_units(&self) -> Result<Vec<FleetApiUnit>, Failure> {
-        self.get_all("units").await
+        self.fetch_collection("units").await
     }
 
     pub(super) async fn fetch_states(&self) -> Result<Vec<ListedUnitState>, Failure> {
-        self.get_all("state").await
+        self.fetch_collection("state").await
     }
 
     pub(super) async fn fetch_machines(&self) -> Result<Vec<ListedMachine>, Failure> {
-        self.get_all("machines").await
+        self.fetch_collection("machines").await
     }
 
     pub(super) async fn fetch_unit(&self, name: &UnitName) -> Result<Option<FleetApiUnit>, Failure> {
-        self.get_one(&format!("units/{name}")).await
+        self.fetch_resource(&format!("units/{name}")).await
     }
 
     pub(super) async fn fetch_state(&self, name: &UnitName) -> Result<Option<ListedUnitState>, Failure> {
-        self.get_one(&format!("state/{name}")).await
+        self.fetch_resource(&format!("state/{name}")).await
     }
 
-    async fn get_one<T: for<'a> Deserialize<'a>>(&self, path: &str) -> Result<Option<T>, Failure> {
+    async fn fetch_resource<T: for<'a> Deserialize<'a>>(&self, path: &str) -> Result<Option<T>, Failure> {
         let found = self.request(Method::GET, path, None).await?;
         found.map(|item| serde_json::from_value(item).map_err(Failure::new)).transpose()
     }
@@ -191,7 +193,8 @@ impl FleetClient {
         }
     }
 
-    /// Returns why a unit is not placed. Always `None` for a remote server: fleet's API has no such field.
+    /// Returns the scheduler's reason for not placing a unit on any machine. Returns `None` when talking to a remote
+    /// server, because fleet's API does not expose the reason.
     pub(super) async fn unplaced_reason(&self, name: &UnitName) -> Option<String> {
         let Self::Local(local) = self else { return None };
         let response =

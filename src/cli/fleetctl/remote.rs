@@ -9,7 +9,7 @@ use tokio::process::Command;
 use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
 use crate::cli::Failure;
-use crate::cli::failure::propagate_status;
+use crate::cli::failure::propagate_exit_status;
 use crate::cli::ssh::is_host;
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::terminal::this_machine;
@@ -53,7 +53,8 @@ async fn query_agent(
 /// Response of an agent's `status` route.
 #[derive(Deserialize)]
 struct AgentStatusResponse {
-    code: u8,
+    #[serde(rename = "code")]
+    exit_code: u8,
     text: String,
 }
 
@@ -72,7 +73,7 @@ async fn run_on_machine(
         false => ssh_command(machine, words, args)?,
     };
     let status = command.stdin(Stdio::inherit()).status().await;
-    propagate_status(
+    propagate_exit_status(
         status.map_err(|error| {
             Failure::new(format!("cannot run {:?}: {error}", command.as_std().get_program()))
         })?,
@@ -114,7 +115,7 @@ pub(super) async fn print_unit_status(
         let machine = machine_of_unit(fleet, &name).await?;
         if let Some(response) = query_agent(fleet, &machine, "status", &[("unit", name.to_string())]).await {
             let response = response.read_to_end().await?;
-            let AgentStatusResponse { code, text } = serde_json::from_str(&response)?;
+            let AgentStatusResponse { exit_code: code, text } = serde_json::from_str(&response)?;
             for line in text.lines() {
                 outln!("{}", strip_controls(line));
             }

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::args::FleetctlArgs;
 use super::fleet::FleetClient;
 use super::lists::is_global;
-use super::wait::{StateWaiter, wait_active};
+use super::wait::{StateWaiter, wait_until_units_active};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use crate::cli::Failure;
 use crate::cli::braces::expand_all_braces;
@@ -16,7 +16,7 @@ use crate::ids::UnitName;
 use crate::model::unitfile;
 
 /// Expands braces and pairs each argument with its unit name.
-fn parse_names(arguments: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {
+fn parse_unit_arguments(arguments: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {
     let named = |argument: String| {
         let unit = unit_name(&argument).map_err(|error| Failure::new(error.message))?;
         Ok((argument, unit))
@@ -25,7 +25,7 @@ fn parse_names(arguments: &[String]) -> Result<Vec<(String, UnitName)>, Failure>
 }
 
 /// Reads a unit file as fleet options; `None` if `path` is not a file.
-fn read_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
+fn read_unit_file_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
     if !path.is_file() {
         return Ok(None);
     }
@@ -36,7 +36,8 @@ fn read_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
     Ok(Some(entity::parse_options(&text)))
 }
 
-/// Creates the missing units, each from its file or from a stored or local template.
+/// Creates those of the named units that do not exist in the cluster. A unit's text comes from its local file. An
+/// instance without a file uses its template, taken from the cluster or from a local file.
 async fn create_missing_units(
     fleet: &FleetClient,
     arguments: &[String],
@@ -44,7 +45,7 @@ async fn create_missing_units(
 ) -> Result<Vec<UnitName>, Failure> {
     let add_context = |error: Failure| Failure::new(format!("Error creating units: {}", error.message));
     let (arguments, units): (Vec<String>, Vec<UnitName>) =
-        parse_names(arguments).map_err(add_context)?.into_iter().unzip();
+        parse_unit_arguments(arguments).map_err(add_context)?.into_iter().unzip();
     for (index, (argument, name)) in arguments.iter().zip(&units).enumerate() {
         create_or_replace_unit(fleet, argument, name, args.is_flag_set("replace"))
             .await
@@ -54,8 +55,8 @@ async fn create_missing_units(
     Ok(units)
 }
 
-/// Returns an error mapper that appends the names of the unprocessed units, `units[index..]`, to the message. It adds
-/// nothing if the command has only one unit.
+/// Returns a function for `map_err` that adds the names of the units not yet processed, `units[index..]`, to an error
+/// message. The message stays unchanged if `units` has only one element.
 fn with_unprocessed_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     move |failure| {
         if units.len() < 2 {
@@ -72,7 +73,7 @@ async fn create_or_replace_unit(
     name: &UnitName,
     replace: bool,
 ) -> Result<(), Failure> {
-    let on_disk = read_options(Path::new(argument))?;
+    let on_disk = read_unit_file_options(Path::new(argument))?;
     if let Some(existing) = fleet.fetch_unit(name).await? {
         match on_disk.filter(|options| existing.options.as_ref() != Some(options)) {
             Some(options) if replace => {
@@ -94,7 +95,7 @@ async fn create_or_replace_unit(
                 is_stored = true;
                 existing.options
             }
-            None => read_options(&Path::new(argument).with_file_name(template.as_str()))?,
+            None => read_unit_file_options(&Path::new(argument).with_file_name(template.as_str()))?,
         },
         (None, None) => None,
     };
@@ -113,12 +114,12 @@ async fn create_or_replace_unit(
 }
 
 /// Fetches the named units, skipping those that do not exist.
-async fn existing_units(
+async fn fetch_existing_units(
     fleet: &FleetClient,
     arguments: &[String],
 ) -> Result<Vec<(UnitName, FleetApiUnit)>, Failure> {
     let mut existing = Vec::new();
-    for (_, name) in parse_names(arguments)? {
+    for (_, name) in parse_unit_arguments(arguments)? {
         if let Some(unit) = fleet.fetch_unit(&name).await? {
             existing.push((name, unit));
         }
@@ -191,7 +192,7 @@ pub(super) async fn start_units(
     let units = create_missing_units(fleet, arguments, args).await?;
     let pending = set_desired_state(fleet, &units, "launched", "start").await.map_err(add_context)?;
     StateWaiter::new(fleet, args, "start").await?.wait(&pending, "launched").await?;
-    if args.is_flag_set("no-block") { Ok(()) } else { wait_active(fleet, &pending).await }
+    if args.is_flag_set("no-block") { Ok(()) } else { wait_until_units_active(fleet, &pending).await }
 }
 
 pub(super) async fn stop_units(
@@ -199,7 +200,7 @@ pub(super) async fn stop_units(
     arguments: &[String],
     args: &FleetctlArgs,
 ) -> Result<(), Failure> {
-    let existing = existing_units(fleet, arguments).await?;
+    let existing = fetch_existing_units(fleet, arguments).await?;
     for (name, unit) in &existing {
         if unit.current_state.as_deref() == Some("inactive") {
             return Err(Failure::new(format!("Unable to stop unit {name} in state inactive")));
@@ -213,7 +214,7 @@ pub(super) async fn unload_units(
     arguments: &[String],
     args: &FleetctlArgs,
 ) -> Result<(), Failure> {
-    let existing = existing_units(fleet, arguments).await?;
+    let existing = fetch_existing_units(fleet, arguments).await?;
     stop_or_unload(fleet, &existing, "inactive", ("unload", "unloaded"), args).await
 }
 
@@ -250,14 +251,14 @@ pub(super) async fn restart_units(
         StateWaiter::new(fleet, args, "restart").await?.wait(&pending, "loaded").await?;
         let pending = set_desired_state(fleet, one, "launched", "start").await?;
         StateWaiter::new(fleet, args, "restart").await?.wait(&pending, "launched").await?;
-        wait_active(fleet, &pending).await?;
+        wait_until_units_active(fleet, &pending).await?;
     }
     Ok(())
 }
 
 pub(super) async fn destroy_units(fleet: &FleetClient, arguments: &[String]) -> Result<(), Failure> {
     let units: Vec<UnitName> =
-        existing_units(fleet, arguments).await?.into_iter().map(|(name, _)| name).collect();
+        fetch_existing_units(fleet, arguments).await?.into_iter().map(|(name, _)| name).collect();
     for (index, name) in units.iter().enumerate() {
         let path = format!("units/{name}").replace('\\', "%5C");
         fleet

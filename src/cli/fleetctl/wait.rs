@@ -10,18 +10,18 @@ use super::lists::machine_label;
 use crate::cli::Failure;
 use crate::ids::UnitName;
 
-/// Interval between checks of a unit's state. `--block-attempts` counts in units of `ATTEMPT_DURATION`, not of this
-/// interval.
+/// Interval between checks of a unit's state. It does not affect how long `--block-attempts` waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const ATTEMPT_DURATION: Duration = Duration::from_secs(2);
+const WAIT_PER_BLOCK_ATTEMPT: Duration = Duration::from_secs(2);
 
-/// Time a unit may stay `activating`: `DefaultTimeoutStartSec=` of systemd-system.conf(5).
+/// Maximum time to wait for a unit in the state `activating`. Equals systemd's default start timeout
+/// (`DefaultTimeoutStartSec=`).
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) struct StateWaiter<'a> {
     fleet: &'a FleetClient,
     machines: Vec<ListedMachine>,
-    verb: &'a str,
+    command_name: &'a str,
     /// Timeout per unit. `None` waits forever, which is fleetctl's default.
     timeout: Option<Duration>,
     no_block: bool,
@@ -34,16 +34,16 @@ impl<'a> StateWaiter<'a> {
         verb: &'a str,
     ) -> Result<Self, Failure> {
         let attempts = args.number_flag("block-attempts", 0)?;
-        let timeout = (attempts > 0).then(|| ATTEMPT_DURATION * attempts);
+        let timeout = (attempts > 0).then(|| WAIT_PER_BLOCK_ATTEMPT * attempts);
         let machines = fleet.fetch_machines().await?;
-        Ok(Self { fleet, machines, verb, timeout, no_block: args.is_flag_set("no-block") })
+        Ok(Self { fleet, machines, command_name: verb, timeout, no_block: args.is_flag_set("no-block") })
     }
 
     /// Waits until `units` report the state `desired`, and prints a line for each.
     pub(super) async fn wait(&self, units: &[UnitName], desired: &str) -> Result<(), Failure> {
         for name in units {
             if self.no_block {
-                outln!("Triggered unit {name} {}", self.verb);
+                outln!("Triggered unit {name} {}", self.command_name);
             } else {
                 self.wait_for_unit(name, desired).await?;
             }
@@ -73,7 +73,7 @@ impl<'a> StateWaiter<'a> {
                 return Err(Failure::new(message));
             }
             // Unlike fleetctl, explain why the unit is waiting.
-            if started_at.elapsed() >= ATTEMPT_DURATION / 2
+            if started_at.elapsed() >= WAIT_PER_BLOCK_ATTEMPT / 2
                 && let Some(reason) = self.fleet.unplaced_reason(name).await
                 && last_reason.as_ref() != Some(&reason)
             {
@@ -97,7 +97,7 @@ async fn fetch_unit_states(fleet: &FleetClient, name: &UnitName) -> Result<Vec<L
 }
 
 /// Waits until systemd reports the units as active.
-pub(super) async fn wait_active(fleet: &FleetClient, units: &[UnitName]) -> Result<(), Failure> {
+pub(super) async fn wait_until_units_active(fleet: &FleetClient, units: &[UnitName]) -> Result<(), Failure> {
     for name in units {
         let started_at = Instant::now();
         loop {
@@ -106,7 +106,7 @@ pub(super) async fn wait_active(fleet: &FleetClient, units: &[UnitName]) -> Resu
                 break;
             }
             let is_starting = states.iter().any(|state| state.active == "activating");
-            let timeout = if is_starting { START_TIMEOUT } else { ATTEMPT_DURATION };
+            let timeout = if is_starting { START_TIMEOUT } else { WAIT_PER_BLOCK_ATTEMPT };
             if started_at.elapsed() >= timeout {
                 let seconds = timeout.as_secs();
                 return Err(Failure::new(format!("Failed to find an active unit {name} within {seconds}s")));

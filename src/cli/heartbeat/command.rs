@@ -14,11 +14,13 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
 use super::HealthCheckArgs;
-use crate::cli::failure::propagate_status;
+use crate::cli::failure::propagate_exit_status;
 use crate::cli::{Failure, block_on};
 use crate::heartbeat::probe::HealthMonitor;
 use crate::heartbeat::sender::HeartbeatSender;
-use crate::heartbeat::supervise::{FINAL_REQUEST_TIMEOUT, HeartbeatReporter, health_changed, unhealthy_for};
+use crate::heartbeat::supervise::{
+    FINAL_REQUEST_TIMEOUT, HeartbeatReporter, time_since_healthy, wait_for_health_change,
+};
 use crate::model::heartbeat_record::HeartbeatName;
 
 const FORWARDED_SIGNALS: [Signal; 6] =
@@ -58,10 +60,11 @@ pub(super) fn run(
         }
         Ok(status)
     })?;
-    propagate_status(status)
+    propagate_exit_status(status)
 }
 
-/// Forwards signals until the command exits. Returns its status and whether it was asked to terminate.
+/// Waits for the child process to exit and forwards signals to it meanwhile. Returns its exit status and whether a
+/// signal asked it to terminate.
 async fn wait_forwarding_signals(
     child: &mut Child,
     signals: &mut mpsc::UnboundedReceiver<Signal>,
@@ -99,11 +102,11 @@ async fn send_heartbeats(
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = health_changed(health) => {}
+            () = wait_for_health_change(health) => {}
         }
         match health.as_ref().is_none_or(HealthMonitor::is_healthy) {
             true => reporter.beat().await,
-            false => reporter.shorten_ttl(unhealthy_for(health)).await,
+            false => reporter.shorten_ttl(time_since_healthy(health)).await,
         }
     }
 }

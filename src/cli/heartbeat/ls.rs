@@ -51,8 +51,8 @@ fn render_table(heartbeats: &[HeartbeatStatus], now: Timestamp) -> String {
 
 /// Formats a heartbeat as a row of [`COLUMNS`].
 pub(in crate::cli) fn table_row(line: &HeartbeatStatus, now: Timestamp) -> Vec<String> {
-    let beat = line.beat.as_ref();
-    let left = line.left.map(table::format_duration).unwrap_or_default();
+    let beat = line.record.as_ref();
+    let left = line.remaining_ttl.map(table::format_duration).unwrap_or_default();
     let port = line.port().map(|port| format!(":{port}")).unwrap_or_default();
     let machine = match &line.hostname {
         Some(hostname) => format!("{hostname}/{}", line.machine.short()),
@@ -87,8 +87,8 @@ mod tests {
             ttl: 5,
             source: HeartbeatSource::Unit,
             pid: None,
-            place: ServiceInfo { port: Some(80), ..ServiceInfo::default() },
-            counts: HeartbeatCounters::default(),
+            service_info: ServiceInfo { port: Some(80), ..ServiceInfo::default() },
+            counters: HeartbeatCounters::default(),
         };
         let heartbeat = HeartbeatStatus {
             name: "web".parse().unwrap(),
@@ -96,8 +96,8 @@ mod tests {
             hostname: Some("one".into()),
             address: Some("10.0.0.1".into()),
             state: "alive",
-            left: Some(4),
-            beat: Some(beat),
+            remaining_ttl: Some(4),
+            record: Some(beat),
         };
         assert_eq!(
             render_table(&[heartbeat], "2026-01-31T12:01:00Z".parse().unwrap()),

@@ -138,7 +138,7 @@ impl HeartbeatArgs {
         fragment.ttl = self.ttl.map(HumanDuration).or(fragment.ttl);
         let ttl = HeartbeatSettings::try_from(fragment)?.ttl;
         let machine = this_machine::machine_id_or_local(self.machine)?;
-        let store = context.machine_settings()?;
+        let store = context.machine_client_settings()?;
         // A wrapped command must run even if its heartbeat is denied.
         if !matches!(source, HeartbeatSource::Command) {
             machine_id::require_matching_certificate(&machine, &store)?;
@@ -183,7 +183,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let sender = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
             logging::init()?;
             let service = format!("muster-heartbeat@{unit}");
-            instance::ensure_single_instance(&service, &machine, &context.machine_settings()?)?;
+            instance::ensure_single_instance(&service, &machine, &context.machine_client_settings()?)?;
             block_on(supervise_unit(unit, sender, args.checking))
         }
         (None, None) => {

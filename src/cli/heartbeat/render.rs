@@ -18,9 +18,10 @@ use crate::heartbeat::render::{check_template, render_template};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of `--quiet` periods by which continuous changes can postpone an update of the output file.
-const MAX_QUIET_PERIODS: u32 = 10;
-/// Delay before a failed update is retried.
+/// Limit on debouncing, as a multiple of the `--quiet` duration. After this time, the output file is updated even if
+/// heartbeats are still changing.
+const MAX_DEBOUNCE_PERIODS: u32 = 10;
+/// Delay before retrying a failed update of the output file.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Suffixes stripped from the template's name to get the default output file.
 const TEMPLATE_SUFFIXES: [&str; 4] = [".j2", ".tmpl", ".template", ".in"];
@@ -87,7 +88,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 impl Args {
-    /// Keeps the file updated until a termination signal arrives. A running `--exec` command finishes first.
+    /// Renders the output file again whenever heartbeats change, until a termination signal arrives. The signal does not
+    /// interrupt a running `--exec` command.
     async fn keep_file_updated(
         &self,
         mirror: &mut HeartbeatMirror,
@@ -114,7 +116,7 @@ impl Args {
             // Wait for a change or the retry delay, then debounce.
             let quiet = async {
                 let _ = timeout(delay, mirror.changed()).await;
-                let until = Instant::now() + self.quiet * MAX_QUIET_PERIODS;
+                let until = Instant::now() + self.quiet * MAX_DEBOUNCE_PERIODS;
                 while Instant::now() < until && timeout(self.quiet, mirror.changed()).await.is_ok() {}
             };
             tokio::select! {
@@ -124,8 +126,8 @@ impl Args {
         }
     }
 
-    /// Writes the file and runs `--exec` if the content changed. `force_command` runs the command regardless. Returns
-    /// whether the file was written.
+    /// Renders the template. If the result differs from the output file, writes the file and runs the `--exec` command.
+    /// With `force_command`, the command also runs if nothing changed. Returns whether the file was written.
     async fn update_file(
         &self,
         mirror: &HeartbeatMirror,

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::Failure;
 
-/// Path of the installed binary, relative to the root directory. It is not configurable, because unit files and drop-ins
-/// refer to it, and the services' sandboxes hide home directories.
+/// Path of the installed binary, relative to the root directory. The path is fixed because Muster's unit files and
+/// drop-ins refer to it. It must not be in a home directory, which the sandboxed services cannot access.
 pub(super) const BINARY_PATH: &str = "usr/bin/muster";
 const MANIFEST_PATH: &str = "usr/lib/muster/installed-files";
 
@@ -36,7 +36,7 @@ const EMBEDDED_FILES: [(&str, &str); 13] = [
     embed!("usr/share/", "polkit-1/rules.d/muster.rules"),
 ];
 
-/// Returns the paths that earlier runs have installed below `root`.
+/// Reads the installation manifest, which lists the files that `muster install` has written below `root`.
 pub(super) fn read_manifest(root: &Path) -> Result<BTreeSet<String>, Failure> {
     let path = root.join(MANIFEST_PATH);
     match fs::read_to_string(&path) {
@@ -96,7 +96,8 @@ fn enablement_links(root: &Path, installed: &BTreeSet<String>) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Removes the files that the manifest lists and the links that enable them, then the manifest.
+/// Uninstalls the files that `muster install` wrote below `root`. Also removes the symlinks that `systemctl enable`
+/// created for them. The manifest that lists the files is removed last.
 pub(super) fn remove(root: &Path) -> Result<(), Failure> {
     let manifest = root.join(MANIFEST_PATH);
     let names = read_manifest(root)?;
@@ -114,7 +115,7 @@ pub(super) fn remove(root: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Replaces a file by renaming, because a running binary cannot be overwritten.
+/// Replaces a file by writing a temporary file and renaming it. Overwriting in place would fail for a running binary.
 fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<(), Failure> {
     let temporary = path.with_added_extension("muster-new");
     let write = || {

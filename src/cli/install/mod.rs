@@ -14,7 +14,8 @@ const POSTINST: &str = include_str!("../../../packaging/control/postinst");
 const PRERM: &str = include_str!("../../../packaging/control/prerm");
 const POSTRM: &str = include_str!("../../../packaging/control/postrm");
 
-/// Package managers, each with the flag that queries the owner of a path. The query succeeds if a package owns the path.
+/// Commands that check whether a file belongs to an installed package, as pairs of program and flag. Each command exits
+/// with status 0 if it does.
 const PACKAGE_OWNER_QUERIES: [(&str, &str); 3] = [("dpkg", "-S"), ("rpm", "-qf"), ("pacman", "-Qo")];
 
 /// Install this binary and its systemd units without a package
@@ -66,14 +67,14 @@ pub(super) fn offer_install_if_missing() -> Result<(), Failure> {
     )))
 }
 
-/// Returns the `muster install` command line to suggest in messages. It has the binary's full path, because sudo's
-/// `PATH` lacks cargo's directory.
+/// Returns the `muster install` command line to suggest in messages. It uses the binary's full path, because `sudo`
+/// would not find a binary in `~/.cargo/bin`.
 fn install_command() -> String {
     format!("{} install", std::env::current_exe().unwrap_or_else(|_| "muster".into()).display())
 }
 
 fn install() -> Result<(), Failure> {
-    require_no_package()?;
+    require_binary_not_packaged()?;
     if let Err(error) = Command::new("systemd-sysusers").arg("--version").output() {
         return Err(Failure::new(format!(
             "Muster's services need systemd; cannot run systemd-sysusers: {error}"
@@ -87,7 +88,7 @@ fn install() -> Result<(), Failure> {
     umask(previous);
     // If files have changed, pass a second argument. The script then treats the call as an upgrade and restarts running
     // services.
-    run_script(POSTINST, &["configure", if changed? { "earlier" } else { "" }])?;
+    run_maintainer_script(POSTINST, &["configure", if changed? { "earlier" } else { "" }])?;
     errln!(
         "installed /{} {}, its units and the user muster (undo: muster install --remove)",
         files::BINARY_PATH,
@@ -97,16 +98,16 @@ fn install() -> Result<(), Failure> {
 }
 
 fn uninstall() -> Result<(), Failure> {
-    require_no_package()?;
+    require_binary_not_packaged()?;
     let root = Path::new("/");
     if files::read_manifest(root)?.is_empty() {
         return Err(Failure::new(
             "nothing to remove: `muster install` has installed no files on this machine",
         ));
     }
-    run_script(PRERM, &["remove"])?;
+    run_maintainer_script(PRERM, &["remove"])?;
     files::remove(root)?;
-    run_script(POSTRM, &["remove"])?;
+    run_maintainer_script(POSTRM, &["remove"])?;
     errln!(
         "removed /{} and its units; kept /etc/muster, /var/lib/muster and the user muster",
         files::BINARY_PATH
@@ -114,9 +115,9 @@ fn uninstall() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if a distribution package owns the installed binary. Asks the package managers, because a package may have
-/// overwritten the files that `muster install` recorded as its own.
-fn require_no_package() -> Result<(), Failure> {
+/// Fails if dpkg, rpm or pacman reports that `/usr/bin/muster` belongs to a package. The manifest of `muster install`
+/// cannot show this, because the package may have been installed later.
+fn require_binary_not_packaged() -> Result<(), Failure> {
     let binary = format!("/{}", files::BINARY_PATH);
     for (manager, flag) in PACKAGE_OWNER_QUERIES {
         match Command::new(manager).args([flag, &binary]).output() {
@@ -136,7 +137,7 @@ fn require_no_package() -> Result<(), Failure> {
     Ok(())
 }
 
-fn run_script(script: &str, arguments: &[&str]) -> Result<(), Failure> {
+fn run_maintainer_script(script: &str, arguments: &[&str]) -> Result<(), Failure> {
     let status =
         Command::new("/bin/sh").args(["-c", script, "muster"]).args(arguments).stdin(Stdio::null()).status();
     match status.map_err(|error| Failure::new(format!("cannot run /bin/sh: {error}")))? {

@@ -10,7 +10,7 @@ use crate::ids::MachineId;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(in crate::cli) struct JournalEntry {
-    /// Microseconds since the Unix epoch, by the clock of the entry's machine.
+    /// Time of the entry in microseconds since the Unix epoch, according to the machine that logged it.
     #[serde(rename = "time_us")]
     pub time: i64,
     pub machine: MachineId,
@@ -38,7 +38,8 @@ pub(in crate::cli) enum TimestampStyle {
 /// One line of an agent's journal response.
 pub(super) enum JournalItem {
     Entry(JournalEntry),
-    /// Marks the end of the existing entries. Holds the cursor to resume from.
+    /// Marks that the agent has sent all existing journal entries. Holds the journal cursor from which to read newer
+    /// entries.
     Position(Option<String>),
     /// The agent failed to run the query.
     Error(String),
@@ -67,11 +68,11 @@ struct JournalFields {
     #[serde(rename = "_PID", default)]
     pid: Value,
     #[serde(rename = "_SYSTEMD_UNIT", default)]
-    from: Value,
+    source_unit: Value,
     #[serde(rename = "UNIT", default)]
-    about: Value,
+    subject_unit: Value,
     #[serde(rename = "OBJECT_SYSTEMD_UNIT", default)]
-    concerned: Value,
+    object_unit: Value,
 }
 
 /// Parses a response line. Returns `None` if it is empty or malformed.
@@ -85,7 +86,7 @@ pub(super) fn parse_line(machine: &MachineId, line: &[u8]) -> Option<JournalItem
         RawJournalItem::Position { position } => return Some(JournalItem::Position(position)),
     };
     // systemd's own messages name the unit in `UNIT`, not in `_SYSTEMD_UNIT`.
-    let unit = [&fields.about, &fields.concerned, &fields.from]
+    let unit = [&fields.subject_unit, &fields.object_unit, &fields.source_unit]
         .into_iter()
         .map(field_text)
         .find(|unit| !unit.is_empty());

@@ -12,14 +12,14 @@ use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
 use crate::client::AgentClient;
 use crate::ids::MachineId;
 
-/// Entries buffered for printing. A slow reader applies backpressure to the agents.
+/// Maximum number of journal entries waiting to be printed. Reading from the agents pauses while the buffer is full.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// Time for which a machine's journal is still followed after the machine is no longer selected. A unit's last lines can
-/// arrive after the unit has moved away.
+/// Time for which a machine's journal is still read after the machine was removed from the set to follow. This catches
+/// the last log lines of a unit that has moved to another machine.
 const UNFOLLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Bounds of the reconnect backoff.
+/// Initial delay before reconnecting to an agent. The delay doubles up to `MAX_RETRY_DELAY`.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -27,37 +27,39 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(in crate::cli) struct JournalFollowers {
     query: LogQuery,
     shared: Arc<FollowState>,
-    following: BTreeMap<MachineId, FollowTask>,
+    tasks_by_machine: BTreeMap<MachineId, FollowTask>,
     sender: mpsc::Sender<FollowEvent>,
     receiver: mpsc::Receiver<FollowEvent>,
 }
 
 pub(in crate::cli) enum FollowEvent {
     Entry(JournalEntry),
-    /// The connection to a machine failed with this error. Its task keeps reconnecting.
+    /// The connection to this machine's agent failed with this error message. Reconnecting is automatic while the
+    /// machine is followed.
     Disconnected(MachineId, String),
     /// An agent rejected the query; retrying will not help.
     Refused(String),
 }
 
 struct FollowTask {
-    /// Time at which to stop following the machine. It is set when the machine is no longer selected.
-    until: Option<Instant>,
+    /// Time at which to stop reading the machine's journal. `None` while the machine is in the set to follow.
+    stop_at: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
 
 struct FollowState {
     agents: Mutex<AgentClient>,
-    /// Last cursor received from each machine.
-    positions: Mutex<BTreeMap<MachineId, Option<String>>>,
-    /// Whether to read only the current boot's journal from machines that have no cursor in `positions`.
-    this_boot: bool,
+    /// Journal cursor of the last entry received from each machine.
+    cursors: Mutex<BTreeMap<MachineId, Option<String>>>,
+    /// Whether to skip entries from earlier boots when a machine's journal is read without a saved cursor.
+    current_boot_only: bool,
 }
 
 impl JournalFollowers {
-    /// Creates the journal follower, initially without machines. A machine that is added later resumes from its cursor
-    /// in `positions`. Without a cursor, it starts at the beginning of its journal, or of its current boot if
-    /// `this_boot` is set.
+    /// Creates a journal reader that follows no machines until `set_machines` is called.
+    ///
+    /// `positions` holds the journal cursor at which to resume for each machine. Other machines are read from the start
+    /// of their journal, or from their latest boot if `this_boot` is set.
     pub fn new(
         agents: AgentClient,
         query: LogQuery,
@@ -67,9 +69,12 @@ impl JournalFollowers {
         let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         // These limits apply only to the history, which is read separately.
         let query = LogQuery { lines: None, since: None, until: None, ..query };
-        let shared =
-            Arc::new(FollowState { agents: Mutex::new(agents), positions: Mutex::new(positions), this_boot });
-        Self { query, shared, following: BTreeMap::new(), sender, receiver }
+        let shared = Arc::new(FollowState {
+            agents: Mutex::new(agents),
+            cursors: Mutex::new(positions),
+            current_boot_only: this_boot,
+        });
+        Self { query, shared, tasks_by_machine: BTreeMap::new(), sender, receiver }
     }
 
     /// Replaces the client used for future connections.
@@ -77,35 +82,39 @@ impl JournalFollowers {
         *self.shared.agents.lock().expect("mutex is not poisoned") = agents;
     }
 
-    /// Follows `machines`. Previously followed machines are dropped after a grace period.
+    /// Sets the machines whose journals are followed. A machine that is no longer in the set is still followed for a
+    /// grace period.
     pub fn set_machines(&mut self, machines: &BTreeSet<MachineId>) {
-        for (machine, follower) in &mut self.following {
+        for (machine, follower) in &mut self.tasks_by_machine {
             match machines.contains(machine) {
-                true => follower.until = None,
+                true => follower.stop_at = None,
                 false => {
-                    follower.until.get_or_insert_with(|| Instant::now() + UNFOLLOW_GRACE_PERIOD);
+                    follower.stop_at.get_or_insert_with(|| Instant::now() + UNFOLLOW_GRACE_PERIOD);
                 }
             }
         }
-        for machine in
-            machines.iter().filter(|machine| !self.following.contains_key(*machine)).collect::<Vec<_>>()
+        for machine in machines
+            .iter()
+            .filter(|machine| !self.tasks_by_machine.contains_key(*machine))
+            .collect::<Vec<_>>()
         {
             let task =
                 follow_machine(self.shared.clone(), machine.clone(), self.query.clone(), self.sender.clone());
             let task = AbortOnDropHandle::new(tokio::spawn(task));
-            self.following.insert(machine.clone(), FollowTask { until: None, _task: task });
+            self.tasks_by_machine.insert(machine.clone(), FollowTask { stop_at: None, _task: task });
         }
     }
 
-    /// Stops following a machine. Returns all buffered events, followed by that machine's remaining entries.
+    /// Stops following a machine's journal. Returns the events already buffered from all machines, followed by the
+    /// unread entries of this machine.
     pub async fn stop_and_drain(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
-        self.following.remove(machine);
+        self.tasks_by_machine.remove(machine);
         let mut rest = Vec::new();
         while let Ok(event) = self.receiver.try_recv() {
             rest.push(event);
         }
         let agents = self.shared.agents.lock().expect("mutex is not poisoned").clone();
-        let position = self.shared.positions.lock().expect("mutex is not poisoned").remove(machine).flatten();
+        let position = self.shared.cursors.lock().expect("mutex is not poisoned").remove(machine).flatten();
         let mut parameters = self.query.parameters();
         parameters.extend(position.map(|position| ("after", position)));
         let mut drain = async || -> Result<(), JournalReadError> {
@@ -126,8 +135,8 @@ impl JournalFollowers {
     pub async fn next(&mut self) -> FollowEvent {
         loop {
             let now = Instant::now();
-            self.following.retain(|_, follower| follower.until.is_none_or(|until| until > now));
-            let until = self.following.values().filter_map(|follower| follower.until).min();
+            self.tasks_by_machine.retain(|_, follower| follower.stop_at.is_none_or(|until| until > now));
+            let until = self.tasks_by_machine.values().filter_map(|follower| follower.stop_at).min();
             tokio::select! {
                 // The channel never closes, because `self` holds a sender.
                 Some(event) = self.receiver.recv() => return event,
@@ -168,7 +177,8 @@ async fn follow_machine(
     }
 }
 
-/// Streams entries over one connection. Sets `has_entries` once an entry arrives.
+/// Connects to a machine's agent and forwards its journal entries to `sender` until the connection ends. Sets
+/// `has_entries` if any entry arrives.
 async fn stream_entries(
     shared: &FollowState,
     machine: &MachineId,
@@ -177,12 +187,12 @@ async fn stream_entries(
     has_entries: &mut bool,
 ) -> Result<(), JournalReadError> {
     let agents = shared.agents.lock().expect("mutex is not poisoned").clone();
-    let known = shared.positions.lock().expect("mutex is not poisoned").get(machine).cloned();
+    let known = shared.cursors.lock().expect("mutex is not poisoned").get(machine).cloned();
     let mut parameters = query.parameters();
     parameters.push(("follow", "true".into()));
     match known {
         Some(position) => parameters.extend(position.map(|position| ("after", position))),
-        None if shared.this_boot => parameters.push(("boot", "true".into())),
+        None if shared.current_boot_only => parameters.push(("boot", "true".into())),
         None => {}
     }
     let mut response = JournalResponse::open(&agents, machine.clone(), &parameters).await?;
@@ -191,8 +201,8 @@ async fn stream_entries(
         if sender.send(FollowEvent::Entry(entry)).await.is_err() {
             break;
         }
-        let position = response.position.clone();
-        shared.positions.lock().expect("mutex is not poisoned").insert(machine.clone(), position);
+        let position = response.cursor.clone();
+        shared.cursors.lock().expect("mutex is not poisoned").insert(machine.clone(), position);
     }
     Ok(())
 }

@@ -19,16 +19,17 @@ const CHANNEL_CAPACITY: usize = 64;
 
 #[derive(Debug, Default)]
 pub(in crate::cli) struct JournalHistory {
-    /// Cursor to resume from, per machine.
-    pub positions: BTreeMap<MachineId, Option<String>>,
+    /// Journal cursor for each machine, from which newer entries can be read.
+    pub cursors: BTreeMap<MachineId, Option<String>>,
     /// Errors of machines that were unreachable or rejected the query.
     pub errors: BTreeMap<MachineId, String>,
 }
 
-/// Queries all machines and passes their entries to `take`, oldest first. Buffers only a few entries per machine.
+/// Reads the existing journal entries of all `machines` and passes them to a callback, oldest first. Buffers only a few
+/// entries per machine.
 ///
 /// # Errors
-/// Fails only if `take` fails.
+/// Fails only if the callback fails.
 pub(in crate::cli) async fn read_history(
     agents: &AgentClient,
     machines: &[MachineId],
@@ -51,7 +52,7 @@ pub(in crate::cli) async fn read_history(
     let mut past = JournalHistory::default();
     while let Some(Ok((machine, told))) = asking.join_next().await {
         match told {
-            Ok(position) => drop(past.positions.insert(machine, position)),
+            Ok(position) => drop(past.cursors.insert(machine, position)),
             Err(JournalReadError::Refused(why) | JournalReadError::Unreachable(why)) => {
                 drop(past.errors.insert(machine, why))
             }
@@ -78,7 +79,7 @@ async fn read_machine_journal(
             break;
         }
     }
-    Ok(response.position)
+    Ok(response.cursor)
 }
 
 /// Merges sorted sources and passes the items to `on_entry` in order.

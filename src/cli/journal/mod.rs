@@ -50,8 +50,8 @@ impl LogQuery {
 struct JournalResponse {
     machine: MachineId,
     lines: ResponseLines,
-    /// Cursor to resume from.
-    position: Option<String>,
+    /// Latest journal cursor in this response. A later request can resume from it.
+    cursor: Option<String>,
 }
 
 impl JournalResponse {
@@ -62,7 +62,7 @@ impl JournalResponse {
     ) -> Result<Self, JournalReadError> {
         let lines =
             agents.get(&machine, "journal", parameters).await.map_err(JournalReadError::Unreachable)?;
-        Ok(Self { machine, lines, position: None })
+        Ok(Self { machine, lines, cursor: None })
     }
 
     /// Returns the next entry, or `None` at the end of the stream.
@@ -71,10 +71,10 @@ impl JournalResponse {
             match entry::parse_line(&self.machine, &line) {
                 None => {}
                 Some(entry::JournalItem::Entry(entry)) => {
-                    self.position = Some(entry.cursor.clone());
+                    self.cursor = Some(entry.cursor.clone());
                     return Ok(Some(entry));
                 }
-                Some(entry::JournalItem::Position(reached)) => self.position = reached,
+                Some(entry::JournalItem::Position(reached)) => self.cursor = reached,
                 Some(entry::JournalItem::Error(error)) => return Err(JournalReadError::Refused(error)),
             }
         }

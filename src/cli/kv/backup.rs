@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::output::bad_argument;
+use super::output::report_invalid_argument;
 use crate::cli::Failure;
 use crate::store;
 
@@ -31,5 +31,5 @@ impl Backup {
 
 /// Copies a data directory. Prints nothing on success.
 pub(in crate::cli) async fn back_up_data_dir(from: &Path, to: &Path) -> Result<(), Failure> {
-    store::copy_data_dir(from, to).await.map_err(bad_argument)
+    store::copy_data_dir(from, to).await.map_err(report_invalid_argument)
 }

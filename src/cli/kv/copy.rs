@@ -54,10 +54,11 @@ impl CopyKeys {
             tls: has_tls.then_some(tls),
             ..ClientFragment::default()
         };
-        let source =
-            Client::new(&ClientSettings::try_from(fragment)?).map_err(|error| output.store_failure(error))?;
+        let source = Client::new(&ClientSettings::try_from(fragment)?)
+            .map_err(|error| output.report_store_error(error))?;
         let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
-        let response = source.get(&self.key, &options).await.map_err(|error| output.store_failure(error))?;
+        let response =
+            source.get(&self.key, &options).await.map_err(|error| output.report_store_error(error))?;
         let mut nodes = Vec::new();
         flatten_tree(response.node, &mut nodes);
         let (directories, keys): (Vec<KeyNode>, Vec<KeyNode>) = nodes.into_iter().partition(|node| node.dir);
@@ -79,7 +80,8 @@ impl CopyKeys {
     }
 }
 
-/// Flattens a tree, parents first. Skips the root, which always exists.
+/// Appends `node` and all its descendants to `nodes`, parents first. Omits the root directory `/`, which need not be
+/// copied.
 fn flatten_tree(mut node: KeyNode, nodes: &mut Vec<KeyNode>) {
     let children = std::mem::take(&mut node.nodes);
     if !node.key.trim_matches('/').is_empty() {
@@ -95,13 +97,15 @@ async fn write_node(client: &Client, node: &KeyNode) -> Result<(), Failure> {
     match client.put(&node.key, &options).await {
         Ok(_) => Ok(()),
         // The directory already exists.
-        Err(error) if node.dir && error.etcd_error().is_some_and(|api| api.code == NOT_A_FILE) => Ok(()),
+        Err(error) if node.dir && error.etcd_error().is_some_and(|api| api.code == NOT_A_FILE_ERROR_CODE) => {
+            Ok(())
+        }
         Err(error) => Err(Failure::new(format!("cannot write {}: {error}", node.key))),
     }
 }
 
 /// etcd's error code for a write to a key that is a directory (error/error.go).
-const NOT_A_FILE: u32 = 102;
+const NOT_A_FILE_ERROR_CODE: u32 = 102;
 
 #[cfg(test)]
 mod tests {

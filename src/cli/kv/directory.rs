@@ -22,7 +22,8 @@ impl DirectoryArgs {
     }
 }
 
-/// Creates or updates a directory. `exists` is the `prevExist` condition.
+/// Creates or updates a directory in the store. If `exists` is `Some`, the write succeeds only if the key already exists
+/// (`true`) or does not exist (`false`).
 pub(in crate::cli) async fn put_directory(
     key: &str,
     ttl: Option<u64>,
@@ -31,7 +32,9 @@ pub(in crate::cli) async fn put_directory(
     output: &KvOutput,
 ) -> Result<(), Failure> {
     let options = PutOptions { dir: true, ttl, prev_exist: exists, ..PutOptions::default() };
-    output.print_unless_simple(&client.put(key, &options).await.map_err(|error| output.store_failure(error))?)
+    output.print_response_if_verbose(
+        &client.put(key, &options).await.map_err(|error| output.report_store_error(error))?,
+    )
 }
 
 /// Create a directory; fail if it exists

@@ -45,7 +45,7 @@ struct Etcd04Node {
     children: Option<BTreeMap<String, Etcd04Node>>,
 }
 
-/// One step of an import, in traversal order.
+/// One action in the import of an etcd 0.4 snapshot.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ImportStep {
     /// Only logs the directory's path; writes nothing.
@@ -117,7 +117,8 @@ fn collect_import_steps(node: &Etcd04Node, now: Timestamp, steps: &mut Vec<Impor
 }
 
 impl Etcd04Node {
-    /// Returns the remaining seconds, rounded up. Go's zero time (year 1) means no TTL.
+    /// Returns the node's remaining TTL in seconds, rounded up. Returns `None` if the node never expires, which etcd
+    /// records as an expiry date in the year 1.
     fn ttl(&self, now: Timestamp) -> Option<i64> {
         let text = self.expire_time.as_deref().filter(|text| !text.starts_with("0001-"))?;
         let expires: Timestamp = text.parse().ok()?;

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::output::{KvOutput, bad_argument};
+use super::output::{KvOutput, report_invalid_argument};
 use super::watch::KeyWatchArgs;
 use crate::cli::Failure;
 use crate::client::{Client, KeyWatch, WatchEvent};
@@ -55,7 +55,7 @@ pub(in crate::cli) async fn run_on_changes(
 ) -> Result<Signal, Failure> {
     loop {
         let event = tokio::select! {
-            event = watch.next() => event.map_err(|error| output.store_failure(error))?,
+            event = watch.next() => event.map_err(|error| output.report_store_error(error))?,
             signal = signals.next() => return Ok(signal),
         };
         if event.node.dir {
@@ -68,11 +68,11 @@ pub(in crate::cli) async fn run_on_changes(
     }
 }
 
-/// Starts the command in its own process group, so that forwarded signals reach its children and terminal signals do not
-/// arrive twice.
+/// Starts the user's command for one watch event. The command gets its own process group, so that signals can be
+/// forwarded to all of its processes. This also keeps it from receiving Ctrl-C twice.
 fn spawn_command(command: &[OsString], event: &WatchEvent) -> Result<Child, Failure> {
     let Some((program, arguments)) = command.split_first() else {
-        return Err(bad_argument("key and command to exec required"));
+        return Err(report_invalid_argument("key and command to exec required"));
     };
     Command::new(program)
         .args(arguments)
@@ -83,7 +83,7 @@ fn spawn_command(command: &[OsString], event: &WatchEvent) -> Result<Child, Fail
         .stdin(Stdio::null())
         .process_group(0)
         .spawn()
-        .map_err(|error| bad_argument(format!("cannot start {}: {error}", program.display())))
+        .map_err(|error| report_invalid_argument(format!("cannot start {}: {error}", program.display())))
 }
 
 /// Waits for the command while forwarding signals to it. Returns the first signal received.
@@ -113,7 +113,7 @@ pub(in crate::cli) struct TerminationSignals {
 }
 
 impl TerminationSignals {
-    /// Installs the handlers, after which these signals no longer terminate the process.
+    /// Installs handlers for SIGINT and SIGTERM, which then no longer terminate the process.
     pub fn new() -> Result<Self, Failure> {
         let listen = |kind| unix::signal(kind).map_err(Failure::new);
         Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })

@@ -40,17 +40,17 @@ pub(in crate::cli) async fn print_cluster_health(
         Ok(members) => members,
         Err(error) => {
             outln!("cluster may be unhealthy: failed to list members");
-            return Err(output.store_failure(error));
+            return Err(output.report_store_error(error));
         }
     };
     let interrupted = tokio::signal::ctrl_c();
     tokio::select! {
-        outcome = run_checks(forever, &members, client, output) => outcome,
+        outcome = run_health_checks(forever, &members, client, output) => outcome,
         outcome = interrupted, if forever => outcome.map_err(|e| Failure::with_code(STORE_ERROR_STATUS, e)),
     }
 }
 
-async fn run_checks(
+async fn run_health_checks(
     forever: bool,
     members: &[MemberInfo],
     client: &Client,
@@ -142,7 +142,9 @@ async fn check_member<'a>(member: &'a MemberInfo, client: &Client) -> MemberHeal
 async fn fetch_health(url: &str, client: &Client) -> Result<bool, String> {
     let endpoint = Url::parse(url).map_err(|error| error.to_string())?;
     let (_, body) = client.get_raw(&endpoint, "/health").await.map_err(|error| match error {
-        ClientError::Unavailable { attempts } if attempts.len() == 1 => as_go_error(url, &attempts[0]),
+        ClientError::Unavailable { attempts } if attempts.len() == 1 => {
+            format_go_http_error(url, &attempts[0])
+        }
         error => error.to_string(),
     })?;
     let health: EtcdHealthResponse = serde_json::from_str(&body).map_err(|error| error.to_string())?;
@@ -154,14 +156,14 @@ async fn fetch_health(url: &str, client: &Client) -> Result<bool, String> {
 }
 
 /// Formats a failed request like Go's HTTP client, because etcdctl prints that text to standard output.
-fn as_go_error(url: &str, attempt: &FailedAttempt) -> String {
+fn format_go_http_error(url: &str, attempt: &FailedAttempt) -> String {
     let endpoint = &attempt.endpoint;
     let host = endpoint.host_str().unwrap_or_default().replace("localhost", "127.0.0.1");
     let port = endpoint.port_or_known_default().unwrap_or_default();
-    let problem = if attempt.problem.starts_with("Connection refused") {
+    let problem = if attempt.message.starts_with("Connection refused") {
         format!("dial tcp {host}:{port}: connect: connection refused")
     } else {
-        attempt.problem.to_string()
+        attempt.message.to_string()
     };
     format!("Get \"{url}/health\": {problem}")
 }

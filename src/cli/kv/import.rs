@@ -11,7 +11,7 @@ use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
 use crate::clock::wall_time;
 
-/// Shorter TTLs are raised to this value, so that imported keys do not expire before clients use them.
+/// Minimum TTL of an imported key. Shorter TTLs are raised, so that keys do not expire before clients can use them.
 const MIN_TTL_SECONDS: i64 = 300;
 
 /// Import the keys of an etcd 0.4 snapshot
@@ -41,7 +41,8 @@ impl Import {
     }
 }
 
-/// Imports the snapshot's visible keys and the trees listed in `hidden`.
+/// Imports the keys of an etcd 0.4 snapshot file. Hidden keys, whose names start with `_`, are imported only if `hidden`
+/// lists them.
 pub(in crate::cli) async fn import_snapshot(
     path: &Path,
     hidden: &[String],
@@ -70,13 +71,13 @@ pub(in crate::cli) async fn import_snapshot(
     let keys = steps.iter().filter(|step| matches!(step, ImportStep::Write { .. })).count();
     stream::iter(steps)
         .map(Ok)
-        .try_for_each_concurrent(clients.get(), |step| apply_step(step, client, output))
+        .try_for_each_concurrent(clients.get(), |step| apply_import_step(step, client, output))
         .await?;
     outln!("finished importing {keys} keys");
     Ok(())
 }
 
-async fn apply_step(step: ImportStep, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+async fn apply_import_step(step: ImportStep, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let (key, value, ttl) = match step {
         ImportStep::EnterDirectory(dir) => {
             errln!("entering dir: {dir}");

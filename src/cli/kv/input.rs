@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use super::output::bad_argument;
+use super::output::report_invalid_argument;
 use crate::cli::Failure;
 
 /// Parses a TTL into whole seconds. Accepts a number of seconds or a duration such as `5s` or `1m30s`.
@@ -24,17 +24,18 @@ pub(super) fn nonzero_ttl(ttl: Option<u64>) -> Option<u64> {
     ttl.filter(|seconds| *seconds > 0)
 }
 
-/// Returns `given`, or else all of standard input, which must not be empty.
+/// Returns the value given on the command line. If there is none, reads the value from standard input and fails if that
+/// is empty.
 pub(in crate::cli) fn value_or_stdin(given: Option<String>) -> Result<String, Failure> {
     if let Some(value) = given {
         return Ok(value);
     }
     let mut value = String::new();
-    std::io::stdin()
-        .read_to_string(&mut value)
-        .map_err(|error| bad_argument(format!("cannot read the value from standard input: {error}")))?;
+    std::io::stdin().read_to_string(&mut value).map_err(|error| {
+        report_invalid_argument(format!("cannot read the value from standard input: {error}"))
+    })?;
     if value.is_empty() {
-        return Err(bad_argument("value required"));
+        return Err(report_invalid_argument("value required"));
     }
     Ok(value)
 }

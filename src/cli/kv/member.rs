@@ -59,7 +59,7 @@ impl MemberCommand {
 }
 
 pub(in crate::cli) async fn list_members(client: &Client, output: &KvOutput) -> Result<(), Failure> {
-    let members = client.members().await.map_err(|error| output.admin_failure(error))?;
+    let members = client.members().await.map_err(|error| output.report_admin_error(error))?;
     let leader = client.leader().await.map_err(|error| {
         errln!("Failed to get leader:  {}", output.error_text(&error));
         Failure::with_code(1, "")
@@ -86,7 +86,7 @@ fn format_member_line(member: &MemberInfo, is_leader: bool) -> String {
     format!("{id}: name={name} peerURLs={peer_urls} clientURLs={client_urls} isLeader={is_leader}\n")
 }
 
-/// Adds a member and prints the variables to start it with.
+/// Adds a store member and prints the `ETCD_*` environment variables needed to start it.
 pub(in crate::cli) async fn add_member(
     name: &str,
     peer_url: &str,
@@ -96,14 +96,14 @@ pub(in crate::cli) async fn add_member(
     let added = client
         .add_member(&[peer_url.to_string()], false)
         .await
-        .map_err(|error| output.admin_failure(error))?;
+        .map_err(|error| output.report_admin_error(error))?;
     let first = format!("Added member named {name} with ID {} to cluster\n", added.id);
     let members = match client.members().await {
         Ok(members) => members,
         Err(error) => {
             // The member was added despite this error.
             output.print_text_or_json(&first, &json!({"id": added.id}))?;
-            return Err(output.admin_failure(error));
+            return Err(output.report_admin_error(error));
         }
     };
     let entries: Vec<String> = members
@@ -159,7 +159,7 @@ pub(in crate::cli) async fn update_member(
     output: &KvOutput,
 ) -> Result<(), Failure> {
     let urls: Vec<String> = peer_urls.split(',').map(str::to_string).collect();
-    client.update_member(id, &urls).await.map_err(|error| output.admin_failure(error))?;
+    client.update_member(id, &urls).await.map_err(|error| output.report_admin_error(error))?;
     output.print_text_or_json(
         &format!("Updated member with ID {id} in cluster\n"),
         &json!({"id": id, "peerURLs": urls}),

@@ -108,7 +108,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         style: MessageStyle::Muster,
         unreachable_hint,
     };
-    let client = Client::new(&context.client_settings()?).map_err(|error| output.store_failure(error))?;
+    let client =
+        Client::new(&context.client_settings()?).map_err(|error| output.report_store_error(error))?;
     block_on(async {
         match args.verb {
             KvSubcommand::Ls(command) => command.run(&client, &output).await,

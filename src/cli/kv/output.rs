@@ -33,7 +33,7 @@ impl KvOutput {
     }
 
     /// Prints the response, unless the output format is `simple`.
-    pub fn print_unless_simple(&self, response: &KeyResponse) -> Result<(), Failure> {
+    pub fn print_response_if_verbose(&self, response: &KeyResponse) -> Result<(), Failure> {
         if self.format == KvOutputFormat::Known(Format::Simple) {
             Ok(())
         } else {
@@ -43,15 +43,15 @@ impl KvOutput {
 
     /// Prints a watch event. If `with_heading` is set, a line with the action and key precedes the value.
     pub fn print_event(&self, event: &WatchEvent, with_heading: bool) -> Result<(), Failure> {
-        if with_heading && self.wants_heading() {
+        if with_heading && self.allows_event_heading() {
             say::data(&render::event_heading(event))?;
         }
         self.print(|format| render::format_response(&KeyResponseView::from(event), format))
     }
 
-    /// Returns whether watch events may be preceded by a heading line. The JSON output of `muster kv` has no headings,
-    /// because it must stay parseable and already contains the key and action.
-    fn wants_heading(&self) -> bool {
+    /// Returns whether a line such as `[set] /key` may be printed before each watch event. Returns `false` for `muster
+    /// kv -o json`, whose output must be valid JSON.
+    fn allows_event_heading(&self) -> bool {
         self.style == MessageStyle::Etcdctl || self.format != KvOutputFormat::Known(Format::Json)
     }
 
@@ -95,13 +95,14 @@ impl KvOutput {
     }
 
     /// Prints a store error as etcdctl does, and returns a failure with status 4.
-    pub fn store_failure(&self, error: ClientError) -> Failure {
+    pub fn report_store_error(&self, error: ClientError) -> Failure {
         errln!("Error:  {}", self.error_text(&error));
         Failure::with_code(STORE_ERROR_STATUS, "")
     }
 
-    /// Prints the error of a member, user or role command without a prefix, and returns a failure with status 1.
-    pub fn admin_failure(&self, error: ClientError) -> Failure {
+    /// Prints the error of a `member`, `user` or `role` command and returns a failure with exit status 1. Like etcdctl,
+    /// omits the usual `Error:` prefix.
+    pub fn report_admin_error(&self, error: ClientError) -> Failure {
         errln!("{}", self.error_text(&error));
         Failure::with_code(1, "")
     }
@@ -126,7 +127,7 @@ impl KvOutput {
 }
 
 /// Prints an argument error found after parsing, and returns a failure with status 1.
-pub(in crate::cli) fn bad_argument(problem: impl Display) -> Failure {
+pub(in crate::cli) fn report_invalid_argument(problem: impl Display) -> Failure {
     errln!("Error:  {problem}");
     Failure::with_code(1, "")
 }

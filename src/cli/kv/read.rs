@@ -37,7 +37,7 @@ pub(in crate::cli) async fn print_key_value(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    let answer = client.get(key, options).await.map_err(|error| output.store_failure(error))?;
+    let answer = client.get(key, options).await.map_err(|error| output.report_store_error(error))?;
     if answer.node.dir {
         errln!("{}: is a directory", answer.node.key);
         return Err(Failure::with_code(1, ""));
@@ -84,6 +84,6 @@ pub(in crate::cli) async fn list_keys(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    let answer = client.get(key, options).await.map_err(|error| output.store_failure(error))?;
+    let answer = client.get(key, options).await.map_err(|error| output.report_store_error(error))?;
     output.print_listing(&answer, mark_directories)
 }

@@ -63,6 +63,6 @@ pub(in crate::cli) async fn remove_key(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    let answer = client.delete(key, options).await.map_err(|error| output.store_failure(error))?;
-    if answer.node.dir { output.print_unless_simple(&answer) } else { output.print_response(&answer) }
+    let answer = client.delete(key, options).await.map_err(|error| output.report_store_error(error))?;
+    if answer.node.dir { output.print_response_if_verbose(&answer) } else { output.print_response(&answer) }
 }

@@ -12,7 +12,7 @@ use serde_json::ser::{CharEscape, CompactFormatter, Formatter, Serializer};
 use crate::cli::Format;
 use crate::client::{KeyNode, KeyResponse, WatchEvent};
 
-/// Action for which the previous value is printed.
+/// Value of `action` in the store's response to a delete request.
 const DELETE_ACTION: &str = "delete";
 
 /// Fields common to a response and a watch event.

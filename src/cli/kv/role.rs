@@ -98,7 +98,7 @@ impl RoleCommand {
             RoleSubcommand::Add { name } => add_role(&name, client, output).await,
             RoleSubcommand::Remove { name } => remove_role(&name, client, output).await,
             RoleSubcommand::Get { name } => print_role(&name, client, output).await,
-            RoleSubcommand::List => list_with_purpose(client, output).await,
+            RoleSubcommand::List => list_roles_with_descriptions(client, output).await,
             RoleSubcommand::Grant(PermissionChange { name, path, kind }) => {
                 grant_permission(&name, &path, kind.permission_kind(), client, output).await
             }
@@ -137,7 +137,7 @@ pub(in crate::cli) async fn add_role(name: &str, client: &Client, output: &KvOut
         errln!("Role {name} already exists");
         return Err(Failure::with_code(1, ""));
     }
-    client.add_role(name).await.map_err(|error| output.admin_failure(error))?;
+    client.add_role(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("Role", name, "created")
 }
 
@@ -146,7 +146,7 @@ pub(in crate::cli) async fn remove_role(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    client.remove_role(name).await.map_err(|error| output.admin_failure(error))?;
+    client.remove_role(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("Role", name, "removed")
 }
 
@@ -156,7 +156,7 @@ pub(in crate::cli) async fn print_role(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    let role = client.role(name).await.map_err(|error| output.admin_failure(error))?;
+    let role = client.role(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_text_or_json(&format_role(&role), &role_to_json(&role))
 }
 
@@ -171,12 +171,12 @@ fn role_to_json(role: &AuthRole) -> serde_json::Value {
 }
 
 pub(in crate::cli) async fn list_roles(client: &Client, output: &KvOutput) -> Result<(), Failure> {
-    output.print_names(&client.roles().await.map_err(|error| output.admin_failure(error))?)
+    output.print_names(&client.roles().await.map_err(|error| output.report_admin_error(error))?)
 }
 
 /// Prints all role names, with the purpose of each built-in role.
-async fn list_with_purpose(client: &Client, output: &KvOutput) -> Result<(), Failure> {
-    let names = client.roles().await.map_err(|error| output.admin_failure(error))?;
+async fn list_roles_with_descriptions(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    let names = client.roles().await.map_err(|error| output.report_admin_error(error))?;
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
     let line = |name: &String| match builtin_roles::role_description(name) {
         Some(purpose) => format!("{name:width$}  {purpose}\n"),
@@ -195,11 +195,11 @@ async fn set_up_builtin_roles(
     let machines: Vec<MachineId> = if machine_names.is_empty() {
         lookup.present_ids().cloned().collect()
     } else {
-        machine_names.iter().map(|text| lookup.find_or_parse(text)).collect::<Result<_, _>>()?
+        machine_names.iter().map(|text| lookup.find_or_parse_id(text)).collect::<Result<_, _>>()?
     };
-    let mut changed = client.ensure_shared_roles().await.map_err(|error| output.admin_failure(error))?;
+    let mut changed = client.ensure_shared_roles().await.map_err(|error| output.report_admin_error(error))?;
     for role in machines.iter().map(builtin_roles::machine_role) {
-        if client.ensure_role(&role).await.map_err(|error| output.admin_failure(error))? {
+        if client.ensure_role(&role).await.map_err(|error| output.report_admin_error(error))? {
             changed.push(role.name);
         }
     }
@@ -232,16 +232,16 @@ pub(in crate::cli) async fn revoke_permission(
     apply_role_change(before, client.revoke_permission(name, path, right), "revoked", output).await
 }
 
-/// Applies `change` to a role and prints whether its permissions changed. `before` is the result of reading the role; if
-/// it is an error, the change is not applied.
+/// Runs the request `change`, which modifies a role, and prints whether the role's permissions differ from `before`. If
+/// `before` is an error, reports that error and does not run the request.
 async fn apply_role_change(
     before: Result<AuthRole, ClientError>,
     change: impl Future<Output = Result<AuthRole, ClientError>>,
     action: &str,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    let before = before.map_err(|error| output.admin_failure(error))?;
-    let after = change.await.map_err(|error| output.admin_failure(error))?;
+    let before = before.map_err(|error| output.report_admin_error(error))?;
+    let after = change.await.map_err(|error| output.report_admin_error(error))?;
     // etcdctl also omits the line feed here.
     let unchanged = if before == after { format!("Role unchanged; already {action}") } else { String::new() };
     output.print_text_or_json(&format!("{unchanged}Role {} updated\n", after.name), &role_to_json(&after))
@@ -274,7 +274,7 @@ pub(in crate::cli) async fn set_auth_enabled(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    client.set_auth_enabled(on).await.map_err(|error| output.admin_failure(error))?;
+    client.set_auth_enabled(on).await.map_err(|error| output.report_admin_error(error))?;
     let text = if on { "Authentication Enabled\n" } else { "Authentication Disabled\n" };
     output.print_text_or_json(text, &json!({"enabled": on}))
 }

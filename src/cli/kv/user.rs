@@ -89,8 +89,8 @@ pub(super) fn parse_name(name: &str) -> Result<String, String> {
     Ok(name.into())
 }
 
-/// Validates a `NAME[:PASSWORD]` argument. Rejects `machine:ID` and `store:ID`, because the ID in these user names would
-/// be mistaken for a password.
+/// Validates a `NAME[:PASSWORD]` argument. Rejects the built-in user names `machine:ID` and `store:ID`, because the part
+/// after the colon would be taken as a password.
 fn parse_user(argument: &str) -> Result<String, String> {
     parse_name(argument.split(':').next().unwrap_or_default())?;
     if [builtin_roles::MACHINE_USER_PREFIX, builtin_roles::STORE_USER_PREFIX]
@@ -117,7 +117,7 @@ impl UserCommand {
             UserSubcommand::Add { name } => add_user(&name, client, output).await,
             UserSubcommand::Cert { name, out } => cert::issue_user_certificate(client, &name, &out).await,
             UserSubcommand::Remove { name } => {
-                client.user(&name).await.map_err(|error| output.admin_failure(error))?;
+                client.user(&name).await.map_err(|error| output.report_admin_error(error))?;
                 // Revoke the certificates before removing the user, because an interrupted command can be repeated only
                 // while the user exists.
                 cert::revoke_user(client, &name).await?;
@@ -128,7 +128,7 @@ impl UserCommand {
             UserSubcommand::Grant(UserRolesArgs { name, roles }) => {
                 // The store does not check that the roles exist.
                 for role in &roles {
-                    client.role(role).await.map_err(|error| output.admin_failure(error))?;
+                    client.role(role).await.map_err(|error| output.report_admin_error(error))?;
                 }
                 grant_roles(&name, &roles, client, output).await
             }
@@ -146,7 +146,7 @@ pub(in crate::cli) async fn add_user(given: &str, client: &Client, output: &KvOu
         Some((name, password)) => (name, password.to_string()),
         None => (given, password::prompt("New password: ", output.style)?),
     };
-    client.put_user(name, &password).await.map_err(|error| output.admin_failure(error))?;
+    client.put_user(name, &password).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("User", name, "created")
 }
 
@@ -155,7 +155,7 @@ pub(in crate::cli) async fn remove_user(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    client.remove_user(name).await.map_err(|error| output.admin_failure(error))?;
+    client.remove_user(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("User", name, "removed")
 }
 
@@ -165,7 +165,7 @@ pub(in crate::cli) async fn print_user(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    let user = client.user(name).await.map_err(|error| output.admin_failure(error))?;
+    let user = client.user(name).await.map_err(|error| output.report_admin_error(error))?;
     // etcdctl prints one extra leading space per role.
     let blanks =
         if output.style == MessageStyle::Etcdctl { " ".repeat(user.roles.len()) } else { String::new() };
@@ -176,7 +176,7 @@ pub(in crate::cli) async fn print_user(
 }
 
 pub(in crate::cli) async fn list_users(client: &Client, output: &KvOutput) -> Result<(), Failure> {
-    output.print_names(&client.users().await.map_err(|error| output.admin_failure(error))?)
+    output.print_names(&client.users().await.map_err(|error| output.report_admin_error(error))?)
 }
 
 pub(in crate::cli) async fn grant_roles(
@@ -185,7 +185,7 @@ pub(in crate::cli) async fn grant_roles(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    client.grant_roles(name, roles).await.map_err(|error| output.admin_failure(error))?;
+    client.grant_roles(name, roles).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("User", name, "updated")
 }
 
@@ -195,7 +195,7 @@ pub(in crate::cli) async fn revoke_roles(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    client.revoke_roles(name, roles).await.map_err(|error| output.admin_failure(error))?;
+    client.revoke_roles(name, roles).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("User", name, "updated")
 }
 
@@ -207,7 +207,7 @@ pub(in crate::cli) async fn change_password(
     output: &KvOutput,
 ) -> Result<(), Failure> {
     let password = password::prompt("New password: ", output.style)?;
-    client.user(name).await.map_err(|error| output.admin_failure(error))?;
-    client.put_user(name, &password).await.map_err(|error| output.admin_failure(error))?;
+    client.user(name).await.map_err(|error| output.report_admin_error(error))?;
+    client.put_user(name, &password).await.map_err(|error| output.report_admin_error(error))?;
     output.print_text_or_json("Password updated\n", &json!({"user": name}))
 }

@@ -28,7 +28,7 @@ impl KeyWatchArgs {
             Ok(response) => response.index,
             Err(error) => match error.etcd_error() {
                 Some(api) if error.is_not_found() => api.index,
-                _ => return Err(output.store_failure(error)),
+                _ => return Err(output.report_store_error(error)),
             },
         };
         Ok(client.watch(key, self.recursive, Some(self.after_index.unwrap_or(current_index))))
@@ -76,7 +76,7 @@ impl Watch {
                     errln!("muster: {refusal}: changes between index {after} and {} are lost", refusal.index);
                     watch = client.watch(&self.key, self.target.recursive, Some(refusal.index));
                 }
-                Err(PrintChangesError::Store(error)) => return Err(output.store_failure(error)),
+                Err(PrintChangesError::Store(error)) => return Err(output.report_store_error(error)),
             }
         }
     }

@@ -53,10 +53,10 @@ pub(in crate::cli) async fn put_key(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    output.print_response(&client.put(key, options).await.map_err(|error| output.store_failure(error))?)
+    output.print_response(&client.put(key, options).await.map_err(|error| output.report_store_error(error))?)
 }
 
-/// Creates an in-order key below `dir` and prints the result.
+/// Creates an automatically numbered key in the directory `dir` and prints the result.
 pub(in crate::cli) async fn create_in_order_key(
     dir: &str,
     value: &str,
@@ -64,7 +64,9 @@ pub(in crate::cli) async fn create_in_order_key(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    output.print_response(&client.post(dir, value, ttl).await.map_err(|error| output.store_failure(error))?)
+    output.print_response(
+        &client.post(dir, value, ttl).await.map_err(|error| output.report_store_error(error))?,
+    )
 }
 
 /// Create a key; fail if it exists

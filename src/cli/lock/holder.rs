@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::{LOCK_NOT_HELD_STATUS, LockRequest};
-use crate::cli::failure::propagate_status;
+use crate::cli::failure::propagate_exit_status;
 use crate::cli::terminal::foreground::ForegroundGroup;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::terminal::this_machine;
@@ -40,7 +40,7 @@ pub(super) fn run(request: LockRequest, context: &Context) -> Result<(), Failure
 async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::with_terminal_signals()?;
     let ttl = request.options.ttl.as_secs();
-    let ticket = new_ticket(request.slots, request.value.clone())?;
+    let ticket = new_lock_ticket(request.slots, request.value.clone())?;
     let mut last_reported = String::new();
     let report_holders = |holders: &[LockQueueEntry]| {
         let names: Vec<String> = holders
@@ -89,14 +89,14 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
         }
     };
     notify::ready();
-    let outcome = match run_while_held(request, token, &mut session, &mut signals).await {
+    let outcome = match run_command_under_lock(request, token, &mut session, &mut signals).await {
         Ok(None) => {
             return Err(Failure::with_code(
                 LOCK_NOT_HELD_STATUS,
                 "the lock was lost; the command was terminated",
             ));
         }
-        Ok(Some(status)) => propagate_status(status),
+        Ok(Some(status)) => propagate_exit_status(status),
         Err(failure) => Err(failure),
     };
     if timeout(RELEASE_TIMEOUT, session.release()).await.is_err() {
@@ -107,7 +107,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
     outcome
 }
 
-pub(in crate::cli) fn new_ticket(slots: u32, value: Option<String>) -> Result<LockTicket, Failure> {
+pub(in crate::cli) fn new_lock_ticket(slots: u32, value: Option<String>) -> Result<LockTicket, Failure> {
     Ok(LockTicket {
         machine: this_machine::machine_id_or_local(None).ok(),
         hostname: nix::unistd::gethostname()
@@ -130,7 +130,7 @@ fn to_failure(error: LockSessionError) -> Failure {
 }
 
 /// Runs the command while the lock is held. Returns `None` if the lock was lost and the command was terminated.
-async fn run_while_held(
+async fn run_command_under_lock(
     request: &LockRequest,
     token: u64,
     session: &mut LockSession,

@@ -9,14 +9,15 @@ use std::process::Stdio;
 use tokio::process::Command;
 
 use super::LockRequest;
-use crate::cli::failure::propagate_status;
+use crate::cli::failure::propagate_exit_status;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::{Failure, block_on};
 
 /// Directory that exists only if the machine was booted with systemd (sd_booted(3)).
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
-/// Re-executes this command line with `--inside` in a transient unit and propagates its exit status.
+/// Runs the current `muster` command again in a transient systemd unit and propagates its exit status. The added flag
+/// `--inside` tells the new process that it already runs in that unit.
 pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Err(Failure::usage(
@@ -93,7 +94,7 @@ fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
             }
         }
     })?;
-    propagate_status(status)
+    propagate_exit_status(status)
 }
 
 /// Doubles each `$` so that systemd does not expand variables (systemd.service(5)).

@@ -4,7 +4,7 @@ mod holder;
 mod launcher;
 mod observe;
 
-pub(super) use holder::new_ticket;
+pub(super) use holder::new_lock_ticket;
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use super::{Context, Failure};
 
 /// Exit status if the lock was not acquired in time or was lost (sysexits.h: `EX_TEMPFAIL`).
 const LOCK_NOT_HELD_STATUS: u8 = 75;
-/// Smallest allowed `--ttl`. Several timeouts are fractions of the TTL, and each must leave enough time for a Raft
-/// election or for systemd to act.
+/// Smallest allowed `--ttl` of a lock. Timeouts are derived as fractions of the TTL. With a smaller TTL, they would be
+/// too short for a Raft election or for systemd to stop the command.
 const MIN_TTL: Duration = Duration::from_secs(15);
 
 /// Run a command while holding a lock in the store.
@@ -163,7 +163,7 @@ fn run_with_lock(request: LockRequest, context: &Context) -> Result<(), Failure>
     if *inside || *unguarded { holder::run(request, context) } else { launcher::run(&request) }
 }
 
-/// Checks that a lock name is usable as one key component.
+/// Checks that a lock name is valid as one path component of a store key.
 fn validate_name(name: &str) -> Result<(), Failure> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:@".contains(&byte);
     if (1..=128).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with(['.', '_']) {

@@ -17,11 +17,11 @@ use crate::client::Client;
 use crate::ids::MachineId;
 use crate::model::machine::{self, MachineInfo, MachineSettings, RefusedMachineRecord};
 
-/// Text in the NOTE column for a machine that is offline. [`needs_attention`] recognizes problem rows by this text,
-/// `AGENT_STOPPED_NOTE` and `DUPLICATE_NOTE`.
+/// Text in the NOTE column of `muster machine ls` for an offline machine. [`needs_attention`] searches rows for this
+/// text.
 const ABSENT_NOTE: &str = "absent";
 const AGENT_STOPPED_NOTE: &str = "agent stopped";
-const DUPLICATE_NOTE: &str = "has the same machine-id and was refused";
+const DUPLICATE_ID_NOTE: &str = "has the same machine-id and was refused";
 
 /// Inspect machines and control which units run on them.
 #[derive(clap::Args, Debug)]
@@ -127,7 +127,7 @@ async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
         Format::Json => {
             jsonln!(serde_json::to_string_pretty(&machines_to_json(&view))?);
         }
-        Format::Simple => out!("{}", simple_table(&view)),
+        Format::Simple => out!("{}", render_machine_table(&view)),
         Format::Extended => {
             let header = [
                 "MACHINE",
@@ -142,7 +142,7 @@ async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
                 "VERSION",
                 "BOOT",
             ];
-            out!("{}", table::render_full(&header, &machine_rows(&view, true)));
+            out!("{}", table::render_untruncated(&header, &machine_rows(&view, true)));
         }
     }
     Ok(())
@@ -151,34 +151,37 @@ async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
 pub(super) const COLUMNS: [&str; 7] =
     ["MACHINE", "HOSTNAME", "ADDRESSES", "METADATA", "UNITS", "SINCE", "NOTE"];
 
-fn simple_table(view: &ClusterView) -> String {
+fn render_machine_table(view: &ClusterView) -> String {
     table::render(&COLUMNS, &machine_rows(view, false))
 }
 
-/// Whether a row of [`COLUMNS`] shows an absent machine, a stopped agent or a duplicate machine id.
+/// Returns whether a row of `muster machine ls` shows an offline machine, a stopped agent or a duplicate machine ID.
 pub(super) fn needs_attention(row: &[String]) -> bool {
     row.last().is_some_and(|note| {
-        [ABSENT_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_NOTE].iter().any(|marker| note.contains(marker))
+        [ABSENT_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_ID_NOTE].iter().any(|marker| note.contains(marker))
     })
 }
 
 pub(super) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
     let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info));
-    present.chain(view.absent.keys().map(|id| absent_machine_json(view, id))).collect()
+    present.chain(view.absent_machines.keys().map(|id| absent_machine_json(view, id))).collect()
 }
 
 /// Returns the JSON for an absent machine, which has only a host name and settings.
 fn absent_machine_json(view: &ClusterView, id: &MachineId) -> serde_json::Value {
-    let hostname = view.absent.get(id).cloned().flatten();
+    let hostname = view.absent_machines.get(id).cloned().flatten();
     json!({ "id": id, "hostname": hostname, "present": false, "settings": view.settings.get(id) })
 }
 
-/// Returns one row of [`COLUMNS`] per machine. `extended` adds columns.
+/// Returns the table rows of `muster machine ls`, one per machine. If `extended` is set, the rows also show resources,
+/// version and boot ID.
 pub(super) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<Vec<String>> {
     let mut rows: Vec<_> =
         view.machines.iter().map(|(id, info)| present_machine_row(view, id, info, extended)).collect();
     rows.extend(
-        view.absent.iter().map(|(id, hostname)| absent_machine_row(view, id, hostname.as_deref(), extended)),
+        view.absent_machines
+            .iter()
+            .map(|(id, hostname)| absent_machine_row(view, id, hostname.as_deref(), extended)),
     );
     rows.sort_by(|a, b| (&a[1], &a[0]).cmp(&(&b[1], &b[0])));
     rows
@@ -191,7 +194,8 @@ fn absent_machine_row(
     extended: bool,
 ) -> Vec<String> {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
-    let note = [ABSENT_NOTE].into_iter().chain(settings_notes(&settings)).collect::<Vec<_>>().join(", ");
+    let note =
+        [ABSENT_NOTE].into_iter().chain(cordon_and_drain_labels(&settings)).collect::<Vec<_>>().join(", ");
     let [addresses, metadata, units, since] = Default::default();
     vec![id_cell(id, extended), hostname.unwrap_or_default().into(), addresses, metadata, units, since, note]
 }
@@ -200,7 +204,7 @@ fn id_cell(id: &MachineId, extended: bool) -> String {
     if extended { id.to_string() } else { id.short().into() }
 }
 
-fn settings_notes(settings: &MachineSettings) -> impl Iterator<Item = &'static str> {
+fn cordon_and_drain_labels(settings: &MachineSettings) -> impl Iterator<Item = &'static str> {
     [(settings.cordon, "cordoned"), (settings.drain, "drained")]
         .into_iter()
         .filter_map(|(is_set, word)| is_set.then_some(word))
@@ -215,7 +219,7 @@ fn present_machine_row(
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let metadata = machine::effective_metadata(info, &settings);
     let metadata: Vec<String> = metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let mut notes: Vec<String> = settings_notes(&settings).map(Into::into).collect();
+    let mut notes: Vec<String> = cordon_and_drain_labels(&settings).map(Into::into).collect();
     if info.leaving {
         notes.push("leaving the cluster".into());
     }
@@ -225,7 +229,7 @@ fn present_machine_row(
     if info.registering {
         notes.push("agent starting".into());
     }
-    notes.extend(duplicates_of(view, id).iter().map(duplicate_note));
+    notes.extend(machines_with_duplicate_id(view, id).iter().map(format_duplicate_id_note));
     let mut row = vec![
         id_cell(id, extended),
         info.hostname.clone(),
@@ -244,19 +248,19 @@ fn present_machine_row(
     row
 }
 
-/// Returns the machines that were refused because they also use `id`.
-fn duplicates_of<'a>(view: &'a ClusterView, id: &MachineId) -> &'a [RefusedMachineRecord] {
-    view.duplicates.get(id).map(Vec::as_slice).unwrap_or_default()
+/// Returns the machines that could not register because their machine ID, `id`, was already in use.
+fn machines_with_duplicate_id<'a>(view: &'a ClusterView, id: &MachineId) -> &'a [RefusedMachineRecord] {
+    view.duplicate_machines.get(id).map(Vec::as_slice).unwrap_or_default()
 }
 
-fn duplicate_note(other: &RefusedMachineRecord) -> String {
+fn format_duplicate_id_note(other: &RefusedMachineRecord) -> String {
     let RefusedMachineRecord { hostname, addresses, boot_id, since } = other;
     let location = if addresses.is_empty() { String::new() } else { format!(" at {}", addresses.join(",")) };
-    format!("{hostname}{location} (boot {boot_id}) {DUPLICATE_NOTE} at {since}")
+    format!("{hostname}{location} (boot {boot_id}) {DUPLICATE_ID_NOTE} at {since}")
 }
 
 fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
-    view.active_units.get(id).copied().unwrap_or(0)
+    view.active_unit_counts.get(id).copied().unwrap_or(0)
 }
 
 fn present_machine_json(view: &ClusterView, id: &MachineId, info: &MachineInfo) -> serde_json::Value {
@@ -266,7 +270,7 @@ fn present_machine_json(view: &ClusterView, id: &MachineId, info: &MachineInfo) 
     document["metadata"] = json!(machine::effective_metadata(info, &settings));
     document["settings"] = json!(settings);
     document["units"] = json!(active_unit_count(view, id));
-    document["refused"] = json!(duplicates_of(view, id));
+    document["refused"] = json!(machines_with_duplicate_id(view, id));
     document
 }
 
@@ -281,10 +285,10 @@ mod tests {
             r#"{"hostname":"m2","addresses":["10.0.0.2"],"boot_id":"two","since":"2026-01-31T12:00:00Z"}"#;
         let view = ClusterView {
             machines: serde_json::from_str(&format!("{{\"abcd\":{info}}}")).unwrap(),
-            duplicates: serde_json::from_str(&format!("{{\"abcd\":[{note}]}}")).unwrap(),
+            duplicate_machines: serde_json::from_str(&format!("{{\"abcd\":[{note}]}}")).unwrap(),
             ..ClusterView::default()
         };
-        assert!(simple_table(&view).ends_with(
+        assert!(render_machine_table(&view).ends_with(
             "m2 at 10.0.0.2 (boot two) has the same machine-id and was refused at 2026-01-31T12:00:00Z\n"
         ));
         assert_eq!(machines_to_json(&view)[0]["refused"][0]["boot_id"], "two");
@@ -293,7 +297,7 @@ mod tests {
     #[test]
     fn absent_machine_is_listed() {
         let absent = [("abcd".parse().unwrap(), Some("m3".into()))].into();
-        let view = ClusterView { absent, ..ClusterView::default() };
+        let view = ClusterView { absent_machines: absent, ..ClusterView::default() };
         for extended in [false, true] {
             assert_eq!(
                 machine_rows(&view, extended)[0].join(" ").split_whitespace().collect::<Vec<_>>(),

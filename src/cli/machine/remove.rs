@@ -20,8 +20,10 @@ use crate::schedule::budget;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Removes the machine named by `text` from the cluster, even if it is offline. If `force` is set, revokes the machine's
-/// certificates even if its store member cannot be removed.
+/// Removes a machine from the cluster, whether it is online or not. `text` is its host name or ID.
+///
+/// If the machine's store member cannot be removed, nothing is changed. With `force`, the machine's certificates are
+/// revoked anyway.
 pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> Result<(), Failure> {
     let machines = MachineLookup::load(client, revoked_machines(client).await?).await?;
     let id = machines.find(text)?;
@@ -66,7 +68,7 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     delete_recursive(client, &model::machine_dir(&id)).await?;
     cleanup::remove_machine(client, &id).await?;
     budget::remove_machine(client, &id).await?;
-    wait_for_guarded_units(client, &id, &name).await?;
+    wait_for_guarded_units_to_stop(client, &id, &name).await?;
     delete_recursive(client, &model::assignments_dir(&id)).await?;
     delete_machine_keys(client, &id).await?;
     if let (Some(error), Some(member)) = (removal_error, member) {
@@ -80,10 +82,11 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     Ok(())
 }
 
-/// Returns the machines whose certificates are already revoked, so that an interrupted `muster machine remove` can be
-/// repeated. Omits a machine if its host name now belongs to another machine.
+/// Returns the IDs and host names of machines whose certificates are revoked. `muster machine remove` must still find
+/// these machines in order to finish an interrupted removal. A machine is omitted if another machine has taken over its
+/// host name.
 async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, Failure> {
-    let EnrolledMachines { admitted: members, revoked } = EnrolledMachines::load(client).await?;
+    let EnrolledMachines { unrevoked: members, revoked } = EnrolledMachines::load(client).await?;
     let is_free = |name: &String| !members.values().any(|other| other == name);
     Ok(revoked.into_iter().filter(|(_, name)| is_free(name)).map(|(id, name)| (id, Some(name))).collect())
 }
@@ -96,8 +99,8 @@ async fn delete_recursive(client: &Client, directory: &str) -> Result<(), Failur
     }
 }
 
-/// Deletes the remaining keys that the removed machine had permission to write. Such keys may have no TTL and would
-/// mislead other clients. Keeps the machine's `muster run` results.
+/// Deletes the keys that a removed machine may have left in the store, except its `muster run` results. Without this
+/// cleanup, keys that have no TTL would remain forever.
 async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), Failure> {
     delete_recursive(client, &model::lease_guard_key(id)).await?;
     let write_patterns = builtin_roles::machine_role(id).permissions.write;
@@ -123,9 +126,11 @@ fn matching_prefix<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
     key.get(..length - 1)
 }
 
-/// Waits until the `OnPartition=stop` units on the revoked machine are certain to have stopped. The caller must keep the
-/// machine's assignment records until then, because those records prevent other machines from starting the units.
-async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> Result<(), Failure> {
+/// Waits until the `OnPartition=stop` units of a machine that is being removed are certain to have stopped.
+///
+/// Call this before deleting the machine's unit assignments. Deleting the assignments allows other machines to start the
+/// units.
+async fn wait_for_guarded_units_to_stop(client: &Client, id: &MachineId, name: &str) -> Result<(), Failure> {
     let mut guarded = BTreeMap::new();
     let mut elsewhere = BTreeSet::new();
     for (key, file) in read_tree(client, ASSIGNMENTS_DIR).await?.files {
@@ -134,7 +139,7 @@ async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> 
         else {
             continue;
         };
-        if machine == *id && assignment.stop_within.is_some() {
+        if machine == *id && assignment.stop_seconds.is_some() {
             guarded.insert(unit, assignment.max_stop_seconds());
         } else if machine != *id && assignment.desired > DesiredUnitState::Inactive {
             elsewhere.insert(unit);

@@ -41,7 +41,7 @@ pub(super) async fn drain_machine(
             machine.drained = true;
         }
     };
-    if !dry_run.confirm(client, drained).await? {
+    if !dry_run.should_apply_change(client, drained).await? {
         return Ok(());
     }
     let request_drain = async || {

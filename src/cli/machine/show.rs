@@ -1,6 +1,9 @@
 //! `muster machine status`.
 
-use super::{absent_machine_json, duplicate_note, duplicates_of, present_machine_json, resolve_machines};
+use super::{
+    absent_machine_json, format_duplicate_id_note, machines_with_duplicate_id, present_machine_json,
+    resolve_machines,
+};
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::unit::{ClusterView, table, unit_rows};
 use crate::cli::{Failure, Format};
@@ -66,8 +69,8 @@ fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
             add_line("Boot:", format!(" {}", info.boot_id));
         }
     }
-    for other in duplicates_of(view, id) {
-        add_line("Refused:", format!(" {}", duplicate_note(other)));
+    for other in machines_with_duplicate_id(view, id) {
+        add_line("Refused:", format!(" {}", format_duplicate_id_note(other)));
     }
     let here: Vec<_> =
         unit_rows(view, true).into_iter().filter(|row| row.machine.as_ref() == Some(id)).collect();

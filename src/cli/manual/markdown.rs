@@ -24,7 +24,7 @@ pub(super) fn extract_sections<'a>(document: &'a str, headings: &[&str]) -> Cow<
 pub(super) fn render_roff(document: &str, roff: &mut Roff) {
     let mut page = RoffRenderer {
         roff,
-        words: Vec::new(),
+        pending_text: Vec::new(),
         style: roman,
         column_headings: Vec::new(),
         cells: Vec::new(),
@@ -33,9 +33,9 @@ pub(super) fn render_roff(document: &str, roff: &mut Roff) {
         match event {
             Event::Start(tag) => page.start_tag(&tag),
             Event::End(tag) => page.end_tag(tag),
-            Event::Text(text) => page.words.push((page.style)(text.into_string())),
-            Event::Code(text) => page.words.push(bold(text.into_string())),
-            Event::SoftBreak | Event::HardBreak => page.words.push(roman(" ")),
+            Event::Text(text) => page.pending_text.push((page.style)(text.into_string())),
+            Event::Code(text) => page.pending_text.push(bold(text.into_string())),
+            Event::SoftBreak | Event::HardBreak => page.pending_text.push(roman(" ")),
             _ => {}
         }
     }
@@ -44,7 +44,7 @@ pub(super) fn render_roff(document: &str, roff: &mut Roff) {
 struct RoffRenderer<'a> {
     roff: &'a mut Roff,
     /// Text of the current paragraph, heading or table cell.
-    words: Vec<Inline>,
+    pending_text: Vec<Inline>,
     style: fn(String) -> Inline,
     /// Column headings of the current table.
     column_headings: Vec<String>,
@@ -56,7 +56,7 @@ impl RoffRenderer<'_> {
         match tag {
             Tag::Strong => self.style = bold,
             Tag::Emphasis => self.style = italic,
-            Tag::Paragraph if self.words.is_empty() => drop(self.roff.control("PP", [])),
+            Tag::Paragraph if self.pending_text.is_empty() => drop(self.roff.control("PP", [])),
             Tag::CodeBlock(_) => drop(self.roff.control("PP", []).control("EX", [])),
             Tag::Item => drop(self.roff.control("IP", ["\\(bu", "2"])),
             _ => {}
@@ -66,20 +66,20 @@ impl RoffRenderer<'_> {
     fn end_tag(&mut self, tag: TagEnd) {
         match tag {
             TagEnd::Strong | TagEnd::Emphasis => self.style = roman,
-            TagEnd::Heading(HeadingLevel::H1) => self.words.clear(),
+            TagEnd::Heading(HeadingLevel::H1) => self.pending_text.clear(),
             TagEnd::Heading(level) => {
-                let (text, is_section) = (plain_text(&self.words), level == HeadingLevel::H2);
+                let (text, is_section) = (plain_text(&self.pending_text), level == HeadingLevel::H2);
                 // Headings that name a configuration section, such as `[agent]`, keep their case.
                 let text = if is_section && !text.starts_with('[') { text.to_uppercase() } else { text };
                 self.roff.control(if is_section { "SH" } else { "SS" }, [text.as_str()]);
-                self.words.clear();
+                self.pending_text.clear();
             }
             TagEnd::Paragraph | TagEnd::Item => self.flush(),
             TagEnd::CodeBlock => {
                 self.flush();
                 self.roff.control("EE", []);
             }
-            TagEnd::TableCell => self.cells.push(std::mem::take(&mut self.words)),
+            TagEnd::TableCell => self.cells.push(std::mem::take(&mut self.pending_text)),
             TagEnd::TableHead => {
                 self.column_headings = self.cells.drain(..).map(|cell| plain_text(&cell)).collect()
             }
@@ -89,8 +89,8 @@ impl RoffRenderer<'_> {
     }
 
     fn flush(&mut self) {
-        if !self.words.is_empty() {
-            self.roff.text(std::mem::take(&mut self.words));
+        if !self.pending_text.is_empty() {
+            self.roff.text(std::mem::take(&mut self.pending_text));
         }
     }
 

@@ -5,7 +5,7 @@ mod markdown;
 mod plain;
 mod topics;
 
-pub(super) use topics::{handle_help_topic, with_topics};
+pub(super) use topics::{add_help_topics, handle_help_topic};
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use clap_mangen::roff::{Roff, roman};
 
 use super::{Cli, Failure};
 
-/// Commands that are services: their pages are in section 8.
+/// Subcommands that run as daemons. Their manual pages belong in section 8.
 const DAEMON_COMMANDS: [&str; 6] = ["agent", "dns", "guard", "rebootd", "store", "watchdog"];
 
 const REBOOTS_DOC: &str = include_str!("../../../contrib/doc/reboots.md");
@@ -30,7 +30,7 @@ const RUN_DOC: &str = include_str!("../../../contrib/doc/run.md");
 
 /// Documentation to append to the manual pages of commands. Each entry has a command name, a Markdown document and the
 /// headings of the sections to include. An empty list includes the whole document.
-const EXTRA_SECTIONS: [(&str, &str, &[&str]); 8] = [
+const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 8] = [
     (
         "agent",
         UNITS_DOC,
@@ -45,10 +45,11 @@ const EXTRA_SECTIONS: [(&str, &str, &[&str]); 8] = [
     ("store", STORE_DOC, &[]),
 ];
 
-/// Documents, each with the headings of the sections to include (empty for all).
+/// Content of a manual page, as pairs of a Markdown document and the headings of the sections to take from it. An empty
+/// list of headings selects the whole document.
 type DocSections = &'static [(&'static str, &'static [&'static str])];
 
-/// Pages in section 5: name, summary and content.
+/// Manual pages that describe file formats (section 5). Each entry has the page's name, summary and content.
 const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
     ("muster.toml", "Muster configuration file", &[(SETTINGS_DOC, &[])]),
     (
@@ -61,8 +62,9 @@ const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
     ),
 ];
 
-/// Pages of the emulated programs: name, summary and content.
-const MULTICALL_PAGES: [(&str, &str, DocSections); 4] = [
+/// Manual pages of the programs that Muster emulates, such as `etcdctl`. Each entry has the page's name, summary and
+/// content.
+const EMULATED_PROGRAM_PAGES: [(&str, &str, DocSections); 4] = [
     (
         "etcd",
         "etcd-compatible command for running Muster's store",
@@ -100,26 +102,24 @@ fn render_all_pages() -> Vec<(String, Vec<u8>)> {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
     let commands = root.get_subcommands().filter(|command| !command.is_hide_set());
-    let mut pages: Vec<_> = commands.map(command_page).collect();
+    let mut pages: Vec<_> = commands.map(render_command_man_page).collect();
     let mut index =
         String::from_utf8_lossy(&render_to_bytes(|text| new_man_page(&root, "1").render(text))).into_owned();
     for service in DAEMON_COMMANDS {
         index = index.replace(&format!("muster\\-{service}(1)"), &format!("muster\\-{service}(8)"));
     }
     pages.push(("muster.1".into(), index.into_bytes()));
-    pages.extend(
-        FILE_FORMAT_PAGES
-            .map(|(name, summary, parts)| (format!("{name}.5"), document_page(name, "5", summary, parts))),
-    );
-    pages.extend(
-        MULTICALL_PAGES
-            .map(|(name, summary, parts)| (format!("{name}.1"), document_page(name, "1", summary, parts))),
-    );
+    pages.extend(FILE_FORMAT_PAGES.map(|(name, summary, parts)| {
+        (format!("{name}.5"), render_markdown_man_page(name, "5", summary, parts))
+    }));
+    pages.extend(EMULATED_PROGRAM_PAGES.map(|(name, summary, parts)| {
+        (format!("{name}.1"), render_markdown_man_page(name, "1", summary, parts))
+    }));
     pages
 }
 
-/// Renders a page from the documentation alone, without a clap command.
-fn document_page(name: &str, section: &str, summary: &str, parts: DocSections) -> Vec<u8> {
+/// Renders a manual page from sections of the Markdown documentation.
+fn render_markdown_man_page(name: &str, section: &str, summary: &str, parts: DocSections) -> Vec<u8> {
     let mut roff = Roff::new();
     roff.control("TH", [name.to_uppercase().as_str(), section, "", &version(), "Muster"]);
     roff.control("SH", ["NAME"]).text([roman(format!("{name} - {summary}"))]);
@@ -129,7 +129,7 @@ fn document_page(name: &str, section: &str, summary: &str, parts: DocSections) -
     roff.to_roff().into_bytes()
 }
 
-fn command_page(command: &Command) -> (String, Vec<u8>) {
+fn render_command_man_page(command: &Command) -> (String, Vec<u8>) {
     let name = command.get_name();
     let section = if DAEMON_COMMANDS.contains(&name) { "8" } else { "1" };
     let text = render_to_bytes(|text| {
@@ -150,7 +150,7 @@ fn command_page(command: &Command) -> (String, Vec<u8>) {
         }
         page.render_options_section(text)?;
         for (_, document, sections) in
-            EXTRA_SECTIONS.iter().filter(|(command_name, ..)| *command_name == name)
+            COMMAND_PAGE_APPENDICES.iter().filter(|(command_name, ..)| *command_name == name)
         {
             let mut roff = Roff::new();
             markdown::render_roff(&markdown::extract_sections(document, sections), &mut roff);

@@ -7,22 +7,24 @@ use crate::cli::terminal::table::wrap_text;
 /// Indentation of code blocks and of table cells after the first.
 const INDENTATION: &str = "    ";
 
-/// Renders a Markdown document as plain text. Wraps all text except code blocks at `width` characters. `topic` maps a
-/// linked file to the name of its help topic, which is printed after the link text.
+/// Renders a Markdown document as plain text, wrapped at `width` characters except in code blocks.
+///
+/// A link to another documentation file is followed by that file's `muster help` topic. The function `topic` returns the
+/// topic for a file name.
 pub(super) fn render_plain_text(
     document: &str,
     width: usize,
     topic: fn(&str) -> Option<&'static str>,
 ) -> String {
     let mut page = TextRenderer {
-        topic,
-        target: None,
+        topic_for_file: topic,
+        link_topic: None,
         text: String::new(),
         pending_text: String::new(),
         cells: Vec::new(),
         column_headings: Vec::new(),
         width,
-        lists: Vec::new(),
+        list_stack: Vec::new(),
     };
     for event in Parser::new_ext(document, Options::ENABLE_TABLES) {
         match event {
@@ -38,9 +40,9 @@ pub(super) fn render_plain_text(
 }
 
 struct TextRenderer {
-    topic: fn(&str) -> Option<&'static str>,
-    /// Help topic that the current link points to.
-    target: Option<&'static str>,
+    topic_for_file: fn(&str) -> Option<&'static str>,
+    /// Name of the `muster help` topic to which the Markdown link being rendered points.
+    link_topic: Option<&'static str>,
     text: String,
     /// Text of the current paragraph, heading or table cell.
     pending_text: String,
@@ -48,8 +50,9 @@ struct TextRenderer {
     /// Column headings of the current table.
     column_headings: Vec<String>,
     width: usize,
-    /// Stack of open lists, with the next item number for ordered lists.
-    lists: Vec<Option<u64>>,
+    /// Stack of the nested Markdown lists being rendered. Each element is the next item number of a numbered list, or
+    /// `None` for a bullet list.
+    list_stack: Vec<Option<u64>>,
 }
 
 impl TextRenderer {
@@ -58,10 +61,10 @@ impl TextRenderer {
             Tag::List(first) => {
                 // Flush the parent item's text before a nested list.
                 self.flush_paragraph();
-                self.lists.push(*first);
+                self.list_stack.push(*first);
             }
             Tag::Link { dest_url, .. } => {
-                self.target = (self.topic)(dest_url.split('#').next().unwrap_or_default())
+                self.link_topic = (self.topic_for_file)(dest_url.split('#').next().unwrap_or_default())
             }
             _ => {}
         }
@@ -76,9 +79,9 @@ impl TextRenderer {
                 self.text.push_str(&format!("\n{words}\n"));
             }
             TagEnd::Paragraph | TagEnd::Item => self.flush_paragraph(),
-            TagEnd::List(_) => drop(self.lists.pop()),
+            TagEnd::List(_) => drop(self.list_stack.pop()),
             TagEnd::Link => {
-                let named = self.target.take().filter(|name| !self.pending_text.ends_with(name));
+                let named = self.link_topic.take().filter(|name| !self.pending_text.ends_with(name));
                 self.pending_text.push_str(&named.map(|name| format!(" [{name}]")).unwrap_or_default());
             }
             TagEnd::CodeBlock => {
@@ -104,8 +107,8 @@ impl TextRenderer {
         if words.is_empty() {
             return;
         }
-        let depth = self.lists.len();
-        let mark = match self.lists.last_mut() {
+        let depth = self.list_stack.len();
+        let mark = match self.list_stack.last_mut() {
             None => String::new(),
             Some(None) => format!("{}- ", "  ".repeat(depth - 1)),
             Some(Some(number)) => {

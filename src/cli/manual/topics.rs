@@ -73,7 +73,7 @@ pub(in crate::cli) fn handle_help_topic() -> Option<ExitCode> {
 }
 
 /// Adds the topics as subcommands of `help`, so that shell completion offers them.
-pub(in crate::cli) fn with_topics(command: Command) -> Command {
+pub(in crate::cli) fn add_help_topics(command: Command) -> Command {
     let commands: Vec<Command> = command.get_subcommands().cloned().collect();
     let is_command = |name: &str| commands.iter().any(|command| command.get_name() == name);
     let topics = TOPICS.iter().filter(|(name, _)| !is_command(name));

@@ -12,9 +12,9 @@ use crate::client::{Client, MemberInfo};
 
 /// Port of the client URLs suggested for the new member.
 const CLIENT_PORT: u16 = 2379;
-/// Number of times the member list is read before a member name is reported as taken. A lagging node may still list a
-/// member that was just removed.
-const MAX_NAME_CHECKS: usize = 10;
+/// Number of times the member list is read before the new member's name is rejected as a duplicate. One read is not
+/// enough, because a lagging node may still list a removed member of that name.
+const MAX_DUPLICATE_NAME_CHECKS: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Add a member, and print how to start it
@@ -73,7 +73,7 @@ impl AddMemberArgs {
             etcd_initial_cluster: initial_cluster(&members, &added),
             etcd_initial_cluster_state: "existing",
         };
-        let command = start_command(&reachable_endpoints(client).await, &added, self.read_replica);
+        let command = format_start_command(&reachable_endpoints(client).await, &added, self.read_replica);
         match format {
             Format::Simple | Format::Extended => Ok(format!(
                 "Added member named {} with ID {} to cluster\n\n\
@@ -96,10 +96,10 @@ impl AddMemberArgs {
         }
     }
 
-    /// Fails if a member already has the name, because a duplicate makes the initial cluster list unusable. Returns the
-    /// current members.
+    /// Checks that no existing member has the new member's name, and returns the existing members. A duplicate name
+    /// would make `ETCD_INITIAL_CLUSTER` invalid.
     async fn require_free_name(&self, client: &Client) -> Result<Vec<MemberInfo>, Failure> {
-        let mut checks_left = MAX_NAME_CHECKS;
+        let mut checks_left = MAX_DUPLICATE_NAME_CHECKS;
         loop {
             let members = client.members().await?;
             let Some(existing) = members.iter().find(|member| member.name == self.name) else {
@@ -130,7 +130,8 @@ async fn reachable_endpoints(client: &Client) -> Vec<Url> {
     if alive.is_empty() { all } else { alive }
 }
 
-/// Builds `ETCD_INITIAL_CLUSTER` from the named members and the new one.
+/// Builds the value of `ETCD_INITIAL_CLUSTER` from the existing members and the added member. Skips members that have no
+/// name yet.
 fn initial_cluster(members: &[MemberInfo], added: &MemberInfo) -> String {
     let others = members.iter().filter(|member| member.id != added.id && !member.name.is_empty());
     let pairs = others
@@ -140,7 +141,7 @@ fn initial_cluster(members: &[MemberInfo], added: &MemberInfo) -> String {
 }
 
 /// Returns the command line that starts the new node. Its client URLs use the hosts of its peer URLs.
-fn start_command(endpoints: &[Url], added: &MemberInfo, read_replica: bool) -> String {
+fn format_start_command(endpoints: &[Url], added: &MemberInfo, read_replica: bool) -> String {
     let endpoints: Vec<&str> = endpoints.iter().map(|url| url.as_str().trim_end_matches('/')).collect();
     let peers = added.peer_urls.join(",");
     let mut clients = Vec::new();
@@ -183,7 +184,7 @@ mod tests {
         added.peer_urls =
             ["http://10.0.0.4:2380", "http://10.0.0.4:7001", "http://[::2]:2380"].map(Into::into).into();
         let endpoints = [Url::parse("http://10.0.0.1:2379").unwrap()];
-        let command = start_command(&endpoints, &added, true);
+        let command = format_start_command(&endpoints, &added, true);
         assert!(
             command.starts_with("muster store --name new --join http://10.0.0.1:2379 --read-replica "),
             "{command}"

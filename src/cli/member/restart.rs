@@ -24,7 +24,7 @@ const STORE_UNIT: &str = "muster-store.service";
 const RESTART_LOCK_NAME: &str = "muster-store-restart";
 /// TTL of the restart lock. It must exceed the time a node takes to start.
 const LOCK_TTL_SECONDS: u64 = 60;
-/// Time without a response from the store after which a hint is printed.
+/// Time without a response from the store after which the command suggests `--force`.
 const UNAVAILABLE_HINT_DELAY: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for releasing the lock. An unreleased lock expires with its TTL.
@@ -56,7 +56,7 @@ impl RestartMemberArgs {
             return done;
         }
         let mut signals = ShutdownSignals::with_terminal_signals()?;
-        let waiter = RestartWaiter { client, deadline: self.wait.map(|wait| Instant::now() + wait) };
+        let waiter = RollingRestart { client, deadline: self.wait.map(|wait| Instant::now() + wait) };
         let mut session = tokio::select! {
             joined = waiter.join_lock_queue() => joined?,
             _ = signals.recv() => return Err(temporary_failure("interrupted; the node was not restarted")),
@@ -87,19 +87,20 @@ async fn require_local_store_node() -> Result<(), Failure> {
     }
 }
 
-/// Waits for the restart lock and for healthy members, up to an optional deadline.
-struct RestartWaiter {
+/// Waits until the local store node can restart safely: this machine must hold the restart lock, and the other members
+/// must be healthy.
+struct RollingRestart {
     client: Client,
     deadline: Option<Instant>,
 }
 
-impl RestartWaiter {
-    /// Joins the lock's queue as soon as the store responds.
+impl RollingRestart {
+    /// Adds this machine to the queue of the cluster-wide restart lock. Waits while the store is unavailable.
     async fn join_lock_queue(&self) -> Result<LockSession, Failure> {
         let mut joining = std::pin::pin!(LockSession::enqueue(
             self.client.clone(),
             RESTART_LOCK_NAME,
-            lock::new_ticket(1, None)?,
+            lock::new_lock_ticket(1, None)?,
             LOCK_TTL_SECONDS
         ));
         let timed_out = async {
@@ -141,7 +142,7 @@ impl RestartWaiter {
 
     /// Restarts the node once all other members are healthy, then waits until it is healthy too.
     async fn restart_when_others_are_healthy(&self) -> Result<(), Failure> {
-        self.wait_until("the other members are healthy", |members| {
+        self.poll_member_health_until("the other members are healthy", |members| {
             if !members.iter().any(|member| member.is_local) {
                 return Err("this machine is not a store member".into());
             }
@@ -149,13 +150,13 @@ impl RestartWaiter {
         })
         .await?;
         restart_node().await?;
-        self.wait_until("the node is healthy", |members| {
+        self.poll_member_health_until("the node is healthy", |members| {
             require_healthy(members.iter().filter(|member| member.is_local))
         })
         .await
     }
 
-    async fn wait_until(
+    async fn poll_member_health_until(
         &self,
         description: &str,
         condition: impl Fn(&[StoreMemberHealth]) -> Result<(), String>,

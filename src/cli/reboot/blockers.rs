@@ -15,26 +15,27 @@ use crate::reboot::records::Indexed;
 /// Extra time that a rebooting machine gets, on top of its usual reboot duration, before it counts as overdue.
 const REBOOT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Blocked machines, each with the reason.
+/// Maps each machine whose reboot is blocked to the reason.
 pub(super) type RebootBlockers = BTreeMap<MachineId, String>;
 
 /// The state of a group of machines that share a reboot lock, at one point in time.
 pub(super) struct RebootGroupSnapshot<'a> {
-    pub overview: &'a RebootGroupStatus,
+    pub group_status: &'a RebootGroupStatus,
     pub records: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
     /// Machines in the reboot forecast that are known to be down.
-    pub absent: &'a BTreeSet<MachineId>,
+    pub offline_machines: &'a BTreeSet<MachineId>,
     pub now: Timestamp,
 }
 
 impl RebootGroupSnapshot<'_> {
-    /// Returns the machines whose reboots are blocked, and the number of lock slots left for the remaining machines.
-    pub(super) fn blockers(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
-        let pending = self.overview.machines.iter().filter(|status| status.is_pending());
+    /// Returns the machines whose reboots are blocked. Also returns how many slots of the reboot lock the other machines
+    /// can use.
+    pub(super) fn find_blocked_reboots(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
+        let pending = self.group_status.machines.iter().filter(|status| status.is_pending());
         let pending: BTreeMap<_, _> = pending.map(|status| (&status.machine, status)).collect();
-        let machine_blockers = candidates
-            .iter()
-            .filter_map(|it| Some((it.id.clone(), self.machine_blocker(it, pending.get(&it.id).copied())?)));
+        let machine_blockers = candidates.iter().filter_map(|it| {
+            Some((it.id.clone(), self.machine_blocking_reason(it, pending.get(&it.id).copied())?))
+        });
         let mut blocked: RebootBlockers = machine_blockers.collect();
         if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
             // Another machine is rebooting. Waits for the quorum or a budget end with that reboot, so they do not count
@@ -43,10 +44,10 @@ impl RebootGroupSnapshot<'_> {
                 !reason.starts_with(QUORUM_ERROR_PREFIX) && !reason.starts_with("budget ")
             });
         }
-        let statuses = &self.overview.machines;
+        let statuses = &self.group_status.machines;
         let occupied: Vec<String> =
             statuses.iter().filter_map(|status| self.describe_indefinite_holder(status, &blocked)).collect();
-        let slots = usize::try_from(self.overview.max).unwrap_or(1).saturating_sub(occupied.len());
+        let slots = usize::try_from(self.group_status.max).unwrap_or(1).saturating_sub(occupied.len());
         let group_blocker = match statuses.iter().find(|status| status.stuck) {
             Some(status) => {
                 Some(format!("the rollout has stopped at {}: {}", status.machine, failure_reason(status)))
@@ -61,8 +62,8 @@ impl RebootGroupSnapshot<'_> {
         (blocked, slots)
     }
 
-    /// Describes a machine that holds a slot of the reboot lock for an unpredictable time. The text has the machine's id
-    /// and the reason. Returns `None` for other machines.
+    /// Returns `"ID (reason)"` if the machine holds the reboot lock and its release time cannot be predicted, for
+    /// example because an operator took the lock. Returns `None` otherwise.
     fn describe_indefinite_holder(
         &self,
         status: &MachineRebootStatus,
@@ -71,21 +72,23 @@ impl RebootGroupSnapshot<'_> {
         let reason = match blocked.get(&status.machine) {
             Some(reason) => reason.as_str(),
             None if status.is_pending() => return None,
-            None if self.overview.external.contains(&status.machine) => "a FleetLock or locksmith client",
+            None if self.group_status.external_holders.contains(&status.machine) => {
+                "a FleetLock or locksmith client"
+            }
             None => "locked by an operator or another program",
         };
-        status.holds.then(|| format!("{} ({reason})", status.machine))
+        status.holds_lock.then(|| format!("{} ({reason})", status.machine))
     }
 
-    fn machine_blocker(
+    fn machine_blocking_reason(
         &self,
         candidate: &RebootCandidate,
         pending: Option<&MachineRebootStatus>,
     ) -> Option<String> {
         let id = &candidate.id;
         let record = self.records.get(id).map(|(record, _)| record);
-        if self.absent.contains(id)
-            && !record.is_some_and(|record| self.is_expected_back(record, candidate.duration))
+        if self.offline_machines.contains(id)
+            && !record.is_some_and(|record| self.is_within_expected_downtime(record, candidate.duration))
         {
             return Some(match candidate.holds_slot {
                 true => format!("absent; if it will not return: muster reboot unlock {id}"),
@@ -95,24 +98,24 @@ impl RebootGroupSnapshot<'_> {
         let status = pending?;
         match record {
             _ if status.stuck => Some(format!("unhealthy: {}", failure_reason(status))),
-            None => status.waits_for.clone().filter(|_| !status.is_newly_requested(self.now)),
+            None => status.wait_reason.clone().filter(|_| !status.is_newly_requested(self.now)),
             Some(record) => {
-                let is_held_back = !record.ready
+                let is_held_back = !record.checks_passed
                     && matches!(record.phase, RebootPhase::WaitingForLock | RebootPhase::Leaving);
-                record.waits_for.clone().filter(|_| is_held_back)
+                record.blocked_by.clone().filter(|_| is_held_back)
             }
         }
     }
 
-    fn is_expected_back(&self, record: &RebootRecord, usual_duration: Duration) -> bool {
+    fn is_within_expected_downtime(&self, record: &RebootRecord, usual_duration: Duration) -> bool {
         let limit = usual_duration.saturating_add(REBOOT_GRACE_PERIOD).as_secs();
         record.method != Some(RebootMethod::PowerOff)
-            && record.left.is_some_and(|left| left.seconds_until(self.now) <= limit)
+            && record.shutdown_started_at.is_some_and(|left| left.seconds_until(self.now) <= limit)
     }
 }
 
 fn failure_reason(status: &MachineRebootStatus) -> &str {
-    status.waits_for.as_deref().unwrap_or("no reason recorded")
+    status.wait_reason.as_deref().unwrap_or("no reason recorded")
 }
 
 #[cfg(test)]
@@ -127,17 +130,18 @@ mod tests {
         let left = (phase >= RebootPhase::Leaving).then_some(start);
         RebootRecord {
             phase,
-            left,
-            waits_for: waits_for.map(Into::into),
+            shutdown_started_at: left,
+            blocked_by: waits_for.map(Into::into),
             ..RebootRecord::new(start, "boot".into(), "test".into())
         }
     }
 
     fn queued() -> RebootRecord {
-        RebootRecord { ready: true, ..record(RebootPhase::WaitingForLock, Some("the lock is taken")) }
+        RebootRecord { checks_passed: true, ..record(RebootPhase::WaitingForLock, Some("the lock is taken")) }
     }
 
-    /// Returns the blockers of the machines `a` and `b`, which share one slot and usually take 60 s.
+    /// Returns the reasons why the reboots of machines `a` and `b` are blocked. Only one machine may reboot at a time,
+    /// and a reboot usually takes 60 seconds.
     fn blockers(records: [RebootRecord; 2], is_a_absent: bool, seconds: i64) -> [String; 2] {
         let ids: [MachineId; 2] = ["a", "b"].map(|id| id.parse().unwrap());
         let holders: BTreeMap<_, _> = ids.iter().cloned().zip(records.map(|record| (record, 1))).collect();
@@ -165,9 +169,13 @@ mod tests {
         );
         let absent = is_a_absent.then(|| ids[0].clone()).into_iter().collect();
         let now = Timestamp::from_second(seconds).unwrap();
-        let (mut blocked, _) =
-            RebootGroupSnapshot { overview: &overview, records: &holders, absent: &absent, now }
-                .blockers(&candidates);
+        let (mut blocked, _) = RebootGroupSnapshot {
+            group_status: &overview,
+            records: &holders,
+            offline_machines: &absent,
+            now,
+        }
+        .find_blocked_reboots(&candidates);
         ids.map(|id| blocked.remove(&id).unwrap_or_default())
     }
 
@@ -187,7 +195,8 @@ mod tests {
             blockers([record(RebootPhase::WaitingForLock, Some("apt")), queued()], false, 1),
             ["apt", ""]
         );
-        let stuck = RebootRecord { stuck: true, ..record(RebootPhase::Checking, Some("degraded")) };
+        let stuck =
+            RebootRecord { health_timed_out: true, ..record(RebootPhase::Checking, Some("degraded")) };
         assert_eq!(
             blockers([stuck, queued()], false, 1),
             ["unhealthy: degraded", "the rollout has stopped at a: degraded"]

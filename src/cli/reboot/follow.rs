@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::forecast::RebootForecast;
-use super::live::{LiveRecords, QueueFilter, store_index};
+use super::live::{RebootQueueOutputFilter, RebootRecordCache, fetch_store_index};
 use super::progress::{FORECAST_INTERVAL, ProgressReporter};
 use super::retry::{RETRY_DELAY, with_retries};
 use crate::cli::terminal::machines::MachineLookup;
@@ -31,7 +31,7 @@ enum RebootOutcome {
     Done,
     /// The request was withdrawn before the machine rebooted.
     Cancelled,
-    /// The reboot is no longer pending, but its outcome was in events that the watch missed.
+    /// The reboot has either completed or been cancelled. The watch missed the store events that would show which.
     Unknown,
 }
 
@@ -42,9 +42,9 @@ struct RebootTracker {
     /// example because of `/run/reboot-required`.
     request_index: u64,
     requested: bool,
-    /// The machine has a reboot record.
+    /// Whether the store has a record of a reboot in progress for the machine.
     in_progress: bool,
-    /// The machine has rebooted for this request or a later one.
+    /// Whether the machine has rebooted in response to the tracked reboot request or a newer one.
     rebooted: bool,
     missed_events: bool,
     outcome: Option<RebootOutcome>,
@@ -67,7 +67,7 @@ impl RebootTracker {
             let matches_request = self.request_index == 0 || record.request_index >= Some(self.request_index);
             // A cancelled reboot also passes through `Releasing`, but its shutdown time (`left`) is not set.
             let is_back = matches!(record.phase, RebootPhase::Back | RebootPhase::Checking)
-                || record.phase == RebootPhase::Releasing && record.left.is_some();
+                || record.phase == RebootPhase::Releasing && record.shutdown_started_at.is_some();
             is_back && matches_request
         });
         self.update_outcome();
@@ -96,7 +96,7 @@ impl RebootTracker {
             None => (pending?.phase.as_str(), pending),
         };
         let status = status.filter(|status| !status.is_newly_requested(wall_time()));
-        Some(match status.and_then(|status| status.waits_for.as_deref()) {
+        Some(match status.and_then(|status| status.wait_reason.as_deref()) {
             Some(reason) => format!("{label}: {reason}"),
             None => label.into(),
         })
@@ -110,22 +110,23 @@ pub(super) struct RebootWatch {
     records: RebootRecords,
     trackers: BTreeMap<MachineId, RebootTracker>,
     watch: KeyWatch,
-    live: LiveRecords,
-    queue_filter: QueueFilter,
+    record_cache: RebootRecordCache,
+    queue_filter: RebootQueueOutputFilter,
     output: Format,
     /// Stop waiting as soon as a machine stays unhealthy after its reboot.
     stop_on_failure: bool,
 }
 
 impl RebootWatch {
-    /// Starts the watch. Call this before writing the requests, so that no event is missed.
+    /// Starts watching the group's reboots in the store. Call this before requesting reboots, so that no event is
+    /// missed.
     pub(super) async fn start(
         client: &Client,
         group: &RebootGroup,
         output: Format,
     ) -> Result<Self, RebootError> {
         let records = RebootRecords::new(client.clone(), group.clone());
-        let index = store_index(client).await?;
+        let index = fetch_store_index(client).await?;
         let reboots = records.list_reboots().await?;
         let tracker = |id: MachineId| (id, RebootTracker { in_progress: true, ..RebootTracker::default() });
         Ok(Self {
@@ -134,15 +135,16 @@ impl RebootWatch {
             records,
             trackers: reboots.into_keys().map(tracker).collect(),
             watch: client.watch(REBOOT_DIR, true, Some(index)),
-            live: LiveRecords::load(client).await?,
-            queue_filter: QueueFilter::default(),
+            record_cache: RebootRecordCache::load(client).await?,
+            queue_filter: RebootQueueOutputFilter::default(),
             output,
             stop_on_failure: false,
         })
     }
 
-    /// Like [`RebootWatch::wait_for`] for all pending reboots, but fails as soon as the rollout stops.
-    pub(super) async fn wait_for_all(mut self, lookup: &MachineLookup) -> Result<(), Failure> {
+    /// Prints progress until all pending reboots in the group have ended. Fails as soon as a machine stays unhealthy
+    /// after its reboot.
+    pub(super) async fn wait_for_pending_reboots(mut self, lookup: &MachineLookup) -> Result<(), Failure> {
         // Read the reboot records before the requests. rebootd deletes them in the opposite order, so a reboot that
         // finishes between the two reads is not mistaken for a cancelled one.
         let reboots = with_retries(async || self.records.list_reboots().await).await?;
@@ -157,11 +159,12 @@ impl RebootWatch {
             tracker.apply_record(reboots.get(id).map(|(record, _)| record));
         }
         self.stop_on_failure = true;
-        self.wait_for(&request_indexes, lookup).await
+        self.wait_for_requested_reboots(&request_indexes, lookup).await
     }
 
-    /// Prints progress until the requested reboots have ended. `request_indexes` maps each machine to the index of its request.
-    pub(super) async fn wait_for(
+    /// Prints progress until the requested reboots have ended. `request_indexes` maps each machine to the store index at
+    /// which its reboot request was written.
+    pub(super) async fn wait_for_requested_reboots(
         mut self,
         request_indexes: &BTreeMap<MachineId, u64>,
         lookup: &MachineLookup,
@@ -173,7 +176,7 @@ impl RebootWatch {
             (tracker.request_index, tracker.requested) = (*index, *index > 0);
         }
         // Reload, so that the first status includes the new requests.
-        self.live = with_retries(async || LiveRecords::load(&self.client).await).await?;
+        self.record_cache = with_retries(async || RebootRecordCache::load(&self.client).await).await?;
         let mut progress = ProgressReporter::default();
         loop {
             let overview = self.print_changes(lookup).await?;
@@ -181,16 +184,16 @@ impl RebootWatch {
             if let Some(status) = overview.machines.iter().find(|status| status.stuck && self.stop_on_failure)
             {
                 let reason = status
-                    .waits_for
+                    .wait_reason
                     .as_deref()
-                    .map(|reason| lookup.with_host_names(reason))
+                    .map(|reason| lookup.replace_ids_with_names(reason))
                     .unwrap_or_default();
                 let reason =
                     format!("the rollout has stopped at {}: {reason}", lookup.display_name(&status.machine));
                 return Err(Failure::with_code(ROLLOUT_STOPPED_STATUS, reason));
             }
             if self.trackers.values().all(|tracker| tracker.outcome.is_some()) {
-                return final_result(&self.trackers, lookup);
+                return require_all_rebooted(&self.trackers, lookup);
             }
             self.report_progress(&mut progress, &overview, lookup).await?;
             let Ok(mut change) = tokio::time::timeout(FORECAST_INTERVAL, self.watch.next()).await else {
@@ -225,7 +228,7 @@ impl RebootWatch {
     /// Prints the machines whose state has changed, and returns the group's status.
     async fn print_changes(&mut self, lookup: &MachineLookup) -> Result<RebootGroupStatus, Failure> {
         let (client, group) = (&self.client, &self.group);
-        let records = self.live.records(client, group);
+        let records = self.record_cache.records(client, group);
         let mut overview =
             with_retries(async || RebootGroupStatus::read_from(client, &records).await).await?;
         // The command never ends on the evidence of the local copy.
@@ -237,11 +240,11 @@ impl RebootWatch {
         let is_open = |id: &MachineId| self.trackers.get(id).is_some_and(|it| it.outcome.is_none());
         let queue = overview.machines.iter().filter(|it| is_open(&it.machine) && is_queued(it, &reboots));
         let queue: Vec<MachineId> = queue.map(|it| it.machine.clone()).collect();
-        let suppressed = self.queue_filter.suppressed(queue);
+        let suppressed = self.queue_filter.machines_to_suppress(queue);
         let statuses: BTreeMap<_, _> = overview.machines.iter().map(|it| (&it.machine, it)).collect();
         for (id, tracker) in self.trackers.iter_mut().filter(|(id, _)| !suppressed.contains(*id)) {
             let Some(state) = tracker.status_text(statuses.get(id).copied()) else { continue };
-            let state = lookup.with_host_names(&state);
+            let state = lookup.replace_ids_with_names(&state);
             if tracker.last_printed != state {
                 match self.output {
                     Format::Json => jsonln!(serde_json::json!({"machine": id, "state": state})),
@@ -273,12 +276,12 @@ impl RebootWatch {
         let waiting =
             [RebootPhase::WaitingForWindow, RebootPhase::WaitingForLock].map(|phase| phase.to_string());
         let is_unchecked = |status: &MachineRebootStatus| {
-            status.is_newly_requested(now) || waiting.contains(&status.phase) && status.waits_for.is_none()
+            status.is_newly_requested(now) || waiting.contains(&status.phase) && status.wait_reason.is_none()
         };
         let mut statuses = overview.machines.iter().filter(|status| remaining.contains(&status.machine));
-        if progress.is_due(remaining.len()) && !statuses.any(is_unchecked) {
+        if progress.is_forecast_due(remaining.len()) && !statuses.any(is_unchecked) {
             let horizon = now.checked_add(FORECAST_HORIZON)?;
-            let records = self.live.records(&self.client, &self.group);
+            let records = self.record_cache.records(&self.client, &self.group);
             let forecast =
                 with_retries(async || RebootForecast::read(&self.client, &records, false, horizon).await)
                     .await?;
@@ -288,7 +291,7 @@ impl RebootWatch {
     }
 
     fn apply_event(&mut self, event: &WatchEvent) {
-        let Self { group, trackers, live, .. } = self;
+        let Self { group, trackers, record_cache: live, .. } = self;
         let exists = !matches!(event.action.as_str(), "delete" | "compareAndDelete" | "expire");
         live.apply(event, exists);
         for (id, tracker) in trackers {
@@ -302,11 +305,12 @@ impl RebootWatch {
         }
     }
 
-    /// Rereads the state and restarts the watch after missed events.
+    /// Rereads the reboot requests and records from the store and restarts the watch. Called when the watch has missed
+    /// events.
     async fn resync(&mut self) -> Result<(), Failure> {
         let (client, records) = (&self.client, &self.records);
         let read_state = async || {
-            let index = store_index(client).await?;
+            let index = fetch_store_index(client).await?;
             let (reboots, requests) = tokio::try_join!(records.list_reboots(), records.list_requests())?;
             Ok((index, reboots, requests))
         };
@@ -316,14 +320,14 @@ impl RebootWatch {
             tracker.requested = requests.contains_key(id);
             tracker.apply_record(reboots.get(id).map(|(record, _)| record));
         }
-        self.live = with_retries(async || LiveRecords::load(&self.client).await).await?;
+        self.record_cache = with_retries(async || RebootRecordCache::load(&self.client).await).await?;
         self.watch = self.client.watch(REBOOT_DIR, true, Some(index));
         Ok(())
     }
 }
 
 /// Succeeds only if all machines have rebooted.
-fn final_result(
+fn require_all_rebooted(
     trackers: &BTreeMap<MachineId, RebootTracker>,
     lookup: &MachineLookup,
 ) -> Result<(), Failure> {
@@ -355,11 +359,11 @@ mod tests {
         MachineRebootStatus {
             machine: "m1".parse().unwrap(),
             hostname: None,
-            holds: false,
+            holds_lock: false,
             phase: phase.into(),
             since: None,
             reason: None,
-            waits_for: waits_for.map(Into::into),
+            wait_reason: waits_for.map(Into::into),
             present: true,
             stuck: false,
         }
@@ -410,7 +414,7 @@ mod tests {
         // A watcher that starts late sees only the last phase.
         let mut late = RebootTracker { request_index: 7, ..RebootTracker::default() };
         late.apply_record(Some(&RebootRecord {
-            left: Some(RecordTime::new(wall_time())),
+            shutdown_started_at: Some(RecordTime::new(wall_time())),
             ..reboot_record("releasing", 7)
         }));
         late.apply_record(None);
@@ -437,7 +441,7 @@ mod tests {
         tracker.apply_request(9, false);
         assert_eq!(tracker.outcome, Some(RebootOutcome::Unknown));
         let trackers = BTreeMap::from([("m1".parse().unwrap(), tracker)]);
-        let failure = final_result(&trackers, &MachineLookup::default()).unwrap_err();
+        let failure = require_all_rebooted(&trackers, &MachineLookup::default()).unwrap_err();
         assert!(failure.message.contains("no longer has the events"), "{}", failure.message);
     }
 

@@ -15,22 +15,22 @@ use crate::model::{MACHINES_DIR, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
 use crate::reboot::health;
-use crate::reboot::member_probe::{members_at, probe_members};
+use crate::reboot::member_probe::{member_ids_at_addresses, probe_members};
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{Indexed, RebootRecords, raw_machine_infos};
 
-/// Duration assumed for a machine without a recorded reboot.
+/// Reboot duration that the forecast assumes for a machine with no earlier reboot on record.
 const DEFAULT_REBOOT_DURATION: Duration = Duration::from_secs(120);
 
 pub(super) struct RebootForecast {
-    pub(super) overview: RebootGroupStatus,
+    pub(super) group_status: RebootGroupStatus,
     /// Settings published by each machine's rebootd.
     pub(super) rebootd_infos: BTreeMap<MachineId, Indexed<RebootdInfo>>,
     pub(super) reboots: Vec<PlannedReboot>,
     /// Machines whose reboot has no forecast time because it is blocked, with the reason.
     pub(super) blocked: RebootBlockers,
-    /// Machines in the forecast whose agent is not present.
-    pub(super) absent: BTreeSet<MachineId>,
+    /// Machines in the forecast that have no agent registered in the store.
+    pub(super) absent_machines: BTreeSet<MachineId>,
 }
 
 impl RebootForecast {
@@ -47,17 +47,17 @@ impl RebootForecast {
         let mut candidates = reboot_candidates(&overview, &rebootd_infos, all, now, until);
         let requests = records.list_requests().await?;
         for candidate in &mut candidates {
-            if requests.get(&candidate.id).is_some_and(|(request, _)| request.now) {
+            if requests.get(&candidate.id).is_some_and(|(request, _)| request.ignore_windows) {
                 candidate.windows.clear();
                 candidate.blackouts.clear();
             }
         }
         candidates.retain(|it| {
             it.holds_slot
-                || !overview.pauses.contains_key(&it.id)
-                || overview.pauses_until.contains_key(&it.id)
+                || !overview.machine_pause_reasons.contains_key(&it.id)
+                || overview.machine_pause_ends.contains_key(&it.id)
         });
-        let StoreTopology { max_members_down, store_members, absent } =
+        let StoreTopology { max_members_down, store_members, absent_machines: absent } =
             read_topology(client, records, &mut candidates).await?;
         let holders = records.list_reboots().await?;
         let mut down = absent.clone();
@@ -66,15 +66,16 @@ impl RebootForecast {
         down.retain(|id| {
             rebootd_infos.get(id).is_none_or(|(info, _)| info.has_agent)
                 || holders.get(id).is_some_and(|(record, _)| {
-                    record.phase == RebootPhase::Leaving && record.userspace.is_some()
+                    record.phase == RebootPhase::Leaving && record.userspace_started_at.is_some()
                 })
         });
-        let snapshot = RebootGroupSnapshot { overview: &overview, records: &holders, absent: &down, now };
-        let (mut blocked, slots) = snapshot.blockers(&candidates);
+        let snapshot =
+            RebootGroupSnapshot { group_status: &overview, records: &holders, offline_machines: &down, now };
+        let (mut blocked, slots) = snapshot.find_blocked_reboots(&candidates);
         // rebootd checks the quorum only for requested reboots, so check it here for `--all`. Skip the check during a
         // reboot, when a member is expected to be down.
         if all && !candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
-            for (id, reason) in quorum_blockers(client, &store_members).await? {
+            for (id, reason) in reboots_blocked_by_quorum(client, &store_members).await? {
                 if rebootd_infos.get(&id).is_some_and(|(info, _)| info.keep_quorum) {
                     blocked.entry(id).or_insert(reason);
                 }
@@ -83,7 +84,7 @@ impl RebootForecast {
         candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
         let mut reboots = forecast(&candidates, slots, max_members_down, now, until);
         reboots.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
-        Ok(Self { overview, rebootd_infos, reboots, blocked, absent })
+        Ok(Self { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent })
     }
 }
 
@@ -99,7 +100,9 @@ fn reboot_candidates(
         .machines
         .iter()
         .filter(|status| status.is_pending())
-        .map(|status| (status.machine.clone(), (status.since.unwrap_or(RecordTime::new(now)), status.holds)))
+        .map(|status| {
+            (status.machine.clone(), (status.since.unwrap_or(RecordTime::new(now)), status.holds_lock))
+        })
         .collect();
     for (id, (info, _)) in rebootd_infos {
         let active_schedule = info.schedule.as_ref().filter(|_| info.strategy != "off");
@@ -114,8 +117,10 @@ fn reboot_candidates(
         RebootCandidate {
             windows: info.map(|info| info.windows()).unwrap_or_default(),
             blackouts: info.map(RebootdInfo::blackouts).unwrap_or_default(),
-            paused_until: overview.paused_until.max(overview.pauses_until.get(&id).copied()),
-            duration: info.and_then(|info| info.took).map_or(DEFAULT_REBOOT_DURATION, Duration::from_secs),
+            paused_until: overview.paused_until.max(overview.machine_pause_ends.get(&id).copied()),
+            duration: info
+                .and_then(|info| info.last_reboot_seconds)
+                .map_or(DEFAULT_REBOOT_DURATION, Duration::from_secs),
             id,
             since,
             holds_slot,
@@ -132,11 +137,11 @@ struct StoreTopology {
     max_members_down: usize,
     /// Ids of the store members on each machine that is due to reboot.
     store_members: BTreeMap<MachineId, BTreeSet<String>>,
-    absent: BTreeSet<MachineId>,
+    absent_machines: BTreeSet<MachineId>,
 }
 
 /// Returns the machines that cannot reboot now, because the store would lose its quorum.
-async fn quorum_blockers(
+async fn reboots_blocked_by_quorum(
     client: &Client,
     store_members: &BTreeMap<MachineId, BTreeSet<String>>,
 ) -> Result<RebootBlockers, RebootError> {
@@ -182,7 +187,7 @@ async fn read_topology(
         }
         let info = info.and_then(|text| serde_json::from_str::<MachineInfo>(text).ok());
         let addresses = info.iter().flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok());
-        let member_ids = members_at(&members, &addresses.collect()).await;
+        let member_ids = member_ids_at_addresses(&members, &addresses.collect()).await;
         candidate.runs_store_member = !member_ids.is_empty();
         store_members.insert(candidate.id.clone(), member_ids);
     }
@@ -190,6 +195,6 @@ async fn read_topology(
     Ok(StoreTopology {
         max_members_down: (members.len().saturating_sub(1) / 2).max(1),
         store_members,
-        absent,
+        absent_machines: absent,
     })
 }

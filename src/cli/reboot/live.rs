@@ -9,26 +9,29 @@ use crate::model::reboot::RebootGroup;
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState};
 use crate::model::{MACHINES_DIR, REBOOT_DIR};
 use crate::reboot::RebootError;
-use crate::reboot::records::{RebootRecords, RecordSnapshot};
+use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 
-/// Number of machines at the front of the queue that get a new line whenever their blocker changes.
-const MAX_DETAILED_QUEUE: usize = 8;
+/// Number of machines at the front of the reboot queue whose status changes are all printed. A machine further back is
+/// printed only when it enters the queue.
+const MAX_QUEUED_MACHINES_REPORTED: usize = 8;
 
-/// Local copy of the directories that grow with the number of machines.
-pub(super) struct LiveRecords {
-    /// Updated from the caller's watch, so that it never lags behind the outcomes derived from that watch.
+/// Local copy of the store's reboot and machine records. It avoids rereading the records of all machines after every
+/// change.
+pub(super) struct RebootRecordCache {
+    /// Copy of the store's reboot directory. The caller updates it from the same watch that tracks reboot progress, so
+    /// the copy always agrees with that progress.
     reboots: Arc<DirectoryTree>,
     machines: Mirror,
 }
 
-impl LiveRecords {
+impl RebootRecordCache {
     pub(super) async fn load(client: &Client) -> Result<Self, RebootError> {
         let reboots =
             client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("list the reboot records"))?;
         Ok(Self { reboots: Arc::new(reboots), machines: Mirror::open(client, MACHINES_DIR) })
     }
 
-    /// Applies an event of a file. `exists` is false for a deletion.
+    /// Updates the local copy from a watch event for a single key. `exists` is `false` if the key was deleted.
     pub(super) fn apply(&mut self, event: &WatchEvent, exists: bool) {
         let node = &event.node;
         // The watch starts before the copy is loaded. Replaying its older events would restore deleted records.
@@ -40,31 +43,34 @@ impl LiveRecords {
         }
     }
 
-    /// Returns records that list from this copy, or from the store until the machines have loaded.
+    /// Returns a reader for the group's reboot records that is backed by this local copy. If the copy has not finished
+    /// loading, the reader queries the store instead.
     pub(super) fn records(&self, client: &Client, group: &RebootGroup) -> RebootRecords {
         let snapshot =
-            self.machines.read(|machines| RecordSnapshot::new(Arc::clone(&self.reboots), machines));
+            self.machines.read(|machines| RebootRecordsSnapshot::new(Arc::clone(&self.reboots), machines));
         RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot)
     }
 }
 
-/// Selects the queued machines that get no new line. Their blocker changes with every reboot ahead of them.
+/// Suppresses repeated status lines for machines far back in the reboot queue. Without it, each of those machines would
+/// be printed again whenever another machine reboots.
 #[derive(Default)]
-pub(super) struct QueueFilter {
-    previous: BTreeSet<MachineId>,
+pub(super) struct RebootQueueOutputFilter {
+    previously_queued: BTreeSet<MachineId>,
 }
 
-impl QueueFilter {
-    /// Returns the machines far back in `queue` that were already queued at the previous call.
-    pub(super) fn suppressed(&mut self, queue: Vec<MachineId>) -> BTreeSet<MachineId> {
-        let tail = queue.iter().skip(MAX_DETAILED_QUEUE);
-        let suppressed = tail.filter(|id| self.previous.contains(*id)).cloned().collect();
-        self.previous = queue.into_iter().collect();
+impl RebootQueueOutputFilter {
+    /// Returns the machines whose status should not be printed again. These machines are far back in the reboot queue,
+    /// and were already in the queue when this method was last called.
+    pub(super) fn machines_to_suppress(&mut self, queue: Vec<MachineId>) -> BTreeSet<MachineId> {
+        let tail = queue.iter().skip(MAX_QUEUED_MACHINES_REPORTED);
+        let suppressed = tail.filter(|id| self.previously_queued.contains(*id)).cloned().collect();
+        self.previously_queued = queue.into_iter().collect();
         suppressed
     }
 }
 
-pub(super) async fn store_index(client: &Client) -> Result<u64, RebootError> {
+pub(super) async fn fetch_store_index(client: &Client) -> Result<u64, RebootError> {
     match client.get(REBOOT_DIR, &GetOptions::linearizable()).await {
         Ok(response) => Ok(response.index),
         Err(error) if error.is_not_found() => Ok(error.etcd_error().map_or(0, |api| api.index)),
@@ -79,13 +85,13 @@ mod tests {
     #[test]
     fn only_new_machines_and_the_front_of_the_queue_are_printed() {
         let machines: Vec<MachineId> = (0..100).map(|n| format!("m{n}").parse().unwrap()).collect();
-        let mut filter = QueueFilter::default();
-        assert!(filter.suppressed(machines.clone()).is_empty());
+        let mut filter = RebootQueueOutputFilter::default();
+        assert!(filter.machines_to_suppress(machines.clone()).is_empty());
         for done in 1..machines.len() {
             let queue = &machines[done..];
-            let suppressed = filter.suppressed(queue.to_vec());
+            let suppressed = filter.machines_to_suppress(queue.to_vec());
             let printed = queue.iter().filter(|id| !suppressed.contains(*id));
-            assert!(printed.eq(queue.iter().take(MAX_DETAILED_QUEUE)), "after {done} reboots");
+            assert!(printed.eq(queue.iter().take(MAX_QUEUED_MACHINES_REPORTED)), "after {done} reboots");
         }
     }
 }

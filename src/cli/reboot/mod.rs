@@ -12,7 +12,7 @@ mod render;
 mod request;
 mod retry;
 
-pub(super) use render::{format_machine_table as table, format_notices, request_command};
+pub(super) use render::{format_machine_table as table, format_reboot_notices, reboot_request_command_line};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -30,7 +30,7 @@ use crate::ids::MachineId;
 use crate::model::REBOOT_DIR;
 use crate::model::budget::MaxUnavailable;
 use crate::model::duplicate_id::PresenceOwner;
-use crate::model::reboot::{RebootGroup, RebootPhase, group_of, parse_rebootd_info_key};
+use crate::model::reboot::{RebootGroup, RebootPhase, parse_group_from_key, parse_rebootd_info_key};
 use crate::reboot::health;
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
@@ -125,7 +125,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 release_slot(&lock, &RebootRecords::new(client, group), &selected, context.output).await
             }
             RebootSubcommand::SetMax { max } => {
-                set_max(&lock, &RebootRecords::new(client, group), max, context.output).await
+                set_max_concurrent_reboots(&lock, &RebootRecords::new(client, group), max, context.output)
+                    .await
             }
         }
     })
@@ -138,15 +139,15 @@ struct SelectedMachines {
 }
 
 impl SelectedMachines {
-    /// Resolves `names`, or selects this machine if there are none. Fails if the group does not exist or a machine
-    /// belongs to another group.
+    /// Selects the machines given in `names`, or this machine if `names` is empty. Fails if the reboot group does not
+    /// exist, or if a selected machine belongs to another group.
     async fn read(client: &Client, group: &RebootGroup, names: &[String]) -> Result<Self, Failure> {
         let lookup = load_machine_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;
         let machines: BTreeSet<MachineId> = if names.is_empty() {
             let id = this_machine::machine_id_or_local(None)?;
             let boot_id = facts::boot_id()?;
-            let found = claim::find_presence(client, &id, &boot_id, false).await?;
+            let found = claim::read_registration(client, &id, &boot_id, false).await?;
             BTreeSet::from([check_local_machine(&lookup, id, found.map(|found| found.owner))?])
         } else {
             names.iter().map(|name| lookup.find(name)).collect::<Result<_, _>>()?
@@ -173,20 +174,20 @@ impl SelectedMachines {
     }
 
     /// Returns the id and display name of the single selected machine.
-    fn single(&self) -> Result<(&MachineId, String), Failure> {
+    fn single_machine(&self) -> Result<(&MachineId, String), Failure> {
         let id = self.machines.first().ok_or_else(|| Failure::new("no machine specified"))?;
         Ok((id, self.lookup.display_name(id)))
     }
 }
 
-/// Returns the machines that belong to a different reboot group. Omits machines that are also registered in `group` or
-/// hold its lock.
+/// Returns the machines outside the reboot group `group`, each with its own group. A machine counts as inside `group` if
+/// it is registered there or holds that group's lock.
 async fn machines_in_other_groups(
     client: &Client,
     group: &RebootGroup,
 ) -> Result<BTreeMap<MachineId, RebootGroup>, Failure> {
     let all = client.read_tree(REBOOT_DIR).await?;
-    let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, group_of(key)?));
+    let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, parse_group_from_key(key)?));
     let (in_group, elsewhere): (Vec<_>, Vec<_>) =
         all.files.keys().filter_map(parse_key).partition(|(_, machine_group)| machine_group == group);
     let mut elsewhere: BTreeMap<MachineId, RebootGroup> = elsewhere.into_iter().collect();
@@ -196,8 +197,10 @@ async fn machines_in_other_groups(
     Ok(elsewhere)
 }
 
-/// Checks that the local machine may take the reboot lock under `id`. Fails if the cluster does not know the id, because
-/// the lock would never be released. Also fails if `owner` shows that another machine, such as a clone, uses the id.
+/// Checks that the local machine may take the reboot lock under its machine ID `id`.
+///
+/// Fails if the ID is unknown to the cluster, because nothing would release the lock. Also fails if another machine,
+/// such as a clone, is registered with the same ID.
 fn check_local_machine(
     lookup: &MachineLookup,
     id: MachineId,
@@ -250,9 +253,9 @@ async fn acquire_slot(
     selected: &SelectedMachines,
     output: Format,
 ) -> Result<(), Failure> {
-    let (id, name) = selected.single()?;
+    let (id, name) = selected.single_machine()?;
     let changed = lock.acquire(id).await.map_err(|error| {
-        let reason = selected.lookup.with_host_names(&error.to_string());
+        let reason = selected.lookup.replace_ids_with_names(&error.to_string());
         Failure::new(format!("cannot take the reboot lock for {name}: {reason}"))
     })?;
     let already = if changed.outcome == SemaphoreChange::Unchanged { " already" } else { "" };
@@ -274,7 +277,7 @@ async fn release_slot(
     selected: &SelectedMachines,
     output: Format,
 ) -> Result<(), Failure> {
-    let (id, name) = selected.single()?;
+    let (id, name) = selected.single_machine()?;
     let failed =
         |reason: &dyn Display| Failure::new(format!("cannot release the reboot lock of {name}: {reason}"));
     let changed = lock.release(id).await.map_err(|error| failed(&error))?;
@@ -289,13 +292,13 @@ async fn release_slot(
     let free = format_free_slots(&changed.after);
     print_lock_result(output, &changed.after, &format!("{name} no longer holds the lock, {free}"))?;
     let Some((record, index)) = record else { return Ok(()) };
-    if is_absent && records.remove_reboot_at(id, index).await? {
+    if is_absent && records.remove_reboot_if_unchanged(id, index).await? {
         records.remove_request(id, None).await?;
         errln!("muster: {name} is absent; removed its pending reboot");
-        if record.member.is_some() {
+        if record.store_member_id.is_some() {
             errln!(
                 "muster: {name} is still a member of the store, so the quorum check may block other members' reboots; {}",
-                health::replacement_advice(&name)
+                health::member_replacement_hint(&name)
             );
         }
     } else if record.phase == RebootPhase::Leaving {
@@ -306,7 +309,7 @@ async fn release_slot(
     Ok(())
 }
 
-async fn set_max(
+async fn set_max_concurrent_reboots(
     lock: &RebootLock,
     records: &RebootRecords,
     max: MaxUnavailable,
@@ -328,7 +331,7 @@ async fn set_max(
         }
         MaxUnavailable::Percent(_) => {
             records.put_percentage_limit(Some(max)).await?;
-            lock.apply_percentage(records).await?;
+            lock.apply_percentage_limit(records).await?;
             lock.read().await?.semaphore
         }
     };
@@ -341,7 +344,7 @@ async fn set_max(
     )
 }
 
-/// Prints the semaphore for JSON output, otherwise `message`.
+/// Prints the state of the reboot lock if the output format is JSON. Otherwise prints `message`.
 fn print_lock_result(output: Format, semaphore: &RebootSemaphore, message: &str) -> Result<(), Failure> {
     match output {
         Format::Json => jsonln!(semaphore.to_json()),

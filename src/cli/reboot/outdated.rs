@@ -4,7 +4,8 @@ use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::reboot::outdated;
 
-/// Lists processes that use replaced files. Exits with status 1, without an error message, if there are any.
+/// Lists processes that still use files that were replaced on disk, for example by an upgrade. Exits with status 1 if
+/// there are such processes.
 pub(super) fn run(output: Format) -> Result<(), Failure> {
     let processes = outdated::find_outdated_processes()
         .map_err(|error| Failure::with_code(2, format!("cannot inspect the running processes: {error}")))?;

@@ -16,7 +16,8 @@ use crate::model::reboot::{RebootGroup, RebootPause};
 use crate::reboot::lock::RebootLock;
 use crate::reboot::records::RebootRecords;
 
-/// Longest timed pause; etcd overflows on very long TTLs.
+/// Longest allowed duration of a reboot pause that has an end time. The duration becomes a key's TTL, and very long TTLs
+/// overflow in etcd.
 const MAX_PAUSE_DURATION: Duration = Duration::from_secs(3653 * 86_400);
 
 /// Pause reboots of the group or of individual machines.
@@ -56,7 +57,7 @@ pub(super) async fn pause_reboots(args: Args, client: Client, group: RebootGroup
         RebootPause { since: RecordTime::new(now), reason: args.reason, until: until.map(RecordTime::new) };
     let end = until.map(|until| format!("{} or ", format_local_time(until))).unwrap_or_default();
     if args.whom.machines.is_empty() {
-        RebootLock::new(client, &group).require_exists().await?;
+        RebootLock::new(client, &group).require_group_exists().await?;
         records.put_pause(None, &pause).await?;
         outln!("paused reboots of group {group} until {end}`muster reboot resume`: {}", pause.reason);
         return Ok(());
@@ -80,7 +81,7 @@ pub(super) async fn resume_reboots(
 ) -> Result<(), Failure> {
     let records = RebootRecords::new(client.clone(), group.clone());
     if targets.machines.is_empty() {
-        RebootLock::new(client, &group).require_exists().await?;
+        RebootLock::new(client, &group).require_group_exists().await?;
         if !records.remove_pause(None).await? {
             let paused = !records.machine_pauses().await?.is_empty();
             let hint = if paused { "; use --machine to resume the individually paused machines" } else { "" };

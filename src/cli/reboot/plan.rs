@@ -39,7 +39,7 @@ pub(super) async fn print_plan(
     output: Format,
 ) -> Result<(), Failure> {
     let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
-    let RebootForecast { overview, rebootd_infos, reboots, blocked, absent } =
+    let RebootForecast { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent } =
         RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
             .await?;
     let mut cluster = budget::read_cluster(&client).await?;
@@ -59,12 +59,12 @@ pub(super) async fn print_plan(
                 json!({ "machine": reboot.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&reboot.id) })
             })
             .collect();
-        let (paused, pauses) = (&overview.paused, &overview.pauses);
+        let (paused, pauses) = (&overview.pause_reason, &overview.machine_pause_reasons);
         let group = group.as_str();
         jsonln!(json!({ "group": group, "paused": paused, "pauses": pauses, "turns": documents }));
         return Ok(());
     }
-    if let Some(reason) = &overview.paused {
+    if let Some(reason) = &overview.pause_reason {
         let assumption =
             if overview.paused_until.is_some() { "" } else { " Forecast if reboots resumed now:" };
         outln!("Paused: {reason}{}.{assumption}", render::format_pause_end(overview.paused_until));
@@ -72,7 +72,7 @@ pub(super) async fn print_plan(
     out!("{}", render::format_machine_pauses(&overview, &lookup));
     if reboots.is_empty() {
         match args.all {
-            _ if !overview.pauses.is_empty() => {}
+            _ if !overview.machine_pause_reasons.is_empty() => {}
             true => outln!("no machine of group {group} has a reboot coordinator (muster-rebootd)"),
             false => outln!("{NO_REBOOTS_MESSAGE}"),
         }
@@ -90,7 +90,7 @@ pub(super) async fn print_plan(
         table::render(&["MACHINE", "START", "EXPECTED END", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
     );
     for (id, reason) in &blocked {
-        outln!("{} is blocked: {}", name(id), lookup.with_host_names(reason));
+        outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));
     }
     for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
         if rebootd_infos.get(id).is_some_and(|(info, _)| !info.has_agent) {
@@ -102,7 +102,8 @@ pub(super) async fn print_plan(
     Ok(())
 }
 
-/// Simulates draining one machine and returns the unit moves. Applies them to `cluster` for later reboots.
+/// Simulates draining a machine for its reboot. Returns the units that move, each with its new machine. Also updates
+/// `cluster`, so that the next simulated reboot starts from the new placements.
 fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec<(String, MachineId)> {
     let Some(machine) = cluster.machines.get_mut(&reboot.id).filter(|_| reboot.downtime.is_some()) else {
         return Vec::new();
@@ -111,7 +112,7 @@ fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec<(St
     let mut moves = Vec::new();
     for action in plan(cluster) {
         let PlacementAction::Place { unit, machine, .. } = action else { continue };
-        if let Some(placement) = cluster.schedule.get_mut(&unit)
+        if let Some(placement) = cluster.placements.get_mut(&unit)
             && placement.machine.as_ref() == Some(&reboot.id)
         {
             placement.machine = Some(machine.clone());

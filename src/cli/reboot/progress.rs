@@ -15,32 +15,32 @@ use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 
-/// Interval at which the forecast is recomputed. A watch is not enough, because a machine can become overdue without any
-/// change in the store.
+/// Interval at which the reboot forecast is recomputed even if nothing changes in the store. This detects machines that
+/// take too long to return from a reboot.
 pub(super) const FORECAST_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Content of the summary line. A new line is printed when it changes.
+/// Data shown in the line that summarizes the progress of a group's reboots.
 #[derive(Clone, PartialEq, Eq)]
 struct ProgressSummary {
-    remaining: usize,
+    remaining_machines: usize,
     blocked: RebootBlockers,
     paused_until: Option<RecordTime>,
 }
 
-/// Prints the summary line when it changes.
+/// Prints a one-line summary of the remaining reboots whenever that summary changes.
 #[derive(Default)]
 pub(super) struct ProgressReporter {
-    latest: Option<(Instant, ProgressSummary)>,
-    printed: Option<ProgressSummary>,
+    last_computed: Option<(Instant, ProgressSummary)>,
+    last_printed: Option<ProgressSummary>,
 }
 
 impl ProgressReporter {
     /// Returns whether the reboot forecast should be recomputed. `remaining` is the number of machines that still have
     /// to reboot.
-    pub(super) fn is_due(&self, remaining: usize) -> bool {
-        self.latest
-            .as_ref()
-            .is_none_or(|(at, summary)| summary.remaining != remaining || at.elapsed() >= FORECAST_INTERVAL)
+    pub(super) fn is_forecast_due(&self, remaining: usize) -> bool {
+        self.last_computed.as_ref().is_none_or(|(at, summary)| {
+            summary.remaining_machines != remaining || at.elapsed() >= FORECAST_INTERVAL
+        })
     }
 
     /// Prints the progress summary if it has changed. `remaining` lists the machines that still have to reboot, out of
@@ -53,16 +53,16 @@ impl ProgressReporter {
         lookup: &MachineLookup,
         output: Format,
     ) -> Result<(), Failure> {
-        let holders = forecast.overview.machines.iter().filter(|status| status.holds);
+        let holders = forecast.group_status.machines.iter().filter(|status| status.holds_lock);
         let holders: BTreeSet<&MachineId> = holders.map(|status| &status.machine).collect();
         let blocked = remaining
             .iter()
             .filter_map(|id| Some((id.clone(), blocking_reason(forecast, id, holders.contains(id))?)))
             .collect();
         let summary = ProgressSummary {
-            remaining: remaining.len(),
+            remaining_machines: remaining.len(),
             blocked,
-            paused_until: forecast.overview.paused_until,
+            paused_until: forecast.group_status.paused_until,
         };
         let reboots: BTreeMap<_, _> = forecast.reboots.iter().map(|reboot| (&reboot.id, reboot)).collect();
         let end_of = |id: &MachineId| Some(reboots.get(id)?.downtime?.1);
@@ -70,24 +70,26 @@ impl ProgressReporter {
         let until = ends.filter(|_| summary.blocked.is_empty()).and_then(|ends| ends.into_iter().max());
         // Records are briefly out of date after each reboot, so report a new blocker only after two consecutive
         // forecasts show it.
-        let previous = self.latest.replace((Instant::now(), summary.clone()));
+        let previous = self.last_computed.replace((Instant::now(), summary.clone()));
         let is_confirmed = previous.map_or(!summary.blocked.is_empty(), |(_, previous)| previous == summary);
-        if (until.is_some() || is_confirmed) && self.printed.as_ref() != Some(&summary) {
+        if (until.is_some() || is_confirmed) && self.last_printed.as_ref() != Some(&summary) {
             print_summary(&summary, until, total, lookup, output)?;
-            self.printed = Some(summary);
+            self.last_printed = Some(summary);
         }
         Ok(())
     }
 }
 
-/// Returns why a machine's reboot is blocked, if it is. An indefinite pause counts as blocking.
-fn blocking_reason(forecast: &RebootForecast, id: &MachineId, holds: bool) -> Option<String> {
-    let overview = &forecast.overview;
-    let group_pause = overview.paused.as_ref().filter(|_| overview.paused_until.is_none());
-    let machine_pause = overview.pauses.get(id).filter(|_| !overview.pauses_until.contains_key(id));
+/// Returns the reason why a machine cannot reboot, or `None` if nothing blocks it. One possible reason is that reboots
+/// are paused with no end time.
+fn blocking_reason(forecast: &RebootForecast, id: &MachineId, holds_lock: bool) -> Option<String> {
+    let overview = &forecast.group_status;
+    let group_pause = overview.pause_reason.as_ref().filter(|_| overview.paused_until.is_none());
+    let machine_pause =
+        overview.machine_pause_reasons.get(id).filter(|_| !overview.machine_pause_ends.contains_key(id));
     let pause = group_pause
         .or(machine_pause)
-        .filter(|_| !holds)
+        .filter(|_| !holds_lock)
         .map(|reason| format!("reboots are paused: {reason}"));
     pause.or_else(|| forecast.blocked.get(id).cloned())
 }
@@ -99,7 +101,7 @@ fn print_summary(
     lookup: &MachineLookup,
     output: Format,
 ) -> Result<(), Failure> {
-    let ProgressSummary { remaining, blocked, .. } = summary;
+    let ProgressSummary { remaining_machines: remaining, blocked, .. } = summary;
     if output == Format::Json {
         jsonln!(
             serde_json::json!({"left": remaining, "until": until.map(RecordTime::new), "blocked": blocked})
@@ -116,7 +118,7 @@ fn print_summary(
         outln!(
             "{remaining} of {total} to go; {} is blocked: {}{more}",
             lookup.display_name(id),
-            lookup.with_host_names(reason)
+            lookup.replace_ids_with_names(reason)
         );
     } else {
         outln!(

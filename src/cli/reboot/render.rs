@@ -11,16 +11,19 @@ use crate::model::reboot::RebootGroup;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 
 pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &MachineLookup) -> String {
-    let percentage =
-        overview.share.as_ref().map(|percentage| format!(" ({percentage} of the group)")).unwrap_or_default();
-    let mut text = format!("Available: {}\nMax: {}{percentage}\n", overview.available, overview.max);
-    text.push_str(&format_notices(overview, lookup));
+    let percentage = overview
+        .max_percentage
+        .as_ref()
+        .map(|percentage| format!(" ({percentage} of the group)"))
+        .unwrap_or_default();
+    let mut text = format!("Available: {}\nMax: {}{percentage}\n", overview.free_slots, overview.max);
+    text.push_str(&format_reboot_notices(overview, lookup));
     if !overview.machines.is_empty() {
         text.push('\n');
         text.push_str(&format_machine_table(overview, lookup, wall_time()));
     }
     text.push_str(&format_machine_pauses(overview, lookup));
-    for (id, other_managers) in &overview.rivals {
+    for (id, other_managers) in &overview.other_reboot_managers {
         let (name, other_managers) = (lookup.display_name(id), other_managers.join(", "));
         text.push_str(&format!(
             "\n{name} is also rebooted by {other_managers}; keep only one reboot manager enabled\n"
@@ -30,24 +33,24 @@ pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &Machine
 }
 
 /// Formats one line if the group's reboots are paused, and one line for each machine that needs a manual reboot.
-pub(in crate::cli) fn format_notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
+pub(in crate::cli) fn format_reboot_notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
     let paused = overview
-        .paused
+        .pause_reason
         .iter()
         .map(|why| format!("Paused: {why}{}\n", format_pause_end(overview.paused_until)));
-    let required = overview.required.iter().map(|(id, required)| {
+    let required = overview.required_reboots.iter().map(|(id, required)| {
         let name = known.display_name(id);
         format!(
             "{name} needs a reboot: {}; run: {}\n",
             required.reason,
-            request_command(&overview.group, &name)
+            reboot_request_command_line(&overview.group, &name)
         )
     });
     paused.chain(required).collect()
 }
 
 /// The command line that requests a reboot of `machine`.
-pub(in crate::cli) fn request_command(group: &str, machine: &str) -> String {
+pub(in crate::cli) fn reboot_request_command_line(group: &str, machine: &str) -> String {
     let group = if group == RebootGroup::default().as_str() {
         String::new()
     } else {
@@ -69,10 +72,10 @@ pub(super) fn format_local_time(time: Timestamp) -> String {
 pub(super) fn format_machine_pauses(overview: &RebootGroupStatus, lookup: &MachineLookup) -> String {
     let line = |(id, reason): (&MachineId, &String)| {
         let name = lookup.display_name(id);
-        let end = format_pause_end(overview.pauses_until.get(id).copied());
+        let end = format_pause_end(overview.machine_pause_ends.get(id).copied());
         format!("Reboots of {name} are paused: {reason}{end} (muster reboot resume --machine {name})\n")
     };
-    overview.pauses.iter().map(line).collect()
+    overview.machine_pause_reasons.iter().map(line).collect()
 }
 
 /// Formats the table of lock holders and pending reboots.
@@ -87,12 +90,12 @@ pub(in crate::cli) fn format_machine_table(
         .map(|line| {
             vec![
                 known.display_name(&line.machine),
-                if line.holds { "held".into() } else { String::new() },
+                if line.holds_lock { "held".into() } else { String::new() },
                 line.phase.clone(),
                 line.since.map(|since| table::format_duration(since.seconds_until(now))).unwrap_or_default(),
                 line.reason.clone().unwrap_or_default(),
-                line.waits_for.as_deref().map(|why| known.with_host_names(why)).unwrap_or_default(),
-                note_cell(line, overview.external.contains(&line.machine)).into(),
+                line.wait_reason.as_deref().map(|why| known.replace_ids_with_names(why)).unwrap_or_default(),
+                note_cell(line, overview.external_holders.contains(&line.machine)).into(),
             ]
         })
         .collect();
@@ -100,7 +103,7 @@ pub(in crate::cli) fn format_machine_table(
 }
 
 fn note_cell(status: &MachineRebootStatus, is_external: bool) -> &'static str {
-    match (status.stuck, status.holds && !status.present) {
+    match (status.stuck, status.holds_lock && !status.present) {
         (true, _) => "blocks the rollout",
         (false, true) if is_external => "FleetLock or locksmith client; releases its slot after its reboot",
         (false, true) => "absent; if it will not return, run `muster reboot unlock` to free its slot",
@@ -120,7 +123,7 @@ mod tests {
     fn a_free_lock_is_two_lines() {
         let free = RebootGroupStatus {
             group: "default".into(),
-            available: 1,
+            free_slots: 1,
             max: 1,
             machines: vec![],
             ..RebootGroupStatus::default()
@@ -134,17 +137,17 @@ mod tests {
         let line = MachineRebootStatus {
             machine: id.clone(),
             hostname: None,
-            holds: true,
+            holds_lock: true,
             phase: "checking".into(),
             since: Some(RecordTime::new(at("2026-01-31T12:00:00Z"))),
             reason: Some("kernel".into()),
-            waits_for: Some("the system state is degraded".into()),
+            wait_reason: Some("the system state is degraded".into()),
             present: true,
             stuck: true,
         };
         let held = RebootGroupStatus {
             group: "default".into(),
-            available: 0,
+            free_slots: 0,
             max: 1,
             machines: vec![line],
             ..RebootGroupStatus::default()

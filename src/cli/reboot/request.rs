@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::SelectedMachines;
 use super::follow::RebootWatch;
-use super::retry::{MAX_REFUSALS, with_retries};
+use super::retry::{MAX_ACCESS_DENIED_ERRORS, with_retries};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -65,8 +65,8 @@ pub(super) async fn request_reboots(
     let request = RebootRequest {
         since: Some(RecordTime::new(wall_time())),
         reason: args.reason,
-        now: args.now,
-        fleetlock: false,
+        ignore_windows: args.now,
+        via_fleetlock: false,
     };
     let reboot_watch =
         if args.wait { Some(RebootWatch::start(&client, &group, output).await?) } else { None };
@@ -81,7 +81,9 @@ pub(super) async fn request_reboots(
         }
     }
     match reboot_watch {
-        Some(reboot_watch) => reboot_watch.wait_for(&request_indexes, &selected.lookup).await,
+        Some(reboot_watch) => {
+            reboot_watch.wait_for_requested_reboots(&request_indexes, &selected.lookup).await
+        }
         None => Ok(()),
     }
 }
@@ -98,8 +100,8 @@ pub(super) async fn watch_reboots(client: Client, group: RebootGroup, output: Fo
             return Ok(());
         }
         match super::load_machine_lookup(&client, &overview).await {
-            Ok(lookup) => return reboot_watch.wait_for_all(&lookup).await,
-            Err(failure) if failures == MAX_REFUSALS => return Err(failure),
+            Ok(lookup) => return reboot_watch.wait_for_pending_reboots(&lookup).await,
+            Err(failure) if failures == MAX_ACCESS_DENIED_ERRORS => return Err(failure),
             // If the store is unavailable, the status read in the next iteration waits until it is back.
             Err(_) => failures += 1,
         }
@@ -124,9 +126,10 @@ pub(super) async fn cancel_reboots(
         let record = records.read_reboot(id).await?.map(|(record, _)| record);
         // A machine also enters `releasing` after a cancellation. It has rebooted only if its shutdown time (`left`) is
         // set.
-        let phase =
-            record.filter(|it| it.phase != RebootPhase::Releasing || it.left.is_some()).map(|it| it.phase);
-        outln!("cancelled the reboot request for {name}{}", cancel_warning(phase));
+        let phase = record
+            .filter(|it| it.phase != RebootPhase::Releasing || it.shutdown_started_at.is_some())
+            .map(|it| it.phase);
+        outln!("cancelled the reboot request for {name}{}", late_cancellation_warning(phase));
     }
     if not_requested.is_empty() {
         return Ok(());
@@ -134,8 +137,9 @@ pub(super) async fn cancel_reboots(
     Err(Failure::new(format!("no reboot request found for {}", not_requested.join(", "))))
 }
 
-/// Returns a warning suffix if it may be too late to cancel in this phase.
-fn cancel_warning(phase: Option<RebootPhase>) -> &'static str {
+/// Returns a warning to append to the cancellation message if the reboot may be too far along to stop. Returns an empty
+/// string otherwise.
+fn late_cancellation_warning(phase: Option<RebootPhase>) -> &'static str {
     match phase {
         Some(RebootPhase::Leaving) => {
             ", but the machine is in the leaving phase and will still reboot if its shutdown has begun"
@@ -153,9 +157,9 @@ mod tests {
 
     #[test]
     fn late_cancellation_gives_a_warning() {
-        assert_eq!(cancel_warning(None), "");
-        assert_eq!(cancel_warning(Some(RebootPhase::WaitingForLock)), "");
-        assert!(cancel_warning(Some(RebootPhase::Leaving)).contains("is in the leaving phase"));
-        assert!(cancel_warning(Some(RebootPhase::Checking)).contains("has already rebooted"));
+        assert_eq!(late_cancellation_warning(None), "");
+        assert_eq!(late_cancellation_warning(Some(RebootPhase::WaitingForLock)), "");
+        assert!(late_cancellation_warning(Some(RebootPhase::Leaving)).contains("is in the leaving phase"));
+        assert!(late_cancellation_warning(Some(RebootPhase::Checking)).contains("has already rebooted"));
     }
 }

@@ -10,17 +10,17 @@ use crate::repeats::LogThrottle;
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of access-denied errors after which the command stops waiting. Retrying forever would not help, because
 /// missing permissions do not fix themselves.
-pub(super) const MAX_REFUSALS: usize = 5;
+pub(super) const MAX_ACCESS_DENIED_ERRORS: usize = 5;
 
-/// Retries `operation` without a time limit, because the store's leader may be rebooting. Fails for an unknown group or after
-/// repeated access-denied errors.
+/// Retries a store operation until it succeeds. There is no time limit, because the store may be unavailable while its
+/// leader reboots. Gives up if the reboot group does not exist or access is denied repeatedly.
 pub(super) async fn with_retries<T>(
     operation: impl AsyncFn() -> Result<T, RebootError>,
 ) -> Result<T, Failure> {
-    let (mut refusals, error_log) = (0, LogThrottle::until_reset());
+    let (mut refusals, error_log) = (0, LogThrottle::once_until_reset());
     let on_error = |error: RebootError| {
         refusals += usize::from(matches!(&error, RebootError::Store { cause, .. } if cause.is_denied()));
-        if refusals == MAX_REFUSALS || matches!(error, RebootError::NoGroup(_)) {
+        if refusals == MAX_ACCESS_DENIED_ERRORS || matches!(error, RebootError::NoGroup(_)) {
             return Err(Failure::new(error));
         }
         let message = error.to_string();

@@ -16,7 +16,7 @@ use crate::store::{BackupReader, BackupSummary};
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Serialize)]
-struct RestoreDocument {
+struct RestoreResultJson {
     index: u64,
     keys: u64,
     directories: u64,
@@ -35,7 +35,7 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
     match context.output {
         Format::Json => {
             let document =
-                RestoreDocument { index, keys: counts.keys, directories: counts.directories, sha256 };
+                RestoreResultJson { index, keys: counts.keys, directories: counts.directories, sha256 };
             jsonln!(serde_json::to_string(&document)?);
         }
         Format::Simple | Format::Extended => {
@@ -61,7 +61,7 @@ fn confirm_restore(path: &Path, summary: &BackupSummary, client: &Client) -> Res
 
 async fn upload_and_commit(path: &Path, summary: &BackupSummary, client: &Client) -> Result<u64, Failure> {
     let mut upload = client.prepare_restore();
-    upload.begin(&summary.required_version.to_string()).await.map_err(|e| aborted_failure(&e))?;
+    upload.begin(&summary.required_version.to_string()).await.map_err(|e| restore_aborted_error(&e))?;
     if let Err(failure) = upload_chunks(path, &mut upload).await {
         upload.abort().await;
         return Err(failure);
@@ -73,7 +73,7 @@ async fn upload_and_commit(path: &Path, summary: &BackupSummary, client: &Client
         )),
         BackupTransferError::Refused(_)
         | BackupTransferError::Unsupported(_)
-        | BackupTransferError::Interrupted(_) => aborted_failure(&error),
+        | BackupTransferError::Interrupted(_) => restore_aborted_error(&error),
     })
 }
 
@@ -91,7 +91,7 @@ async fn upload_chunks(path: &Path, upload: &mut RestoreUpload) -> Result<(), Fa
         };
         reader.push(&bytes[..length]);
         while let Some(chunk) = reader.next_chunk().map_err(corruption_error)? {
-            upload.send_chunk(Bytes::clone(&chunk)).await.map_err(|e| aborted_failure(&e))?;
+            upload.send_chunk(Bytes::clone(&chunk)).await.map_err(|e| restore_aborted_error(&e))?;
         }
         let (bytes, counts) = reader.progress();
         progress.show(bytes, Some(counts));
@@ -99,6 +99,6 @@ async fn upload_chunks(path: &Path, upload: &mut RestoreUpload) -> Result<(), Fa
     reader.finish().map_err(corruption_error).map(drop)
 }
 
-fn aborted_failure(error: &BackupTransferError) -> Failure {
+fn restore_aborted_error(error: &BackupTransferError) -> Failure {
     Failure::new(format!("{error}; nothing was changed"))
 }

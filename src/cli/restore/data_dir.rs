@@ -34,7 +34,7 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
             }
         },
     )?;
-    let (member, cluster) = (format!("{:x}", restored.member), format!("{:x}", restored.cluster));
+    let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
     let (index, keys, sha256) = (restored.index, summary.counts.keys, format_checksum(&summary.sha256));
     let data_dir = settings.data_dir.as_path();
     match context.output {

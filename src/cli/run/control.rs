@@ -18,11 +18,12 @@ use crate::model::tree::DirectoryTree;
 use crate::model::{RecordTime, machine_info_key};
 use crate::schedule::budget as books;
 
-/// Time to wait for a command's result from a machine that went offline while running the command and is online again.
+/// Maximum time to wait for a reconnected machine to report the result of a command that it was running when it went
+/// offline.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Writes a new run's record, which starts the run.
+/// Starts a command on the selected machines by writing a run record to the store. Returns the ID of the new run.
 pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<RunId, Failure> {
     if args.max_away == Some(MaxUnavailable::Count(0)) {
         return Err(Failure::usage(
@@ -36,9 +37,9 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     let machines = select_machines(&view, args)?;
     // Absent machines have no metadata to match, so they are included only if there is no filter.
     let selects_all = args.machines.is_empty() && args.on.is_empty();
-    let absent = if selects_all { view.absent.keys().cloned().collect() } else { BTreeSet::new() };
+    let absent = if selects_all { view.absent_machines.keys().cloned().collect() } else { BTreeSet::new() };
     if let Some(name) = &args.budget {
-        require_relevant_budget(client, name, &machines).await?;
+        require_budget_covers_machines(client, name, &machines).await?;
     }
     let id = RunId::new(
         crate::random::u32()
@@ -47,15 +48,15 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     let run = RunRecord {
         command: args.command.clone(),
         since: RecordTime::new(wall_time()),
-        by: caller_name(),
-        careful: args.max_away.is_some() || args.budget.is_some(),
-        max_away: args.max_away,
+        requested_by: current_user_at_host(),
+        is_disruptive: args.max_away.is_some() || args.budget.is_some(),
+        max_unavailable: args.max_away,
         fail_fast: args.fail_fast,
-        limit: args.limit.map(|limit| limit.as_secs()),
+        timeout_seconds: args.limit.map(|limit| limit.as_secs()),
         user: args.as_user.clone(),
-        stopped: false,
+        stop_requested: false,
         machines,
-        absent,
+        offline_machines: absent,
     };
     let dir_options =
         PutOptions { dir: true, ttl: Some(RUN_TTL_SECONDS), prev_exist: Some(false), ..Default::default() };
@@ -64,8 +65,9 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     Ok(id)
 }
 
-/// Creates a key that no other process writes. If the response is lost, retries and compares the stored value to find
-/// out whether the first attempt succeeded. A falsely reported failure would make the user run the command twice.
+/// Creates a key in the store, and retries if the response is lost. If the key already exists with the same value, an
+/// earlier attempt succeeded and the function returns `Ok`. Reporting an error in that case could lead the user to run
+/// the command twice.
 async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
     let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
     loop {
@@ -109,7 +111,7 @@ fn select_machines(view: &ClusterView, args: &NewRunArgs) -> Result<BTreeSet<Mac
 
 /// Checks that the named disruption budget exists, and that it covers at least one of the selected machines or their
 /// units.
-async fn require_relevant_budget(
+async fn require_budget_covers_machines(
     client: &Client,
     name: &str,
     machines: &BTreeSet<MachineId>,
@@ -138,7 +140,7 @@ async fn require_relevant_budget(
 }
 
 /// Returns `user@host` of the caller.
-fn caller_name() -> String {
+fn current_user_at_host() -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten();
     let user = user.map_or_else(|| nix::unistd::getuid().to_string(), |user| user.name);
     let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
@@ -158,7 +160,7 @@ fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failu
 
 /// Runs the command again on the machines where it failed or its result is unknown. Also starts it on machines that were
 /// offline and have returned.
-pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<(), Failure> {
+pub(super) async fn retry_unsuccessful_machines(client: &Client, id: &RunId) -> Result<(), Failure> {
     let (progress, tree) = wait_for_results(client, id).await?;
     let unsuccessful = |outcome: &crate::model::run::ExecutionOutcome| !outcome.is_success();
     let to_retry = progress.executions.iter().filter(|(machine, execution)| {
@@ -168,12 +170,12 @@ pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<()
     });
     let to_retry: Vec<&MachineId> = to_retry.map(|(machine, _)| machine).collect();
     let mut returned = BTreeSet::new();
-    for machine in &progress.run.absent {
-        if is_present(client, machine).await? {
+    for machine in &progress.run.offline_machines {
+        if is_machine_present(client, machine).await? {
             returned.insert(machine.clone());
         }
     }
-    if to_retry.is_empty() && returned.is_empty() && !progress.run.stopped {
+    if to_retry.is_empty() && returned.is_empty() && !progress.run.stop_requested {
         let hint = if progress.abandoned_but_running.is_empty() {
             ""
         } else {
@@ -182,8 +184,8 @@ pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<()
         return Err(Failure::new(format!("{id}: nothing to retry{hint}")));
     }
     update_run(client, id, |run| {
-        run.stopped = false;
-        run.absent.retain(|machine| !returned.contains(machine));
+        run.stop_requested = false;
+        run.offline_machines.retain(|machine| !returned.contains(machine));
         run.machines.extend(returned.iter().cloned());
     })
     .await?;
@@ -206,7 +208,7 @@ pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<()
     Ok(())
 }
 
-async fn is_present(client: &Client, machine: &MachineId) -> Result<bool, Failure> {
+async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool, Failure> {
     match client.get(&machine_info_key(machine), &GetOptions::linearizable()).await {
         Ok(_) => Ok(true),
         Err(error) if error.is_not_found() => Ok(false),
@@ -214,8 +216,8 @@ async fn is_present(client: &Client, machine: &MachineId) -> Result<bool, Failur
     }
 }
 
-/// Waits for results from machines that went offline while running the command and are online again. Returns the run's
-/// progress and its directory in the store.
+/// Waits until machines that reconnected during a run have reported the command's result. Returns the run's progress and
+/// the store keys from which it was read.
 async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
     let deadline = Instant::now() + RESULT_TIMEOUT;
     loop {
@@ -223,7 +225,7 @@ async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, D
         let progress = parse_progress(&tree, id)?;
         let mut waits = false;
         for machine in &progress.abandoned_but_running {
-            waits |= is_present(client, machine).await?;
+            waits |= is_machine_present(client, machine).await?;
         }
         if !waits {
             return Ok((progress, tree));
@@ -237,13 +239,13 @@ async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, D
     }
 }
 
-/// Prevents further starts and terminates the running commands.
+/// Stops a run. The command is terminated where it is running, and is not started on the remaining machines.
 pub(super) async fn stop_run(client: &Client, id: &RunId) -> Result<(), Failure> {
     let progress = read_progress(client, id).await?;
     if progress.is_finished() && progress.abandoned_but_running.is_empty() {
         return Err(Failure::new(format!("run {id} has already finished")));
     }
-    update_run(client, id, |run| run.stopped = true).await
+    update_run(client, id, |run| run.stop_requested = true).await
 }
 
 async fn update_run(client: &Client, id: &RunId, update: impl Fn(&mut RunRecord)) -> Result<(), Failure> {

@@ -19,7 +19,7 @@ use crate::model::tree::DirectoryTree;
 /// Maximum number of output lines that an agent saves in the store.
 const MAX_TAIL_LINES: usize = 10;
 
-/// Limit per machine on the output collected for JSON.
+/// Maximum size of one machine's command output in the JSON result.
 const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 pub(super) async fn follow_run(
@@ -38,13 +38,13 @@ pub(super) async fn follow_run(
     let agents = AgentClient::new(settings, &view.machines, local_id)?;
     let query = LogQuery { units: vec![id.unit_name()], ..LogQuery::default() };
     let mut printer = RunPrinter {
-        followers: JournalFollowers::new(agents.clone(), query, BTreeMap::new(), false),
+        journal_followers: JournalFollowers::new(agents.clone(), query, BTreeMap::new(), false),
         agents,
-        names: view.log_prefixes(),
+        line_prefixes: view.log_prefixes(),
         view,
-        printed: BTreeSet::new(),
+        fully_printed_machines: BTreeSet::new(),
         output: BTreeMap::new(),
-        lines: StatusLines::new(),
+        status_lines: StatusLines::new(),
         format,
     };
     let mut mirror = Mirror::open(client, &id.dir());
@@ -56,7 +56,7 @@ pub(super) async fn follow_run(
         }
         progress = loop {
             tokio::select! {
-                event = printer.followers.next() => printer.handle_event(event, &progress)?,
+                event = printer.journal_followers.next() => printer.handle_event(event, &progress)?,
                 () = mirror.changed() => {
                     let read = |tree: &DirectoryTree| {
                         let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
@@ -71,44 +71,44 @@ pub(super) async fn follow_run(
             }
         };
     }
-    printer.lines.clear();
+    printer.status_lines.clear();
     printer.print_summary(id, &progress)
 }
 
 struct RunPrinter {
-    followers: JournalFollowers,
+    journal_followers: JournalFollowers,
     agents: AgentClient,
     view: ClusterView,
     /// Machine names used as line prefixes.
-    names: BTreeMap<MachineId, String>,
+    line_prefixes: BTreeMap<MachineId, String>,
     /// Machines whose output has been printed completely.
-    printed: BTreeSet<MachineId>,
-    /// Output per machine, collected for JSON.
+    fully_printed_machines: BTreeSet<MachineId>,
+    /// Command output of each machine. It is collected only for `--output json`.
     output: BTreeMap<MachineId, String>,
-    lines: StatusLines,
+    status_lines: StatusLines,
     format: Format,
 }
 
 impl RunPrinter {
-    /// Follows machines that have started and prints the remaining output of those that have finished.
+    /// Starts streaming output from machines on which the command has started. Prints the remaining output of machines
+    /// on which it has finished.
     async fn update(&mut self, progress: &RunProgress) -> Result<(), Failure> {
-        let started = progress
-            .executions
-            .keys()
-            .filter(|machine| !self.printed.contains(*machine) && self.agents.has_address(machine));
+        let started = progress.executions.keys().filter(|machine| {
+            !self.fully_printed_machines.contains(*machine) && self.agents.has_address(machine)
+        });
         let started: BTreeSet<MachineId> = started.cloned().collect();
-        self.followers.set_machines(&started);
+        self.journal_followers.set_machines(&started);
         for (machine, execution) in
             progress.executions.iter().filter(|(_, execution)| execution.is_finished())
         {
-            if !self.printed.insert(machine.clone()) {
+            if !self.fully_printed_machines.insert(machine.clone()) {
                 continue;
             }
             if started.contains(machine) && !execution.boot_id.is_empty() {
-                for event in self.followers.stop_and_drain(machine).await {
+                for event in self.journal_followers.stop_and_drain(machine).await {
                     self.handle_event(event, progress)?;
                 }
-            } else if !execution.last_words.is_empty() {
+            } else if !execution.output_tail.is_empty() {
                 self.print_tail(machine, execution)?;
             }
         }
@@ -120,7 +120,7 @@ impl RunPrinter {
         match event {
             FollowEvent::Entry(entry) => self.print_entry(&entry, progress),
             FollowEvent::Disconnected(machine, reason) => {
-                self.lines.clear();
+                self.status_lines.clear();
                 errln!("muster: cannot read the output from {}: {reason}", self.view.machine_name(&machine));
                 Ok(())
             }
@@ -147,7 +147,7 @@ impl RunPrinter {
             }
             return Ok(());
         }
-        self.lines.clear();
+        self.status_lines.clear();
         let name = self.machine_name(machine);
         for line in text.lines().chain(text.is_empty().then_some("")) {
             outln!("{name}: {line}");
@@ -155,11 +155,12 @@ impl RunPrinter {
         Ok(())
     }
 
-    /// Prints the last lines saved in the store, for a machine whose journal cannot be read.
+    /// Prints the last lines of the command's output, which the machine's agent saved in the store. Used if the
+    /// machine's journal cannot be read.
     fn print_tail(&mut self, machine: &MachineId, execution: &ExecutionRecord) -> Result<(), Failure> {
-        execution.last_words.iter().try_for_each(|line| self.print_output(machine, line))?;
-        if execution.last_words.len() >= MAX_TAIL_LINES {
-            self.lines.clear();
+        execution.output_tail.iter().try_for_each(|line| self.print_output(machine, line))?;
+        if execution.output_tail.len() >= MAX_TAIL_LINES {
+            self.status_lines.clear();
             let name = self.view.machine_name(machine);
             errln!(
                 "muster: showing only the last lines from {name}: its agent is unreachable over the network"
@@ -169,7 +170,7 @@ impl RunPrinter {
     }
 
     fn machine_name(&self, machine: &MachineId) -> String {
-        self.names.get(machine).cloned().unwrap_or_else(|| self.view.machine_name(machine))
+        self.line_prefixes.get(machine).cloned().unwrap_or_else(|| self.view.machine_name(machine))
     }
 
     /// Updates the progress line on a terminal.
@@ -178,17 +179,18 @@ impl RunPrinter {
         let running = progress.executions.len() - finished;
         let text = format!("{finished} of {} done, {running} running", progress.run.machines.len());
         let waits = progress.blocked_reason.as_ref().map(|reason| {
-            let names = self.names.iter();
+            let names = self.line_prefixes.iter();
             let named = names.fold(reason.clone(), |text, (id, name)| text.replace(id.as_str(), name));
             format!("next machine is blocked: {named}")
         });
-        self.lines.show([text].into_iter().chain(waits));
+        self.status_lines.show([text].into_iter().chain(waits));
     }
 
-    /// Prints the final table or JSON document.
+    /// Prints each machine's result as a table or as JSON.
     ///
     /// # Errors
-    /// The command did not succeed on every machine. The error carries the highest exit status.
+    /// Fails unless the command succeeded on every machine. The error carries the highest exit status among the
+    /// machines.
     fn print_summary(&self, id: &RunId, progress: &RunProgress) -> Result<(), Failure> {
         if self.format == Format::Json {
             let mut document = list::run_to_json(id, progress);
@@ -200,7 +202,7 @@ impl RunPrinter {
                 let outcome = execution.and_then(|execution| execution.outcome.as_ref());
                 let result = outcome.map_or_else(|| "not started".into(), ToString::to_string);
                 let took = execution
-                    .and_then(|execution| execution.took)
+                    .and_then(|execution| execution.duration_ms)
                     .map(|took| format!("{}.{} s", took / 1000, took % 1000 / 100));
                 vec![self.view.machine_name(machine), result, took.unwrap_or_default()]
             };
@@ -212,7 +214,7 @@ impl RunPrinter {
                 ]
             };
             let mut rows: Vec<_> = progress.run.machines.iter().map(row).collect();
-            rows.extend(progress.run.absent.iter().map(absent));
+            rows.extend(progress.run.offline_machines.iter().map(absent));
             rows.sort();
             out!("\n{}", table::render(&["MACHINE", "RESULT", "DURATION"], &rows));
         }
@@ -221,7 +223,11 @@ impl RunPrinter {
             // A machine that never started counts as failed.
             outcome.map_or(1, |outcome| outcome.exit_code())
         });
-        let absent = progress.run.absent.iter().map(|_| ExecutionOutcome::Refused(String::new()).exit_code());
+        let absent = progress
+            .run
+            .offline_machines
+            .iter()
+            .map(|_| ExecutionOutcome::Refused(String::new()).exit_code());
         match codes.chain(absent).max().unwrap_or_default() {
             0 => Ok(()),
             worst => Err(Failure::with_code(worst, "")),

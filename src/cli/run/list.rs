@@ -15,7 +15,7 @@ async fn read_runs(client: &Client) -> Result<BTreeMap<RunId, RunProgress>, Fail
     Ok(RunProgress::parse_all(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()))))
 }
 
-/// Resolves a run id prefix. Returns the latest run if `prefix` is `None`.
+/// Returns the ID of the run that matches the ID prefix `prefix`, or of the latest run if `prefix` is `None`.
 pub(super) async fn find_run(client: &Client, prefix: Option<&str>) -> Result<RunId, Failure> {
     let all = read_runs(client).await?;
     let Some(text) = prefix else {
@@ -49,7 +49,7 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
             executions.values().filter(|execution| predicate(execution)).count()
         };
         let done = count(|execution| execution.outcome.as_ref().is_some_and(|outcome| outcome.is_success()));
-        let state = match (progress.is_finished(), run.stopped) {
+        let state = match (progress.is_finished(), run.stop_requested) {
             (_, true) => "stopped",
             (true, _) => "finished",
             (false, _) => "running",
@@ -62,7 +62,7 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
             state.into(),
             format!("{done}/{}", run.machines.len()),
             if failed == 0 { String::new() } else { failed.to_string() },
-            run.by.clone(),
+            run.requested_by.clone(),
             run.command.join(" ").chars().take(60).collect(),
         ]
     };

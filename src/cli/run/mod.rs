@@ -123,7 +123,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             Some(RunSubcommand::Attach { run, again }) => {
                 let run = list::find_run(&client, run.as_deref()).await?;
                 if again {
-                    control::retry_unsuccessful(&client, &run).await?;
+                    control::retry_unsuccessful_machines(&client, &run).await?;
                 }
                 follow::follow_run(&client, &settings, &run, context.output).await
             }

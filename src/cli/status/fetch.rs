@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use url::Url;
 
 use super::report::{self, MachinesAndUnits, MemberReport, ReportPart, StatusReport};
-use crate::cli::cluster::{is_rejected_by_members, is_removed};
+use crate::cli::cluster::{indicates_machine_removed, is_rejected_by_members};
 use crate::cli::unit::ClusterView;
 use crate::cli::{Failure, cert};
 use crate::client::{Client, ClientError};
@@ -37,24 +37,29 @@ pub(super) async fn build_report(
     cluster: impl Future<Output = Result<MachinesAndUnits, Failure>>,
     reboot: impl Future<Output = Result<RebootGroupStatus, RebootError>>,
     heartbeats: impl Future<Output = Result<Vec<HeartbeatStatus>, HeartbeatError>>,
-    authority: impl Future<Output = Result<Vec<String>, Failure>>,
+    ca_warnings: impl Future<Output = Result<Vec<String>, Failure>>,
 ) -> StatusReport {
-    let (members, cluster, reboot, heartbeats, authority, statuses) = tokio::join!(
+    let (members, cluster, reboot, heartbeats, ca_warnings, statuses) = tokio::join!(
         fetch_member_reports(client),
         cluster,
         reboot,
         heartbeats,
-        authority,
+        ca_warnings,
         client.member_statuses()
     );
-    let denied =
-        matches!(&reboot, Err(RebootError::Store { cause, .. }) if cause.is_denied()) || is_removed(&members);
+    let denied = matches!(&reboot, Err(RebootError::Store { cause, .. }) if cause.is_denied())
+        || indicates_machine_removed(&members);
     let mut report = StatusReport {
         // Ignore errors: the store may have no cluster CA, or the user may lack permission to read its records.
-        authority: authority.unwrap_or_default(),
+        ca_warnings: ca_warnings.unwrap_or_default(),
         // Ignore errors: the `members` part already reports an unreachable store.
-        slow_links: statuses.ok().flatten().as_ref().map(report::slow_link_warnings).unwrap_or_default(),
-        denied,
+        latency_warnings: statuses
+            .ok()
+            .flatten()
+            .as_ref()
+            .map(report::slow_link_warnings)
+            .unwrap_or_default(),
+        is_access_denied: denied,
         members: ReportPart::from(members),
         cluster: ReportPart::from(cluster.map_err(|failure| failure.message)),
         reboot: ReportPart::from(reboot),
@@ -74,10 +79,10 @@ async fn fetch_member_reports(client: &Client) -> Result<Vec<MemberReport>, Clie
     // A missing leader is not an error: the table just marks no member as leader.
     let leader = leader.ok().map(|member| member.id);
     let mut reports = report::member_reports(&members?, leader.as_deref(), &probes?);
-    join_all(reports.iter_mut().filter(|line| line.healthy).map(async |line| {
-        let url = line.client_urls.iter().find(|url| url.starts_with("https"));
+    join_all(reports.iter_mut().filter(|member_report| member_report.healthy).map(async |member_report| {
+        let url = member_report.client_urls.iter().find(|url| url.starts_with("https"));
         let Some(url) = url.and_then(|url| Url::parse(url).ok()) else { return };
-        line.certificate_ends =
+        member_report.certificate_expires_at =
             client.server_certificate(&url).await.map(|certificate| certificate.not_after);
     }))
     .await;

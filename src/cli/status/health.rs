@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::report::{MemberReport, ReportPart, StatusReport};
-use crate::cli::cluster::REMOVED_MESSAGE;
+use crate::cli::cluster::MACHINE_REMOVED_MESSAGE;
 use crate::cli::machine;
 
-/// Maximum number of names listed in one message. Further names are only counted.
+/// Maximum number of machines, units or members named in one problem message. The rest appear as "and N more".
 const MAX_LISTED_NAMES: usize = 3;
 
 const NO_QUORUM_MESSAGE: &str = "the store responds but cannot serve reads: too few members are running or can reach each other; run `muster member \
@@ -39,8 +39,8 @@ impl OverallHealth {
 /// Returns the overall health and one sentence per problem.
 pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, Vec<String>) {
     if report.key_read_error().is_some() {
-        return match report.denied {
-            _ if report.removed => (OverallHealth::Refused, vec![REMOVED_MESSAGE.into()]),
+        return match report.is_access_denied {
+            _ if report.removed => (OverallHealth::Refused, vec![MACHINE_REMOVED_MESSAGE.into()]),
             true => {
                 let reason = "cannot read keys from the store: wrong user or password, or no permission for /muster (root has a \
                  certificate with this permission only on store members)";
@@ -48,12 +48,15 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
             }
             false => (
                 OverallHealth::NoQuorum,
-                [NO_QUORUM_MESSAGE.into()].into_iter().chain(report.slow_links.iter().cloned()).collect(),
+                [NO_QUORUM_MESSAGE.into()]
+                    .into_iter()
+                    .chain(report.latency_warnings.iter().cloned())
+                    .collect(),
             ),
         };
     }
     let mut problems = member_problems(report, now);
-    problems.extend(report.slow_links.iter().cloned());
+    problems.extend(report.latency_warnings.iter().cloned());
     if let ReportPart::Read(cluster) = &report.cluster {
         let rows = machine::machine_rows(&cluster.view, false);
         let unavailable = rows
@@ -115,7 +118,7 @@ fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
         "are unhealthy",
     ));
     let is_expired = |expiry: i64| expiry <= now.as_second();
-    let expired = members.iter().filter(|member| member.certificate_ends.is_some_and(is_expired));
+    let expired = members.iter().filter(|member| member.certificate_expires_at.is_some_and(is_expired));
     problems.extend(expired.map(|member| format!("the certificate of {} has expired", member.name)));
     problems
 }
@@ -152,13 +155,13 @@ mod tests {
 
     fn report(denied: bool) -> StatusReport {
         StatusReport {
-            authority: vec![],
-            slow_links: vec![],
+            ca_warnings: vec![],
+            latency_warnings: vec![],
             members: ReportPart::Read(vec![]),
             cluster: missing(),
             reboot: missing(),
             heartbeats: missing(),
-            denied,
+            is_access_denied: denied,
             removed: false,
         }
     }

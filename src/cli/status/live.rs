@@ -22,57 +22,57 @@ use crate::model::reboot::RebootGroup;
 use crate::model::tree::DirectoryTree;
 use crate::model::{CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
 use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::{RebootRecords, RecordSnapshot};
+use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use crate::schedule::UnitMirrors;
 
 /// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Age at which a cached part of the status report is read again, even if its keys are unchanged. This is needed because
-/// the CA warnings also depend on the current time.
+/// Maximum age of a cached part of the status report. An older part is recomputed even if the store has not changed,
+/// because warnings about the CA depend on the current time.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(300);
-/// Maximum number of machine and heartbeat keys that are polled on each screen update. Polling is the only way to learn
-/// the remaining TTLs, because watches do not report TTL refreshes.
+/// Maximum number of machine and heartbeat keys for which `muster status --watch` shows remaining TTLs. Showing TTLs
+/// requires reading all these keys on every screen update, because watches do not report TTL refreshes.
 const MAX_POLLED_KEYS: usize = 1000;
 
-pub(super) struct LiveStatus<'a> {
+pub(super) struct StatusWatcher<'a> {
     client: &'a Client,
     group: &'a RebootGroup,
     format: Format,
     units: UnitMirrors,
-    settings: Mirror,
-    refused: Mirror,
+    machine_settings: Mirror,
+    refused_machines: Mirror,
     heartbeats: HeartbeatMirror,
     /// The machines that were present in the previous report.
-    present: BTreeSet<MachineId>,
-    /// The machines in `present` whose agents were running.
-    online: BTreeSet<MachineId>,
-    /// Modified index of the reboot lock at the previous report. The lock is polled, because read-only users have no
-    /// permission to watch its directory.
-    semaphore_index: Option<u64>,
-    enrolled: CachedReportPart<EnrolledMachines>,
-    authority: CachedReportPart<Vec<String>>,
+    present_machines: BTreeSet<MachineId>,
+    /// Machines whose agents were running when the previous report was built.
+    running_agents: BTreeSet<MachineId>,
+    /// Store index of the reboot lock's last change, as of the previous report. Changes are detected by polling this
+    /// index, because read-only users may not watch the lock's directory.
+    reboot_lock_index: Option<u64>,
+    enrolled_machines: CachedReportPart<EnrolledMachines>,
+    ca_warnings: CachedReportPart<Vec<String>>,
     reboot: CachedReportPart<RebootGroupStatus>,
 }
 
-impl<'a> LiveStatus<'a> {
+impl<'a> StatusWatcher<'a> {
     pub async fn open(client: &'a Client, group: &'a RebootGroup, format: Format) -> Self {
         let open = |dir| Mirror::open(client, dir);
         let certificates = open(CERTIFICATES_DIR);
         let units = UnitMirrors::open(client);
-        let heartbeats = HeartbeatMirror::with_machines(client, units.machines.clone());
+        let heartbeats = HeartbeatMirror::with_machines_mirror(client, units.machines.clone());
         let mut live = Self {
             client,
             group,
             format,
             units,
-            settings: open(MACHINE_SETTINGS_DIR),
-            refused: open(REFUSED_MACHINES_DIR),
+            machine_settings: open(MACHINE_SETTINGS_DIR),
+            refused_machines: open(REFUSED_MACHINES_DIR),
             heartbeats,
-            present: BTreeSet::new(),
-            online: BTreeSet::new(),
-            semaphore_index: None,
-            enrolled: CachedReportPart::new(certificates.clone()),
-            authority: CachedReportPart::new(certificates),
+            present_machines: BTreeSet::new(),
+            running_agents: BTreeSet::new(),
+            reboot_lock_index: None,
+            enrolled_machines: CachedReportPart::new(certificates.clone()),
+            ca_warnings: CachedReportPart::new(certificates),
             reboot: CachedReportPart::new(open(REBOOT_DIR)),
         };
         // After a timeout, `report` reads the store directly and shows any error.
@@ -81,7 +81,7 @@ impl<'a> LiveStatus<'a> {
     }
 
     async fn wait_until_loaded(&mut self) {
-        for mirror in self.units.all().into_iter().chain([&self.settings, &self.refused]) {
+        for mirror in self.units.all().into_iter().chain([&self.machine_settings, &self.refused_machines]) {
             let mut mirror = mirror.clone();
             while mirror.read(|_| ()).is_none() {
                 mirror.changed().await;
@@ -94,24 +94,27 @@ impl<'a> LiveStatus<'a> {
         let (client, group) = (self.client, self.group);
         // Mirrors keep their contents during an outage. Use them only while this quorum read succeeds.
         let semaphore = client.read_tree(&group.semaphore_key()).await;
-        let view = self.settings.read(|settings| ClusterView::from_mirrors(&self.units, settings));
+        let view = self.machine_settings.read(|settings| ClusterView::from_mirrors(&self.units, settings));
         let (Ok(semaphore), Some(mut view), Some(refused)) =
-            (semaphore, view.flatten(), self.refused.read(Clone::clone))
+            (semaphore, view.flatten(), self.refused_machines.read(Clone::clone))
         else {
             return fetch::fetch_report(client, group).await;
         };
         let index = semaphore.files.values().next().map(|file| file.modified_index);
-        if std::mem::replace(&mut self.semaphore_index, index) != index {
+        if std::mem::replace(&mut self.reboot_lock_index, index) != index {
             self.reboot.value = None;
         }
-        if !view.machines.keys().eq(&self.present) {
-            self.present = view.machines.keys().cloned().collect();
+        if !view.machines.keys().eq(&self.present_machines) {
+            self.present_machines = view.machines.keys().cloned().collect();
             // The reboot status names absent machines.
             self.reboot.value = None;
         }
         self.invalidate_ca_warnings(&view);
         let cluster = async {
-            view.add_missing_machines(&self.enrolled.get(EnrolledMachines::load(client)).await?, &refused);
+            view.add_unregistered_machines(
+                &self.enrolled_machines.get(EnrolledMachines::load(client)).await?,
+                &refused,
+            );
             Ok::<_, Failure>(MachinesAndUnits::new(view))
         };
         let (reboots, machines) = (self.reboot.source.clone(), &self.units.machines);
@@ -119,29 +122,31 @@ impl<'a> LiveStatus<'a> {
             // Copy the records only after `get` has emptied the change feed, so that no change is missed.
             let tree = reboots.read(|tree| Arc::new(tree.clone()));
             let snapshot =
-                tree.and_then(|tree| machines.read(|machines| RecordSnapshot::new(tree, machines)));
+                tree.and_then(|tree| machines.read(|machines| RebootRecordsSnapshot::new(tree, machines)));
             let records = RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot);
             RebootGroupStatus::read_from(client, &records).await
         });
-        let authority = self.authority.get(cert::ca_warnings(client));
+        let authority = self.ca_warnings.get(cert::ca_warnings(client));
         let heartbeats = current_heartbeats(client, &self.heartbeats, self.format);
         fetch::build_report(client, cluster, reboot, heartbeats, authority).await
     }
 
-    /// Drops the cached CA warnings if an agent that started or stopped may change them. Any machine can change the
-    /// progress of a rotation, but only a store member can cause a first warning.
+    /// Discards the cached warnings about the cluster's CA if agents have started or stopped since the last report.
+    ///
+    /// An empty list of warnings is discarded only if the agent of a store member has started. No other agent can cause
+    /// a warning to appear.
     fn invalidate_ca_warnings(&mut self, view: &ClusterView) {
         let running = view.machines.iter().filter(|(_, info)| !info.agent_stopped);
         let online: BTreeSet<MachineId> = running.map(|(id, _)| id.clone()).collect();
-        if online == self.online {
+        if online == self.running_agents {
             return;
         }
-        let started = &online - &self.online;
-        let has_member_started = self.authority.source.read(|tree| includes_store_member(tree, &started));
-        self.authority
+        let started = &online - &self.running_agents;
+        let has_member_started = self.ca_warnings.source.read(|tree| includes_store_member(tree, &started));
+        self.ca_warnings
             .value
             .take_if(|(warnings, _)| !warnings.is_empty() || has_member_started == Some(true));
-        self.online = online;
+        self.running_agents = online;
     }
 }
 
@@ -149,11 +154,12 @@ fn includes_store_member(certificates: &DirectoryTree, machines: &BTreeSet<Machi
     let files = certificates.files.values();
     files.filter_map(|file| serde_json::from_str::<AdmissionRecord>(&file.value).ok()).any(|record| {
         record.machine.as_ref().is_some_and(|id| machines.contains(id))
-            && record.names.iter().any(|name| name.starts_with(STORE_USER_PREFIX))
+            && record.common_names.iter().any(|name| name.starts_with(STORE_USER_PREFIX))
     })
 }
 
-/// JSON output has the remaining TTLs at any cluster size, because programs rely on `left` and `late`.
+/// Returns whether to read the heartbeats' remaining TTLs from the store on every update. Text output skips this in
+/// large clusters. JSON output always includes the TTLs, because programs rely on them.
 fn should_poll_ttls(format: Format, keys: usize) -> bool {
     format == Format::Json || keys <= MAX_POLLED_KEYS
 }

@@ -51,12 +51,13 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     // Unreadable certificates count as denied access, not as a cluster failure.
     let client = Client::new(&context.client_settings()?)
         .map_err(|error| Failure::with_code(OverallHealth::Refused.exit_status(), error))?;
-    let options = RenderOptions { colours: ColourMode::for_output(), show_all: args.all };
+    let options = RenderOptions { colours: ColourMode::detect_for_stdout(), show_all: args.all };
     block_on(async {
         let Some(interval) = args.watch else {
             let report = fetch::fetch_report(&client, &group).await;
             if let Some(error) = report.unreachable_error() {
-                let health = if report.denied { OverallHealth::Refused } else { OverallHealth::NoQuorum };
+                let health =
+                    if report.is_access_denied { OverallHealth::Refused } else { OverallHealth::NoQuorum };
                 if context.output == Format::Json {
                     jsonln!(json!({ "health": health, "problems": [error] }));
                 }
@@ -69,7 +70,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             };
         };
         let mut screen = RefreshingScreen::new(context.output);
-        let mut live = live::LiveStatus::open(&client, &group, context.output).await;
+        let mut live = live::StatusWatcher::open(&client, &group, context.output).await;
         loop {
             let report = live.report().await;
             screen.show(match report.unreachable_error() {
@@ -85,14 +86,14 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 pub(super) async fn fetch_problems(client: &Client) -> Option<Vec<String>> {
     let report = fetch::fetch_report(client, &RebootGroup::default()).await;
     let (health, problems) = assess_health(&report, wall_time());
-    (health != OverallHealth::Refused && !report.denied).then_some(problems)
+    (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)
 }
 
 /// Returns whether the cluster is healthy, and the rendered status screen.
-pub(super) async fn health_and_screen(client: &Client) -> (bool, String) {
+pub(super) async fn fetch_health_and_status_text(client: &Client) -> (bool, String) {
     let report = fetch::fetch_report(client, &RebootGroup::default()).await;
     let now = wall_time();
-    let options = RenderOptions { colours: ColourMode::for_output(), show_all: false };
+    let options = RenderOptions { colours: ColourMode::detect_for_stdout(), show_all: false };
     (assess_health(&report, now).0 == OverallHealth::Well, render::render_screen(&report, now, options))
 }
 

@@ -16,8 +16,8 @@ use crate::reboot::overview::RebootGroupStatus;
 
 /// Maximum number of rows for which a table is shown in full. For a longer table, only totals and the rows with a
 /// problem or note are shown.
-const MAX_FULL_ROWS: usize = 10;
-/// Maximum rows shown in a summarized table.
+const MAX_ROWS_BEFORE_SUMMARIZING: usize = 10;
+/// Maximum number of rows with a problem or note that are shown when a table is too long to print in full.
 const MAX_PROBLEM_ROWS: usize = 15;
 
 #[derive(Clone, Copy, Debug)]
@@ -34,14 +34,14 @@ enum RowSeverity {
     Problem,
 }
 
-/// One table in the output of `muster status`. Each row has its cells, a severity and a status word. A long table is
-/// summarized by counting the rows per status word.
+/// One table in the output of `muster status`. Each row consists of its cells, a severity and a state such as `active`.
+/// A long table is summarized as the number of rows in each state.
 struct StatusTable<'a> {
     title: &'a str,
     columns: &'a [&'a str],
     rows: Vec<(Vec<String>, RowSeverity, String)>,
     /// Command that prints the full table.
-    command: &'a str,
+    full_listing_command: &'a str,
 }
 
 /// Renders the health headline and all sections.
@@ -55,8 +55,13 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
                 (row, severity, if note.is_empty() { "present".into() } else { note })
             };
             let rows = machine::machine_rows(&cluster.view, false).into_iter().map(line).collect();
-            StatusTable { title: "Machines", columns: &machine::COLUMNS, rows, command: "muster machine ls" }
-                .render(options)
+            StatusTable {
+                title: "Machines",
+                columns: &machine::COLUMNS,
+                rows,
+                full_listing_command: "muster machine ls",
+            }
+            .render(options)
         }),
         render_section("Units", &report.cluster, options, |cluster| {
             let line = |row: &unit::UnitRow| {
@@ -65,10 +70,15 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
                 (unit::row_cells(&cluster.view, row), severity, state.to_string())
             };
             let rows = cluster.units.iter().map(line).collect();
-            StatusTable { title: "Units", columns: &unit::COLUMNS, rows, command: "muster unit ls" }
-                .render(options)
+            StatusTable {
+                title: "Units",
+                columns: &unit::COLUMNS,
+                rows,
+                full_listing_command: "muster unit ls",
+            }
+            .render(options)
         }),
-        reboot_section(&report.reboot, &machine_lookup(report), now, options),
+        render_reboot_section(&report.reboot, &machine_lookup(report), now, options),
         render_section("Heartbeats", &report.heartbeats, options, |lines| {
             let line = |line| {
                 let row = heartbeat::table_row(line, now);
@@ -79,15 +89,15 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
                 title: "Heartbeats",
                 columns: &heartbeat::COLUMNS,
                 rows,
-                command: "muster heartbeat ls",
+                full_listing_command: "muster heartbeat ls",
             }
             .render(options)
         }),
     ];
     let mut text = format!("{}\n{}", render_headline(report, now, options), paragraphs.join("\n"));
-    if !report.authority.is_empty() {
+    if !report.ca_warnings.is_empty() {
         let title = options.colours.paint("CA\n", Colour::Bold);
-        text.push_str(&format!("\n{title}{}", indent_lines(&report.authority.join("\n"))));
+        text.push_str(&format!("\n{title}{}", indent_lines(&report.ca_warnings.join("\n"))));
     }
     text
 }
@@ -131,13 +141,14 @@ fn render_section<T>(
 }
 
 impl StatusTable<'_> {
-    /// Renders a short table in full, and a long one as counts plus notable rows. Returns `None` if it is empty.
+    /// Renders the table, or returns `None` if it is empty. A long table is reduced to the number of rows in each state
+    /// and the rows that have a problem or note.
     fn render(self, options: RenderOptions) -> Option<String> {
         let count = self.rows.len();
         if count == 0 {
             return None;
         }
-        if count <= MAX_FULL_ROWS || options.show_all {
+        if count <= MAX_ROWS_BEFORE_SUMMARIZING || options.show_all {
             return Some(format!(
                 "{}{}",
                 options.colours.paint(&format!("{}\n", self.title), Colour::Bold),
@@ -150,8 +161,11 @@ impl StatusTable<'_> {
         }
         let mut words: Vec<_> = words.into_iter().collect();
         words.sort_by_key(|(word, count)| (std::cmp::Reverse(*count), *word));
-        let counts: Vec<String> =
-            words.iter().take(MAX_FULL_ROWS / 2).map(|(word, count)| format!("{count} {word}")).collect();
+        let counts: Vec<String> = words
+            .iter()
+            .take(MAX_ROWS_BEFORE_SUMMARIZING / 2)
+            .map(|(word, count)| format!("{count} {word}"))
+            .collect();
         let mut text = options.colours.paint(&format!("{}: {count}\n", self.title), Colour::Bold);
         text.push_str(&format!("  {}\n", counts.join(", ")));
         let rows_with = |severity: RowSeverity| self.rows.iter().filter(move |row| row.1 == severity);
@@ -164,7 +178,7 @@ impl StatusTable<'_> {
             text.push_str(&format!(
                 "  … and {} more; run `{}` to list all\n",
                 notable.len() - MAX_PROBLEM_ROWS,
-                self.command
+                self.full_listing_command
             ));
         }
         Some(text)
@@ -185,7 +199,7 @@ impl StatusTable<'_> {
 }
 
 fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptions) -> Option<String> {
-    let has_tls = reports.iter().any(|member| member.certificate_ends.is_some());
+    let has_tls = reports.iter().any(|member| member.certificate_expires_at.is_some());
     let row = |member: &MemberReport| {
         let health = if member.healthy { "healthy" } else { "unhealthy" };
         let mut row = vec![
@@ -200,7 +214,7 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
         if has_tls {
             row.push(
                 member
-                    .certificate_ends
+                    .certificate_expires_at
                     .map(|expiry| format_remaining_validity(expiry, now))
                     .unwrap_or_default(),
             );
@@ -210,8 +224,8 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
     let titles = ["NAME", "ID", "ROLE", "HEALTH", "INDEX", "CLIENTS", "PEERS", "CERTIFICATE"];
     let columns = &titles[..titles.len() - usize::from(!has_tls)];
     let rows = reports.iter().map(row).collect();
-    let mut text =
-        StatusTable { title: "Members", columns, rows, command: "muster member ls" }.render(options)?;
+    let mut text = StatusTable { title: "Members", columns, rows, full_listing_command: "muster member ls" }
+        .render(options)?;
     if reports.len() == 2 {
         text.push_str(
             "  A store with two members may lose its quorum if one is unavailable; add a third member\n",
@@ -240,7 +254,8 @@ fn format_remaining_validity(expiry: i64, now: Timestamp) -> String {
     }
 }
 
-/// Returns a name lookup of the present machines; empty if they could not be read.
+/// Returns a lookup table with the IDs and host names of the online machines. The table is empty if the report has no
+/// machine list.
 fn machine_lookup(report: &StatusReport) -> MachineLookup {
     match &report.cluster {
         ReportPart::Read(cluster) => MachineLookup::from_present(&cluster.view.machines),
@@ -248,16 +263,16 @@ fn machine_lookup(report: &StatusReport) -> MachineLookup {
     }
 }
 
-fn reboot_section(
+fn render_reboot_section(
     part: &ReportPart<RebootGroupStatus>,
     machines: &MachineLookup,
     now: Timestamp,
     options: RenderOptions,
 ) -> String {
     render_section("Reboot lock", part, options, |overview| {
-        let title = format!("Reboot lock: {} of {} free\n", overview.available, overview.max);
+        let title = format!("Reboot lock: {} of {} free\n", overview.free_slots, overview.max);
         let mut text = options.colours.paint(&title, Colour::Bold);
-        text.push_str(&indent_lines(&reboot::format_notices(overview, machines)));
+        text.push_str(&indent_lines(&reboot::format_reboot_notices(overview, machines)));
         if !overview.machines.is_empty() {
             text.push_str(&indent_lines(&reboot::table(overview, machines, now)));
         }
@@ -287,19 +302,19 @@ mod tests {
             leader: true,
             healthy: true,
             index: Some(7),
-            certificate_ends,
+            certificate_expires_at: certificate_ends,
         }
     }
 
     fn single_slot_lock() -> RebootGroupStatus {
         RebootGroupStatus {
             group: "default".into(),
-            available: 1,
+            free_slots: 1,
             max: 1,
-            paused: None,
-            rivals: BTreeMap::new(),
-            share: None,
-            pauses: BTreeMap::new(),
+            pause_reason: None,
+            other_reboot_managers: BTreeMap::new(),
+            max_percentage: None,
+            machine_pause_reasons: BTreeMap::new(),
             machines: vec![],
             ..RebootGroupStatus::default()
         }
@@ -308,9 +323,9 @@ mod tests {
     #[test]
     fn partial_report_shows_errors_and_available_sections() {
         let report = StatusReport {
-            authority: vec!["It is being changed".into()],
-            denied: false,
-            slow_links: Vec::new(),
+            ca_warnings: vec!["It is being changed".into()],
+            is_access_denied: false,
+            latency_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "http", None)]),
             cluster: ReportPart::Missing { error: "no endpoint answers".into() },
@@ -364,9 +379,9 @@ mod tests {
         let view = ClusterView {
             machines: of(machines, machine),
             units: of(units, unit),
-            schedule: of(units, place),
+            placements: of(units, place),
             states: of(units, state),
-            absent: [("9999".parse().unwrap(), Some("gone".into()))].into(),
+            absent_machines: [("9999".parse().unwrap(), Some("gone".into()))].into(),
             ..ClusterView::default()
         };
         MachinesAndUnits { machines: vec![], units: unit::unit_rows(&view, false), view }
@@ -374,9 +389,9 @@ mod tests {
 
     fn report(cluster: MachinesAndUnits) -> StatusReport {
         StatusReport {
-            authority: vec![],
-            denied: false,
-            slow_links: Vec::new(),
+            ca_warnings: vec![],
+            is_access_denied: false,
+            latency_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "https", Some(86_400))]),
             cluster: ReportPart::Read(cluster),

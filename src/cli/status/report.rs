@@ -26,13 +26,14 @@ pub(super) struct StatusReport {
     pub heartbeats: ReportPart<Vec<Heartbeat>>,
     /// Warnings and advice about the cluster CA.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub authority: Vec<String>,
+    #[serde(rename = "authority")]
+    pub ca_warnings: Vec<String>,
     /// One warning for each member whose network round-trip time exceeds the election timeout.
     #[serde(skip)]
-    pub slow_links: Vec<String>,
+    pub latency_warnings: Vec<String>,
     /// The store denied access.
     #[serde(skip)]
-    pub denied: bool,
+    pub is_access_denied: bool,
     /// This machine has been removed from the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
@@ -46,11 +47,12 @@ pub(super) struct MemberReport {
     pub peer_urls: Vec<String>,
     pub leader: bool,
     pub healthy: bool,
-    /// Store index that the member's local copy of the keys has reached.
+    /// Latest store index that this member has applied.
     pub index: Option<u64>,
     /// Expiry of the member's TLS certificate, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub certificate_ends: Option<i64>,
+    #[serde(rename = "certificate_ends")]
+    pub certificate_expires_at: Option<i64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -94,14 +96,16 @@ impl StatusReport {
         self.members.error().filter(|_| self.key_read_error().is_some())
     }
 
-    /// Returns an error if all key reads failed.
+    /// Returns an error message if none of the report's key-value data could be read: machines and units, reboots and
+    /// heartbeats.
     pub fn key_read_error(&self) -> Option<&str> {
         let errors = [self.cluster.error(), self.reboot.error(), self.heartbeats.error()];
         errors.into_iter().collect::<Option<Vec<_>>>().map(|errors| errors[0])
     }
 }
 
-/// Combines the member list with the probe results, sorted by name.
+/// Builds a report for each store member from the member list and the health check results. The reports are sorted by
+/// member name.
 pub(super) fn member_reports(
     members: &[MemberInfo],
     leader: Option<&str>,
@@ -117,7 +121,7 @@ pub(super) fn member_reports(
             leader: leader == Some(member.id.as_str()),
             healthy: probe.is_some_and(|health| health.healthy),
             index: probe.and_then(|health| health.index),
-            certificate_ends: None,
+            certificate_expires_at: None,
         }
     };
     let mut reports: Vec<MemberReport> = members.iter().map(to_report).collect();
@@ -147,8 +151,14 @@ mod tests {
         let member =
             |id: &str, name: &str| MemberInfo { id: id.into(), name: name.into(), ..MemberInfo::default() };
         let (id, name) = ("1".into(), "b".into());
-        let health =
-            StoreMemberHealth { id, name, is_local: false, unresolved: false, healthy: true, index: Some(7) };
+        let health = StoreMemberHealth {
+            id,
+            name,
+            is_local: false,
+            is_host_unresolved: false,
+            healthy: true,
+            index: Some(7),
+        };
         let reports = member_reports(&[member("1", "b"), member("2", "a")], Some("1"), &[health]);
         let summary: Vec<_> = reports
             .iter()

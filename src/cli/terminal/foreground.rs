@@ -7,7 +7,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
 
-/// Interval between checks for a stopped process group.
+/// Interval between checks of whether the foreground process group has been suspended, for example by Ctrl-Z.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Process group that owns the terminal. Dropping this value returns the terminal to this process.
@@ -27,8 +27,8 @@ impl ForegroundGroup {
 }
 
 impl ForegroundGroup {
-    /// Resumes the process group with SIGCONT whenever Ctrl-Z stops it. Ctrl-Z does not stop this process, so the shell
-    /// would keep waiting and the terminal would hang.
+    /// Sends SIGCONT to the child's process group whenever Ctrl-Z suspends it. Otherwise the terminal would hang,
+    /// because the shell waits for `muster`, which Ctrl-Z does not suspend.
     pub async fn resume_when_stopped(&self) -> Infallible {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -11,20 +11,20 @@ use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::MachineInfo;
 use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey};
 
-/// Number of hexadecimal digits in a standard machine ID. An ID configured by an operator may have another form, such as
-/// an ordinary word.
-const ID_DIGITS: usize = 32;
+/// Number of hexadecimal digits in a standard machine ID (machine-id(5)). Manually configured IDs may have other
+/// lengths.
+const MACHINE_ID_HEX_DIGITS: usize = 32;
 
 /// IDs and host names of all machines known to the store.
 #[derive(Debug, Default)]
 pub(in crate::cli) struct MachineLookup {
-    known: Vec<KnownMachine>,
-    from_present: BTreeSet<MachineId>,
+    known_machines: Vec<KnownMachine>,
+    present_machines: BTreeSet<MachineId>,
 }
 
 impl MachineLookup {
-    /// Loads all machines that are online, have settings or have certificates. `others` lists further machines to
-    /// include, such as lock holders, each with its host name if known.
+    /// Loads the IDs and host names of all machines that are online or that have settings or certificates in the store.
+    /// The caller can supply additional machines in `others`.
     pub async fn load(
         client: &Client,
         others: impl IntoIterator<Item = (MachineId, Option<String>)>,
@@ -55,8 +55,8 @@ impl MachineLookup {
             *name = name.take().or(hostname);
         }
         Ok(Self {
-            known: known.into_iter().map(|(id, hostname)| KnownMachine { id, hostname }).collect(),
-            from_present: present,
+            known_machines: known.into_iter().map(|(id, hostname)| KnownMachine { id, hostname }).collect(),
+            present_machines: present,
         })
     }
 
@@ -67,46 +67,49 @@ impl MachineLookup {
             hostname: Some(info.hostname.clone()),
         };
         let known: Vec<KnownMachine> = machines.into_iter().map(known).collect();
-        Self { from_present: known.iter().map(|machine| machine.id.clone()).collect(), known }
+        Self {
+            present_machines: known.iter().map(|machine| machine.id.clone()).collect(),
+            known_machines: known,
+        }
     }
 
     /// Resolves a host name, an ID or a prefix of either. Fails unless exactly one machine matches.
     pub fn find(&self, text: &str) -> Result<MachineId, Failure> {
-        lookup::find(&self.known, text).cloned().map_err(Failure::new)
+        lookup::find(&self.known_machines, text).cloned().map_err(Failure::new)
     }
 
     /// Like [`Self::find`], but also accepts the full ID of a machine that has not joined yet.
-    pub fn find_or_parse(&self, text: &str) -> Result<MachineId, Failure> {
-        let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    pub fn find_or_parse_id(&self, text: &str) -> Result<MachineId, Failure> {
+        let is_id = text.len() == MACHINE_ID_HEX_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if is_id { text.parse().map_err(Failure::new) } else { self.find(text) }
     }
 
     pub fn present_ids(&self) -> impl Iterator<Item = &MachineId> {
-        self.from_present.iter()
+        self.present_machines.iter()
     }
 
     /// Returns all host names, followed by all IDs.
     pub fn names_and_ids(&self) -> impl Iterator<Item = String> {
-        let names = self.known.iter().filter_map(|machine| machine.hostname.clone());
-        names.chain(self.known.iter().map(|machine| machine.id.to_string()))
+        let names = self.known_machines.iter().filter_map(|machine| machine.hostname.clone());
+        names.chain(self.known_machines.iter().map(|machine| machine.id.to_string()))
     }
 
     pub fn contains(&self, id: &MachineId) -> bool {
-        self.known.iter().any(|machine| machine.id == *id)
+        self.known_machines.iter().any(|machine| machine.id == *id)
     }
 
     /// Formats a machine as host name and short ID, or as its full ID if the host name is unknown.
     pub fn display_name(&self, id: &MachineId) -> String {
-        let known = self.known.iter().find(|machine| machine.id == *id && machine.hostname.is_some());
+        let known =
+            self.known_machines.iter().find(|machine| machine.id == *id && machine.hostname.is_some());
         known.map_or_else(|| id.to_string(), lookup::display_name)
     }
 
     /// Replaces the known machine IDs in `sentence` with their display names.
-    pub fn with_host_names(&self, sentence: &str) -> String {
-        let named = self
-            .known
-            .iter()
-            .filter(|machine| machine.hostname.is_some() && machine.id.as_str().len() == ID_DIGITS);
+    pub fn replace_ids_with_names(&self, sentence: &str) -> String {
+        let named = self.known_machines.iter().filter(|machine| {
+            machine.hostname.is_some() && machine.id.as_str().len() == MACHINE_ID_HEX_DIGITS
+        });
         named.fold(sentence.to_string(), |text, machine| {
             text.replace(machine.id.as_str(), &lookup::display_name(machine))
         })
@@ -117,7 +120,7 @@ impl MachineLookup {
 #[derive(Clone, Debug, Default)]
 pub(in crate::cli) struct EnrolledMachines {
     /// Host names of the machines that still have an unrevoked certificate.
-    pub admitted: BTreeMap<MachineId, String>,
+    pub unrevoked: BTreeMap<MachineId, String>,
     /// Host names of the machines whose certificates are all revoked.
     pub revoked: BTreeMap<MachineId, String>,
 }
@@ -141,23 +144,23 @@ impl EnrolledMachines {
             };
             let is_revoked = certificate::revocation_key_for(&key)
                 .is_some_and(|revocation_key| revocations.files.contains_key(&revocation_key));
-            let target = if is_revoked { &mut enrolled.revoked } else { &mut enrolled.admitted };
+            let target = if is_revoked { &mut enrolled.revoked } else { &mut enrolled.unrevoked };
             target.insert(machine, hostname);
         }
         // A machine that has rejoined no longer counts as revoked.
-        enrolled.revoked.retain(|id, _| !enrolled.admitted.contains_key(id));
+        enrolled.revoked.retain(|id, _| !enrolled.unrevoked.contains_key(id));
         Ok(enrolled)
     }
 
-    /// Returns the machines that belong to the cluster but are offline: they have an unrevoked certificate and are
-    /// missing from `present`. Each comes with its host name, or with `None` if an online machine now uses that name.
+    /// Returns the IDs and host names of the cluster's offline machines. A machine is offline if it has an unrevoked
+    /// certificate but is not in `present`. Its host name is `None` if an online machine now has the same name.
     pub fn absent_machines(
         &self,
         present: &BTreeSet<MachineId>,
         name: impl Fn(&MachineId) -> Option<String>,
     ) -> BTreeMap<MachineId, Option<String>> {
         let used_names: BTreeSet<String> = present.iter().filter_map(name).collect();
-        let absent = self.admitted.iter().filter(|(id, _)| !present.contains(*id));
+        let absent = self.unrevoked.iter().filter(|(id, _)| !present.contains(*id));
         absent
             .map(|(id, name)| (id.clone(), Some(name.clone()).filter(|name| !used_names.contains(name))))
             .collect()
@@ -175,7 +178,7 @@ mod tests {
     fn absent_machine_keeps_its_hostname_unless_reused() {
         let id = |text: &str| text.parse::<MachineId>().unwrap();
         let members = [(id("a"), "m1".into()), (id("b"), "m2".into()), (id("c"), "m1".into())].into();
-        let enrolled = EnrolledMachines { admitted: members, ..EnrolledMachines::default() };
+        let enrolled = EnrolledMachines { unrevoked: members, ..EnrolledMachines::default() };
         let absent = enrolled.absent_machines(&[id("a")].into(), |_| Some("m1".into()));
         assert_eq!(absent, [(id("b"), Some("m2".into())), (id("c"), None)].into());
     }
@@ -187,10 +190,10 @@ mod tests {
             hostname: hostname.map(Into::into),
         };
         let known = vec![machine(ONE, Some("m1")), machine(GONE, None), machine("a", Some("m2"))];
-        let machines = MachineLookup { known, ..MachineLookup::default() };
+        let machines = MachineLookup { known_machines: known, ..MachineLookup::default() };
         assert_eq!(machines.display_name(&ONE.parse().unwrap()), "m1/8cd4acaf");
         assert_eq!(machines.display_name(&GONE.parse().unwrap()), GONE);
         let sentence = |first: &str| format!("the lock is taken: 2 of 2 slots held by {first}, {GONE}");
-        assert_eq!(machines.with_host_names(&sentence(ONE)), sentence("m1/8cd4acaf"));
+        assert_eq!(machines.replace_ids_with_names(&sentence(ONE)), sentence("m1/8cd4acaf"));
     }
 }

@@ -12,11 +12,11 @@ const CTRL_C: u8 = 3;
 /// Exit status that shells report for a process killed by SIGINT.
 const SIGINT_STATUS: u8 = 130;
 
-/// Prints `prompt` and reads one line; end of input gives an empty password. The prompt goes to standard error, or to
-/// standard output in etcdctl's style.
+/// Prints `prompt` and reads a password from standard input. End of input yields an empty password. The prompt goes to
+/// standard error, except when emulating etcdctl, which uses standard output.
 ///
 /// # Errors
-/// Fails with status 1 on a read error, and silently with status 130 on Ctrl-C.
+/// Fails with exit status 1 on a read error, and silently with status 130 on Ctrl-C.
 pub(in crate::cli) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String, Failure> {
     match voice {
         MessageStyle::Muster => err!("{prompt}"),
@@ -46,11 +46,11 @@ fn read_password_line() -> io::Result<String> {
     Ok(line.strip_suffix('\r').unwrap_or(line).to_string())
 }
 
-/// Disables terminal echo until dropped. Ctrl-C ends the line instead of killing the process, so that the terminal gets
-/// restored.
+/// Guard that disables terminal echo until it is dropped. It also turns Ctrl-C into ordinary input, because SIGINT would
+/// kill the process and leave echo disabled.
 struct NoEchoGuard<'a> {
     input: &'a Stdin,
-    before: Termios,
+    original_termios: Termios,
 }
 
 impl<'a> NoEchoGuard<'a> {
@@ -60,13 +60,13 @@ impl<'a> NoEchoGuard<'a> {
         no_echo.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
         no_echo.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
         tcsetattr(input, SetArg::TCSAFLUSH, &no_echo)?;
-        Ok(Self { input, before })
+        Ok(Self { input, original_termios: before })
     }
 }
 
 impl Drop for NoEchoGuard<'_> {
     fn drop(&mut self) {
         // If the terminal is gone, there is nothing to restore.
-        let _ = tcsetattr(self.input, SetArg::TCSANOW, &self.before);
+        let _ = tcsetattr(self.input, SetArg::TCSANOW, &self.original_termios);
     }
 }

@@ -28,7 +28,7 @@ pub enum Format {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum MessageStyle {
     Muster,
-    /// Imitates etcdctl, whose messages scripts may match.
+    /// Uses etcdctl's wording, because existing scripts may depend on it.
     Etcdctl,
 }
 
@@ -69,7 +69,7 @@ pub(in crate::cli) fn print_error(text: Arguments<'_>) {
     write_stderr(&strip_controls_per_line(&text.to_string()));
 }
 
-/// Erases the cursor's line and `above` more lines on standard error, which must be a terminal.
+/// Erases the current terminal line and the given number of lines above it. Standard error must be a terminal.
 pub(in crate::cli) fn erase_lines(above: usize) {
     match above {
         0 => write_stderr("\r\x1b[K"),

@@ -43,7 +43,7 @@ pub(in crate::cli) struct ColourMode(bool);
 impl ColourMode {
     /// Enables colours if standard output is a terminal that supports them and `NO_COLOR` is not set
     /// (<https://no-color.org>).
-    pub fn for_output() -> Self {
+    pub fn detect_for_stdout() -> Self {
         let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
         Self(stdout().is_terminal() && !is_disabled && !is_dumb)
@@ -101,37 +101,40 @@ impl ColourMode {
 /// Displays changing text. Each update replaces the previous one on a terminal, and is appended otherwise.
 #[derive(Debug, Default)]
 pub(in crate::cli) struct RefreshingScreen {
-    last: Option<String>,
+    displayed_text: Option<String>,
     is_json: bool,
 }
 
 impl RefreshingScreen {
-    /// Creates a screen for text rendered in `format`. The screen removes control sequences other than colours, except
-    /// from JSON.
+    /// Creates a screen for output in `format`. JSON is displayed unchanged. Other text is stripped of all terminal
+    /// control sequences except colours.
     pub fn new(format: Format) -> Self {
-        Self { last: None, is_json: format == Format::Json }
+        Self { displayed_text: None, is_json: format == Format::Json }
     }
 
     /// Displays `text` unless it is unchanged.
     pub fn show(&mut self, text: String) -> Result<(), Failure> {
-        let text =
-            if self.is_json { text } else { ColourMode::for_output().strip_controls_except_colours(&text) };
-        if self.last.as_ref() == Some(&text) {
+        let text = if self.is_json {
+            text
+        } else {
+            ColourMode::detect_for_stdout().strip_controls_except_colours(&text)
+        };
+        if self.displayed_text.as_ref() == Some(&text) {
             return Ok(());
         }
         if stdout().is_terminal() {
-            let clear_screen = if self.last.is_none() { "\x1b[2J" } else { "" };
+            let clear_screen = if self.displayed_text.is_none() { "\x1b[2J" } else { "" };
             say::verbatim(&format!("{clear_screen}{}", redraw_sequence(&text, terminal_size().1)))?;
         } else {
-            say::verbatim(&format!("{}{text}", if self.last.is_none() { "" } else { "\n" }))?;
+            say::verbatim(&format!("{}{text}", if self.displayed_text.is_none() { "" } else { "\n" }))?;
         }
-        self.last = Some(text);
+        self.displayed_text = Some(text);
         Ok(())
     }
 }
 
-/// Returns the terminal output that replaces the screen with `text`, limited to `height` rows. Overwrites each row in
-/// place to avoid flicker. Leaves cutting long lines to the terminal, which knows the character widths.
+/// Returns the text and escape sequences that redraw the terminal with at most `height` rows of `text`. Rows are
+/// overwritten in place to avoid flicker. Line wrapping is turned off, so the terminal truncates long lines.
 fn redraw_sequence(text: &str, height: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     let max_rows = height.saturating_sub(1).max(1);

@@ -10,7 +10,7 @@ pub(in crate::cli) struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
     /// Listeners for SIGHUP and SIGQUIT.
-    terminal: Option<(Signal, Signal)>,
+    hangup_and_quit: Option<(Signal, Signal)>,
 }
 
 impl ShutdownSignals {
@@ -18,7 +18,7 @@ impl ShutdownSignals {
     pub fn listen() -> Result<Self, Failure> {
         let (terminate, interrupt) =
             (install_handler(SignalKind::terminate())?, install_handler(SignalKind::interrupt())?);
-        Ok(Self { terminate, interrupt, terminal: None })
+        Ok(Self { terminate, interrupt, hangup_and_quit: None })
     }
 
     /// Returns a token that SIGTERM or SIGINT cancels. Must be called inside a tokio runtime.
@@ -35,13 +35,13 @@ impl ShutdownSignals {
     /// Like [`Self::listen`], but also handles SIGHUP and SIGQUIT.
     pub fn with_terminal_signals() -> Result<Self, Failure> {
         let terminal = Some((install_handler(SignalKind::hangup())?, install_handler(SignalKind::quit())?));
-        Ok(Self { terminal, ..Self::listen()? })
+        Ok(Self { hangup_and_quit: terminal, ..Self::listen()? })
     }
 
     /// Waits for the next signal and returns its name.
     pub async fn recv(&mut self) -> &'static str {
         let from_terminal = async {
-            match &mut self.terminal {
+            match &mut self.hangup_and_quit {
                 Some((hangup, quit)) => tokio::select! {
                     _ = hangup.recv() => "SIGHUP",
                     _ = quit.recv() => "SIGQUIT",
@@ -60,7 +60,8 @@ impl ShutdownSignals {
 /// Exit status that shells report for a process killed by SIGINT.
 pub(in crate::cli) const SIGINT_STATUS: u8 = 130;
 
-/// Spawns a thread that, on SIGTERM or SIGINT, prints `words` to standard error and exits with status 130.
+/// Spawns a thread that waits for SIGTERM or SIGINT. The thread then prints the given message to standard error and
+/// exits the process with status 130.
 pub(in crate::cli) fn exit_on_signal(words: String) -> Result<(), Failure> {
     let (ready, is_ready) = std::sync::mpsc::channel();
     let wait = move || {

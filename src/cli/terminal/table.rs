@@ -2,9 +2,10 @@
 
 use super::screen;
 
-/// Minimum width to which a column is shrunk. It is enough to show both ends of a unit or machine name.
+/// Minimum width, in characters, to which a table column is shrunk to fit the terminal. This leaves the start and end of
+/// a unit or machine name readable.
 const MIN_COLUMN_WIDTH: usize = 16;
-/// Minimum width to which the last column is shrunk. That column wraps its text instead of cutting it.
+/// Minimum width, in characters, to which a table's last column is shrunk. Longer text in that column is wrapped.
 const MIN_LAST_COLUMN_WIDTH: usize = 30;
 
 /// Renders a table with two spaces between columns, `-` for empty cells and no trailing spaces. On a terminal, shrinks
@@ -14,7 +15,7 @@ pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Like [`render`], but ignores the terminal's width.
-pub fn render_full(header: &[&str], rows: &[Vec<String>]) -> String {
+pub fn render_untruncated(header: &[&str], rows: &[Vec<String>]) -> String {
     render_lines(header, rows, None).concat()
 }
 

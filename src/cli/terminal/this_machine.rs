@@ -4,7 +4,7 @@ use crate::agent::facts;
 use crate::cli::Failure;
 use crate::ids::MachineId;
 
-/// Returns `given`, or else this machine's ID (machine-id(5)).
+/// Returns the given machine ID, or the local machine's ID if the argument is `None`.
 pub(in crate::cli) fn machine_id_or_local(given: Option<MachineId>) -> Result<MachineId, Failure> {
     match given {
         Some(id) => Ok(id),

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
 
-use super::failures::{with_aborted_units, with_unit_names};
-use super::progress::UnitGoal;
+use super::failures::{append_unprocessed_units, label_failures_by_unit};
+use super::progress::AwaitedUnitState;
 use super::source;
 use super::verify::{verify_new_files, verify_unit_texts};
 use super::view::ClusterView;
@@ -30,7 +30,7 @@ pub(super) async fn submit_units(
     arguments: &[String],
     replace: bool,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("submitted", arguments);
+    let abort = append_unprocessed_units("submitted", arguments);
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let submit_one = async |argument: &String| {
@@ -67,7 +67,7 @@ pub(super) async fn start_units(
     replace: bool,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("started", arguments);
+    let abort = append_unprocessed_units("started", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     for argument in arguments {
@@ -78,7 +78,7 @@ pub(super) async fn start_units(
     let request_start = async |argument: &String| {
         let unit = unit_name(argument)?;
         let mut cached = view.stored_unit(&unit);
-        if cached.is_none() && view.unreadable.contains_key(&unit) {
+        if cached.is_none() && view.parse_errors.contains_key(&unit) {
             cached = registry::read_record(client, &unit).await?;
         }
         match &cached {
@@ -86,14 +86,14 @@ pub(super) async fn start_units(
                 let mut text = source::find_unit_text(client, argument, &unit).await?;
                 text.record.desired = DesiredUnitState::Launched;
                 if let Some(generation) = submit_new_unit(client, argument, &unit, text).await? {
-                    return Ok((unit, UnitGoal::Started(generation)));
+                    return Ok((unit, AwaitedUnitState::Started(generation)));
                 }
             }
             Some(stored) => match changed_unit_file(client, argument, &unit, stored, replace).await? {
                 Some(text) if replace => {
                     // Replace and start in one request, so that the unit starts only once.
                     let generation = replace_unit_file(client, &unit, &text, launch).await?;
-                    return Ok((unit, UnitGoal::Started(generation)));
+                    return Ok((unit, AwaitedUnitState::Started(generation)));
                 }
                 Some(_) => {
                     errln!(
@@ -105,7 +105,7 @@ pub(super) async fn start_units(
             },
         }
         let generation = update_cached_record(client, &unit, cached, launch).await?;
-        Ok((unit, UnitGoal::Started(generation)))
+        Ok((unit, AwaitedUnitState::Started(generation)))
     };
     // Start services last: systemd refuses to start a socket whose service is already running.
     let (services, others): (Vec<String>, Vec<String>) = arguments
@@ -117,7 +117,7 @@ pub(super) async fn start_units(
     let is_needed = |service: &&String| others.iter().any(|other| stem(other) == stem(service));
     let needed: Vec<String> = services.iter().filter(is_needed).cloned().collect();
     let prepare = async |argument: &String| {
-        let unit = create_if_new(client, argument).await?;
+        let unit = submit_unit_if_missing(client, argument).await?;
         let load = |record: &mut UnitRecord| record.desired = record.desired.max(DesiredUnitState::Loaded);
         update_unit_record(client, &unit, load).await.map_err(Failure::from)
     };
@@ -126,13 +126,13 @@ pub(super) async fn start_units(
     let (service_goals, service_failures) = run_concurrently(&services, &request_start).await;
     goals.extend(service_goals);
     failures.extend(service_failures);
-    wait_and_report(client, goals, failures, wait_args).await
+    wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
 /// Warns about instances that still use the previous unit file after their template was replaced.
 fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &ParsedUnit) {
     let is_outdated = |(unit, record): &(&UnitName, &UnitRecord)| {
-        let has_own_record = view.indices.contains_key(*unit);
+        let has_own_record = view.unit_modified_indexes.contains_key(*unit);
         has_own_record && unit.template().as_ref() == Some(template) && record.hash != text.record.hash
     };
     let outdated: Vec<&str> = view.units.iter().filter(is_outdated).map(|(unit, _)| unit.as_str()).collect();
@@ -148,7 +148,7 @@ fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &Parse
 /// Fails if a unit name starts with `_`, is reserved, or is known to conflict with a unit installed locally on a
 /// machine. Returns the cluster view that was loaded for this check.
 async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<ClusterView, Failure> {
-    units.iter().try_for_each(require_visible_name)?;
+    units.iter().try_for_each(reject_leading_underscore)?;
     let reserved_error = |unit: &UnitName| {
         Some(Failure::new(format!("unit name {unit} is reserved: {}", reserved_reason(unit)?)))
     };
@@ -158,8 +158,8 @@ async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<Cl
     Ok(view)
 }
 
-/// Checks that `MachineID=` names a known machine. Any full or 8-digit id is accepted, because that machine may join
-/// later.
+/// Checks that the unit's `MachineID=` option names a machine in the cluster. A value of 8 or 32 hexadecimal digits is
+/// accepted without this check, because it may be the ID of a machine that joins later.
 async fn require_known_machine(
     client: &Client,
     unit: &UnitName,
@@ -177,7 +177,7 @@ async fn require_known_machine(
 
 /// Rejects a unit name that starts with `_`. systemd allows such names, but the store hides such keys from listings, so
 /// no agent would see the unit.
-fn require_visible_name(unit: &UnitName) -> Result<(), Failure> {
+fn reject_leading_underscore(unit: &UnitName) -> Result<(), Failure> {
     if unit.as_str().starts_with('_') {
         return Err(Failure::usage(format!("unit name \"{unit}\" must not begin with '_'")));
     }
@@ -189,7 +189,7 @@ pub(super) async fn stop_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("stopped", arguments);
+    let abort = append_unprocessed_units("stopped", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
@@ -201,8 +201,8 @@ pub(super) async fn stop_units(
     .map_err(abort)?;
     let halt = |record: &mut UnitRecord| record.desired = record.desired.min(DesiredUnitState::Loaded);
     let results = update_unit_records(client, &units, &records, halt).await;
-    let (goals, failures) = split_results(results, UnitGoal::Stopped);
-    wait_and_report(client, goals, failures, wait_args).await
+    let (goals, failures) = split_goals_and_failures(results, AwaitedUnitState::Stopped);
+    wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
 pub(super) async fn destroy_units(
@@ -210,7 +210,7 @@ pub(super) async fn destroy_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("destroyed", arguments);
+    let abort = append_unprocessed_units("destroyed", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
@@ -222,19 +222,20 @@ pub(super) async fn destroy_units(
     .map_err(abort)?;
     let mut texts = BTreeSet::new();
     let deleted = delete_unit_records(client, &units, &records).await;
-    let (goals, mut failures) = split_results(deleted, |text| {
+    let (goals, mut failures) = split_goals_and_failures(deleted, |text| {
         texts.extend(text);
-        UnitGoal::Removed("destroyed")
+        AwaitedUnitState::Removed("destroyed")
     });
     failures.extend(delete_unused_unit_files(client, texts).await.err().map(Failure::from));
-    wait_and_report(client, goals, failures, wait_args).await
+    wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
-/// Splits the per-unit results of a request into two lists: the states to wait for, and the failures.
-pub(super) fn split_results<T>(
+/// Splits the results of updating several units into successes and failures. For each success, `goal` computes the unit
+/// state that the command should wait for.
+pub(super) fn split_goals_and_failures<T>(
     results: Vec<(UnitName, Result<T, RegistryError>)>,
-    mut goal: impl FnMut(T) -> UnitGoal,
-) -> (Vec<(UnitName, UnitGoal)>, Vec<Failure>) {
+    mut goal: impl FnMut(T) -> AwaitedUnitState,
+) -> (Vec<(UnitName, AwaitedUnitState)>, Vec<Failure>) {
     let (mut goals, mut failures) = (Vec::new(), Vec::new());
     for (unit, outcome) in results {
         match outcome {
@@ -242,19 +243,20 @@ pub(super) fn split_results<T>(
             Err(error) => failures.push((unit.to_string(), error.into())),
         }
     }
-    (goals, with_unit_names(failures))
+    (goals, label_failures_by_unit(failures))
 }
 
-/// Waits for `goals` unless `--no-block` is set, then combines all failures.
-pub(super) async fn wait_and_report(
+/// Waits until each unit has reached its state in `goals`, unless `--no-block` is set. Returns one error that combines
+/// the earlier `failures` with any failures during the wait.
+pub(super) async fn wait_and_combine_failures(
     client: &Client,
-    goals: Vec<(UnitName, UnitGoal)>,
+    goals: Vec<(UnitName, AwaitedUnitState)>,
     mut failures: Vec<Failure>,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     if !wait_args.no_block && !goals.is_empty() {
         failures.extend(
-            wait::wait_for_goals(client, goals.into_iter().collect::<BTreeMap<_, _>>(), wait_args)
+            wait::wait_for_unit_states(client, goals.into_iter().collect::<BTreeMap<_, _>>(), wait_args)
                 .await
                 .err(),
         );
@@ -275,7 +277,7 @@ pub(super) async fn run_concurrently<I: ToString, T>(
             Err(failure) => failures.push((item.to_string(), failure)),
         }
     }
-    (successes, with_unit_names(failures))
+    (successes, label_failures_by_unit(failures))
 }
 
 async fn try_run_concurrently<I: ToString, T>(
@@ -286,8 +288,8 @@ async fn try_run_concurrently<I: ToString, T>(
     combine_failures(failures).map(|()| successes)
 }
 
-/// Returns the new content for a stored unit, or `None` if the content is unchanged. The content comes from the local
-/// unit file. If there is no such file and `replace` is set, it comes from the unit's template.
+/// Returns the local unit file if it differs from the unit's file in the store, and `None` otherwise. If the unit has no
+/// local file and `replace` is set, its template is compared instead.
 pub(super) async fn changed_unit_file(
     client: &Client,
     argument: &str,
@@ -308,15 +310,15 @@ pub(super) async fn changed_unit_file(
     Ok((!unitfile::is_equivalent(&text.text, &stored_text)).then_some(text))
 }
 
-/// Ensures that the service template of an `Accept=yes` socket is in the store. A missing template is submitted from the
-/// directory that contains the socket file.
-async fn ensure_template(
+/// Ensures that the store has the service template that a socket unit with `Accept=yes` needs. If the template is
+/// missing, submits it from the directory that contains the socket's unit file.
+async fn ensure_socket_service_template(
     client: &Client,
     argument: &str,
     socket: &UnitName,
     text: &ParsedUnit,
 ) -> Result<(), Failure> {
-    let Some(template) = &text.record.template else { return Ok(()) };
+    let Some(template) = &text.record.service_template else { return Ok(()) };
     if registry::read_record(client, template).await?.is_some() {
         return Ok(());
     }
@@ -332,7 +334,7 @@ async fn ensure_template(
 }
 
 /// Submits the unit named by `argument` unless it is already stored.
-pub(super) async fn create_if_new(client: &Client, argument: &str) -> Result<UnitName, Failure> {
+pub(super) async fn submit_unit_if_missing(client: &Client, argument: &str) -> Result<UnitName, Failure> {
     let unit = unit_name(argument)?;
     require_allowed_names(client, std::slice::from_ref(&unit)).await?;
     if registry::read_record(client, &unit).await?.is_none() {
@@ -342,7 +344,8 @@ pub(super) async fn create_if_new(client: &Client, argument: &str) -> Result<Uni
     Ok(unit)
 }
 
-/// Replaces a unit's text and applies `update_record` to its record in one request. Returns the new generation.
+/// Replaces a unit's file in the store. The same request applies `update_record` to the unit's record. Returns the
+/// record's new generation number.
 pub(super) async fn replace_unit_file(
     client: &Client,
     unit: &UnitName,
@@ -358,7 +361,7 @@ pub(super) async fn replace_unit_file(
     Ok(registry::replace_unit_file(client, unit, text, update_record).await?)
 }
 
-/// Submits a new unit and returns its generation. Returns `None` and changes nothing if the unit already exists.
+/// Stores a new unit and returns the generation number of its record. Returns `None` if the unit already exists.
 async fn submit_new_unit(
     client: &Client,
     argument: &str,
@@ -366,7 +369,7 @@ async fn submit_new_unit(
     text: ParsedUnit,
 ) -> Result<Option<u64>, Failure> {
     require_known_machine(client, unit, &text.record.options).await?;
-    ensure_template(client, argument, unit, &text).await?;
+    ensure_socket_service_template(client, argument, unit, &text).await?;
     Ok(create_unit(client, unit, text).await?)
 }
 
@@ -376,8 +379,8 @@ mod tests {
 
     #[test]
     fn hidden_unit_name_is_a_usage_error() {
-        assert!(require_visible_name(&"a_b.service".parse().unwrap()).is_ok());
-        let failure = require_visible_name(&"_a.service".parse().unwrap()).unwrap_err();
+        assert!(reject_leading_underscore(&"a_b.service".parse().unwrap()).is_ok());
+        let failure = reject_leading_underscore(&"_a.service".parse().unwrap()).unwrap_err();
         assert_eq!(failure.code, crate::cli::EX_USAGE);
         assert!(failure.message.contains("\"_a.service\" must not begin with '_'"), "{}", failure.message);
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::{GoalProgress, UnitGoal, goal_progress};
+use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use super::view::{ClusterView, LiveClusterView};
 use crate::cli::Failure;
 use crate::client::{Client, GetOptions, PutOptions};
@@ -17,8 +17,8 @@ use crate::model::unit::{DesiredUnitState, PlacementRecord};
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Compare-and-swap attempts when updating the machine's info record.
-const MAX_ATTEMPTS: usize = 5;
+/// Maximum number of compare-and-swap attempts to update a machine's record in the store.
+const MAX_CAS_ATTEMPTS: usize = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::cli) struct DrainResult {
@@ -30,11 +30,11 @@ pub(in crate::cli) struct DrainResult {
     pub remaining: Vec<(UnitName, String)>,
 }
 
-/// Moves the units off `machine`. Calls `ask` to request the drain, and then waits for the units to move, with
-/// `patience` as the timeout. Reports each unit on standard error.
+/// Requests a drain of `machine` through the given callback, then waits until its units have moved or the timeout
+/// expires. Prints each unit's result to standard error.
 ///
 /// # Errors
-/// The store does not respond, or `ask` fails.
+/// Fails if the store does not respond or the callback fails.
 pub(in crate::cli) async fn drain(
     client: &Client,
     machine: &MachineId,
@@ -109,7 +109,7 @@ pub(in crate::cli) async fn drain(
 fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName> {
     let needs_drain = |unit: &UnitName| {
         if view.is_finished(unit) {
-            return is_up_on(view, unit, machine);
+            return is_unit_running_on(view, unit, machine);
         }
         view.units
             .get(unit)
@@ -117,13 +117,13 @@ fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName>
     };
     // Include units that are placed elsewhere but still run here.
     let is_here = |unit: &UnitName, record: &PlacementRecord| {
-        record.machine.as_ref() == Some(machine) || is_up_on(view, unit, machine)
+        record.machine.as_ref() == Some(machine) || is_unit_running_on(view, unit, machine)
     };
-    let here = view.schedule.iter().filter(|(unit, record)| is_here(unit, record));
+    let here = view.placements.iter().filter(|(unit, record)| is_here(unit, record));
     here.map(|(unit, _)| unit.clone()).filter(needs_drain).collect()
 }
 
-fn is_up_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
+fn is_unit_running_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
     let state = view.states.get(unit).and_then(|states| states.get(machine));
     state.is_some_and(|state| !matches!(state.active.as_str(), "inactive" | "failed"))
 }
@@ -144,7 +144,7 @@ enum DrainState {
 
 fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> DrainState {
     if view.is_finished(unit) {
-        return if is_up_on(view, unit, machine) {
+        return if is_unit_running_on(view, unit, machine) {
             DrainState::Pending("still running its job".into())
         } else {
             DrainState::Finished
@@ -155,35 +155,38 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
     }
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);
-    match goal_progress(view, unit, UnitGoal::Started(0)) {
-        GoalProgress::Reached(_)
+    match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
+        UnitOperationStatus::Reached(_)
             if view.states.get(unit).is_some_and(|states| states.contains_key(machine)) =>
         {
             DrainState::Pending("stopping on the drained machine".into())
         }
-        GoalProgress::Reached(message) => DrainState::Moved(message),
-        GoalProgress::Failed(reason) if is_refused && is_up_on(view, unit, machine) => {
+        UnitOperationStatus::Reached(message) => DrainState::Moved(message),
+        UnitOperationStatus::Failed(reason) if is_refused && is_unit_running_on(view, unit, machine) => {
             DrainState::Unplaceable(reason)
         }
         // The failure is not final: while the unit still runs on the drained machine, the scheduler tries other
         // machines.
-        GoalProgress::Failed(message) if view.running_on(unit) == Some(machine) => {
+        UnitOperationStatus::Failed(message) if view.running_on(unit) == Some(machine) => {
             DrainState::Pending(message)
         }
-        GoalProgress::Failed(message) => DrainState::Failed(message),
-        GoalProgress::Blocked(reason) => DrainState::Unplaceable(reason),
-        GoalProgress::Pending(status) | GoalProgress::Retrying(status) => DrainState::Pending(status),
+        UnitOperationStatus::Failed(message) => DrainState::Failed(message),
+        UnitOperationStatus::Blocked(reason) => DrainState::Unplaceable(reason),
+        UnitOperationStatus::Pending(status) | UnitOperationStatus::Retrying(status) => {
+            DrainState::Pending(status)
+        }
     }
 }
 
-/// Sets `leaving` in the machine's info record. The agent preserves that flag.
-pub(in crate::cli) async fn set_leaving(
+/// Sets or clears the flag in a machine's record that marks the machine as leaving the cluster. The machine's agent
+/// keeps the flag when it rewrites the record.
+pub(in crate::cli) async fn set_machine_leaving(
     client: &Client,
     machine: &MachineId,
     leaving: bool,
 ) -> Result<(), Failure> {
     let key = model::machine_info_key(machine);
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_CAS_ATTEMPTS {
         let found = match client.get(&key, &GetOptions::linearizable()).await {
             // Without an info record the machine is absent, so no units are placed on it anyway.
             Err(error) if error.is_not_found() => return Ok(()),
@@ -219,7 +222,7 @@ mod tests {
             ..ClusterView::default()
         };
         let mut place = |record: &str, state: &str| {
-            view.schedule = serde_json::from_str(&format!(r#"{{"a.service":{record}}}"#)).unwrap();
+            view.placements = serde_json::from_str(&format!(r#"{{"a.service":{record}}}"#)).unwrap();
             view.states = serde_json::from_str(&format!(r#"{{"a.service":{state}}}"#)).unwrap();
             (units_to_drain(&view, &m1).len(), drain_state(&view, &unit, &m1))
         };

@@ -6,8 +6,8 @@ use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 
-/// Exit status if a unit was modified locally on a machine. A dry run that finds changes uses the same status.
-const DRIFT_STATUS: u8 = 2;
+/// Exit status of `muster unit drift` if a unit was modified locally on a machine.
+const DRIFT_FOUND_EXIT_STATUS: u8 = 2;
 
 /// Lists local modifications of cluster units on their machines.
 pub(super) async fn list_drift(client: &Client, filter: &UnitFilter, format: Format) -> Result<(), Failure> {
@@ -21,10 +21,10 @@ pub(super) async fn list_drift(client: &Client, filter: &UnitFilter, format: For
     } else {
         out!("{}", table::render(&["UNIT", "MACHINE", "DRIFT"], &drift_rows(&view, &rows)));
     }
-    if rows.is_empty() { Ok(()) } else { Err(Failure::with_code(DRIFT_STATUS, "")) }
+    if rows.is_empty() { Ok(()) } else { Err(Failure::with_code(DRIFT_FOUND_EXIT_STATUS, "")) }
 }
 
-/// Returns one table row per difference.
+/// Returns one table row for each local modification of a unit.
 fn drift_rows(view: &ClusterView, rows: &[UnitRow]) -> Vec<Vec<String>> {
     let rows_for_unit = |row: &UnitRow| {
         let (unit, machine) = (row.unit.to_string(), row.machine.as_ref().map(|id| view.machine_name(id)));

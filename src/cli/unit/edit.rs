@@ -3,8 +3,8 @@
 use std::env;
 use std::process::Command;
 
-use super::change::{replace_unit_file, wait_and_report};
-use super::progress::UnitGoal;
+use super::change::{replace_unit_file, wait_and_combine_failures};
+use super::progress::AwaitedUnitState;
 use super::temp_dir::PrivateTempDir;
 use super::verify::verify_unit_texts;
 use super::{WaitArgs, source, unit_name};
@@ -48,7 +48,13 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
     if record.desired != DesiredUnitState::Launched {
         return Ok(());
     }
-    wait_and_report(client, vec![(unit, UnitGoal::Started(generation))], Vec::new(), wait_args).await
+    wait_and_combine_failures(
+        client,
+        vec![(unit, AwaitedUnitState::Started(generation))],
+        Vec::new(),
+        wait_args,
+    )
+    .await
 }
 
 /// Prints `failure` and asks whether to reopen the editor.

@@ -8,7 +8,7 @@ fn display_name(argument: &str) -> String {
 }
 
 /// Adds the unit's name to each error message that lacks it. Units with the same message are merged into one failure.
-pub(super) fn with_unit_names(failed: Vec<(String, Failure)>) -> Vec<Failure> {
+pub(super) fn label_failures_by_unit(failed: Vec<(String, Failure)>) -> Vec<Failure> {
     let (mut failures, mut groups) = (Vec::new(), Vec::<(Failure, Vec<String>)>::new());
     for (argument, failure) in failed {
         let name = display_name(&argument);
@@ -32,7 +32,7 @@ pub(super) fn with_unit_names(failed: Vec<(String, Failure)>) -> Vec<Failure> {
 
 /// Returns a `map_err` closure that appends the names of the unprocessed units to an error. For example, if `outcome` is
 /// `started`, it appends `not started: a.service b.service`.
-pub(super) fn with_aborted_units<T: ToString>(
+pub(super) fn append_unprocessed_units<T: ToString>(
     outcome: &str,
     arguments: &[T],
 ) -> impl Fn(Failure) -> Failure + Copy {

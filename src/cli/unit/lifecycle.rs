@@ -1,8 +1,10 @@
 //! `muster unit restart`, `reload`, `load` and `unload`.
 
-use super::change::{create_if_new, run_concurrently, split_results, wait_and_report};
-use super::failures::with_aborted_units;
-use super::progress::UnitGoal;
+use super::change::{
+    run_concurrently, split_goals_and_failures, submit_unit_if_missing, wait_and_combine_failures,
+};
+use super::failures::append_unprocessed_units;
+use super::progress::AwaitedUnitState;
 use super::verify::verify_new_files;
 use super::view::ClusterView;
 use super::{WaitArgs, names, source};
@@ -18,7 +20,7 @@ pub(super) async fn restart_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("restarted", arguments);
+    let abort = append_unprocessed_units("restarted", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for unit in &units {
@@ -33,11 +35,11 @@ pub(super) async fn restart_units(
     .await
     .map_err(abort)?;
     let mark_restart = |record: &mut UnitRecord| {
-        (record.desired, record.verb) = (DesiredUnitState::Launched, UnitJobType::Restart)
+        (record.desired, record.job_type) = (DesiredUnitState::Launched, UnitJobType::Restart)
     };
     let results = update_unit_records(client, &units, &records, mark_restart).await;
-    let (goals, failures) = split_results(results, UnitGoal::Started);
-    wait_and_report(client, goals, failures, wait_args).await
+    let (goals, failures) = split_goals_and_failures(results, AwaitedUnitState::Started);
+    wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
 /// Reloads the configuration of started units.
@@ -46,18 +48,18 @@ pub(super) async fn reload_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("reloaded", arguments);
+    let abort = append_unprocessed_units("reloaded", arguments);
     let units = names::resolve_units(client, arguments).await.map_err(abort)?;
     let request = async |unit: &UnitName| {
         let stored = registry::read_record(client, unit).await?;
         if stored.is_some_and(|stored| stored.record.desired != DesiredUnitState::Launched) {
             return Err(Failure::new(format!("cannot reload {unit}: it is not started")));
         }
-        let reload = |record: &mut UnitRecord| record.verb = UnitJobType::Reload;
-        Ok((unit.clone(), UnitGoal::Started(update_unit_record(client, unit, reload).await?)))
+        let reload = |record: &mut UnitRecord| record.job_type = UnitJobType::Reload;
+        Ok((unit.clone(), AwaitedUnitState::Started(update_unit_record(client, unit, reload).await?)))
     };
     let (goals, failures) = run_concurrently(&units, request).await;
-    wait_and_report(client, goals, failures, wait_args).await
+    wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
 /// Places units and loads them into systemd without starting them. Started units keep running.
@@ -66,7 +68,7 @@ pub(super) async fn load_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("loaded", arguments);
+    let abort = append_unprocessed_units("loaded", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for argument in arguments {
@@ -74,19 +76,19 @@ pub(super) async fn load_units(
     }
     verify_new_files(arguments, &view, false).await.map_err(abort)?;
     let request = async |argument: &String| {
-        let unit = create_if_new(client, argument).await?;
+        let unit = submit_unit_if_missing(client, argument).await?;
         if registry::read_record(client, &unit)
             .await?
             .is_some_and(|s| s.record.desired == DesiredUnitState::Launched)
         {
-            return Ok((unit, UnitGoal::Started(0)));
+            return Ok((unit, AwaitedUnitState::Started(0)));
         }
         let load = |record: &mut UnitRecord| record.desired = record.desired.max(DesiredUnitState::Loaded);
         let generation = update_unit_record(client, &unit, load).await?;
-        Ok((unit, UnitGoal::Loaded(generation)))
+        Ok((unit, AwaitedUnitState::Loaded(generation)))
     };
     let (goals, failures) = run_concurrently(arguments, request).await;
-    wait_and_report(client, goals, failures, wait_args).await
+    wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
 /// Stops units and removes them from their machines. Their records stay in the store.
@@ -95,7 +97,7 @@ pub(super) async fn unload_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = with_aborted_units("unloaded", arguments);
+    let abort = append_unprocessed_units("unloaded", arguments);
     let units = names::resolve_units(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
@@ -108,8 +110,8 @@ pub(super) async fn unload_units(
     let request = async |unit: &UnitName| {
         let unload = |record: &mut UnitRecord| record.desired = DesiredUnitState::Inactive;
         update_unit_record(client, unit, unload).await?;
-        Ok((unit.clone(), UnitGoal::Removed("unloaded")))
+        Ok((unit.clone(), AwaitedUnitState::Removed("unloaded")))
     };
     let (goals, failures) = run_concurrently(&units, request).await;
-    wait_and_report(client, goals, failures, wait_args).await
+    wait_and_combine_failures(client, goals, failures, wait_args).await
 }

@@ -38,16 +38,16 @@ impl UnitRow {
         let Some(state) = &self.state else {
             let has_reason = |record: &PlacementRecord| record.machine.is_none() && !record.reason.is_empty();
             let is_lost = self.machine.as_ref().is_some_and(|id| !view.machines.contains_key(id));
-            let is_unplaced = view.schedule.get(&self.unit).is_some_and(has_reason);
-            return view.unreadable.contains_key(&self.unit) || should_run && (is_lost || is_unplaced);
+            let is_unplaced = view.placements.get(&self.unit).is_some_and(has_reason);
+            return view.parse_errors.contains_key(&self.unit) || should_run && (is_lost || is_unplaced);
         };
         let is_here = record.is_some_and(|record| record.options.global)
             || view.placed_on(&self.unit) == self.machine.as_ref();
         let has_ended = state.active == "inactive" && !state.finished;
-        let is_up_to_date = record.is_some_and(|record| state.request >= record.generation);
+        let is_up_to_date = record.is_some_and(|record| state.unit_generation >= record.generation);
         state.active == "failed"
             || state.sub == "auto-restart"
-            || !state.problem.is_empty()
+            || !state.error.is_empty()
             || should_run && is_here && has_ended && is_up_to_date
     }
 }
@@ -56,20 +56,20 @@ pub(super) struct UnitFilter {
     /// Patterns to match, each with the argument that it was parsed from. An empty list matches all units.
     patterns: Vec<(String, UnitPatterns)>,
     /// Also list templates and units whose desired state is inactive.
-    all: bool,
+    include_inactive: bool,
 }
 
 impl UnitFilter {
-    /// Builds a filter from unit names and patterns. If `names` is not empty, matching templates and inactive units are
-    /// listed regardless of `all`.
+    /// Builds a filter from unit names and patterns. Templates and inactive units pass the filter if they match one of
+    /// `names`. If `names` is empty, they pass only if `all` is set.
     pub fn new(names: &[String], all: bool) -> Result<Self, Failure> {
         let pattern = |name: &String| Ok((name.clone(), names::parse_pattern(name)?));
         let patterns: Vec<_> = names.iter().map(pattern).collect::<Result<_, Failure>>()?;
-        Ok(Self { all: all || !patterns.is_empty(), patterns })
+        Ok(Self { include_inactive: all || !patterns.is_empty(), patterns })
     }
 
     fn rows(&self, view: &ClusterView) -> Vec<UnitRow> {
-        let mut rows = unit_rows(view, self.all);
+        let mut rows = unit_rows(view, self.include_inactive);
         if !self.patterns.is_empty() {
             rows.retain(|row| self.patterns.iter().any(|(_, pattern)| pattern.matches(&row.unit)));
         }
@@ -139,7 +139,7 @@ pub(in crate::cli) fn simple_table(view: &ClusterView, rows: &[UnitRow]) -> Stri
     table::render(&COLUMNS, &rows.iter().map(|row| row_cells(view, row)).collect::<Vec<_>>())
 }
 
-/// Formats a row for [`COLUMNS`].
+/// Formats a unit's row as the table cells of `muster unit ls`.
 pub(in crate::cli) fn row_cells(view: &ClusterView, row: &UnitRow) -> Vec<String> {
     let (active, sub) = row.state.as_ref().map_or(("", ""), |state| (&state.active, &state.sub));
     let machine = row.machine.as_ref().map(|id| view.machine_name(id)).unwrap_or_default();
@@ -165,7 +165,7 @@ fn extended_table(rows: &[UnitRow]) -> String {
     };
     let header =
         ["UNIT", "DESIRED", "MACHINE", "HOSTNAME", "LOAD", "ACTIVE", "SUB", "PID", "SINCE", "HASH", "NOTE"];
-    table::render_full(&header, &rows.iter().map(line).collect::<Vec<_>>())
+    table::render_untruncated(&header, &rows.iter().map(line).collect::<Vec<_>>())
 }
 
 /// Returns the rows of `muster unit ls`, sorted by unit and machine. Templates and units whose desired state is inactive
@@ -175,7 +175,9 @@ pub(in crate::cli) fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
     for (unit, record) in &view.units {
         let before = rows.len();
         if let Some(states) = view.states.get(unit) {
-            rows.extend(states.iter().map(|(id, state)| reported_row(view, unit, Some(record), id, state)));
+            rows.extend(
+                states.iter().map(|(id, state)| row_from_unit_state(view, unit, Some(record), id, state)),
+            );
         }
         let placed = view.placed_on(unit);
         let is_reported =
@@ -187,13 +189,13 @@ pub(in crate::cli) fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
             false => !is_reported,
         };
         if wanted && unreported || all && rows.len() == before {
-            rows.push(unreported_row(view, unit, record));
+            rows.push(row_without_unit_state(view, unit, record));
         }
     }
     for (unit, states) in view.states.iter().filter(|(unit, _)| !view.units.contains_key(*unit)) {
-        rows.extend(states.iter().map(|(id, state)| reported_row(view, unit, None, id, state)));
+        rows.extend(states.iter().map(|(id, state)| row_from_unit_state(view, unit, None, id, state)));
     }
-    for (unit, why) in &view.unreadable {
+    for (unit, why) in &view.parse_errors {
         let (unit, note) = (unit.clone(), why.clone());
         rows.push(UnitRow { unit, desired: None, machine: None, hostname: None, state: None, note });
     }
@@ -201,8 +203,8 @@ pub(in crate::cli) fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
     rows
 }
 
-/// Builds the row for a state that a machine reported.
-fn reported_row(
+/// Builds the table row for a unit whose state was reported by machine `id`.
+fn row_from_unit_state(
     view: &ClusterView,
     unit: &UnitName,
     record: Option<&UnitRecord>,
@@ -228,24 +230,24 @@ fn note_cell(
     id: &MachineId,
     state: &UnitState,
 ) -> String {
-    let explanation = state_note(view, unit, record, id, state);
+    let explanation = explain_unit_state(view, unit, record, id, state);
     let drift = (!state.drift.is_empty()).then(|| format!("drift: {}", state.drift.join(", ")));
     let notes: Vec<String> = [explanation].into_iter().filter(|note| !note.is_empty()).chain(drift).collect();
     notes.join("; ")
 }
 
-fn state_note(
+fn explain_unit_state(
     view: &ClusterView,
     unit: &UnitName,
     record: Option<&UnitRecord>,
     id: &MachineId,
     state: &UnitState,
 ) -> String {
-    if !state.problem.is_empty() {
-        return state.problem.clone();
+    if !state.error.is_empty() {
+        return state.error.clone();
     }
     let Some(record) = record else {
-        let is_lost = unit.template().is_some_and(|template| view.unreadable.contains_key(&template));
+        let is_lost = unit.template().is_some_and(|template| view.parse_errors.contains_key(&template));
         return if is_lost {
             "left unchanged: its template cannot be read"
         } else {
@@ -259,13 +261,13 @@ fn state_note(
     if !record.options.global && view.placed_on(unit) != Some(id) {
         return match view.placed_on(unit) {
             Some(other) => format!("placed on {} now", view.machine_name(other)),
-            None if view.running_on(unit) == Some(id) && view.schedule.contains_key(unit) => {
+            None if view.running_on(unit) == Some(id) && view.placements.contains_key(unit) => {
                 format!("still running here, cannot be moved: {}", pending_reason(view, unit))
             }
             None => pending_reason(view, unit),
         };
     }
-    let is_up_to_date = state.request >= record.generation;
+    let is_up_to_date = state.unit_generation >= record.generation;
     match state.active.as_str() {
         "failed" => format!("result: {}", state.result),
         "inactive" if state.finished || view.is_finished(unit) => "finished".into(),
@@ -280,7 +282,7 @@ fn state_note(
 
 /// Builds the table row for a unit without a reported state. Either the unit has no machine, or its machine has not
 /// reported it yet.
-fn unreported_row(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> UnitRow {
+fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> UnitRow {
     let machine = view.placed_on(unit).cloned();
     let note = match &machine {
         _ if record.desired == DesiredUnitState::Inactive => "not started".into(),
@@ -290,7 +292,7 @@ fn unreported_row(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> U
         }
         _ if view.is_finished(unit) => "finished".into(),
         Some(id) if !view.machines.contains_key(id) => "its machine is absent".into(),
-        Some(id) => match view.blocked_by(unit, id) {
+        Some(id) => match view.machine_blocking_start(unit, id) {
             Some(other) => {
                 format!("pending until it is known to have stopped on {}", view.machine_name(other))
             }
@@ -303,7 +305,7 @@ fn unreported_row(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> U
 }
 
 fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
-    match view.schedule.get(unit) {
+    match view.placements.get(unit) {
         Some(record) if !record.reason.is_empty() => record.reason.clone(),
         _ => "not placed yet".into(),
     }
@@ -317,7 +319,7 @@ mod tests {
         let machine = r#"{"id":"m1","hostname":"one","boot_id":"b"}"#;
         ClusterView {
             units: serde_json::from_str(units).unwrap(),
-            schedule: serde_json::from_str(schedule).unwrap(),
+            placements: serde_json::from_str(schedule).unwrap(),
             states: serde_json::from_str(states).unwrap(),
             machines: serde_json::from_str(&format!("{{\"m1\":{machine}}}")).unwrap(),
             ..ClusterView::default()

@@ -77,7 +77,7 @@ pub(super) async fn print_logs(
 ) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
     let named = names::resolve_units(client, &expand_all_braces(&args.units)?).await?;
-    let query = build_query(args, with_instances(&view, &named))?;
+    let query = build_query(args, add_template_instances(&view, &named))?;
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;
     let local_id = this_machine::machine_id_or_local(None).ok();
@@ -88,7 +88,7 @@ pub(super) async fn print_logs(
     let (mut tail, mut has_entries) = (VecDeque::new(), false);
     let has_instances =
         |unit: &UnitName| query.units.iter().any(|instance| instance.template().as_ref() == Some(unit));
-    let unknown = named.iter().filter(|unit| !is_known(&view, unit) && !has_instances(unit));
+    let unknown = named.iter().filter(|unit| !is_cluster_unit(&view, unit) && !has_instances(unit));
     let mut unseen: BTreeSet<UnitName> = unknown.cloned().collect();
     let history = read_history(&agents, &queried, &query, |entry| {
         has_entries = true;
@@ -113,12 +113,12 @@ pub(super) async fn print_logs(
     let complete = report_missing_journals(&view, &query.units, &history.errors, &without_api);
     if !args.follow {
         for unit in unseen {
-            require_entries(&agents, &queried, unit).await?;
+            require_journal_entries(&agents, &queried, unit).await?;
         }
         if !has_entries && query.lines != Some(0) {
             let absent: Vec<String> =
-                view.absent.keys().take(3).map(|machine| view.machine_name(machine)).collect();
-            let more = if view.absent.len() > absent.len() { " and others" } else { "" };
+                view.absent_machines.keys().take(3).map(|machine| view.machine_name(machine)).collect();
+            let more = if view.absent_machines.len() > absent.len() { " and others" } else { "" };
             let absent = match absent.as_slice() {
                 [] => String::new(),
                 names => format!("; absent machines were not queried: {}{more}", names.join(", ")),
@@ -127,14 +127,14 @@ pub(super) async fn print_logs(
         }
         return complete;
     }
-    let followers = JournalFollowers::new(agents, query.clone(), history.positions, true);
+    let followers = JournalFollowers::new(agents, query.clone(), history.cursors, true);
     let selected = (!args.machines.is_empty()).then_some(selected);
     follow_logs(client, settings, view, &query.units, selected, followers, &printer).await
 }
 
 /// Checks that some machine has a journal entry for `unit`, and otherwise fails with "unknown unit". This check is used
 /// for units that have no record in the store.
-async fn require_entries(
+async fn require_journal_entries(
     agents: &AgentClient,
     machines: &[MachineId],
     unit: UnitName,
@@ -149,7 +149,8 @@ async fn require_entries(
     if has_entries { Ok(()) } else { Err(source::unknown_unit_error(&unit)) }
 }
 
-/// Prints new entries, following the units as they move. `selected` restricts the machines.
+/// Prints new journal entries of `units` as they arrive, also after a unit moves to another machine. If `selected` is
+/// `Some`, reads only from those machines.
 async fn follow_logs(
     client: &Client,
     settings: &ClientSettings,
@@ -162,8 +163,8 @@ async fn follow_logs(
     let local_id = this_machine::machine_id_or_local(None).ok();
     let mut live = LiveClusterView::open(client);
     loop {
-        let mut hosts = machines_hosting(&view, units);
-        if hosts.is_empty() && !units.iter().any(|unit| is_known(&view, unit)) {
+        let mut hosts = machines_hosting_units(&view, units);
+        if hosts.is_empty() && !units.iter().any(|unit| is_cluster_unit(&view, unit)) {
             // Units that the cluster does not manage may run on any machine.
             hosts = view.machines.keys().cloned().collect();
         }
@@ -180,13 +181,13 @@ async fn follow_logs(
             }
         };
         let api_urls = |view: &ClusterView| {
-            view.machines.iter().map(|(id, info)| (id.clone(), info.api.clone())).collect::<Vec<_>>()
+            view.machines.iter().map(|(id, info)| (id.clone(), info.api_url.clone())).collect::<Vec<_>>()
         };
         if api_urls(&changed) != api_urls(&view) {
             let agents = AgentClient::new(settings, &changed.machines, local_id.clone())?;
             followers.set_agents(agents);
         }
-        view = ClusterView { absent: std::mem::take(&mut view.absent), ..changed };
+        view = ClusterView { absent_machines: std::mem::take(&mut view.absent_machines), ..changed };
     }
 }
 
@@ -211,7 +212,7 @@ fn build_query(args: &Args, units: Vec<UnitName>) -> Result<LogQuery, Failure> {
 }
 
 /// Returns the named units plus all instances of the named templates.
-fn with_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
+fn add_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
     let mut all = BTreeSet::new();
     for unit in named {
         let known = view.units.keys().chain(view.states.keys());
@@ -225,7 +226,7 @@ fn with_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
     all.into_iter().collect()
 }
 
-fn is_known(view: &ClusterView, unit: &UnitName) -> bool {
+fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.contains_key(unit) || view.states.contains_key(unit)
 }
 
@@ -237,32 +238,32 @@ fn select_machines(view: &ClusterView, named: &[String]) -> Result<BTreeSet<Mach
     named.iter().map(|name| view.find_machine(name)).collect()
 }
 
-/// Returns the present machines on which any of `units` is placed, assigned or reported.
-fn machines_hosting(view: &ClusterView, units: &[UnitName]) -> BTreeSet<MachineId> {
+/// Returns the online machines that host any of `units`, according to either the scheduler or the machine's own report.
+fn machines_hosting_units(view: &ClusterView, units: &[UnitName]) -> BTreeSet<MachineId> {
     let mut all = BTreeSet::new();
     for unit in units {
         all.extend(view.placed_on(unit).cloned());
         all.extend(view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned()));
-        all.extend(view.assigned.get(unit).into_iter().flatten().cloned());
+        all.extend(view.assigned_machines.get(unit).into_iter().flatten().cloned());
     }
     all.retain(|machine| view.machines.contains_key(machine));
     all
 }
 
-/// Prints the machines whose journals could not be read.
+/// Prints a warning for the machines whose journals could not be read.
 ///
 /// # Errors
-/// One of those machines hosts a requested unit.
+/// Fails if one of those machines hosts a requested unit.
 fn report_missing_journals(
     view: &ClusterView,
     units: &[UnitName],
     errors: &BTreeMap<MachineId, String>,
     without_api: &[MachineId],
 ) -> Result<(), Failure> {
-    let hosts = machines_hosting(view, units);
+    let hosts = machines_hosting_units(view, units);
     let mut missing = None;
     let absent: BTreeSet<&MachineId> =
-        units.iter().filter_map(|unit| view.absent_machine_with(unit)).collect();
+        units.iter().filter_map(|unit| view.absent_machine_hosting(unit)).collect();
     for machine in absent {
         errln!("muster: {} is absent; its log entries are missing", view.machine_name(machine));
         missing = Some(());
@@ -295,17 +296,17 @@ fn report_missing_journals(
 }
 
 struct EntryPrinter {
-    names: BTreeMap<MachineId, String>,
+    machine_names: BTreeMap<MachineId, String>,
     format: Format,
 }
 
 impl EntryPrinter {
     fn new(view: &ClusterView, format: Format) -> Self {
-        Self { names: view.log_prefixes(), format }
+        Self { machine_names: view.log_prefixes(), format }
     }
 
     fn print(&self, entry: &JournalEntry) -> Result<(), Failure> {
-        let name = self.names.get(&entry.machine).map_or(entry.machine.short(), String::as_str);
+        let name = self.machine_names.get(&entry.machine).map_or(entry.machine.short(), String::as_str);
         match self.format {
             Format::Json => jsonln!(serde_json::to_string(entry)?),
             Format::Simple => out!("{}", entry.format(name, TimestampStyle::Short)),

@@ -20,7 +20,7 @@ mod verify;
 mod view;
 mod wait;
 
-pub(in crate::cli) use drain::{drain, set_leaving};
+pub(in crate::cli) use drain::{drain, set_machine_leaving};
 pub(in crate::cli) use list::{COLUMNS, UnitRow, row_cells, simple_table as table, unit_rows};
 pub(in crate::cli) use preview::DryRunArgs;
 pub(in crate::cli) use temp_dir::PrivateTempDir;
@@ -236,7 +236,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let units = expand_all_braces(&args.units)?;
                 if args.caution != DryRunArgs::default() {
                     let starts = preview::planned_starts(&client, &units, args.replace).await?;
-                    if !args.caution.confirm_start(&client, &starts).await? {
+                    if !args.caution.should_start_units(&client, &starts).await? {
                         return Ok(());
                     }
                 }

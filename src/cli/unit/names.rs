@@ -10,10 +10,10 @@ use crate::model::tree::DirectoryTree;
 use crate::model::{self, UNITS_DIR, replicas};
 use crate::registry::{self, RegistryError};
 
-/// Resolves names and patterns such as `web@*`. Patterns match stored units.
+/// Converts command-line arguments to unit names. A pattern such as `web@*` expands to the matching units in the store.
 ///
 /// # Errors
-/// A name is invalid, or a pattern matches nothing.
+/// Fails if a name is invalid or a pattern matches nothing.
 pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
     if !arguments.iter().any(|argument| is_pattern(argument)) {
         return unit_names(arguments);
@@ -67,7 +67,7 @@ pub(super) async fn expand_patterns(client: &Client, arguments: &[String]) -> Re
     Ok(all)
 }
 
-/// Replaces each replicated template with its replicas.
+/// Returns `units` with each template that sets `Replicas=` replaced by the names of its instances.
 pub(super) async fn expand_replicas(client: &Client, units: &[UnitName]) -> Result<Vec<UnitName>, Failure> {
     let mut all = Vec::new();
     for unit in units {

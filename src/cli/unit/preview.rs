@@ -35,7 +35,7 @@ pub(in crate::cli) struct DryRunArgs {
 struct PlanPreview {
     lines: Vec<String>,
     /// At least one unit cannot be placed.
-    is_impossible: bool,
+    has_unplaceable_unit: bool,
 }
 
 impl PlanPreview {
@@ -55,11 +55,11 @@ impl PlanPreview {
         };
         Self {
             lines: actions.iter().map(line).collect(),
-            is_impossible: actions.iter().any(|action| matches!(action, PlacementAction::Wait { .. })),
+            has_unplaceable_unit: actions.iter().any(|action| matches!(action, PlacementAction::Wait { .. })),
         }
     }
 
-    /// Returns the hash that `--if-plan` compares.
+    /// Returns a short hash that identifies this plan. `--dry-run` prints it, and the user can pass it to `--if-plan`.
     fn id(&self) -> String {
         unitfile::hash(&self.lines.join("\n")).chars().take(PLAN_ID_DIGITS).collect()
     }
@@ -68,10 +68,11 @@ impl PlanPreview {
 pub(super) struct PlannedStart {
     unit: UnitName,
     record: UnitRecord,
-    /// The start replaces the stored unit text.
-    replaces_text: bool,
+    /// Whether the command also replaces the unit's file in the store.
+    replaces_unit_file: bool,
     is_running: bool,
-    /// Display text for where the unit is currently placed, or `None` if it needs a new placement.
+    /// Description of the machine or machines on which the unit is placed, for display. `None` if the scheduler must
+    /// still choose a machine.
     location: Option<String>,
 }
 
@@ -83,22 +84,31 @@ impl PlannedStart {
             true => Some("every machine that may run it".into()),
             false => placed.map(|id| view.machine_name(id)),
         };
-        Self { replaces_text, is_running: view.running_on(&unit).is_some(), location, unit, record }
+        Self {
+            replaces_unit_file: replaces_text,
+            is_running: view.running_on(&unit).is_some(),
+            location,
+            unit,
+            record,
+        }
     }
 
-    /// Returns the `--dry-run` line for a change that the scheduler's `actions` do not show: replacing the unit file, or
-    /// starting or restarting the unit on its current machine.
+    /// Returns a line for `--dry-run` that says whether the unit's file would be replaced and whether the unit would be
+    /// started or restarted in place. Returns `None` if neither applies. New placements are in `actions` and are printed
+    /// separately.
     fn describe(&self, actions: &[PlacementAction]) -> Option<String> {
         let is_placed = |action: &PlacementAction| matches!(action, PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. } if *unit == self.unit);
         let start = match &self.location {
-            Some(location) if !actions.iter().any(is_placed) => match (self.is_running, self.replaces_text) {
-                (false, _) => Some(format!("started on {location}")),
-                (true, true) => Some(format!("restarted on {location}")),
-                (true, false) => None,
-            },
+            Some(location) if !actions.iter().any(is_placed) => {
+                match (self.is_running, self.replaces_unit_file) {
+                    (false, _) => Some(format!("started on {location}")),
+                    (true, true) => Some(format!("restarted on {location}")),
+                    (true, false) => None,
+                }
+            }
             _ => None,
         };
-        let text = self.replaces_text.then(|| "unit file replaced".to_string());
+        let text = self.replaces_unit_file.then(|| "unit file replaced".to_string());
         let effects: Vec<String> = text.into_iter().chain(start).collect();
         (!effects.is_empty()).then(|| format!("{}: {}", self.unit, effects.join(", ")))
     }
@@ -111,24 +121,23 @@ impl DryRunArgs {
     /// # Errors
     /// Fails if the store does not respond or the plan has changed. A dry run that finds changes also returns an error,
     /// which carries the exit status.
-    pub async fn confirm(
+    pub async fn should_apply_change(
         &self,
         client: &Client,
         change: impl FnOnce(&mut ClusterState),
     ) -> Result<bool, Failure> {
-        self.confirm_plan(client, |cluster| plan_difference(cluster, change)).await
+        self.should_apply_plan(client, |cluster| actions_caused_by_change(cluster, change)).await
     }
 
-    /// Applies `--dry-run` and `--if-plan` to a request to start units. Returns whether to proceed, like
-    /// [`Self::confirm`].
-    pub(super) async fn confirm_start(
+    /// Handles `--dry-run` and `--if-plan` for `muster unit start`. Returns whether the caller should start the units.
+    pub(super) async fn should_start_units(
         &self,
         client: &Client,
         starts: &[PlannedStart],
     ) -> Result<bool, Failure> {
-        self.confirm_preview(client, |cluster| {
+        self.print_or_verify_plan(client, |cluster| {
             let records = starts.iter().map(|start| (start.unit.clone(), start.record.clone()));
-            let actions = plan_difference(cluster, |cluster| {
+            let actions = actions_caused_by_change(cluster, |cluster| {
                 cluster.units.extend(records);
                 replicas::expand_templates(&mut cluster.units);
             });
@@ -139,17 +148,17 @@ impl DryRunArgs {
         .await
     }
 
-    /// Applies `--dry-run` and `--if-plan` to the placement actions that `plan` returns. Returns whether to proceed,
-    /// like [`Self::confirm`].
-    pub async fn confirm_plan(
+    /// Handles `--dry-run` and `--if-plan` for the placement changes that the function `plan` computes. Returns whether
+    /// the caller should make the changes.
+    pub async fn should_apply_plan(
         &self,
         client: &Client,
         plan: impl FnOnce(&ClusterState) -> Vec<PlacementAction>,
     ) -> Result<bool, Failure> {
-        self.confirm_preview(client, |cluster| PlanPreview::new(cluster, &plan(cluster))).await
+        self.print_or_verify_plan(client, |cluster| PlanPreview::new(cluster, &plan(cluster))).await
     }
 
-    async fn confirm_preview(
+    async fn print_or_verify_plan(
         &self,
         client: &Client,
         preview: impl FnOnce(&ClusterState) -> PlanPreview,
@@ -176,7 +185,7 @@ impl DryRunArgs {
             outln!("{line}");
         }
         outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
-        Err(Failure::with_code(if preview.is_impossible { 1 } else { CHANGES_FOUND_STATUS }, ""))
+        Err(Failure::with_code(if preview.has_unplaceable_unit { 1 } else { CHANGES_FOUND_STATUS }, ""))
     }
 }
 
@@ -186,15 +195,19 @@ pub(super) async fn load_cluster(client: &Client) -> Result<ClusterState, Failur
     Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 
-/// Returns the placement actions that `change` causes. Omits actions that the scheduler would take anyway.
-fn plan_difference(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> Vec<PlacementAction> {
+/// Returns the scheduler actions that would result from applying `change` to the cluster state. Omits actions that the
+/// scheduler would take without the change.
+fn actions_caused_by_change(
+    cluster: &ClusterState,
+    change: impl FnOnce(&mut ClusterState),
+) -> Vec<PlacementAction> {
     let baseline = plan(cluster);
     let mut cluster = cluster.clone();
     change(&mut cluster);
     plan(&cluster).into_iter().filter(|action| !baseline.contains(action)).collect()
 }
 
-/// Returns the starts that `muster unit start` would perform for `arguments`.
+/// Describes what `muster unit start` would do to each unit in `arguments`, without changing anything.
 pub(super) async fn planned_starts(
     client: &Client,
     arguments: &[String],
@@ -225,7 +238,7 @@ mod tests {
     use crate::schedule::MachineState;
 
     fn compare(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> PlanPreview {
-        PlanPreview::new(cluster, &plan_difference(cluster, change))
+        PlanPreview::new(cluster, &actions_caused_by_change(cluster, change))
     }
 
     fn cluster() -> ClusterState {
@@ -252,7 +265,7 @@ mod tests {
         add(&mut before, "old.service", UnitOptions::default());
         let effects = compare(&before, |cluster| add(cluster, "web.service", UnitOptions::default()));
         assert_eq!(effects.lines, ["web.service: to m2/m2 (least loaded (0))"]);
-        assert!(!effects.is_impossible);
+        assert!(!effects.has_unplaceable_unit);
         let other = compare(&before, |cluster| add(cluster, "db.service", UnitOptions::default()));
         assert!(effects.id().len() == PLAN_ID_DIGITS && effects.id() != other.id());
         assert_eq!(compare(&before, |_| {}).lines, Vec::<String>::new());
@@ -263,8 +276,14 @@ mod tests {
         let effects = |replaces_text: bool, runs: bool, actions: &[PlacementAction]| {
             let text = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
             let (unit, record) = ("a.service".parse().unwrap(), serde_json::from_str(text).unwrap());
-            PlannedStart { unit, record, replaces_text, is_running: runs, location: Some("m1".into()) }
-                .describe(actions)
+            PlannedStart {
+                unit,
+                record,
+                replaces_unit_file: replaces_text,
+                is_running: runs,
+                location: Some("m1".into()),
+            }
+            .describe(actions)
         };
         assert_eq!(effects(true, true, &[]).unwrap(), "a.service: unit file replaced, restarted on m1");
         assert_eq!(effects(false, false, &[]).unwrap(), "a.service: started on m1");
@@ -277,6 +296,9 @@ mod tests {
     fn unplaceable_unit_makes_the_plan_impossible() {
         let nowhere = UnitOptions { machine_id: Some("m9".into()), ..UnitOptions::default() };
         let effects = compare(&cluster(), |cluster| add(cluster, "web.service", nowhere));
-        assert!(effects.is_impossible && effects.lines[0].starts_with("web.service: pending"), "{effects:?}");
+        assert!(
+            effects.has_unplaceable_unit && effects.lines[0].starts_with("web.service: pending"),
+            "{effects:?}"
+        );
     }
 }

@@ -9,71 +9,94 @@ use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
 
 /// The unit state that a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UnitGoal {
-    /// The unit is active, and its machine has processed at least the given generation of the unit record.
+pub(super) enum AwaitedUnitState {
+    /// Wait until the unit is active. The number is the version (generation) of the unit's record that its machine must
+    /// have processed.
     Started(u64),
-    /// The unit is loaded, and its machine has processed at least the given generation of the unit record.
+    /// Wait until the unit is loaded. The number is the version (generation) of the unit's record that its machine must
+    /// have processed.
     Loaded(u64),
-    /// The unit is inactive, and its machine has processed at least the given generation of the unit record.
+    /// Wait until the unit is inactive. The number is the version (generation) of the unit's record that its machine
+    /// must have processed.
     Stopped(u64),
-    /// The unit is gone from all machines. The string is the status to print then, such as `unloaded`.
+    /// Wait until the unit is removed from all machines. The string is the status to print afterwards, such as
+    /// `unloaded`.
     Removed(&'static str),
 }
 
-/// Progress towards a goal. Each variant holds a status message.
+/// Status of an operation on a unit, such as a start or stop, that a command is waiting for. Each variant holds a
+/// message for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum GoalProgress {
+pub(super) enum UnitOperationStatus {
     Reached(String),
     Pending(String),
     /// The unit failed and the scheduler will retry it.
     Retrying(String),
-    /// No progress is possible until the cluster changes.
+    /// The unit cannot be placed on any machine until the cluster changes.
     Blocked(String),
     Failed(String),
 }
 
-use GoalProgress::{Blocked, Failed, Pending, Reached, Retrying};
+use UnitOperationStatus::{Blocked, Failed, Pending, Reached, Retrying};
 
-pub(super) fn goal_progress(view: &ClusterView, unit: &UnitName, goal: UnitGoal) -> GoalProgress {
-    if let Some(progress) = replica_progress(view, unit, goal) {
+pub(super) fn unit_operation_status(
+    view: &ClusterView,
+    unit: &UnitName,
+    goal: AwaitedUnitState,
+) -> UnitOperationStatus {
+    if let Some(progress) = combined_replica_status(view, unit, goal) {
         return progress;
     }
-    let is_replica =
-        unit.template().is_some() && view.units.contains_key(unit) && !view.indices.contains_key(unit);
+    let is_replica = unit.template().is_some()
+        && view.units.contains_key(unit)
+        && !view.unit_modified_indexes.contains_key(unit);
     match goal {
-        UnitGoal::Removed(_) if is_replica => Reached("now managed as a replica of its template".into()),
-        UnitGoal::Started(generation) => start_progress(view, unit, generation),
-        UnitGoal::Loaded(generation) => load_progress(view, unit, generation),
-        UnitGoal::Stopped(generation) => stop_progress(view, unit, generation),
-        UnitGoal::Removed(label) => match view.states.get(unit).and_then(|states| states.iter().next()) {
-            Some((id, state)) => {
-                Pending(format!("being removed from {}{}", view.machine_name(id), error_suffix(state)))
+        AwaitedUnitState::Removed(_) if is_replica => {
+            Reached("now managed as a replica of its template".into())
+        }
+        AwaitedUnitState::Started(generation) => unit_start_status(view, unit, generation),
+        AwaitedUnitState::Loaded(generation) => unit_load_status(view, unit, generation),
+        AwaitedUnitState::Stopped(generation) => unit_stop_status(view, unit, generation),
+        AwaitedUnitState::Removed(label) => {
+            match view.states.get(unit).and_then(|states| states.iter().next()) {
+                Some((id, state)) => {
+                    Pending(format!("being removed from {}{}", view.machine_name(id), error_suffix(state)))
+                }
+                None => match view.assigned_machines.get(unit).and_then(|machines| machines.iter().next()) {
+                    Some(id) => Pending(pending_removal_message(view, unit, id)),
+                    None => Reached(label.into()),
+                },
             }
-            None => match view.assigned.get(unit).and_then(|machines| machines.iter().next()) {
-                Some(id) => Pending(removal_status(view, unit, id)),
-                None => Reached(label.into()),
-            },
-        },
+        }
     }
 }
 
-/// Returns the combined progress of a template's replicas. Returns `None` for other units, or once all replicas are
-/// removed.
-fn replica_progress(view: &ClusterView, template: &UnitName, goal: UnitGoal) -> Option<GoalProgress> {
+/// Returns the combined status of all replicas of `template` on their way to `goal`. Returns `None` if the unit is not a
+/// template, or if the goal is removal and no replicas remain.
+fn combined_replica_status(
+    view: &ClusterView,
+    template: &UnitName,
+    goal: AwaitedUnitState,
+) -> Option<UnitOperationStatus> {
     let is_instance = |unit: &&UnitName| unit.template().as_ref() == Some(template);
     // Skip explicitly created instances, which have their own records.
     let instances: BTreeSet<&UnitName> = match goal {
         _ if !template.is_template() => return None,
-        UnitGoal::Removed(_) => {
-            let remaining = view.states.keys().chain(view.assigned.keys()).filter(is_instance);
+        AwaitedUnitState::Removed(_) => {
+            let remaining = view.states.keys().chain(view.assigned_machines.keys()).filter(is_instance);
             remaining.filter(|unit| !view.units.contains_key(*unit)).collect()
         }
-        _ => view.units.keys().filter(is_instance).filter(|unit| !view.indices.contains_key(*unit)).collect(),
+        _ => view
+            .units
+            .keys()
+            .filter(is_instance)
+            .filter(|unit| !view.unit_modified_indexes.contains_key(*unit))
+            .collect(),
     };
     let count = instances.len();
     let (mut reached, mut first_pending) = (0, None);
     for unit in instances {
-        match goal_progress(view, unit, goal) {
+        match unit_operation_status(view, unit, goal) {
             Reached(_) => reached += 1,
             Pending(text) => drop(first_pending.get_or_insert(format!("{unit} {text}"))),
             Retrying(text) => return Some(Retrying(format!("{unit} {text}"))),
@@ -82,11 +105,11 @@ fn replica_progress(view: &ClusterView, template: &UnitName, goal: UnitGoal) -> 
         }
     }
     let label = match goal {
-        UnitGoal::Started(_) => "active",
-        UnitGoal::Loaded(_) => "loaded",
-        UnitGoal::Stopped(_) => "inactive",
-        UnitGoal::Removed(_) if count == 0 => return None,
-        UnitGoal::Removed(label) => label,
+        AwaitedUnitState::Started(_) => "active",
+        AwaitedUnitState::Loaded(_) => "loaded",
+        AwaitedUnitState::Stopped(_) => "inactive",
+        AwaitedUnitState::Removed(_) if count == 0 => return None,
+        AwaitedUnitState::Removed(label) => label,
     };
     Some(match first_pending {
         Some(text) => Pending(format!("{reached} of {count} {label}; {text}")),
@@ -94,30 +117,30 @@ fn replica_progress(view: &ClusterView, template: &UnitName, goal: UnitGoal) -> 
     })
 }
 
-fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
+fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     let is_reload = match view.units.get(unit) {
         Some(record) if record.desired != DesiredUnitState::Launched => {
             return Failed(format!("another client changed the desired state to {}", record.desired));
         }
-        Some(record) if record.options.global => return global_start_progress(view, unit, generation),
-        Some(record) => record.verb == UnitJobType::Reload,
+        Some(record) if record.options.global => return global_unit_start_status(view, unit, generation),
+        Some(record) => record.job_type == UnitJobType::Reload,
         None => return Failed("destroyed by another client".into()),
     };
-    let (name, state) = match state_after_request(view, unit, generation) {
+    let (name, state) = match unit_state_at_generation(view, unit, generation) {
         Ok(reported) => reported,
         Err(progress) => return progress,
     };
-    if let Some(target) = pending_activated_unit(view, unit, state) {
+    if let Some(target) = unit_awaited_by_trigger(view, unit, state) {
         return Pending(format!("waiting for {target} on {name}"));
     }
     let (active, sub) = (&state.active, &state.sub);
     match active.as_str() {
-        "active" | "reloading" if is_reload && !state.problem.is_empty() => {
-            Failed(format!("{active} ({sub}) on {name}, but the reload failed: {}", state.problem))
+        "active" | "reloading" if is_reload && !state.error.is_empty() => {
+            Failed(format!("{active} ({sub}) on {name}, but the reload failed: {}", state.error))
         }
         "active" | "reloading" => Reached(format!("active ({sub}) on {name}")),
         "activating" | "deactivating" => Pending(format!("{active} ({sub}) on {name}")),
-        _ if !state.problem.is_empty() => Failed(format!("{active} on {name}: {}", state.problem)),
+        _ if !state.error.is_empty() => Failed(format!("{active} on {name}: {}", state.error)),
         "inactive" if state.finished => Reached(format!("finished on {name}")),
         "inactive" if state.result != "success" && !state.result.is_empty() => {
             Failed(format!("inactive on {name}: {}", state.result))
@@ -130,17 +153,19 @@ fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalP
     }
 }
 
-/// Returns the unit that the timer, path or socket `trigger` activates, if `trigger` is still waiting for that unit to
-/// be installed on the same machine. Returns `None` if the unit is not expected to arrive there.
-fn pending_activated_unit(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
-    let target = parse_missing_target(&state.problem).filter(|_| state.active != "active")?;
+/// Returns the unit that the timer, path or socket unit `trigger` is waiting for. A trigger cannot start until the unit
+/// that it activates is installed on the same machine.
+///
+/// Returns `None` if `trigger` is not waiting, or if the missing unit is not going to be installed there.
+fn unit_awaited_by_trigger(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
+    let target = parse_missing_target(&state.error).filter(|_| state.active != "active")?;
     let record = view
         .units
         .get(&target)
         .filter(|record| record.desired > DesiredUnitState::Inactive || target.is_template())?;
-    let Some(placement) = view.schedule.get(&target) else { return Some(target) };
+    let Some(placement) = view.placements.get(&target) else { return Some(target) };
     let is_coming = if placement.machine.as_ref() == view.placed_on(trigger) {
-        !matches!(state_after_request(view, &target, 0), Err(Failed(_) | Blocked(_)))
+        !matches!(unit_state_at_generation(view, &target, 0), Err(Failed(_) | Blocked(_)))
     } else {
         // A unit with `MachineOf=` is placed up to one scheduling round after its trigger.
         record.options.machine_of.contains(trigger) && placement.generation < state.generation
@@ -150,16 +175,16 @@ fn pending_activated_unit(view: &ClusterView, trigger: &UnitName, state: &UnitSt
 
 /// Returns whether the scheduler will retry the failed unit.
 fn will_retry(view: &ClusterView, unit: &UnitName) -> bool {
-    let (Some(record), Some(placement)) = (view.units.get(unit), view.schedule.get(unit)) else {
+    let (Some(record), Some(placement)) = (view.units.get(unit), view.placements.get(unit)) else {
         return false;
     };
-    let tries = placement.failures.count_for(record.generation);
+    let tries = placement.failures.count_for_generation(record.generation);
     !record.options.on_failure.is_give_up() && tries < record.options.failure_limit()
 }
 
 /// Formats a failed unit's result and last log lines.
 fn failure_text(state: &UnitState) -> String {
-    let status = match (state.result.as_str(), state.exit) {
+    let status = match (state.result.as_str(), state.exit_status) {
         ("exit-code", Some(status)) => format!("exit-code, status {status}"),
         ("signal" | "core-dump", Some(signal)) => format!("{}, signal {signal}", state.result),
         _ => state.result.clone(),
@@ -167,7 +192,7 @@ fn failure_text(state: &UnitState) -> String {
     state.log.iter().fold(status, |text, line| format!("{text}\n    {line}"))
 }
 
-fn load_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
+fn unit_load_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     match view.units.get(unit) {
         Some(record) if record.desired == DesiredUnitState::Inactive => {
             return Failed("another client changed the desired state to inactive".into());
@@ -176,25 +201,25 @@ fn load_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalPr
         Some(_) => {}
         None => return Failed("destroyed by another client".into()),
     }
-    match state_after_request(view, unit, generation) {
-        Ok((name, state)) if !state.problem.is_empty() => Failed(format!("on {name}: {}", state.problem)),
+    match unit_state_at_generation(view, unit, generation) {
+        Ok((name, state)) if !state.error.is_empty() => Failed(format!("on {name}: {}", state.error)),
         Ok((name, _)) => Reached(format!("loaded on {name}")),
         Err(progress) => progress,
     }
 }
 
-/// Returns the name of the unit's machine and the unit state that the machine reports. If the machine has not yet
-/// processed version `generation` of the unit's record, returns `Err` with the progress to display.
-fn state_after_request<'a>(
+/// Returns the name of the unit's machine and the unit's state there, once that machine has processed version
+/// `generation` of the unit's record. Until then, returns `Err` with the status to show the user.
+fn unit_state_at_generation<'a>(
     view: &'a ClusterView,
     unit: &UnitName,
     generation: u64,
-) -> Result<(String, &'a UnitState), GoalProgress> {
-    let Some(placement) = view.schedule.get(unit) else {
+) -> Result<(String, &'a UnitState), UnitOperationStatus> {
+    let Some(placement) = view.placements.get(unit) else {
         return Err(Pending("waiting to be placed".into()));
     };
     let Some(id) = &placement.machine else {
-        let is_processed = placement.request >= generation;
+        let is_processed = placement.unit_generation >= generation;
         return Err(if is_processed {
             Blocked(placement.reason.clone())
         } else {
@@ -206,7 +231,7 @@ fn state_after_request<'a>(
         return Err(Pending(format!("placed on {name}, which is absent")));
     }
     let Some(state) = view.states.get(unit).and_then(|states| states.get(id)) else {
-        if let Some(other) = view.blocked_by(unit, id) {
+        if let Some(other) = view.machine_blocking_start(unit, id) {
             let other = view.machine_name(other);
             return Err(Pending(format!(
                 "placed on {name}, pending until it is known to have stopped on {other}"
@@ -214,14 +239,14 @@ fn state_after_request<'a>(
         }
         return Err(Pending(format!("placed on {name}")));
     };
-    if state.request < generation || state.generation < placement.generation {
+    if state.unit_generation < generation || state.generation < placement.generation {
         return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));
     }
     if state.refused {
         let message = view.rejection_text(id, state);
         // The machine's rejection of the unit is final once the scheduler has found no other machine and has recorded
         // the failure.
-        let is_final = placement.failures.has_failed_on(state.request, id);
+        let is_final = placement.failures.has_failed_on(state.unit_generation, id);
         return Err(if is_final {
             Failed(message)
         } else {
@@ -233,13 +258,12 @@ fn state_after_request<'a>(
 
 /// Formats the unit's error, if any, as a suffix for a status message.
 fn error_suffix(state: &UnitState) -> String {
-    if state.problem.is_empty() { String::new() } else { format!(": {}", state.problem) }
+    if state.error.is_empty() { String::new() } else { format!(": {}", state.error) }
 }
 
-/// Returns the status message for a unit that must still be removed from machine `id`, which reports no state for the
-/// unit.
-fn removal_status(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
-    match view.absent_machine_with(unit) {
+/// Returns the status message to show while waiting for machine `id` to confirm that it has removed a unit.
+fn pending_removal_message(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
+    match view.absent_machine_hosting(unit) {
         Some(absent) => {
             format!("{} is absent and will stop the unit when it returns", view.machine_name(absent))
         }
@@ -247,11 +271,14 @@ fn removal_status(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String
     }
 }
 
-/// Returns the progress of starting a global unit. Each machine decides for itself whether to run the unit, so a
-/// successful start on one machine is enough.
-fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
-    let unplaced =
-        view.schedule.get(unit).filter(|record| record.machine.is_none() && record.request >= generation);
+/// Returns the status of starting a global unit, which runs on every eligible machine. The start counts as successful
+/// once one machine runs the unit. The command cannot wait for all of them, because each machine determines its own
+/// eligibility.
+fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
+    let unplaced = view
+        .placements
+        .get(unit)
+        .filter(|record| record.machine.is_none() && record.unit_generation >= generation);
     if let Some(record) = unplaced {
         return Blocked(record.reason.clone());
     }
@@ -260,7 +287,7 @@ fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -
         .get(unit)
         .into_iter()
         .flatten()
-        .filter(|(_, state)| state.request >= generation)
+        .filter(|(_, state)| state.unit_generation >= generation)
         .collect();
     let on = |predicate: fn(&UnitState) -> bool| {
         let names = reports.iter().filter(|(_, state)| predicate(state)).map(|(id, _)| view.machine_name(id));
@@ -274,10 +301,10 @@ fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -
     }
     let error_text = |id: &MachineId, state: &UnitState| match state.active.as_str() {
         _ if state.refused => Some(view.rejection_text(id, state)),
-        _ if parse_missing_target(&state.problem).is_some()
-            && pending_activated_unit(view, unit, state).is_none() =>
+        _ if parse_missing_target(&state.error).is_some()
+            && unit_awaited_by_trigger(view, unit, state).is_none() =>
         {
-            Some(format!("inactive on {}: {}", view.machine_name(id), state.problem))
+            Some(format!("inactive on {}: {}", view.machine_name(id), state.error))
         }
         "failed" => Some(format!("failed on {}: {}", view.machine_name(id), failure_text(state))),
         _ => None,
@@ -294,20 +321,20 @@ fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -
     }
 }
 
-fn stop_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
+fn unit_stop_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     let empty = Default::default();
     let states = view.states.get(unit).unwrap_or(&empty);
     let running = states.iter().find(|(_, state)| !matches!(state.active.as_str(), "inactive" | "failed"));
     if let Some((id, state)) = running {
         return Pending(format!("{} ({}) on {}", state.active, state.sub, view.machine_name(id)));
     }
-    if let Some(id) = view.absent_machine_with(unit) {
-        return Pending(removal_status(view, unit, id));
+    if let Some(id) = view.absent_machine_hosting(unit) {
+        return Pending(pending_removal_message(view, unit, id));
     }
     let placed = view.placed_on(unit).filter(|id| view.machines.contains_key(*id));
     let global = view.units.get(unit).is_some_and(|record| record.options.global);
     match placed.filter(|_| !global) {
-        Some(id) if states.get(id).is_none_or(|state| state.request < generation) => {
+        Some(id) if states.get(id).is_none_or(|state| state.unit_generation < generation) => {
             Pending(format!("waiting for {}", view.machine_name(id)))
         }
         _ => Reached("inactive".into()),
@@ -327,7 +354,7 @@ mod tests {
         let states = if state.is_empty() { String::new() } else { one("m1", state) };
         ClusterView {
             units: serde_json::from_str(&one("a.service", record)).unwrap(),
-            schedule: serde_json::from_str(&one("a.service", placement)).unwrap(),
+            placements: serde_json::from_str(&one("a.service", placement)).unwrap(),
             states: serde_json::from_str(&one("a.service", &states)).unwrap(),
             machines: serde_json::from_str(&one("m1", machine)).unwrap(),
             ..ClusterView::default()
@@ -350,8 +377,9 @@ mod tests {
 
     #[test]
     fn start_completes_once_the_machine_handles_the_request() {
-        let at =
-            |state: String| goal_progress(&view(LAUNCHED, PLACED, &state), &unit(), UnitGoal::Started(3));
+        let at = |state: String| {
+            unit_operation_status(&view(LAUNCHED, PLACED, &state), &unit(), AwaitedUnitState::Started(3))
+        };
         assert_eq!(at(state("active", 7, 3)), Reached("active (x) on one/m1".into()));
         assert_eq!(at(state("failed", 7, 2)), Pending("failed (x) on one/m1".into()));
         assert_eq!(at(state("active", 6, 3)), Pending("active (x) on one/m1".into()));
@@ -365,7 +393,11 @@ mod tests {
             let record = LAUNCHED.replace("{}", options);
             let failures = format!(r#""request":2,"failures":{{"request":3,"count":{count},"on":["m1"]}}"#);
             let placed = PLACED.replace(r#""request":2"#, &failures);
-            goal_progress(&view(&record, &placed, &state("failed", 7, 3)), &unit(), UnitGoal::Started(3))
+            unit_operation_status(
+                &view(&record, &placed, &state("failed", 7, 3)),
+                &unit(),
+                AwaitedUnitState::Started(3),
+            )
         };
         assert!(matches!(at("{}", 0), Failed(_)));
         let restarts = r#"{"on_failure":"restart","failure_limit":2}"#;
@@ -379,7 +411,7 @@ mod tests {
             let unplaced = format!(
                 r#"{{"machine":null,"generation":7,"reason":"full","since":"","request":{generation}}}"#
             );
-            goal_progress(&view(LAUNCHED, &unplaced, ""), &unit(), UnitGoal::Started(3))
+            unit_operation_status(&view(LAUNCHED, &unplaced, ""), &unit(), AwaitedUnitState::Started(3))
         };
         assert_eq!(at(3), Blocked("full".into()));
         assert_eq!(at(2), Pending("waiting to be placed".into()));
@@ -387,12 +419,14 @@ mod tests {
 
     #[test]
     fn stop_completes_once_the_request_is_handled_and_the_unit_inactive() {
-        let at = |state: String| goal_progress(&view(LOADED, PLACED, &state), &unit(), UnitGoal::Stopped(4));
+        let at = |state: String| {
+            unit_operation_status(&view(LOADED, PLACED, &state), &unit(), AwaitedUnitState::Stopped(4))
+        };
         assert_eq!(at(state("active", 7, 3)), Pending("active (x) on one/m1".into()));
         assert_eq!(at(state("inactive", 7, 3)), Pending("waiting for one/m1".into()));
         assert_eq!(at(state("inactive", 7, 4)), Reached("inactive".into()));
         assert_eq!(
-            goal_progress(&view(LOADED, "", ""), &unit(), UnitGoal::Stopped(4)),
+            unit_operation_status(&view(LOADED, "", ""), &unit(), AwaitedUnitState::Stopped(4)),
             Reached("inactive".into())
         );
     }
@@ -409,7 +443,7 @@ mod tests {
                 states.map(|(id, state)| (id.parse().unwrap(), serde_json::from_str(state).unwrap()));
             view.states.insert(unit(), states.collect());
             assert_eq!(view.name_conflict(&unit()), None, "it may be asked for again");
-            goal_progress(&view, &unit(), UnitGoal::Started(3))
+            unit_operation_status(&view, &unit(), AwaitedUnitState::Started(3))
         };
         let refused = |generation: u64| {
             state("inactive", 3, generation)
@@ -434,8 +468,14 @@ mod tests {
 
     #[test]
     fn withdrawn_request_fails() {
-        assert!(matches!(goal_progress(&view(LOADED, PLACED, ""), &unit(), UnitGoal::Started(3)), Failed(_)));
-        assert!(matches!(goal_progress(&view("", "", ""), &unit(), UnitGoal::Started(3)), Failed(_)));
+        assert!(matches!(
+            unit_operation_status(&view(LOADED, PLACED, ""), &unit(), AwaitedUnitState::Started(3)),
+            Failed(_)
+        ));
+        assert!(matches!(
+            unit_operation_status(&view("", "", ""), &unit(), AwaitedUnitState::Started(3)),
+            Failed(_)
+        ));
     }
 
     #[test]
@@ -444,11 +484,12 @@ mod tests {
         let at = |service: &str, placement: &str| {
             let mut view = view(service, placement, "");
             let problem = crate::model::trigger::missing_target_message(&timer, &unit());
-            let state = UnitState { problem, ..serde_json::from_str(&state("inactive", 7, 3)).unwrap() };
+            let state =
+                UnitState { error: problem, ..serde_json::from_str(&state("inactive", 7, 3)).unwrap() };
             view.units.insert(timer.clone(), serde_json::from_str(LAUNCHED).unwrap());
-            view.schedule.insert(timer.clone(), serde_json::from_str(PLACED).unwrap());
+            view.placements.insert(timer.clone(), serde_json::from_str(PLACED).unwrap());
             view.states.insert(timer.clone(), [("m1".parse().unwrap(), state)].into());
-            goal_progress(&view, &timer, UnitGoal::Started(3))
+            unit_operation_status(&view, &timer, AwaitedUnitState::Started(3))
         };
         assert_eq!(at(LOADED, PLACED), Pending("waiting for a.service on one/m1".into()));
         for failed in [at("", ""), at(LOADED, &PLACED.replace("m1", "m2"))] {

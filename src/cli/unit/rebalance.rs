@@ -13,7 +13,7 @@ use crate::client::{Client, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime};
-use crate::schedule::balance::{all_moves, units_in_transition};
+use crate::schedule::balance::{plan_all_moves, units_in_transition};
 
 /// Requests a rebalance and prints each move.
 pub(super) async fn rebalance(
@@ -21,7 +21,7 @@ pub(super) async fn rebalance(
     dry_run: &DryRunArgs,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    if !dry_run.confirm_plan(client, all_moves).await? {
+    if !dry_run.should_apply_plan(client, plan_all_moves).await? {
         return Ok(());
     }
     let before = placements(&ClusterView::load(client).await?);
@@ -69,7 +69,7 @@ pub(super) async fn rebalance(
 }
 
 fn placements(view: &ClusterView) -> BTreeMap<UnitName, MachineId> {
-    view.schedule
+    view.placements
         .iter()
         .filter_map(|(unit, placement)| Some((unit.clone(), placement.machine.clone()?)))
         .collect()

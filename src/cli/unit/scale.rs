@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::preview::DryRunArgs;
-use super::progress::UnitGoal;
+use super::progress::AwaitedUnitState;
 use super::view::ClusterView;
 use super::{WaitArgs, source, unit_name, wait};
 use crate::cli::{Failure, budget};
@@ -35,7 +35,7 @@ pub(super) async fn scale(
         return Err(Failure::new(format!("{template}: {reason}")));
     };
     // Scaling down keeps instances that were started explicitly, because they have their own records.
-    let stored_units = ClusterView::load_units(client).await?.indices;
+    let stored_units = ClusterView::load_units(client).await?.unit_modified_indexes;
     let surplus = replicas::instance_names(&template, before)
         .skip(count as usize)
         .filter(|unit| !stored_units.contains_key(unit));
@@ -45,11 +45,11 @@ pub(super) async fn scale(
             cluster.units.remove(unit);
         }
         if let Some(record) = cluster.units.get_mut(&template) {
-            record.scale = Some(count);
+            record.replicas_override = Some(count);
         }
         replicas::expand_templates(&mut cluster.units);
     };
-    if !dry_run.confirm(client, apply_scale).await? {
+    if !dry_run.should_apply_change(client, apply_scale).await? {
         return Ok(());
     }
     let is_started = stored.record.desired == DesiredUnitState::Launched;
@@ -61,8 +61,8 @@ pub(super) async fn scale(
     if !is_started || wait_args.no_block {
         return Ok(());
     }
-    let mut goals: BTreeMap<UnitName, UnitGoal> =
-        surplus.into_iter().map(|unit| (unit, UnitGoal::Removed("removed"))).collect();
-    goals.insert(template, UnitGoal::Started(generation));
-    wait::wait_for_goals(client, goals, wait_args).await
+    let mut goals: BTreeMap<UnitName, AwaitedUnitState> =
+        surplus.into_iter().map(|unit| (unit, AwaitedUnitState::Removed("removed"))).collect();
+    goals.insert(template, AwaitedUnitState::Started(generation));
+    wait::wait_for_unit_states(client, goals, wait_args).await
 }

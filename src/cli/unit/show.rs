@@ -51,7 +51,7 @@ pub(super) async fn print_unit_status(
     let units = names::resolve_units(client, arguments).await?;
     let view = ClusterView::load(client).await?;
     let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
-        units.into_iter().partition(|unit| is_known(&view, unit));
+        units.into_iter().partition(|unit| is_cluster_unit(&view, unit));
     let unknown = unknown.iter().map(source::unknown_unit_error).collect();
     // Show a template together with its replicas.
     let with_replicas = |unit: UnitName| {
@@ -64,7 +64,7 @@ pub(super) async fn print_unit_status(
         return combine_failures(unknown);
     }
     if format == Format::Json {
-        let all: Vec<_> = units.iter().map(|unit| status_document(&view, unit)).collect();
+        let all: Vec<_> = units.iter().map(|unit| unit_status_json(&view, unit)).collect();
         jsonln!(serde_json::to_string_pretty(&all)?);
     } else {
         let systemd_texts = fetch_systemd_status(settings, &view, &units).await?;
@@ -128,24 +128,24 @@ fn replica_count(view: &ClusterView, unit: &UnitName) -> Option<u32> {
     replicas::count(unit, view.units.get(unit)?)
 }
 
-/// Whether a unit runs somewhere, and has failed nowhere.
+/// Returns whether the unit is running on at least one machine and has not failed on any.
 fn is_active(view: &ClusterView, unit: &UnitName) -> bool {
     let states = || view.states.get(unit).into_iter().flat_map(|states| states.values());
     states().any(|state| matches!(state.active.as_str(), "active" | "reloading"))
         && states().all(|state| state.active != "failed")
 }
 
-fn is_known(view: &ClusterView, unit: &UnitName) -> bool {
-    view.units.contains_key(unit) || view.states.contains_key(unit) || view.unreadable.contains_key(unit)
+fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
+    view.units.contains_key(unit) || view.states.contains_key(unit) || view.parse_errors.contains_key(unit)
 }
 
-fn status_document(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
+fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
     json!({
         "unit": unit,
         "record": view.units.get(unit),
-        "schedule": view.schedule.get(unit),
+        "schedule": view.placements.get(unit),
         "states": view.states.get(unit),
-        "error": view.unreadable.get(unit),
+        "error": view.parse_errors.get(unit),
     })
 }
 
@@ -153,7 +153,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     let mut lines = vec![unit.to_string()];
     let mut add_line =
         |name: &str, text: String| lines.push(format!("  {name:<10}{}", strip_controls(&text)));
-    if let Some(error) = view.unreadable.get(unit) {
+    if let Some(error) = view.parse_errors.get(unit) {
         add_line("Error:", error.clone());
     }
     match view.units.get(unit) {
@@ -161,12 +161,12 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
             add_line("Desired:", format!("{} (request {})", record.desired, record.generation));
             add_line("Hash:", record.hash.chars().take(7).collect());
             let partition =
-                (record.partition == PartitionPolicy::Stop).then(|| "OnPartition=stop".to_string());
+                (record.on_partition == PartitionPolicy::Stop).then(|| "OnPartition=stop".to_string());
             for (line, option) in record.options.to_unit_file_lines().into_iter().chain(partition).enumerate()
             {
                 add_line(if line == 0 { "Options:" } else { "" }, option);
             }
-            match view.schedule.get(unit) {
+            match view.placements.get(unit) {
                 _ if record.options.global => add_line("Placed:", "on every eligible machine".into()),
                 Some(placement) => {
                     let location =
@@ -194,8 +194,8 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     for (id, state) in view.states.get(unit).into_iter().flatten() {
         add_line("Machine:", format!("{}: {}", view.machine_name(id), format_state(state)));
         state.drift.iter().for_each(|drift| add_line("Drift:", drift.clone()));
-        if !state.problem.is_empty() {
-            add_line("Problem:", state.problem.clone());
+        if !state.error.is_empty() {
+            add_line("Problem:", state.error.clone());
         }
         match systemd_texts.get(&(unit.clone(), id.clone())) {
             Some(text) => status_texts.push(text.trim_end().to_string()),
@@ -209,8 +209,8 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     lines.join("\n")
 }
 
-/// Returns a unit's consecutive failures. The stored history has only failures that were already retried, so this adds
-/// the current failure, if there is one.
+/// Returns the history of a unit's consecutive failures, including its current failure. The scheduler records a failure
+/// only when it retries the unit, so the current failure comes from the machine's report.
 fn failure_history(
     view: &ClusterView,
     unit: &UnitName,
@@ -227,7 +227,7 @@ fn failure_history(
 }
 
 fn format_failures(view: &ClusterView, failures: &FailureHistory) -> String {
-    let machines: Vec<String> = failures.on.iter().map(|id| view.machine_name(id)).collect();
+    let machines: Vec<String> = failures.machines.iter().map(|id| view.machine_name(id)).collect();
     format!("{} in a row, on {}", failures.count, machines.join(", "))
 }
 

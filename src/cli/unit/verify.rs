@@ -45,8 +45,8 @@ pub(super) async fn verify_new_files(
     verify_unit_texts(&texts).await
 }
 
-/// Prints systemd's warnings and rejects texts that systemd would not load. Ignores missing executables, which may exist
-/// on other machines.
+/// Checks unit files with `systemd-analyze verify` and prints its warnings. Fails if systemd would refuse to load a
+/// file. Missing executables are ignored, because they may exist on the machines that run the units.
 pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> Result<(), Failure> {
     if texts.is_empty() {
         return Ok(());
@@ -96,16 +96,17 @@ fn print_warnings(unit: &UnitName, warnings: Vec<String>) {
 
 /// Returns whether `name` in the output of systemd-analyze refers to `unit`. systemd-analyze reports a template under a
 /// placeholder instance name, such as `a@i.service`.
-fn refers_to(name: &str, unit: &UnitName) -> bool {
+fn name_refers_to_unit(name: &str, unit: &UnitName) -> bool {
     name == unit.as_str() || name.parse::<UnitName>().is_ok_and(|name| name.template().as_ref() == Some(unit))
 }
 
-/// Extracts the warnings about a unit's `text`. Omits missing programs and dependencies, which other machines may have.
+/// Extracts the warnings about one unit file from the output of systemd-analyze. Omits warnings about missing programs
+/// and dependencies, because those may exist on other machines.
 fn extract_warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str) -> Vec<String> {
     let warning = |line: &str| {
         let Some(rest) = line.strip_prefix(file_prefix) else {
             let (name, message) = line.split_once(": ")?;
-            return (refers_to(name, unit) && message.to_lowercase().contains("ignoring"))
+            return (name_refers_to_unit(name, unit) && message.to_lowercase().contains("ignoring"))
                 .then(|| message.to_string());
         };
         let (number, message) = rest.split_once(": ")?;
@@ -124,7 +125,7 @@ fn extract_warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str
 fn rejection_reason(unit: &UnitName, output: &str, file_prefix: &str) -> Option<String> {
     let refused =
         output.lines().filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(BAD_SETTING_SUFFIX));
-    let refused = refused.into_iter().find(|name| refers_to(name, unit))?;
+    let refused = refused.into_iter().find(|name| name_refers_to_unit(name, unit))?;
     let parse_reason = |line: &str| {
         let line = line.strip_prefix(file_prefix).map(|rest| format!("line {rest}")).or_else(|| {
             let reason = line.strip_prefix(refused)?.strip_prefix(": ")?;

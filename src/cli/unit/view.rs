@@ -23,28 +23,28 @@ use crate::schedule::cluster::parse_records;
 #[derive(Debug, Default)]
 pub(in crate::cli) struct ClusterView {
     pub units: BTreeMap<UnitName, UnitRecord>,
-    /// The store's modified index of each unit record, for compare-and-swap. Replicas have no entry, because they are
-    /// derived from their template's record.
-    pub indices: BTreeMap<UnitName, u64>,
+    /// Store index at which each unit's record was last modified, used for compare-and-swap. Replicas of a template are
+    /// not listed, because they have no records of their own.
+    pub unit_modified_indexes: BTreeMap<UnitName, u64>,
     /// Placements chosen by the scheduler.
-    pub schedule: BTreeMap<UnitName, PlacementRecord>,
-    /// The machines that are present.
+    pub placements: BTreeMap<UnitName, PlacementRecord>,
+    /// Machines that are currently registered in the cluster.
     pub machines: BTreeMap<MachineId, MachineInfo>,
     /// Machines that have joined the cluster but are currently offline, with their host names if known.
-    pub absent: BTreeMap<MachineId, Option<String>>,
+    pub absent_machines: BTreeMap<MachineId, Option<String>>,
     /// Settings of present and absent machines.
     pub settings: BTreeMap<MachineId, MachineSettings>,
     /// Unit states reported by the machines.
     pub states: BTreeMap<UnitName, BTreeMap<MachineId, UnitState>>,
-    /// Number of units in `states` that each machine reports as active.
-    pub active_units: BTreeMap<MachineId, usize>,
+    /// Number of active units on each machine.
+    pub active_unit_counts: BTreeMap<MachineId, usize>,
     /// For each unit, the machines that it is assigned to. A machine stays listed until it confirms that it has removed
     /// the unit.
-    pub assigned: BTreeMap<UnitName, BTreeSet<MachineId>>,
+    pub assigned_machines: BTreeMap<UnitName, BTreeSet<MachineId>>,
     /// Machines that were refused because another machine already uses their machine ID, keyed by that ID.
-    pub duplicates: BTreeMap<MachineId, Vec<RefusedMachineRecord>>,
-    /// Parse errors of unit and placement records.
-    pub unreadable: BTreeMap<UnitName, String>,
+    pub duplicate_machines: BTreeMap<MachineId, Vec<RefusedMachineRecord>>,
+    /// Units whose unit record or placement record cannot be parsed, each with the error message.
+    pub parse_errors: BTreeMap<UnitName, String>,
 }
 
 impl ClusterView {
@@ -67,12 +67,12 @@ impl ClusterView {
             EnrolledMachines::load(client)
         )?;
         let mut view = Self::from_trees(&units, &schedule, &machines, &settings, &assignments);
-        view.add_missing_machines(&enrolled, &duplicates);
+        view.add_unregistered_machines(&enrolled, &duplicates);
         Ok(view)
     }
 
-    /// Builds a view from local copies of the store's directories. Leaves the fields `absent` and `duplicates` empty.
-    /// Returns `None` until all copies have loaded.
+    /// Builds a view from local copies of the store's directories. Returns `None` until all copies have loaded. The view
+    /// omits offline machines and machines with duplicate IDs.
     pub fn from_mirrors(mirrors: &UnitMirrors, settings: &DirectoryTree) -> Option<Self> {
         let [units, schedule, machines, assignments] = mirrors.all().map(Mirror::lock);
         Some(Self::from_trees(
@@ -84,17 +84,17 @@ impl ClusterView {
         ))
     }
 
-    /// Adds the machines that are not registered: offline machines (`absent`), and machines that were refused because of
-    /// a duplicate ID (`duplicates`).
-    pub fn add_missing_machines(&mut self, enrolled: &EnrolledMachines, duplicates: &DirectoryTree) {
+    /// Adds two kinds of unregistered machines to the view: offline machines, and machines that were rejected because
+    /// their machine ID is already in use.
+    pub fn add_unregistered_machines(&mut self, enrolled: &EnrolledMachines, duplicates: &DirectoryTree) {
         let present = self.machines.keys().cloned().collect();
         let name = |id: &MachineId| self.machines.get(id).map(|info| info.hostname.clone());
-        self.absent = enrolled.absent_machines(&present, name);
+        self.absent_machines = enrolled.absent_machines(&present, name);
         for (key, file) in &duplicates.files {
             if let (Some(id), Ok(note)) =
                 (model::parse_refused_machine_key(key), serde_json::from_str(&file.value))
             {
-                self.duplicates.entry(id).or_default().push(note);
+                self.duplicate_machines.entry(id).or_default().push(note);
             }
         }
     }
@@ -107,13 +107,13 @@ impl ClusterView {
         assignments: &DirectoryTree,
     ) -> Self {
         let mut view = Self::default();
-        parse_records(&units.files, &mut view.units, &mut view.unreadable);
+        parse_records(&units.files, &mut view.units, &mut view.parse_errors);
         replicas::expand_templates(&mut view.units);
         let index = |(key, file): (&String, &VersionedValue)| {
             Some((model::parse_unit_key(key)?, file.modified_index))
         };
-        view.indices = units.files.iter().filter_map(index).collect();
-        parse_records(&schedule.files, &mut view.schedule, &mut view.unreadable);
+        view.unit_modified_indexes = units.files.iter().filter_map(index).collect();
+        parse_records(&schedule.files, &mut view.placements, &mut view.parse_errors);
         for (key, file) in &machines.files {
             match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => {
@@ -123,7 +123,7 @@ impl ClusterView {
                 }
                 Some((id, MachineKey::Unit(unit))) => {
                     if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
-                        *view.active_units.entry(id.clone()).or_default() +=
+                        *view.active_unit_counts.entry(id.clone()).or_default() +=
                             usize::from(state.active == "active");
                         view.states.entry(unit).or_default().insert(id, state);
                     }
@@ -139,20 +139,23 @@ impl ClusterView {
             }
         }
         for (id, unit) in assignments.files.keys().filter_map(|key| model::parse_assignment_key(key)) {
-            view.assigned.entry(unit).or_default().insert(id);
+            view.assigned_machines.entry(unit).or_default().insert(id);
         }
         view
     }
 
-    /// Returns a unit's record and its index for compare-and-swap.
+    /// Returns a unit's record together with the store index of its last modification, for use in compare-and-swap.
     pub(super) fn stored_unit(&self, unit: &UnitName) -> Option<StoredUnit> {
-        Some(StoredUnit { record: self.units.get(unit)?.clone(), index: *self.indices.get(unit)? })
+        Some(StoredUnit {
+            record: self.units.get(unit)?.clone(),
+            index: *self.unit_modified_indexes.get(unit)?,
+        })
     }
 
     /// Returns a machine's display name: `hostname/short-id`.
     pub fn machine_name(&self, id: &MachineId) -> String {
         let present = self.machines.get(id).map(|info| &info.hostname);
-        match present.or_else(|| self.absent.get(id)?.as_ref()) {
+        match present.or_else(|| self.absent_machines.get(id)?.as_ref()) {
             Some(hostname) => format!("{hostname}/{}", id.short()),
             None => id.short().into(),
         }
@@ -181,16 +184,18 @@ impl ClusterView {
             Ok(machine) => return Ok(machine),
             Err(lookup_error) => lookup_error,
         };
-        let absent =
-            self.absent.iter().map(|(id, name)| KnownMachine { id: id.clone(), hostname: name.clone() });
+        let absent = self
+            .absent_machines
+            .iter()
+            .map(|(id, name)| KnownMachine { id: id.clone(), hostname: name.clone() });
         match lookup::find(&absent.collect::<Vec<_>>(), text) {
             Ok(id) => Err(Failure::new(format!("{} is absent", self.machine_name(id)))),
             Err(_) => Err(lookup_error),
         }
     }
 
-    /// Returns an error message if all machines that report on the unit have refused it, because its name is reserved or
-    /// belongs to a local unit. Always returns `None` for a global unit.
+    /// Returns an error message if the unit's name is reserved or clashes with a locally installed unit on every machine
+    /// that has received the unit. Global units are not checked.
     pub fn name_conflict(&self, unit: &UnitName) -> Option<String> {
         let states = self.states.get(unit)?;
         let global = self.units.get(unit).is_some_and(|record| record.options.global);
@@ -204,31 +209,31 @@ impl ClusterView {
     /// Formats a machine's reason for rejecting a unit.
     pub fn rejection_text(&self, id: &MachineId, state: &UnitState) -> String {
         if !state.is_name_refused() {
-            return format!("refused by {}: {}", self.machine_name(id), state.problem);
+            return format!("refused by {}: {}", self.machine_name(id), state.error);
         }
-        format!("unit name refused by {}: {}", self.machine_name(id), state.problem)
+        format!("unit name refused by {}: {}", self.machine_name(id), state.error)
     }
 
     /// Returns an absent machine that may still run the unit.
-    pub fn absent_machine_with(&self, unit: &UnitName) -> Option<&MachineId> {
-        self.assigned.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
+    pub fn absent_machine_hosting(&self, unit: &UnitName) -> Option<&MachineId> {
+        self.assigned_machines.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
     }
 
     /// Returns another machine that must stop the unit before machine `id` may start it. Applies only to units with
     /// `OnPartition=stop`.
-    pub fn blocked_by(&self, unit: &UnitName, id: &MachineId) -> Option<&MachineId> {
-        let record = self.units.get(unit).filter(|record| record.partition == PartitionPolicy::Stop);
-        record.and(self.assigned.get(unit))?.iter().find(|other| *other != id)
+    pub fn machine_blocking_start(&self, unit: &UnitName, id: &MachineId) -> Option<&MachineId> {
+        let record = self.units.get(unit).filter(|record| record.on_partition == PartitionPolicy::Stop);
+        record.and(self.assigned_machines.get(unit))?.iter().find(|other| *other != id)
     }
 
-    /// Returns whether the unit has run to completion for the current generation of its record.
+    /// Returns whether the unit has run to completion since the latest request for it, such as a start or restart.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
         let generation = self.units.get(unit).map(|record| record.generation);
         generation.is_some()
-            && self.schedule.get(unit).is_some_and(|placement| placement.finished == generation)
+            && self.placements.get(unit).is_some_and(|placement| placement.finished_generation == generation)
     }
 
-    /// A machine on which a unit runs.
+    /// Returns a machine on which the unit is running, if any.
     pub fn running_on(&self, unit: &UnitName) -> Option<&MachineId> {
         let is_running =
             |(_, state): &(&MachineId, &UnitState)| matches!(state.active.as_str(), "active" | "reloading");
@@ -236,12 +241,12 @@ impl ClusterView {
     }
 
     pub fn placed_on(&self, unit: &UnitName) -> Option<&MachineId> {
-        self.schedule.get(unit)?.machine.as_ref()
+        self.placements.get(unit)?.machine.as_ref()
     }
 }
 
-/// Watches the store and provides current [`ClusterView`] snapshots. The snapshots leave the fields `settings`, `absent`
-/// and `duplicates` empty.
+/// Watches the store and provides current [`ClusterView`] snapshots. The snapshots omit machine settings, offline
+/// machines and machines with duplicate IDs.
 pub(super) struct LiveClusterView(UnitMirrors);
 
 impl LiveClusterView {

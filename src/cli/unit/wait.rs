@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::{GoalProgress, UnitGoal, goal_progress};
+use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use super::view::{ClusterView, LiveClusterView};
 use super::{WaitArgs, combine_failures};
 use crate::cli::Failure;
@@ -23,14 +23,14 @@ pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 ///
 /// # Errors
 /// Fails if a unit fails, cannot be placed or times out. The message has one line per such unit.
-pub(super) async fn wait_for_goals(
+pub(super) async fn wait_for_unit_states(
     client: &Client,
-    goals: BTreeMap<UnitName, UnitGoal>,
+    goals: BTreeMap<UnitName, AwaitedUnitState>,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let mut live = LiveClusterView::open(client);
     let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
-    let mut pending: BTreeMap<UnitName, (UnitGoal, String)> = goals
+    let mut pending: BTreeMap<UnitName, (AwaitedUnitState, String)> = goals
         .into_iter()
         .map(|(unit, goal)| (unit, (goal, "no response from the store".to_string())))
         .collect();
@@ -56,25 +56,25 @@ pub(super) async fn wait_for_goals(
         }
         let Some(view) = live.view() else { continue };
         let (mut reached, mut retry_errors) = (Vec::new(), Vec::new());
-        pending.retain(|unit, (goal, status)| match goal_progress(&view, unit, *goal) {
-            GoalProgress::Reached(message) => {
+        pending.retain(|unit, (goal, status)| match unit_operation_status(&view, unit, *goal) {
+            UnitOperationStatus::Reached(message) => {
                 reached.push(format!("{unit}: {message}"));
                 false
             }
-            GoalProgress::Failed(reason) => {
+            UnitOperationStatus::Failed(reason) => {
                 failures.push(Failure::new(format!("{unit}: {reason}")));
                 false
             }
-            GoalProgress::Blocked(reason) if wait_args.wait.is_none() => {
+            UnitOperationStatus::Blocked(reason) if wait_args.wait.is_none() => {
                 failures.push(unplaceable_error(&view, unit, &reason));
                 false
             }
-            GoalProgress::Retrying(reason) => {
-                retry_errors.extend(new_failure_text(unit, status, &reason));
+            UnitOperationStatus::Retrying(reason) => {
+                retry_errors.extend(unprinted_failure_text(unit, status, &reason));
                 *status = reason;
                 true
             }
-            GoalProgress::Pending(new_status) | GoalProgress::Blocked(new_status) => {
+            UnitOperationStatus::Pending(new_status) | UnitOperationStatus::Blocked(new_status) => {
                 *status = new_status;
                 true
             }
@@ -98,9 +98,9 @@ fn unplaceable_error(view: &ClusterView, unit: &UnitName, reason: &str) -> Failu
     Failure::new(format!("{unit} cannot be placed: {reason}{}", running_note.unwrap_or_default()))
 }
 
-/// Returns the part of the failure message `reason` that has not been printed yet; `previous` is the previous message. A
-/// message can grow, because the unit's log lines may arrive after its failure.
-fn new_failure_text(unit: &UnitName, previous: &str, reason: &str) -> Option<String> {
+/// Returns the part of a unit's failure message that has not been printed yet. `reason` is the current message and
+/// `previous` is the one seen before. The message grows as the failed unit's log lines arrive.
+fn unprinted_failure_text(unit: &UnitName, previous: &str, reason: &str) -> Option<String> {
     match reason.strip_prefix(previous) {
         Some("") => None,
         Some(more) => Some(more.trim_start_matches('\n').into()),
@@ -124,8 +124,9 @@ mod tests {
 
     #[test]
     fn failure_text_is_not_repeated() {
-        let text_for =
-            |previous: &str, reason: &str| new_failure_text(&"a.service".parse().unwrap(), previous, reason);
+        let text_for = |previous: &str, reason: &str| {
+            unprinted_failure_text(&"a.service".parse().unwrap(), previous, reason)
+        };
         assert_eq!(text_for("placed on m1", "failed on m1").as_deref(), Some("a.service: failed on m1"));
         assert_eq!(text_for("failed on m1", "failed on m1"), None);
         assert_eq!(

@@ -25,10 +25,11 @@ const LOCAL_AGENT_SOCKET: &str = "/run/muster/fleet.sock";
 /// Timeout for connecting to an agent, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longest silence tolerated from an agent. Agents send keep-alive lines more often than this.
+/// Maximum time to wait for more data in an agent's response. Agents send keep-alive lines at a shorter interval, so an
+/// idle stream does not time out.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Longest accepted response line. Agents omit longer lines.
+/// Maximum length of one line in an agent's response. Agents never send longer lines.
 const MAX_LINE_BYTES: usize = 2 << 20;
 
 /// HTTP client for the agents of a set of machines.
@@ -36,7 +37,7 @@ const MAX_LINE_BYTES: usize = 2 << 20;
 pub struct AgentClient {
     http: reqwest::Client,
     /// The local machine's id and a client for its agent's Unix socket.
-    local: Option<(MachineId, reqwest::Client)>,
+    local_agent: Option<(MachineId, reqwest::Client)>,
     urls: BTreeMap<MachineId, Url>,
 }
 
@@ -59,10 +60,10 @@ struct AgentErrorMessage {
 }
 
 impl AgentClient {
-    /// Creates a client for the agents of `machines`, using the store client's certificate. The agent of machine `local_id`
-    /// is reached through its Unix socket if that is accessible.
+    /// Creates a client for the agents of `machines`. It authenticates with the client certificate in `settings`. The
+    /// agent of the local machine, `local_id`, is reached through its Unix socket if that is accessible.
     ///
-    /// Passwords are never sent: each machine publishes its own URL and could be compromised.
+    /// Passwords are never sent to agents, because a compromised machine could collect them.
     pub fn new<'a>(
         settings: &ClientSettings,
         machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>,
@@ -86,7 +87,9 @@ impl AgentClient {
                 .is_some_and(|file| std::fs::read_to_string(file).is_ok_and(|text| is_cluster_ca(&text)));
         let (mut http, mut urls) = (builder()?, BTreeMap::new());
         for (id, info) in machines {
-            let Some(mut url) = info.api.as_deref().and_then(|text| Url::parse(text).ok()) else { continue };
+            let Some(mut url) = info.api_url.as_deref().and_then(|text| Url::parse(text).ok()) else {
+                continue;
+            };
             // A certificate from the built-in CA contains a host name derived from the machine id. Connect under that
             // name, and resolve the name to the agent's IP address.
             let address =
@@ -103,7 +106,7 @@ impl AgentClient {
             Some(id) => Some((id, build(builder()?.unix_socket(Path::new(LOCAL_AGENT_SOCKET)))?)),
             None => None,
         };
-        Ok(Self { http: build(http)?, local: local_id, urls })
+        Ok(Self { http: build(http)?, local_agent: local_id, urls })
     }
 
     /// Returns whether a URL or a local socket is known for the machine's agent.
@@ -112,7 +115,7 @@ impl AgentClient {
     }
 
     fn is_local(&self, machine: &MachineId) -> bool {
-        self.local.as_ref().is_some_and(|(local_id, _)| local_id == machine)
+        self.local_agent.as_ref().is_some_and(|(local_id, _)| local_id == machine)
     }
 
     /// Sends a GET request to a machine's agent for a path below `/muster/v1/`, such as `journal`. Errors are
@@ -123,7 +126,7 @@ impl AgentClient {
         route: &str,
         parameters: &[(&str, String)],
     ) -> Result<ResponseLines, String> {
-        let (http, mut url) = match (&self.local, self.urls.get(machine)) {
+        let (http, mut url) = match (&self.local_agent, self.urls.get(machine)) {
             (Some((local_id, http)), _) if local_id == machine => {
                 (http, Url::parse("http://agent").map_err(|error| error.to_string())?)
             }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::Client;
 use crate::client::error::ClientError;
-use crate::client::request::{EndpointRequest, HttpReply, path_segment};
+use crate::client::request::{EndpointRequest, HttpReply, encode_path_segment};
 pub use crate::model::builtin_roles::RolePermissions;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct UserInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthRole {
     pub name: String,
-    /// Exact keys, or key prefixes that end in `*`.
+    /// Keys that the role may read and write. Each entry is an exact key, or a key prefix followed by `*`.
     pub permissions: RolePermissions,
 }
 
@@ -174,7 +174,7 @@ impl Client {
 
     async fn change_role(&self, name: &str, body: &PutRoleBody<'_>) -> Result<AuthRole, ClientError> {
         let request = EndpointRequest::with_json(Method::PUT, &role_path(name), to_json(body));
-        let (reply, endpoint) = self.send_once(&request).await?;
+        let (reply, endpoint) = self.send_at_most_once(&request).await?;
         Ok(reply.parse::<RoleJson>(&endpoint)?.into())
     }
 
@@ -188,18 +188,18 @@ impl Client {
             Some(body) => EndpointRequest::with_json(method, path, body),
             None => EndpointRequest::without_body(method, path),
         };
-        let (reply, endpoint) = self.send_once(&request).await?;
+        let (reply, endpoint) = self.send_at_most_once(&request).await?;
         let HttpReply { status: 200..300, .. } = reply else { return Err(reply.to_error(&endpoint)) };
         Ok(())
     }
 }
 
 fn user_path(name: &str) -> String {
-    format!("/v2/auth/users/{}", path_segment(name))
+    format!("/v2/auth/users/{}", encode_path_segment(name))
 }
 
 fn role_path(name: &str) -> String {
-    format!("/v2/auth/roles/{}", path_segment(name))
+    format!("/v2/auth/roles/{}", encode_path_segment(name))
 }
 
 fn to_json(body: &impl Serialize) -> String {
@@ -280,7 +280,8 @@ impl From<RoleJson> for AuthRole {
     }
 }
 
-/// Body of a user update. Like etcd's client, it omits empty fields except `roles`.
+/// JSON body of a request that creates or updates a user. Empty fields are omitted, but `roles` is always sent. This
+/// matches etcd's client.
 #[derive(Serialize)]
 struct PutUserBody<'a> {
     user: &'a str,

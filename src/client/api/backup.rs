@@ -14,10 +14,11 @@ use crate::client::error::{ClientError, FailedAttempt};
 use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
 
 /// A download fails after this long without data.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time for which a restore step is retried while the store is unavailable, for example during an election.
-const RESTORE_STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which each request of a backup restore is retried while the store is unavailable, for example during an
+/// election.
+const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -38,10 +39,11 @@ pub enum BackupTransferError {
 pub struct BackupDownload {
     response: Response,
     client: Client,
-    position: usize,
+    endpoint_index: usize,
 }
 
-/// A restore in progress. Each step is idempotent, so an unanswered step is retried on other endpoints.
+/// An upload of a backup that the store will restore. Every request of the upload is idempotent, so a request that gets
+/// no response is retried on other endpoints.
 #[derive(Debug)]
 pub struct RestoreUpload {
     client: Client,
@@ -60,12 +62,16 @@ impl Client {
             let failure = match head.unwrap_or_else(|_| Err(RequestFailure::timed_out(self.timeout))) {
                 Ok(response) if response.status() == 200 => {
                     self.endpoints.record_success(position);
-                    return Ok(BackupDownload { response, client: self.clone(), position });
+                    return Ok(BackupDownload { response, client: self.clone(), endpoint_index: position });
                 }
                 Ok(response) => match HttpReply::read(response).await {
                     Ok(reply) if reply.status >= 500 => error_message(&reply).map_or_else(
                         || reply.to_failure(),
-                        |message| RequestFailure { text: message, sent: true, disconnected: false },
+                        |message| RequestFailure {
+                            text: message,
+                            may_be_applied: true,
+                            connection_failed: false,
+                        },
                     ),
                     Ok(reply) => return Err(rejection_error(&reply, endpoint)),
                     Err(failure) => failure,
@@ -88,7 +94,7 @@ impl Client {
 
 impl BackupDownload {
     pub fn endpoint(&self) -> &Url {
-        self.client.endpoints.url(self.position)
+        self.client.endpoints.url(self.endpoint_index)
     }
 
     /// Returns the next chunk of the backup, or `None` at the end.
@@ -96,18 +102,19 @@ impl BackupDownload {
     /// # Errors
     /// Fails with `Interrupted` if the download breaks or stalls. The next request then goes to another endpoint.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupTransferError> {
-        let failure = match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
+        let failure = match tokio::time::timeout(DOWNLOAD_IDLE_TIMEOUT, self.response.chunk()).await {
             Ok(Ok(bytes)) => return Ok(bytes),
             Ok(Err(error)) => RequestFailure::from_http(error),
-            Err(_) => RequestFailure::timed_out(STALL_TIMEOUT),
+            Err(_) => RequestFailure::timed_out(DOWNLOAD_IDLE_TIMEOUT),
         };
-        self.client.endpoints.record_failure(self.position);
+        self.client.endpoints.record_failure(self.endpoint_index);
         Err(BackupTransferError::Interrupted(failure.into_attempt(self.endpoint())))
     }
 
-    /// Marks the downloaded data as unusable, so that the client prefers another endpoint.
-    pub fn reject(&self) {
-        self.client.endpoints.record_failure(self.position);
+    /// Marks the endpoint that served this backup as failed, so that the next download uses another endpoint. Call it if
+    /// the downloaded data is unusable.
+    pub fn mark_endpoint_failed(&self) {
+        self.client.endpoints.record_failure(self.endpoint_index);
     }
 }
 
@@ -118,25 +125,26 @@ impl RestoreUpload {
     /// # Errors
     /// The store refuses, has no backup API, or is unavailable for a minute.
     pub async fn begin(&self, version: &str) -> Result<(), BackupTransferError> {
-        self.send_step(Method::POST, "", format!("version={version}"), None).await.map(drop)
+        self.send_with_retries(Method::POST, "", format!("version={version}"), None).await.map(drop)
     }
 
     /// Sends the next chunk of records. A failure leaves the store's contents unchanged.
     pub async fn send_chunk(&mut self, records: Bytes) -> Result<(), BackupTransferError> {
         let path = format!("/{}", self.chunks_sent);
-        self.send_step(Method::PUT, &path, String::new(), Some(records)).await?;
+        self.send_with_retries(Method::PUT, &path, String::new(), Some(records)).await?;
         self.chunks_sent += 1;
         Ok(())
     }
 
-    /// Replaces the store's contents with the uploaded chunks if their checksum is `chain`. Returns the new store index.
+    /// Finishes the restore: the store replaces its contents with the uploaded backup. `checksum` must match the
+    /// checksum of all uploaded chunks. Returns the new store index.
     ///
     /// # Errors
     /// After `Refused` nothing has changed. After any other error the restore may have been applied.
-    pub async fn commit(&self, chain: &[u8; 32]) -> Result<u64, BackupTransferError> {
-        let chain: String = chain.iter().map(|byte| format!("{byte:02x}")).collect();
-        let query = format!("chunks={}&chain={chain}", self.chunks_sent);
-        self.send_step(Method::POST, "/commit", query, None).await
+    pub async fn commit(&self, checksum: &[u8; 32]) -> Result<u64, BackupTransferError> {
+        let checksum: String = checksum.iter().map(|byte| format!("{byte:02x}")).collect();
+        let query = format!("chunks={}&chain={checksum}", self.chunks_sent);
+        self.send_with_retries(Method::POST, "/commit", query, None).await
     }
 
     /// Aborts the restore, best effort.
@@ -151,7 +159,7 @@ impl RestoreUpload {
     }
 
     /// Sends one restore step with retries and returns the store index.
-    async fn send_step(
+    async fn send_with_retries(
         &self,
         method: Method,
         path: &str,
@@ -163,7 +171,7 @@ impl RestoreUpload {
             index: u64,
         }
         let request = EndpointRequest { method, query, raw_body: body, ..self.build_request(path) };
-        let until = Instant::now() + RESTORE_STEP_TIMEOUT;
+        let until = Instant::now() + RESTORE_RETRY_TIMEOUT;
         loop {
             match self.client.send_idempotent(&request).await {
                 Ok((reply, _)) if reply.status == 200 => {

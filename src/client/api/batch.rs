@@ -16,8 +16,7 @@ use crate::client::{Client, DeleteOptions, PutOptions};
 
 const BATCH_PATH: &str = "/muster/v1/writes";
 
-/// Maximum number of writes in one batch request. This limit and the approximate byte limit below are lower than the
-/// server's limits.
+/// Maximum number of writes in one batch request. It is lower than the server's limit.
 const MAX_BATCH_WRITES: usize = 256;
 const MAX_BATCH_BYTES: usize = 512 << 10;
 
@@ -54,8 +53,8 @@ impl WriteOp {
         }
     }
 
-    /// Converts this write's entry in a batch response to the result that a single request would give. Batch responses
-    /// omit values, so the value is copied from the request.
+    /// Converts `result`, the server's reply to this write within a batch, to an ordinary key response. The server omits
+    /// values from batch replies, so the written value is copied from `self`.
     fn parse_batch_result(
         &self,
         client: &Client,
@@ -68,7 +67,7 @@ impl WriteOp {
         let reply = HttpReply { status: result.status, headers, body };
         if reply.status >= 500 {
             let failure = reply.to_failure();
-            let sent = failure.sent;
+            let sent = failure.may_be_applied;
             let attempt = failure.into_attempt(endpoint);
             return Err(match sent {
                 true => ClientError::UnknownOutcome { attempt },
@@ -77,7 +76,7 @@ impl WriteOp {
         }
         let request = EndpointRequest::for_key(self.method(), self.key(), String::new(), None);
         let (reply, endpoint) = client.require_authorized(&request, reply, endpoint)?;
-        let mut response = reply.key_response(&endpoint)?;
+        let mut response = reply.parse_key_response(&endpoint)?;
         if let Self::Put(_, PutOptions { value: Some(value), dir: false, .. }) = self {
             response.node.value = Some(value.clone());
         }
@@ -131,7 +130,7 @@ impl Client {
             |write: &WriteOp| matches!(write, WriteOp::Put(_, options) if options.is_idempotent());
         let send_result = match writes.iter().all(is_repeatable) {
             true => self.send_idempotent(&request).await,
-            false => self.send_once(&request).await,
+            false => self.send_at_most_once(&request).await,
         };
         let (reply, endpoint) = match send_result {
             Ok((reply, _)) if matches!(reply.status, 404 | 405) => {

@@ -18,18 +18,20 @@ impl Client {
         self.fetch_pem("/muster/v1/authority").await
     }
 
-    /// Returns the CA's private key as PEM; two keys during a CA rotation.
+    /// Fetches the CA's private key as PEM. During a CA rotation, the result contains both the old and the new key.
     ///
     /// # Errors
     /// 401 or 403 unless the client presents the certificate of a store node.
-    pub async fn authority_key(&self) -> Result<String, ClientError> {
+    pub async fn fetch_ca_private_key(&self) -> Result<String, ClientError> {
         self.fetch_pem("/muster/v1/authority/key").await
     }
 
-    /// Exchanges a join token for certificates. Idempotent.
+    /// Exchanges a join token for certificates. The request is idempotent.
     ///
     /// # Errors
-    /// 403 if the token is rejected, 409 if a live machine has the same id, 400 if the clocks differ.
+    /// - 403 if the token is rejected.
+    /// - 409 if a running machine has the same machine id.
+    /// - 400 if this machine's clock differs too much from the server's.
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinResponse, ClientError> {
         let (reply, endpoint) =
             self.send_idempotent(&request_with_secret_body(Method::POST, "/muster/v1/join", request)).await?;
@@ -52,9 +54,9 @@ impl Client {
     ///
     /// # Errors
     /// 403 if the certificate is revoked.
-    pub async fn report_ca_status(&self, authorities: &HolderCaState) -> Result<(), ClientError> {
+    pub async fn report_ca_status(&self, ca_state: &HolderCaState) -> Result<(), ClientError> {
         let (reply, endpoint) = self
-            .send_idempotent(&request_with_secret_body(Method::POST, "/muster/v1/certificates", authorities))
+            .send_idempotent(&request_with_secret_body(Method::POST, "/muster/v1/certificates", ca_state))
             .await?;
         if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&endpoint)) }
     }
@@ -79,7 +81,7 @@ impl Client {
     }
 }
 
-/// Builds a request whose body never appears in the curl debug log.
+/// Builds a request with `body` encoded as JSON. The body may contain secrets, so it is never written to the debug log.
 fn request_with_secret_body(method: Method, path: &str, body: &impl Serialize) -> EndpointRequest {
     // Serializing a struct of strings cannot fail.
     let raw_body = Some(serde_json::to_vec(body).unwrap_or_default().into());

@@ -12,14 +12,16 @@ use crate::client::{
 use crate::config::ClientTls;
 use crate::trust;
 
-/// Timeout of all requests except `wait`. etcd's client uses the same value.
+/// Timeout of all requests except watches. etcd's client uses the same value.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters that etcd's own client sends with every read.
-const DEFAULT_QUERY: &str = "quorum=false&recursive=false&sorted=false";
+const DEFAULT_READ_QUERY: &str = "quorum=false&recursive=false&sorted=false";
 
-/// A directory of an etcd v2 store, addressed by URL. The methods' `subpath` parameter is a relative path such as
-/// `_config/size`, or empty for the directory itself. It must not need percent-encoding.
+/// Client for one directory of an etcd v2 store, addressed by URL.
+///
+/// Each method takes a `subpath` relative to the directory, such as `_config/size`. An empty `subpath` means the
+/// directory itself. `subpath` may contain only URL-safe characters.
 #[derive(Clone, Debug)]
 pub struct RemoteDirectory {
     http: reqwest::Client,
@@ -52,7 +54,8 @@ impl RemoteDirectory {
 
     /// Reads a key, or lists the directory's non-hidden children.
     pub async fn get(&self, subpath: &str) -> Result<KeyResponse, ClientError> {
-        let reply = self.send_request(self.build_request(Method::GET, subpath, DEFAULT_QUERY, None)).await?;
+        let reply =
+            self.send_request(self.build_request(Method::GET, subpath, DEFAULT_READ_QUERY, None)).await?;
         self.parse_response(&reply)
     }
 
@@ -82,7 +85,12 @@ impl RemoteDirectory {
     /// # Errors
     /// [`ClientError::HistoryCleared`] if `index` is older than the event history; [`ClientError::Unavailable`] if the
     /// connection is lost.
-    pub async fn wait(&self, subpath: &str, recursive: bool, index: u64) -> Result<WatchEvent, ClientError> {
+    pub async fn wait_for_change(
+        &self,
+        subpath: &str,
+        recursive: bool,
+        index: u64,
+    ) -> Result<WatchEvent, ClientError> {
         let query = format!("recursive={recursive}&wait=true&waitIndex={index}");
         let request = self.build_request(Method::GET, subpath, &query, None);
         loop {
@@ -107,7 +115,14 @@ impl RemoteDirectory {
         form: Option<String>,
     ) -> EndpointRequest {
         let path = if subpath.is_empty() { String::new() } else { format!("/{subpath}") };
-        EndpointRequest { method, path, query: query.into(), form, with_json: None, raw_body: None }
+        EndpointRequest {
+            method,
+            path,
+            query: query.into(),
+            form_body: form,
+            json_body: None,
+            raw_body: None,
+        }
     }
 
     async fn send_request(&self, request: EndpointRequest) -> Result<HttpReply, ClientError> {
@@ -124,9 +139,9 @@ impl RemoteDirectory {
     fn parse_response(&self, reply: &HttpReply) -> Result<KeyResponse, ClientError> {
         let WatchEvent { action, node, prev_node, .. } = reply.parse(&self.url)?;
         let (index, raft_index, raft_term) = (
-            reply.header_number("x-etcd-index"),
-            reply.header_number("x-raft-index"),
-            reply.header_number("x-raft-term"),
+            reply.numeric_header("x-etcd-index"),
+            reply.numeric_header("x-raft-index"),
+            reply.numeric_header("x-raft-term"),
         );
         Ok(KeyResponse { action, node, prev_node, index, raft_index, raft_term })
     }

@@ -7,7 +7,7 @@ use crate::client::{Client, ClientError};
 use crate::ids::{MachineId, UnitName};
 use crate::model::builtin_roles::{self, BuiltinRole, UnitPermissions};
 
-/// Limit on attempts when a change conflicts with a concurrent one.
+/// Maximum number of attempts to update a user or role while other clients are changing it too.
 const MAX_ATTEMPTS: u32 = 8;
 
 /// Number of random bytes in a generated password. Their hex encoding stays just below bcrypt's input limit.
@@ -32,8 +32,8 @@ impl Client {
 
     /// Creates or repairs the roles `machine`, `operator` and `viewer`. Returns the names of the roles that changed.
     ///
-    /// Guests have full access while the guest role is missing. To lock them out, pass `guest_role()` to
-    /// [`Client::ensure_role`] before enabling access control.
+    /// This does not create the `guest` role. If access control is enabled without that role, anonymous clients get full
+    /// access. To prevent this, first pass `guest_role()` to [`Client::ensure_role`].
     pub async fn ensure_shared_roles(&self) -> Result<Vec<String>, ClientError> {
         let mut changed = Vec::new();
         for role in builtin_roles::shared_roles() {
@@ -46,7 +46,7 @@ impl Client {
 
     /// Ensures that a machine's role and user exist. The user authenticates by certificate and has a random password.
     /// Returns whether anything changed.
-    pub async fn ensure_machine(&self, id: &MachineId) -> Result<bool, ClientError> {
+    pub async fn ensure_machine_account(&self, id: &MachineId) -> Result<bool, ClientError> {
         let role = self.ensure_role(&builtin_roles::machine_role(id)).await?;
         let user = self
             .ensure_user(&builtin_roles::machine_user_name(id), &builtin_roles::roles_of_machine(id))
@@ -54,9 +54,9 @@ impl Client {
         Ok(role || user)
     }
 
-    /// Ensures that the user of a machine's store node exists and has the root role. The user authenticates by
+    /// Ensures that the store node on machine `id` has a user account with the root role. The account authenticates by
     /// certificate. Returns whether anything changed.
-    pub async fn ensure_store_node(&self, id: &MachineId) -> Result<bool, ClientError> {
+    pub async fn ensure_store_node_user(&self, id: &MachineId) -> Result<bool, ClientError> {
         self.ensure_user(&builtin_roles::store_user_name(id), &[builtin_roles::ROOT.into()]).await
     }
 

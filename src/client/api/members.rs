@@ -58,10 +58,10 @@ impl Client {
         }))
     }
 
-    /// Fetches the member list and adds the members' client URLs to the endpoints.
+    /// Fetches the member list and adds the members' client URLs to this client's endpoint list.
     ///
-    /// A URL must have the scheme of the first configured endpoint, which prevents a downgrade from TLS. Loopback URLs
-    /// are added only if that endpoint is local too.
+    /// A URL is skipped if its scheme differs from that of the first configured endpoint. This prevents a downgrade from
+    /// TLS. Loopback URLs are added only if the first configured endpoint is also a loopback URL.
     pub async fn refresh_endpoints(&self) -> Result<Vec<MemberInfo>, ClientError> {
         let configured = self.endpoints.url(0).clone();
         let members = self.members().await?;
@@ -89,12 +89,13 @@ impl Client {
         reply.parse(&endpoint).map(Some)
     }
 
-    /// Adds a member, which must be started afterwards. A read replica (Muster only) receives the log and serves clients
-    /// but never votes.
+    /// Adds a member to the cluster. The caller must start the new member afterwards. With `read_replica` (Muster only),
+    /// the member receives the log and serves clients but never votes.
     ///
     /// # Errors
-    /// 400 for an invalid URL, 409 if a URL is in use. A refusal because the cluster is unhealthy appears as
-    /// [`ClientError::UnknownOutcome`].
+    /// - 400 for an invalid URL.
+    /// - 409 if a URL is in use.
+    /// - [`ClientError::UnknownOutcome`] if the server refuses because the cluster is unhealthy.
     pub async fn add_member(
         &self,
         peer_urls: &[String],
@@ -102,7 +103,7 @@ impl Client {
     ) -> Result<MemberInfo, ClientError> {
         let body = to_json(&MemberChangeBody { peer_urls, is_learner: read_replica });
         let (reply, endpoint) =
-            self.send_once(&EndpointRequest::with_json(Method::POST, "/v2/members", body)).await?;
+            self.send_at_most_once(&EndpointRequest::with_json(Method::POST, "/v2/members", body)).await?;
         reply.parse(&endpoint)
     }
 
@@ -152,7 +153,7 @@ impl Client {
     pub async fn move_leader(&self, to: Option<&str>) -> Result<MemberInfo, ClientError> {
         let mut request = EndpointRequest::without_body(Method::POST, "/muster/v1/leader");
         request.query = to.map_or_else(String::new, |id| format!("to={id}"));
-        let (reply, endpoint) = self.send_once(&request).await?;
+        let (reply, endpoint) = self.send_at_most_once(&request).await?;
         reply.parse(&endpoint).map_err(explain_unsupported_route)
     }
 
@@ -164,14 +165,15 @@ impl Client {
         let (reply, endpoint) = if is_idempotent {
             self.send_idempotent(request).await?
         } else {
-            self.send_once(request).await?
+            self.send_at_most_once(request).await?
         };
         let HttpReply { status: 200..300, .. } = reply else { return Err(reply.to_error(&endpoint)) };
         Ok(())
     }
 }
 
-/// Turns a non-JSON response from a Muster-only route into a 404 error that says the server is not Muster.
+/// Rewrites the error of a request that only Muster servers support. Other servers reply with a body that is not JSON.
+/// That parse error is replaced with a 404 error saying that the server is not Muster.
 fn explain_unsupported_route(error: ClientError) -> ClientError {
     match error {
         ClientError::Malformed { attempt } => {
@@ -209,8 +211,8 @@ mod tests {
     async fn add_member_sends_etcd_body_and_learner_flag() {
         let response = r#"{"id":"a1","name":"","peerURLs":["http://h:1"],"clientURLs":[]}"#;
         let (client, server) = client([
-            ScriptedReply::Answer(201, 0, response.into()),
-            ScriptedReply::Answer(201, 0, response.into()),
+            ScriptedReply::Respond(201, 0, response.into()),
+            ScriptedReply::Respond(201, 0, response.into()),
         ])
         .await;
         let urls = ["http://h:1".to_string()];
@@ -228,7 +230,7 @@ mod tests {
     #[tokio::test]
     async fn error_keeps_the_server_message() {
         let (client, server) =
-            client([ScriptedReply::Answer(404, 0, r#"{"message":"No such member: b2"}"#.into())]).await;
+            client([ScriptedReply::Respond(404, 0, r#"{"message":"No such member: b2"}"#.into())]).await;
         let error = client.remove_member("b2", None).await.expect_err("an error response");
         assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
         assert_eq!(error.to_string(), "No such member: b2");
@@ -237,7 +239,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_route_returns_http_404() {
-        let (client, _server) = client([ScriptedReply::Answer(404, 0, "404 page not found\n".into())]).await;
+        let (client, _server) = client([ScriptedReply::Respond(404, 0, "404 page not found\n".into())]).await;
         let error = client.move_leader(None).await.expect_err("an error response");
         assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
     }

@@ -16,7 +16,7 @@ pub struct Backoff {
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self::up_to(MAX_DELAY)
+        Self::with_max_delay(MAX_DELAY)
     }
 }
 
@@ -25,17 +25,17 @@ impl Backoff {
         Self { failures: 0, initial_delay, max_delay }
     }
 
-    pub const fn up_to(max_delay: Duration) -> Self {
+    pub const fn with_max_delay(max_delay: Duration) -> Self {
         Self::new(INITIAL_DELAY, max_delay)
     }
 
-    /// Returns a backoff for retrying the refresh of a key with the given `ttl`. The delay is at most a seventh of the
-    /// TTL.
+    /// Returns a backoff for retrying the refresh of a key with the given `ttl`. The delay is capped at `ttl / 7`, so
+    /// that the key survives a store outage of `ttl / 2`.
     ///
-    /// The key is refreshed after a third of its TTL and must then survive an outage of half its TTL. Only a sixth of
-    /// the TTL remains for the delay and the request.
-    pub fn for_ttl(ttl: Duration) -> Self {
-        Self::up_to((ttl / 7).min(MAX_DELAY))
+    /// In the worst case, the outage begins when the refresh is due, after `ttl / 3`. When the outage ends, the key has
+    /// `ttl / 6` left. The retry delay must be shorter than that.
+    pub fn for_ttl_refresh(ttl: Duration) -> Self {
+        Self::with_max_delay((ttl / 7).min(MAX_DELAY))
     }
 
     /// Repeats `operation` until it succeeds or `on_error` returns an error.
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn retries_for_a_key_with_a_ttl_are_few_and_come_before_it_expires() {
         let ttl = Duration::from_secs(10);
-        let mut backoff = Backoff::for_ttl(ttl);
+        let mut backoff = Backoff::for_ttl_refresh(ttl);
         let delays: Vec<Duration> = (0..430).map(|_| backoff.next_delay()).collect();
         assert!(delays.iter().sum::<Duration>() > Duration::from_secs(300));
         assert!(delays.iter().all(|delay| ttl / 3 + ttl / 2 + *delay < ttl));

@@ -68,7 +68,7 @@ impl Client {
     }
 
     /// Sends a write that must be applied at most once. Returns the reply and the endpoint that sent it.
-    pub(in crate::client) async fn send_once(
+    pub(in crate::client) async fn send_at_most_once(
         &self,
         request: &EndpointRequest,
     ) -> Result<(HttpReply, Url), ClientError> {
@@ -85,7 +85,7 @@ impl Client {
                     self.endpoints.record_success(position);
                     return self.require_authorized(request, reply, endpoint);
                 }
-                Err(problem) if problem.sent => {
+                Err(problem) if problem.may_be_applied => {
                     return Err(ClientError::UnknownOutcome {
                         attempt: self.record_failure(position, problem),
                     });

@@ -16,18 +16,20 @@ pub struct Endpoints {
     /// Fixed-size storage for the endpoints, filled from the front. Entries are never removed or moved.
     slots: Box<[OnceLock<EndpointState>]>,
     count: AtomicUsize,
-    /// Serializes additions.
+    /// Lock that is held while an endpoint is added to the list.
     add_lock: Mutex<()>,
     /// Position of the endpoint that answered last.
-    preferred: AtomicUsize,
-    /// Position of the endpoint to return to after a failover; set only in daemons.
-    home: OnceLock<usize>,
+    preferred_index: AtomicUsize,
+    /// List index of the endpoint that the client chose at startup. After a failover, the client switches back to this
+    /// endpoint. Only daemons set it.
+    home_index: OnceLock<usize>,
 }
 
 #[derive(Debug)]
 struct EndpointState {
     url: Url,
-    /// Failure counter. A change makes the watches on this endpoint fail over.
+    /// Number of failed requests to this endpoint. Key watches that use the endpoint subscribe to this counter, and
+    /// switch to another endpoint when it changes.
     failures: watch::Sender<u64>,
 }
 
@@ -37,8 +39,8 @@ impl Endpoints {
             slots: (0..urls.len() + MAX_LEARNED_ENDPOINTS).map(|_| OnceLock::new()).collect(),
             count: AtomicUsize::new(0),
             add_lock: Mutex::new(()),
-            preferred: AtomicUsize::new(0),
-            home: OnceLock::new(),
+            preferred_index: AtomicUsize::new(0),
+            home_index: OnceLock::new(),
         };
         urls.into_iter().for_each(|url| this.add(url));
         this
@@ -79,38 +81,40 @@ impl Endpoints {
     }
 
     /// Returns the position of the endpoint to try first.
-    pub fn preferred(&self) -> usize {
-        self.preferred.load(Ordering::Relaxed)
+    pub fn preferred_index(&self) -> usize {
+        self.preferred_index.load(Ordering::Relaxed)
     }
 
-    pub fn home(&self) -> Option<usize> {
-        self.home.get().copied()
+    pub fn home_index(&self) -> Option<usize> {
+        self.home_index.get().copied()
     }
 
     /// Makes the endpoint at `position` the preferred endpoint, and the one to return to after a failover. Only the
     /// first call has an effect.
-    pub fn set_home(&self, position: usize) {
-        if self.home.set(position).is_ok() {
+    pub fn set_home_index(&self, position: usize) {
+        if self.home_index.set(position).is_ok() {
             self.record_success(position);
         }
     }
 
-    /// Returns all positions in round-robin order, starting with the preferred endpoint.
+    /// Returns the list indexes of all endpoints in the order in which to try them, starting with the preferred
+    /// endpoint.
     pub fn failover_order(&self) -> Vec<usize> {
-        let (first, count) = (self.preferred(), self.len());
+        let (first, count) = (self.preferred_index(), self.len());
         (0..count).map(|step| (first + step) % count).collect()
     }
 
-    /// Makes `position` the preferred endpoint.
+    /// Records that the endpoint at `position` responded, so that later requests try it first.
     pub fn record_success(&self, position: usize) {
-        self.preferred.store(position, Ordering::Relaxed);
+        self.preferred_index.store(position, Ordering::Relaxed);
     }
 
-    /// Notifies subscribers of a failure. If `position` was the preferred endpoint, its successor takes over.
+    /// Records that a request to the endpoint at `position` failed, and notifies the watches that use this endpoint. If
+    /// it was the preferred endpoint, the next one in the list becomes preferred.
     pub fn record_failure(&self, position: usize) {
         let next = (position + 1) % self.len();
         // If the exchange fails, another request has already chosen a different endpoint, and that choice is kept.
-        let _ = self.preferred.compare_exchange(position, next, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.preferred_index.compare_exchange(position, next, Ordering::Relaxed, Ordering::Relaxed);
         self.state(position).failures.send_modify(|count| *count += 1);
     }
 

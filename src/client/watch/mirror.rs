@@ -15,11 +15,11 @@ use crate::client::endpoints::backoff::Backoff;
 use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
 
-/// Time after which an open watch counts as working even if it has received no event. The retry backoff is then reset.
-/// An earlier reset would cause a busy loop if the server allows reads but rejects watches.
+/// Time for which a watch without events must stay open before the retry backoff is reset. Without this delay, a server
+/// that rejects every watch would be retried in a busy loop.
 const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(5);
 
-/// Changed files of a mirror, for consumers that update derived state incrementally.
+/// The keys that have changed in a mirrored store directory. Callers use it to process only the changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangedFiles {
     /// Keys of the changed files; may be empty.
@@ -28,7 +28,7 @@ pub enum ChangedFiles {
     Everything,
 }
 
-/// Accumulates a mirror's changes for one consumer.
+/// Collects the keys that change in a mirrored store directory until the subscriber takes them.
 #[derive(Clone, Debug)]
 pub struct ChangeFeed(Arc<Mutex<ChangedFiles>>);
 
@@ -50,7 +50,7 @@ impl ChangeFeed {
 pub struct MirrorGuard<'a>(MutexGuard<'a, Option<DirectoryTree>>);
 
 impl MirrorGuard<'_> {
-    /// Returns the contents, or `None` before the first successful read.
+    /// Returns the local copy of the directory, or `None` if it has not been loaded from the store yet.
     pub fn tree(&self) -> Option<&DirectoryTree> {
         self.0.as_ref()
     }
@@ -60,15 +60,15 @@ impl MirrorGuard<'_> {
 #[derive(Clone)]
 pub struct Mirror {
     shared: Arc<MirrorState>,
-    seen: watch::Receiver<u64>,
-    _copying: Arc<AbortOnDropHandle<()>>,
+    change_receiver: watch::Receiver<u64>,
+    _sync_task: Arc<AbortOnDropHandle<()>>,
 }
 
 struct MirrorState {
     dir: String,
     tree: Mutex<Option<DirectoryTree>>,
-    /// Counts changes.
-    changes: watch::Sender<u64>,
+    /// Counter that is incremented whenever the mirrored directory changes, to wake waiting tasks.
+    change_counter: watch::Sender<u64>,
     feeds: Mutex<Vec<Weak<Mutex<ChangedFiles>>>>,
 }
 
@@ -82,11 +82,11 @@ impl MirrorState {
         *tree = Some(new_tree);
         self.update_feeds(|changed| *changed = ChangedFiles::Everything);
         drop(tree);
-        self.changes.send_modify(|count| *count += 1);
+        self.change_counter.send_modify(|count| *count += 1);
     }
 
-    /// Applies one change to the local copy. Set `is_in_order` if all earlier changes have been applied. Only then does
-    /// the copy's store index advance to the index of this change.
+    /// Applies one key change to the local copy of the directory. `is_in_order` means that all earlier changes have
+    /// already been applied. In that case the copy is also marked as up to date as of this change's store index.
     fn apply(&self, change: &KeyChange<'_>, is_in_order: bool) {
         let mut copy = self.tree();
         let Some(tree) = &mut *copy else { return };
@@ -94,7 +94,7 @@ impl MirrorState {
             tree.index = tree.index.max(change.index);
         }
         let mut files = Vec::new();
-        let differs = tree.apply_with(&self.dir, change, |file| files.push(file));
+        let differs = tree.apply_and_notify(&self.dir, change, |file| files.push(file));
         // Update the change feeds while the tree is locked, so that every change a reader sees in the tree is already in
         // its feed.
         self.update_feeds(|changed| {
@@ -104,7 +104,7 @@ impl MirrorState {
         });
         drop(copy);
         if differs {
-            self.changes.send_modify(|count| *count += 1);
+            self.change_counter.send_modify(|count| *count += 1);
         }
     }
 
@@ -125,22 +125,23 @@ impl Mirror {
         let shared = Arc::new(MirrorState {
             dir: dir.into(),
             tree: Mutex::new(None),
-            changes,
+            change_counter: changes,
             feeds: Mutex::default(),
         });
         let task = tokio::spawn(mirror_directory(client.clone(), Arc::clone(&shared)));
-        Self { shared, seen, _copying: Arc::new(AbortOnDropHandle::new(task)) }
+        Self { shared, change_receiver: seen, _sync_task: Arc::new(AbortOnDropHandle::new(task)) }
     }
 
     /// Waits for a change that this handle has not seen. Cancel-safe.
     pub async fn changed(&mut self) {
-        if self.seen.changed().await.is_err() {
+        if self.change_receiver.changed().await.is_err() {
             // Happens only at runtime shutdown.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Calls `reader` with the contents. Returns `None` before the first successful read.
+    /// Calls `reader` with the local copy of the directory. Returns `None` if the directory has not been loaded from the
+    /// store yet.
     pub fn read<T>(&self, reader: impl FnOnce(&DirectoryTree) -> T) -> Option<T> {
         self.shared.tree().as_ref().map(reader)
     }

@@ -25,13 +25,15 @@ use crate::client::Client;
 use crate::client::endpoints::backoff::{Backoff, jitter};
 use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
 use crate::client::options::GetOptions;
-use crate::client::request::{EndpointRequest, HttpReply, RequestFailure, header_number};
+use crate::client::request::{EndpointRequest, HttpReply, RequestFailure, parse_numeric_header};
 use crate::client::response::WatchEvent;
 
-/// Idle time after which a long poll is replaced. Shorter than the 60 s after which many proxies close it.
+/// Idle time after which a watch replaces its long-poll request with a new one. It is below 60 s, because many proxies
+/// close connections that are idle for that long.
 pub const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(50);
-/// Action of the pseudo-event with which Muster ends an idle poll.
-const IDLE_ACTION: &str = "idle";
+/// Value of the `action` field in the placeholder event that a Muster server sends when a watch request times out
+/// without a change.
+const IDLE_TIMEOUT_EVENT_ACTION: &str = "idle";
 /// Time for which a long poll must stay open before the retry backoff is reset.
 const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);
 
@@ -39,10 +41,10 @@ const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);
 pub struct KeyWatch {
     spec: WatchSpec,
     position: WatchPosition,
-    /// Poll opened by `start` and not awaited yet.
+    /// Long-poll request that [`KeyWatch::start`] opened and whose response body has not been read yet.
     accepted_poll: Option<OpenLongPoll>,
     /// Poll in progress, stored here to make [`KeyWatch::next`] cancel-safe.
-    pending: Option<BoxFuture<'static, PollResult>>,
+    pending_poll: Option<BoxFuture<'static, PollResult>>,
     /// Events received but not yet returned to the caller.
     buffered_events: VecDeque<WatchEvent>,
 }
@@ -59,9 +61,10 @@ struct WatchSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct WatchPosition {
     /// All matching events up to this index have been reported.
-    after: Option<u64>,
-    /// Id of the cluster that `after` refers to, once known.
-    cluster: Option<String>,
+    after_index: Option<u64>,
+    /// Id of the cluster being watched, used to detect that the cluster was replaced. `None` until a server has reported
+    /// its cluster id.
+    cluster_id: Option<String>,
 }
 
 impl KeyWatch {
@@ -69,9 +72,9 @@ impl KeyWatch {
         let spec = WatchSpec { client, key: key.into(), recursive };
         Self {
             spec,
-            position: WatchPosition { after, cluster: None },
+            position: WatchPosition { after_index: after, cluster_id: None },
             accepted_poll: None,
-            pending: None,
+            pending_poll: None,
             buffered_events: VecDeque::new(),
         }
     }
@@ -86,10 +89,14 @@ impl KeyWatch {
         let mut attempts = Vec::new();
         for position in endpoints.failover_order() {
             let endpoint = endpoints.url(position);
-            match self.spec.open_poll(self.position.after, &mut self.position.cluster, position).await {
+            match self
+                .spec
+                .open_poll(self.position.after_index, &mut self.position.cluster_id, position)
+                .await
+            {
                 Ok(poll) => {
                     endpoints.record_success(position);
-                    self.position.after = self.position.after.or(Some(poll.accepted_at));
+                    self.position.after_index = self.position.after_index.or(Some(poll.accepted_at_index));
                     self.accepted_poll = Some(poll);
                     return Ok(());
                 }
@@ -112,8 +119,8 @@ impl KeyWatch {
     pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
         loop {
             if let Some(event) = self.buffered_events.pop_front() {
-                self.position.after = self.position.after.max(Some(event.node.modified_index));
-                if event.action == IDLE_ACTION {
+                self.position.after_index = self.position.after_index.max(Some(event.node.modified_index));
+                if event.action == IDLE_TIMEOUT_EVENT_ACTION {
                     continue;
                 }
                 return Ok(event);
@@ -125,22 +132,22 @@ impl KeyWatch {
     /// Waits for at least one event.
     async fn poll(&mut self) -> Result<VecDeque<WatchEvent>, ClientError> {
         let (spec, watch_position, accepted_poll) = (&self.spec, &self.position, &mut self.accepted_poll);
-        let pending = self.pending.get_or_insert_with(|| {
+        let pending = self.pending_poll.get_or_insert_with(|| {
             Box::pin(next_events(spec.clone(), watch_position.clone(), accepted_poll.take()))
         });
         let (watch_position, outcome) = Pin::new(pending).await;
-        (self.pending, self.position) = (None, watch_position);
+        (self.pending_poll, self.position) = (None, watch_position);
         outcome
     }
 
     /// Returns the index up to which all events have been reported, or `None` if the watch has no start index yet.
     pub fn index(&self) -> Option<u64> {
-        self.position.after
+        self.position.after_index
     }
 }
 
 enum PollError {
-    /// Retry from the same index at another endpoint.
+    /// A temporary failure. The watch can continue at another endpoint without losing events.
     Transient(RequestFailure),
     /// The server rejected the watch or does not implement the API.
     Fatal(ClientError),
@@ -156,7 +163,11 @@ impl From<ClientError> for PollError {
     fn from(error: ClientError) -> Self {
         match error {
             ClientError::Unavailable { .. } | ClientError::UnknownOutcome { .. } => {
-                Self::Transient(RequestFailure { text: error.to_string(), sent: false, disconnected: false })
+                Self::Transient(RequestFailure {
+                    text: error.to_string(),
+                    may_be_applied: false,
+                    connection_failed: false,
+                })
             }
             ClientError::Api(_)
             | ClientError::HistoryCleared { .. }
@@ -177,7 +188,8 @@ async fn next_events(
 ) -> PollResult {
     let endpoints = &spec.client.endpoints;
     let mut backoff = Backoff::default();
-    let mut position = accepted_poll.as_ref().map_or_else(|| endpoints.preferred(), |poll| poll.position);
+    let mut position =
+        accepted_poll.as_ref().map_or_else(|| endpoints.preferred_index(), |poll| poll.endpoint_index);
     let mut failed_in_a_row = 0;
     loop {
         let since = Instant::now();
@@ -185,7 +197,7 @@ async fn next_events(
             Ok(events) => return (watch_position, Ok(events)),
             Err(PollError::Fatal(error)) => return (watch_position, Err(error)),
             Err(PollError::Transient(failure)) => {
-                tracing::debug!(key = spec.key, endpoint = %endpoints.url(position), after = watch_position.after,
+                tracing::debug!(key = spec.key, endpoint = %endpoints.url(position), after = watch_position.after_index,
                     error = %failure.text, "watch interrupted; trying the next endpoint");
                 if since.elapsed() >= BACKOFF_RESET_DELAY {
                     backoff.reset();
@@ -202,17 +214,18 @@ async fn next_events(
     }
 }
 
-/// A poll that a server has accepted.
+/// A watch request whose response headers have arrived. The events will follow in the response body.
 struct OpenLongPoll {
     response: Response,
-    /// Position in the endpoint list.
-    position: usize,
+    /// Index, in the client's endpoint list, of the server that handles this request.
+    endpoint_index: usize,
     /// Store index at the time when the server accepted the long poll.
-    accepted_at: u64,
+    accepted_at_index: u64,
 }
 
 impl WatchSpec {
-    /// Polls one endpoint until it returns events or fails. Advances `watch_position` whenever an idle poll is renewed.
+    /// Long-polls one endpoint until it returns events or fails. A request that stays idle is periodically replaced with
+    /// one that starts at a newer store index. That index is saved in `watch_position`.
     async fn poll(
         &self,
         watch_position: &mut WatchPosition,
@@ -221,36 +234,36 @@ impl WatchSpec {
     ) -> Result<VecDeque<WatchEvent>, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let mut failures = self.client.endpoints.subscribe_to_failures(position);
-        let mut after = match watch_position.after {
+        let mut after = match watch_position.after_index {
             Some(after) => after,
             None => self.current_index().await?,
         };
-        watch_position.after = Some(after);
+        watch_position.after_index = Some(after);
         let mut poll = match accepted_poll {
             Some(poll) => poll,
-            None => self.open_poll(Some(after), &mut watch_position.cluster, position).await?,
+            None => self.open_poll(Some(after), &mut watch_position.cluster_id, position).await?,
         };
         let interval = self.client.poll_renewal_interval;
         loop {
-            let accepted_at = poll.accepted_at;
+            let accepted_at = poll.accepted_at_index;
             let mut events = Box::pin(read_events(poll.response, endpoint));
             poll = loop {
                 tokio::select! {
                     outcome = &mut events => return outcome,
                     // Another request failed at this endpoint, so it may never deliver the event.
-                    _ = failures.changed() => return Err(RequestFailure::poll_ended().into()),
-                    () = sleep(renewal_delay(interval)) => {}
+                    _ = failures.changed() => return Err(RequestFailure::long_poll_ended().into()),
+                    () = sleep(poll_renewal_delay(interval)) => {}
                 }
                 let next_index = after.max(accepted_at);
                 let renewed = tokio::select! {
                     biased;
                     outcome = &mut events => return outcome,
-                    renewed = self.open_poll(Some(next_index), &mut watch_position.cluster, position) => renewed,
+                    renewed = self.open_poll(Some(next_index), &mut watch_position.cluster_id, position) => renewed,
                 };
                 match renewed {
                     Ok(renewed) => {
                         after = next_index;
-                        watch_position.after = Some(after);
+                        watch_position.after_index = Some(after);
                         break renewed;
                     }
                     // The history no longer reaches back to `next_index`, so keep the old poll.
@@ -302,7 +315,7 @@ impl WatchSpec {
             let (reply, _) = self.client.require_authorized(&request, reply, endpoint)?;
             return Err(reply.to_error(endpoint).into());
         }
-        let accepted_at = header_number(response.headers(), "x-etcd-index");
+        let accepted_at = parse_numeric_header(response.headers(), "x-etcd-index");
         let id =
             response.headers().get("x-etcd-cluster-id").and_then(|id| id.to_str().ok()).map(str::to_string);
         if let (Some(known_id), Some(id)) = (&cluster, &id)
@@ -325,12 +338,13 @@ impl WatchSpec {
                 accepted_at,
             ));
         }
-        Ok(OpenLongPoll { response, position, accepted_at })
+        Ok(OpenLongPoll { response, endpoint_index: position, accepted_at_index: accepted_at })
     }
 }
 
-/// Returns the time after which the client replaces a poll that the server has not ended after `interval`.
-fn renewal_delay(interval: Duration) -> Duration {
+/// Returns how long the client waits before it replaces an idle long-poll request. The result is `interval` plus a
+/// random delay, which gives the server time to end the request first.
+fn poll_renewal_delay(interval: Duration) -> Duration {
     interval + jitter(interval / 8)
 }
 
@@ -344,12 +358,12 @@ fn history_cleared_error(cause: String, index: u64) -> PollError {
 }
 
 async fn read_events(response: Response, endpoint: &Url) -> Result<VecDeque<WatchEvent>, PollError> {
-    let index = header_number(response.headers(), "x-etcd-index");
+    let index = parse_numeric_header(response.headers(), "x-etcd-index");
     let reply = HttpReply::read(response).await?;
-    let events = reply.parse_all::<WatchEvent>(endpoint)?;
+    let events = reply.parse_json_stream::<WatchEvent>(endpoint)?;
     if events.is_empty() {
         // A server that shuts down ends its polls with an empty body.
-        return Err(RequestFailure::poll_ended().into());
+        return Err(RequestFailure::long_poll_ended().into());
     }
     Ok(events.into_iter().map(|event| WatchEvent { index, ..event }).collect())
 }
@@ -361,6 +375,6 @@ mod tests {
     #[test]
     fn an_idle_poll_is_replaced_before_a_proxy_closes_it() {
         let allowed = POLL_RENEWAL_INTERVAL..Duration::from_secs(60);
-        assert!((0..100).all(|_| allowed.contains(&renewal_delay(POLL_RENEWAL_INTERVAL))));
+        assert!((0..100).all(|_| allowed.contains(&poll_renewal_delay(POLL_RENEWAL_INTERVAL))));
     }
 }

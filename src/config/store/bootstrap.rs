@@ -47,7 +47,7 @@ pub struct SrvDiscovery {
     pub resolver: Option<SocketAddr>,
 }
 
-pub(super) fn parse_method(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
+pub(super) fn parse_bootstrap_method(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
     let given: Vec<&str> = [
         ("discovery", f.discovery.is_some()),
         ("discovery_srv", f.discovery_srv.is_some()),
@@ -165,7 +165,7 @@ mod tests {
     fn method_with(change: impl FnOnce(&mut StoreFragment)) -> Result<BootstrapMethod, String> {
         let mut fragment = StoreFragment::default();
         change(&mut fragment);
-        parse_method(&fragment).map_err(|e| e.to_string())
+        parse_bootstrap_method(&fragment).map_err(|e| e.to_string())
     }
 
     #[test]

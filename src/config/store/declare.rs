@@ -6,7 +6,8 @@
 pub struct SettingDeclaration {
     /// Name of the flag, with `_` in place of `-`.
     pub name: &'static str,
-    /// Keys in `[store]` that the setting assigns. Some TLS flags assign a key for both clients and peers.
+    /// Keys in the `[store]` section that this setting writes to. Some TLS flags write two keys: one for clients and one
+    /// for peers.
     pub keys: &'static [&'static str],
     /// Default value as a user would type it. Empty if there is no constant default.
     pub default: &'static str,

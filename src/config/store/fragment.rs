@@ -200,7 +200,7 @@ declare_store_settings! {
 }
 
 /// Returns the declared default of the setting `name`.
-pub(super) fn default_of<T: FromStr>(name: &str) -> T {
+pub(super) fn setting_default<T: FromStr>(name: &str) -> T {
     let declaration = STORE_SETTINGS.iter().find(|setting| setting.name == name);
     declaration
         .and_then(|setting| setting.default.parse().ok())

@@ -8,9 +8,9 @@ use super::StoreFragment;
 use super::urls::{same_urls, setting_error};
 use crate::config::{ConfigError, ListenerTlsFragment};
 
-/// Default ports of etcd before 2.0.
-const CLIENT_PORT: u16 = 4001;
-const PEER_PORT: u16 = 7001;
+/// Default client port of etcd before version 2.0.
+const LEGACY_CLIENT_PORT: u16 = 4001;
+const LEGACY_PEER_PORT: u16 = 7001;
 
 /// Translates etcd 0.4 settings, such as `addr`, into current settings.
 ///
@@ -27,7 +27,7 @@ pub(super) fn translate_settings(mut f: StoreFragment) -> Result<StoreFragment, 
     let uses_legacy = f.addr.is_some() || f.peer_addr.is_some();
     // Cloud machines share one configuration template but need distinct names.
     if f.name.is_none() && (uses_legacy || f.discovery.is_some() || f.discovery_srv.is_some()) {
-        f.name = machine_name();
+        f.name = default_member_name();
     }
     translate_address(
         ("addr", f.addr.take()),
@@ -47,21 +47,21 @@ pub(super) fn translate_settings(mut f: StoreFragment) -> Result<StoreFragment, 
 }
 
 type LegacySetting = (&'static str, Option<String>);
-type CurrentSetting<'a> = (&'static str, &'a mut Option<Vec<String>>);
+type UrlListSetting<'a> = (&'static str, &'a mut Option<Vec<String>>);
 
-/// Sets the advertised URL from `addr` and the listen URL from `bind_addr`. Without `bind_addr`, the node listens on the
-/// advertised port on all interfaces.
+/// Converts etcd 0.4 addresses to URLs: `addr` becomes the advertised URL, and `bind_addr` becomes the listen URL. If no
+/// listen address is configured, the node listens on all interfaces, on the port of `addr`.
 fn translate_address(
     addr: LegacySetting,
     bind_addr: LegacySetting,
-    advertised: CurrentSetting<'_>,
-    listening: CurrentSetting<'_>,
+    advertised: UrlListSetting<'_>,
+    listening: UrlListSetting<'_>,
     scheme: &str,
 ) -> Result<(), ConfigError> {
     let listens = listening.1.is_some();
     let advertised_address = addr.1.map(|text| parse_host_and_port(addr.0, &text)).transpose()?;
     if let Some((host, port)) = &advertised_address {
-        set_translated_url(addr.0, advertised, format!("{scheme}://{host}:{port}"))?;
+        set_url_from_legacy_setting(addr.0, advertised, format!("{scheme}://{host}:{port}"))?;
     }
     let listen_address = match (bind_addr.1, &advertised_address) {
         (Some(text), advertised_address) => {
@@ -77,14 +77,16 @@ fn translate_address(
         (None, None) => None,
     };
     match listen_address {
-        Some((key, (host, port))) => set_translated_url(key, listening, format!("{scheme}://{host}:{port}")),
+        Some((key, (host, port))) => {
+            set_url_from_legacy_setting(key, listening, format!("{scheme}://{host}:{port}"))
+        }
         None => Ok(()),
     }
 }
 
-fn set_translated_url(
+fn set_url_from_legacy_setting(
     legacy_key: &str,
-    (key, current): CurrentSetting<'_>,
+    (key, current): UrlListSetting<'_>,
     url: String,
 ) -> Result<(), ConfigError> {
     let url = vec![url];
@@ -110,7 +112,7 @@ fn parse_host_and_port(key: &str, text: &str) -> Result<(String, u16), ConfigErr
     let syntax_error = || {
         setting_error(
             key,
-            format!("invalid address \"{text}\": expected HOST:PORT, such as 10.0.0.1:{CLIENT_PORT}"),
+            format!("invalid address \"{text}\": expected HOST:PORT, such as 10.0.0.1:{LEGACY_CLIENT_PORT}"),
         )
     };
     let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
@@ -141,7 +143,7 @@ fn parse_bind_address(
 }
 
 /// Returns the host name, or the machine-id(5) if the host name is generic or not a valid member name.
-fn machine_name() -> Option<String> {
+fn default_member_name() -> Option<String> {
     let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let usable = |name: &String| {
         let short = name.split('.').next().unwrap_or_default();
@@ -153,9 +155,9 @@ fn machine_name() -> Option<String> {
     })
 }
 
-/// Adds a listener on etcd's old port for each listen URL.
+/// For each listen URL, adds a copy with the port that etcd used before version 2.0: 4001 for clients, 7001 for peers.
 pub(super) fn add_legacy_port_listeners(clients: &mut Vec<Url>, peers: &mut Vec<Url>) {
-    for (urls, port) in [(clients, CLIENT_PORT), (peers, PEER_PORT)] {
+    for (urls, port) in [(clients, LEGACY_CLIENT_PORT), (peers, LEGACY_PEER_PORT)] {
         for mut url in urls.clone() {
             // Cannot fail: these URLs have a host.
             let _ = url.set_port(Some(port));

@@ -7,8 +7,8 @@ use std::time::Duration;
 use url::Url;
 
 use super::bootstrap::{self, BootstrapMethod};
-use super::fragment::default_of;
-use super::urls::{parse_urls, same_urls, setting_error, to_strings};
+use super::fragment::setting_default;
+use super::urls::{format_urls, parse_urls, same_urls, setting_error};
 use super::{AuditScope, AuthorityFiles, StoreFragment, join, legacy};
 use crate::config::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
@@ -19,10 +19,10 @@ use crate::config::{
 pub struct StoreSettings {
     pub name: String,
     pub data_dir: PathBuf,
-    pub listen_client: Vec<Url>,
-    pub advertise_client: Vec<String>,
-    pub listen_peer: Vec<Url>,
-    pub advertise_peer: Vec<String>,
+    pub listen_client_urls: Vec<Url>,
+    pub advertise_client_urls: Vec<String>,
+    pub listen_peer_urls: Vec<Url>,
+    pub advertise_peer_urls: Vec<String>,
     /// Maps the name of each initial member to its peer URLs, including this node. If discovery is used, the map
     /// contains only this node until discovery finishes.
     pub initial_cluster: BTreeMap<String, Vec<String>>,
@@ -32,7 +32,7 @@ pub struct StoreSettings {
     pub wait_for_all_members: bool,
     /// Distinguishes clusters that use the same URLs.
     pub cluster_token: String,
-    /// Log entries between snapshots; `None` lets the size of the data decide.
+    /// Number of log entries between snapshots. If `None`, the number is chosen from the size of the stored data.
     pub snapshot_count: Option<u64>,
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
@@ -43,8 +43,8 @@ pub struct StoreSettings {
     /// Limit on concurrent client connections.
     pub max_connections: usize,
     pub max_watchers: u64,
-    /// Client URLs of a cluster to join, if there is no data yet.
-    pub join: Option<Vec<Url>>,
+    /// Client URLs of an existing cluster. The node joins that cluster if it has no data yet.
+    pub join_urls: Option<Vec<Url>>,
     /// Credentials for the join request.
     pub join_credentials: Option<Credentials>,
     /// TLS settings for the request to join a cluster. They come from the client settings if those exist, and otherwise
@@ -70,24 +70,26 @@ impl TryFrom<StoreFragment> for StoreSettings {
 
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
         let f = legacy::translate_settings(f)?;
-        let bootstrap = bootstrap::parse_method(&f)?;
-        let name = f.name.unwrap_or_else(|| default_of("name"));
+        let bootstrap = bootstrap::parse_bootstrap_method(&f)?;
+        let name = f.name.unwrap_or_else(|| setting_default("name"));
         if name.is_empty() || name.contains(['=', ',']) {
             return Err(setting_error("name", "must not be empty or contain '=' or ','"));
         }
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
-        let urls =
-            |key, given: Option<Vec<String>>| parse_urls(key, given.unwrap_or_else(|| vec![default_of(key)]));
+        let urls = |key, given: Option<Vec<String>>| {
+            parse_urls(key, given.unwrap_or_else(|| vec![setting_default(key)]))
+        };
         let mut listen_client = urls("listen_client_urls", f.listen_client_urls)?;
         let advertise_client = urls("advertise_client_urls", f.advertise_client_urls)?;
         let mut listen_peer = urls("listen_peer_urls", f.listen_peer_urls)?;
         if f.legacy_ports == Some(true) {
             legacy::add_legacy_port_listeners(&mut listen_client, &mut listen_peer);
         }
-        let advertise_peer = to_strings(&urls("initial_advertise_peer_urls", f.initial_advertise_peer_urls)?);
-        let is_new_cluster = parse_cluster_state(f.initial_cluster_state.as_deref())?;
+        let advertise_peer =
+            format_urls(&urls("initial_advertise_peer_urls", f.initial_advertise_peer_urls)?);
+        let is_new_cluster = parse_is_new_cluster(f.initial_cluster_state.as_deref())?;
         let initial_cluster = match f.initial_cluster {
-            Some(text) => parse_cluster(&text, !is_new_cluster)?,
+            Some(text) => parse_initial_cluster(&text, !is_new_cluster)?,
             None => BTreeMap::from([(name.clone(), advertise_peer.clone())]),
         };
         check_self_in_initial_cluster(&name, &advertise_peer, &initial_cluster)?;
@@ -99,20 +101,22 @@ impl TryFrom<StoreFragment> for StoreSettings {
         }
         let tls = listener_tls(f.tls, ListenerKind::Clients, &data_dir, &listen_client)?;
         let peer_tls = listener_tls(f.peer_tls, ListenerKind::Peers, &data_dir, &listen_peer)?;
-        let peer_tls = peer_tls.map(|tls| require_srv_domain(tls, f.discovery_srv));
-        let (heartbeat, election) = validate_timing(f.heartbeat_interval, f.election_timeout)?;
+        let peer_tls = peer_tls.map(|tls| require_certificate_for_domain(tls, f.discovery_srv));
+        let (heartbeat, election) = validate_raft_timing(f.heartbeat_interval, f.election_timeout)?;
         Ok(Self {
             name,
             data_dir,
-            listen_client,
-            advertise_client: to_strings(&advertise_client),
-            listen_peer,
-            advertise_peer,
+            listen_client_urls: listen_client,
+            advertise_client_urls: format_urls(&advertise_client),
+            listen_peer_urls: listen_peer,
+            advertise_peer_urls: advertise_peer,
             initial_cluster,
             bootstrap,
             is_new_cluster,
             wait_for_all_members: parse_wait_for_all_members(f.found_with.as_deref())?,
-            cluster_token: f.initial_cluster_token.unwrap_or_else(|| default_of("initial_cluster_token")),
+            cluster_token: f
+                .initial_cluster_token
+                .unwrap_or_else(|| setting_default("initial_cluster_token")),
             snapshot_count: f
                 .snapshot_count
                 .map(|count| nonzero_or_default("snapshot_count", Some(count)))
@@ -125,9 +129,9 @@ impl TryFrom<StoreFragment> for StoreSettings {
                 .try_into()
                 .map_err(|_| setting_error("max_connections", "is too large for this platform"))?,
             max_watchers: nonzero_or_default("max_watchers", f.max_watchers)?,
-            join,
+            join_urls: join,
             join_credentials: credentials.flatten(),
-            join_tls: peer_tls.as_ref().map(join_tls).unwrap_or_default(),
+            join_tls: peer_tls.as_ref().map(client_tls_for_join).unwrap_or_default(),
             read_replica,
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
             audit: f.audit.unwrap_or_default(),
@@ -138,24 +142,24 @@ impl TryFrom<StoreFragment> for StoreSettings {
     }
 }
 
-/// Requires peers found by SRV discovery to have a certificate for the domain, unless a CA is configured. As in etcd,
-/// this protects against forged DNS records.
-fn require_srv_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
+/// Requires the certificates of peers to be valid for `domain`, the domain used for SRV discovery. As in etcd, this
+/// protects against forged DNS records. Changes nothing if a trusted CA file or a server name is configured.
+fn require_certificate_for_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
     let domain = domain.filter(|_| tls.trusted_ca_file.is_none());
     ListenerTls { server_name: tls.server_name.or(domain), ..tls }
 }
 
-/// Derives client TLS settings from the peer TLS settings, for connections to discovery servers and to other members'
-/// client ports. The restriction on certificate names is removed, because it applies only to peer certificates.
-fn join_tls(tls: &ListenerTls) -> ClientTls {
-    ClientTls { allowed: None, ..tls.client_tls() }
+/// Returns the TLS settings for discovering and joining a cluster. They are the peer TLS settings without the
+/// restriction on certificate names, which applies only to peer ports.
+fn client_tls_for_join(tls: &ListenerTls) -> ClientTls {
+    ClientTls { allowed_name: None, ..tls.client_tls() }
 }
 
-/// Returns the value or its default, rejecting 0.
+/// Returns the configured value of the setting `key`, or its default if it is unset. Fails if the value is 0.
 fn nonzero_or_default(key: &str, given: Option<u64>) -> Result<u64, ConfigError> {
     match given {
         Some(0) => Err(setting_error(key, "must be at least 1")),
-        given => Ok(given.unwrap_or_else(|| default_of(key))),
+        given => Ok(given.unwrap_or_else(|| setting_default(key))),
     }
 }
 
@@ -188,7 +192,7 @@ fn listener_tls(
 
 /// Parses the `initial_cluster_state` setting. Returns `true` for `new`, which is the default, and `false` for
 /// `existing`.
-fn parse_cluster_state(state: Option<&str>) -> Result<bool, ConfigError> {
+fn parse_is_new_cluster(state: Option<&str>) -> Result<bool, ConfigError> {
     match state {
         None | Some("new") => Ok(true),
         Some("existing") => Ok(false),
@@ -201,8 +205,8 @@ fn parse_cluster_state(state: Option<&str>) -> Result<bool, ConfigError> {
 
 /// Parses the `found_with` setting, which says how many initial members a bootstrap needs. Returns `true` for `all`, and
 /// `false` for `majority`, which is the default.
-fn parse_wait_for_all_members(with: Option<&str>) -> Result<bool, ConfigError> {
-    match with {
+fn parse_wait_for_all_members(value: Option<&str>) -> Result<bool, ConfigError> {
+    match value {
         None | Some("majority") => Ok(false),
         Some("all") => Ok(true),
         Some(other) => {
@@ -212,12 +216,12 @@ fn parse_wait_for_all_members(with: Option<&str>) -> Result<bool, ConfigError> {
 }
 
 /// Returns the validated heartbeat interval and election timeout.
-fn validate_timing(
+fn validate_raft_timing(
     heartbeat: Option<MillisDuration>,
     election: Option<MillisDuration>,
 ) -> Result<(Duration, Duration), ConfigError> {
-    let heartbeat = heartbeat.unwrap_or_else(|| default_of("heartbeat_interval")).0;
-    let election = election.unwrap_or_else(|| default_of("election_timeout")).0;
+    let heartbeat = heartbeat.unwrap_or_else(|| setting_default("heartbeat_interval")).0;
+    let election = election.unwrap_or_else(|| setting_default("election_timeout")).0;
     if heartbeat.is_zero() || election < heartbeat * MIN_HEARTBEATS_PER_ELECTION {
         return Err(setting_error(
             "election_timeout",
@@ -249,9 +253,14 @@ fn check_self_in_initial_cluster(
     Ok(())
 }
 
-/// Parses the `initial_cluster` setting. `allow_unnamed` permits empty member names: a member added to an existing
-/// cluster has no name until it first starts.
-fn parse_cluster(text: &str, allow_unnamed: bool) -> Result<BTreeMap<String, Vec<String>>, ConfigError> {
+/// Parses the `initial_cluster` setting into the peer URLs of each member.
+///
+/// If `allow_unnamed` is true, a member name may be empty. This is needed for existing clusters, in which a newly added
+/// member has no name until it starts.
+fn parse_initial_cluster(
+    text: &str,
+    allow_unnamed: bool,
+) -> Result<BTreeMap<String, Vec<String>>, ConfigError> {
     let mut cluster: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let Some((name, url)) = part.split_once('=').filter(|(name, _)| allow_unnamed || !name.is_empty())
@@ -262,7 +271,7 @@ fn parse_cluster(text: &str, allow_unnamed: bool) -> Result<BTreeMap<String, Vec
             ));
         };
         let urls = parse_urls("initial_cluster", vec![url.to_string()])?;
-        cluster.entry(name.to_string()).or_default().extend(to_strings(&urls));
+        cluster.entry(name.to_string()).or_default().extend(format_urls(&urls));
     }
     Ok(cluster)
 }
@@ -282,7 +291,7 @@ mod tests {
         let s = settings(|_| {}).unwrap();
         assert_eq!(s.data_dir, PathBuf::from("default.muster"));
         assert_eq!(s.initial_cluster["default"], ["http://localhost:2380"]);
-        assert_eq!(s.advertise_client, ["http://localhost:2379"]);
+        assert_eq!(s.advertise_client_urls, ["http://localhost:2379"]);
     }
 
     #[test]

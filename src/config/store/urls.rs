@@ -41,8 +41,9 @@ pub fn parse_url(text: &str) -> Result<Url, String> {
     Url::parse(text).map_err(|error| ipv6_syntax_hint(text).unwrap_or_else(|| error.to_string()))
 }
 
-/// Returns advice if the host in `text` is an IPv6 address with a zone or without brackets. Brackets are not added
-/// automatically, because `fd00::1:2379` is valid both as an address and as an address with a port.
+/// Returns a hint for the user if `text` contains an IPv6 address that lacks brackets or has a zone.
+///
+/// Missing brackets cannot be added automatically. In `fd00::1:2379`, the `2379` could be a port or part of the address.
 pub fn ipv6_syntax_hint(text: &str) -> Option<String> {
     let authority = host_and_port(text);
     let is_address = |host: &str| host.parse::<Ipv6Addr>().is_ok();
@@ -63,7 +64,7 @@ pub fn ipv6_syntax_hint(text: &str) -> Option<String> {
     Some(format!("an IPv6 address needs brackets, as in {corrected}"))
 }
 
-/// Strips scheme, credentials and path. Unlike [`Url`], this keeps a port that is the scheme's default.
+/// Returns the `host:port` part of a URL. Unlike [`Url`], it keeps an explicit default port such as `:80`.
 pub fn host_and_port(text: &str) -> &str {
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
     let authority = rest.split(['/', '?', '#']).next().unwrap_or(rest);
@@ -71,11 +72,11 @@ pub fn host_and_port(text: &str) -> &str {
 }
 
 /// Formats URLs as etcd does, without a trailing slash.
-pub(super) fn to_strings(urls: &[Url]) -> Vec<String> {
+pub(super) fn format_urls(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.as_str().trim_end_matches('/').to_string()).collect()
 }
 
-/// Hides everything between the scheme and the last `@`. Also works on invalid URLs.
+/// Replaces the user name and password in a URL with `…`. Also works on invalid URLs.
 pub fn redact_userinfo(text: &str) -> String {
     match text.rsplit_once('@') {
         None => text.into(),

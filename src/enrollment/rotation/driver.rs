@@ -12,7 +12,7 @@ use crate::model::certificate::{
     self, ADMISSION_TTL_SECONDS, AuthorityRecord, CA_RECORD_KEY, REASON_NOT_ROTATED, RevocationRecord,
     RotationStage,
 };
-use crate::trust::authority::{AuthorityError, CertificateAuthority, PrivateKey, match_keys};
+use crate::trust::authority::{AuthorityError, CertificateAuthority, PrivateKey, pair_cas_with_keys};
 use crate::trust::fingerprint::Fingerprint;
 
 /// Drives a CA rotation from a store member.
@@ -34,80 +34,86 @@ impl CaRotation {
         RotationStatus::read(&self.client, now).await?.ok_or(EnrollmentError::NoAuthority)
     }
 
-    /// Starts a rotation by creating a new CA, or resumes the rotation in progress. The new key is saved locally before
-    /// the CA is published. `without` lists the common names of machines and users that the rotation should not wait
-    /// for.
-    pub async fn begin(&self, without: &[String], now: Timestamp) -> Result<(), EnrollmentError> {
-        let _lock = self.directory.lock_keys()?;
+    /// Starts a CA rotation by creating a new CA, or resumes the rotation in progress. The new CA's private key is saved
+    /// locally before its certificate is published.
+    ///
+    /// The rotation does not wait for the machines and users whose common names are in `excluded_names`.
+    pub async fn begin(&self, excluded_names: &[String], now: Timestamp) -> Result<(), EnrollmentError> {
+        let _lock = self.directory.lock_ca_keys()?;
         let status = self.status(now).await?;
-        let mut skipped = without.to_vec();
-        if let Some(mut change) = status.trusted.change.clone() {
-            skipped.retain(|name| !change.without.contains(name));
+        let mut skipped = excluded_names.to_vec();
+        if let Some(mut change) = status.ca_record.rotation.clone() {
+            skipped.retain(|name| !change.skipped_names.contains(name));
             let skips_more = !skipped.is_empty();
-            change.without.append(&mut skipped);
-            skipped.clone_from(&change.without);
+            change.skipped_names.append(&mut skipped);
+            skipped.clone_from(&change.skipped_names);
             if change.stage != RotationStage::Trust || self.try_fetch_new_key(&status).await? {
-                let record = AuthorityRecord { change: Some(change), ..status.trusted.clone() };
+                let record = AuthorityRecord { rotation: Some(change), ..status.ca_record.clone() };
                 return if skips_more { self.write_ca_record(&status, &record).await } else { Ok(()) };
             }
             // The new key was lost with the machine that created it. It has signed nothing, so start over.
         }
-        let certificates = &status.trusted.certificates;
+        let certificates = &status.ca_record.certificates;
         let old =
             Fingerprint::first_in_pem(certificates).and_then(|first| first.find_certificate(certificates));
         let old = old.ok_or(AuthorityError::Certificate)?;
         let new = CertificateAuthority::create(now)?;
         // The old key is not required as long as the certificates that it signed are valid.
         let mut keys = self.directory.authority_keys().unwrap_or_default();
-        keys.retain(|key| is_key_of(key, &old));
+        keys.retain(|key| key_matches_certificate(key, &old));
         keys.push(PrivateKey::from_pem(&new.key_pem())?);
         self.directory.save_authority_keys(&keys)?;
         let change = certificate::RotationRecord {
             stage: RotationStage::Trust,
-            made: Some(RecordTime::new(now)),
-            without: skipped,
+            new_ca_created_at: Some(RecordTime::new(now)),
+            skipped_names: skipped,
         };
         let certificates = format!("{old}{}", new.pem());
         self.write_ca_record(
             &status,
-            &AuthorityRecord { certificates, since: status.trusted.since, change: Some(change) },
+            &AuthorityRecord { certificates, since: status.ca_record.since, rotation: Some(change) },
         )
         .await
     }
 
     /// Advances the CA rotation to its next stage if all machines and users have completed the current stage. Returns
     /// the progress of the current stage, or `None` if no rotation is in progress.
-    pub async fn step(&self, now: Timestamp) -> Result<Option<RotationProgress>, EnrollmentError> {
+    pub async fn advance_stage(&self, now: Timestamp) -> Result<Option<RotationProgress>, EnrollmentError> {
         let status = self.status(now).await?;
         let Some(progress) = RotationProgress::from_status(&status) else { return Ok(None) };
         if progress.pending.is_empty() {
             if progress.stage == RotationStage::Renew {
-                self.revoke_skipped(&status, now).await?;
+                self.revoke_excluded_certificates(&status, now).await?;
             }
-            self.write_ca_record(&status, &next_record(&status.trusted, progress.stage)?).await?;
+            self.write_ca_record(&status, &ca_record_after_stage(&status.ca_record, progress.stage)?).await?;
         }
         Ok(Some(progress))
     }
 
-    /// Revokes the certificates of the machines and users that were excluded from the CA rotation, unless they have a
-    /// certificate from the new CA. They lose access when the old CA is removed, so the cluster must stop waiting for
-    /// them.
-    async fn revoke_skipped(&self, status: &RotationStatus, now: Timestamp) -> Result<(), EnrollmentError> {
-        let without = status.trusted.change.as_ref().map(|change| change.without.clone()).unwrap_or_default();
+    /// Revokes the certificates of machines and users that were excluded from the CA rotation and have no certificate
+    /// from the new CA. Their certificates stop working anyway when the old CA is removed.
+    async fn revoke_excluded_certificates(
+        &self,
+        status: &RotationStatus,
+        now: Timestamp,
+    ) -> Result<(), EnrollmentError> {
+        let excluded_names =
+            status.ca_record.rotation.as_ref().map(|change| change.skipped_names.clone()).unwrap_or_default();
         let is_skipped = |holder: &&CertificateHolder| {
-            without.contains(&holder.name) && !status.has_completed(holder, RotationStage::Renew)
+            excluded_names.contains(&holder.name) && !status.has_completed_stage(holder, RotationStage::Renew)
         };
-        let new = status.authorities.first();
+        let new = status.ca_fingerprints.first();
         for holder in status.holders.iter().filter(is_skipped) {
             let mut names = vec![holder.name.clone()];
             // An excluded store member may still have the new CA's key. Add its store user name to the revocation, which
             // signals that another rotation is needed.
-            let keys = holder.authorities.keys.as_ref().zip(new);
+            let keys = holder.ca_state.held_ca_keys.as_ref().zip(new);
             if holder.is_store_member && keys.is_none_or(|(keys, new)| keys.contains(new)) {
                 names.extend(holder.machine.as_ref().map(store_user_name));
             }
             let (hostname, since) = (holder.display_name.clone(), RecordTime::new(now));
-            let revocation = RevocationRecord { names, hostname, reason: REASON_NOT_ROTATED.into(), since };
+            let revocation =
+                RevocationRecord { common_names: names, hostname, reason: REASON_NOT_ROTATED.into(), since };
             let value = Some(serde_json::to_string(&revocation).map_err(EnrollmentError::Record)?);
             let options = PutOptions { value, ttl: Some(ADMISSION_TTL_SECONDS), ..PutOptions::default() };
             self.client.put(&certificate::revocation_key(&holder.admission), &options).await?;
@@ -118,19 +124,19 @@ impl CaRotation {
     /// Tries to fetch the new CA's key from the members. Returns whether this machine now has it.
     async fn try_fetch_new_key(&self, status: &RotationStatus) -> Result<bool, EnrollmentError> {
         let members = self.client.members().await?;
-        let (held_keys, _) = fetch_ca_keys(&self.directory, &status.trusted.certificates, &members).await?;
-        Ok(held_keys.iter().any(|authority| status.authorities.get(1) == Some(&authority.to_string())))
+        let (held_keys, _) = fetch_ca_keys(&self.directory, &status.ca_record.certificates, &members).await?;
+        Ok(held_keys.iter().any(|authority| status.ca_fingerprints.get(1) == Some(&authority.to_string())))
     }
 
-    /// Updates the CA record by compare-and-swap. A conflict or an unknown outcome is not an error, because the next
-    /// status read shows the result.
+    /// Updates the CA record in the store by compare-and-swap. Also returns `Ok` after a conflict or an unknown outcome.
+    /// The caller finds out what happened when it next reads the record.
     async fn write_ca_record(
         &self,
         status: &RotationStatus,
         record: &AuthorityRecord,
     ) -> Result<(), EnrollmentError> {
         let value = Some(serde_json::to_string(record).map_err(EnrollmentError::Record)?);
-        let options = PutOptions { value, prev_index: Some(status.index), ..PutOptions::default() };
+        let options = PutOptions { value, prev_index: Some(status.ca_record_index), ..PutOptions::default() };
         match self.client.put(CA_RECORD_KEY, &options).await {
             Err(ClientError::UnknownOutcome { .. }) => Ok(()),
             Err(error) if !error.is_compare_failed() => Err(error.into()),
@@ -139,30 +145,35 @@ impl CaRotation {
     }
 }
 
-/// Returns whether `key` belongs to the CA certificate in `text` (PEM).
-fn is_key_of(key: &PrivateKey, text: &str) -> bool {
-    match_keys(text, std::slice::from_ref(key)).is_ok_and(|known| known.iter().any(|(_, key)| key.is_some()))
+/// Returns whether `key` belongs to the CA certificate in `certificate_pem` (PEM).
+fn key_matches_certificate(key: &PrivateKey, certificate_pem: &str) -> bool {
+    pair_cas_with_keys(certificate_pem, std::slice::from_ref(key))
+        .is_ok_and(|known| known.iter().any(|(_, key)| key.is_some()))
 }
 
 /// Returns the CA record to write once `stage` is complete.
-fn next_record(record: &AuthorityRecord, stage: RotationStage) -> Result<AuthorityRecord, EnrollmentError> {
+fn ca_record_after_stage(
+    record: &AuthorityRecord,
+    stage: RotationStage,
+) -> Result<AuthorityRecord, EnrollmentError> {
     let certificates = &record.certificates;
     let all = Fingerprint::all_in_pem(certificates);
     let text = |position: usize| {
         let found = all.get(position).and_then(|authority| authority.find_certificate(certificates));
         found.ok_or(EnrollmentError::Authority(AuthorityError::Certificate))
     };
-    let change = |stage| record.change.clone().map(|change| certificate::RotationRecord { stage, ..change });
+    let change =
+        |stage| record.rotation.clone().map(|change| certificate::RotationRecord { stage, ..change });
     let since = record.since;
     Ok(match stage {
         RotationStage::Trust => AuthorityRecord {
             certificates: format!("{}{}", text(1)?, text(0)?),
-            since: record.change.as_ref().and_then(|change| change.made).unwrap_or(since),
-            change: change(RotationStage::Renew),
+            since: record.rotation.as_ref().and_then(|change| change.new_ca_created_at).unwrap_or(since),
+            rotation: change(RotationStage::Renew),
         },
         RotationStage::Renew => {
-            AuthorityRecord { certificates: text(0)?, since, change: change(RotationStage::Forget) }
+            AuthorityRecord { certificates: text(0)?, since, rotation: change(RotationStage::Forget) }
         }
-        RotationStage::Forget => AuthorityRecord { change: None, ..record.clone() },
+        RotationStage::Forget => AuthorityRecord { rotation: None, ..record.clone() },
     })
 }

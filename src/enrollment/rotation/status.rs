@@ -23,9 +23,10 @@ const MAX_LISTED_HOLDERS: usize = 10;
 /// A machine or user with certificates from the built-in CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateHolder {
-    /// Id that all current certificates of this machine or user share. Revocations refer to this id.
+    /// Id of the record under which the certificates of this machine or user were issued. Revoking this id revokes all
+    /// of those certificates.
     pub admission: AdmissionId,
-    /// Common name in the holder's certificate. The list of holders that are excluded from a CA rotation uses this name.
+    /// Common name (CN) in the certificate of this machine or user.
     pub name: String,
     pub display_name: String,
     /// Id of the machine that holds the certificates; `None` if the holder is a user.
@@ -33,17 +34,17 @@ pub struct CertificateHolder {
     pub is_store_member: bool,
     /// Whether the machine's agent is running and connected to the store.
     pub is_present: bool,
-    pub authorities: HolderCaState,
+    pub ca_state: HolderCaState,
 }
 
 /// Snapshot of the CA record and all certificate holders.
 #[derive(Clone, Debug)]
 pub struct RotationStatus {
-    pub trusted: AuthorityRecord,
-    /// Modified index of the CA record, for compare-and-swap.
-    pub index: u64,
+    pub ca_record: AuthorityRecord,
+    /// Store index at which the CA record was last modified, for compare-and-swap.
+    pub ca_record_index: u64,
     /// SHA-256 fingerprints of the trusted CAs, the signing CA first.
-    pub authorities: Vec<String>,
+    pub ca_fingerprints: Vec<String>,
     /// All certificate holders: machines first, then users.
     pub holders: Vec<CertificateHolder>,
     /// Host names of the store members that were removed after the signing CA was created. These machines may still have
@@ -80,40 +81,44 @@ impl RotationStatus {
         };
         let present = machines.iter().filter_map(|(key, file)| present_machine(key, &file.value)).collect();
         let may_have_ca_key = |revoked: &&RevocationRecord| {
-            let had_key = revoked.names.iter().any(|name| name.starts_with(builtin_roles::STORE_USER_PREFIX));
+            let had_key =
+                revoked.common_names.iter().any(|name| name.starts_with(builtin_roles::STORE_USER_PREFIX));
             had_key
                 && [REASON_REMOVED, REASON_NOT_ROTATED].contains(&revoked.reason.as_str())
                 && revoked.since > trusted.since
         };
         Ok(Some(Self {
-            index: response.node.modified_index,
-            authorities: fingerprint_strings(&Fingerprint::all_in_pem(&trusted.certificates)),
+            ca_record_index: response.node.modified_index,
+            ca_fingerprints: fingerprint_strings(&Fingerprint::all_in_pem(&trusted.certificates)),
             holders: certificate_holders(valid, &present, now),
             removed_members: revoked
                 .values()
                 .filter(may_have_ca_key)
                 .map(|revoked| revoked.hostname.clone())
                 .collect(),
-            trusted,
+            ca_record: trusted,
         }))
     }
 
     /// Returns the store members that are online but lack the private key of the signing CA, according to their own
     /// reports.
-    pub fn members_without_key(&self) -> impl Iterator<Item = &CertificateHolder> {
-        let signing_ca = self.authorities.first();
+    pub fn members_without_ca_key(&self) -> impl Iterator<Item = &CertificateHolder> {
+        let signing_ca = self.ca_fingerprints.first();
         self.holders.iter().filter(move |holder| {
             let keys =
-                holder.authorities.keys.as_ref().filter(|_| holder.is_store_member && holder.is_present);
+                holder.ca_state.held_ca_keys.as_ref().filter(|_| holder.is_store_member && holder.is_present);
             keys.is_some_and(|keys| signing_ca.is_some_and(|signing_ca| !keys.contains(signing_ca)))
         })
     }
 
-    pub(super) fn has_completed(&self, holder: &CertificateHolder, stage: RotationStage) -> bool {
-        let HolderCaState { trusts, signed_by, keys } = &holder.authorities;
+    pub(super) fn has_completed_stage(&self, holder: &CertificateHolder, stage: RotationStage) -> bool {
+        let HolderCaState { trusted_cas: trusts, signed_by, held_ca_keys: keys } = &holder.ca_state;
         // The new CA is listed second while the old one still signs.
-        let new =
-            if stage == RotationStage::Trust { self.authorities.get(1) } else { self.authorities.first() };
+        let new = if stage == RotationStage::Trust {
+            self.ca_fingerprints.get(1)
+        } else {
+            self.ca_fingerprints.first()
+        };
         let Some(new) = new else { return false };
         let includes = |fingerprints: &Option<Vec<String>>| {
             fingerprints.as_ref().is_some_and(|fingerprints| fingerprints.contains(new))
@@ -138,22 +143,26 @@ impl RotationStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationProgress {
     pub stage: RotationStage,
-    /// Number of holders that the stage applies to.
+    /// Number of machines and users that must complete the current stage of the CA rotation.
     pub total: usize,
-    /// Holders that have not completed the stage.
+    /// Machines and users that have not yet completed the current stage of the CA rotation.
     pub pending: Vec<CertificateHolder>,
 }
 
 impl RotationProgress {
     /// Returns the progress of the current rotation, if there is one.
     pub fn from_status(status: &RotationStatus) -> Option<Self> {
-        let certificate::RotationRecord { stage, without, .. } = status.trusted.change.as_ref()?;
+        let certificate::RotationRecord { stage, skipped_names: without, .. } =
+            status.ca_record.rotation.as_ref()?;
         let is_affected = |holder: &&CertificateHolder| {
             !without.contains(&holder.name) && (holder.machine.is_some() || *stage == RotationStage::Renew)
         };
         let all: Vec<&CertificateHolder> = status.holders.iter().filter(is_affected).collect();
-        let pending =
-            all.iter().filter(|holder| !status.has_completed(holder, *stage)).map(|b| (*b).clone()).collect();
+        let pending = all
+            .iter()
+            .filter(|holder| !status.has_completed_stage(holder, *stage))
+            .map(|b| (*b).clone())
+            .collect();
         Some(Self { stage: *stage, total: all.len(), pending })
     }
 
@@ -182,8 +191,8 @@ impl fmt::Display for RotationProgress {
     }
 }
 
-/// Builds one entry per machine or user from its most recent `AdmissionRecord`. Omits users whose certificates have
-/// expired.
+/// Lists the machines and users that hold certificates, using the most recent `AdmissionRecord` of each. Omits users
+/// whose certificates have expired.
 fn certificate_holders(
     admitted: Vec<(AdmissionId, AdmissionRecord)>,
     present: &BTreeSet<MachineId>,
@@ -193,9 +202,9 @@ fn certificate_holders(
     for (admission, admitted) in admitted {
         let name = match &admitted.machine {
             Some(id) => builtin_roles::machine_user_name(id),
-            None => admitted.names.first().cloned().unwrap_or_default(),
+            None => admitted.common_names.first().cloned().unwrap_or_default(),
         };
-        if admitted.machine.is_none() && admitted.until.seconds_until(now) > 0 {
+        if admitted.machine.is_none() && admitted.expires_at.seconds_until(now) > 0 {
             continue;
         }
         let key = (admitted.machine.is_none(), name);
@@ -204,7 +213,7 @@ fn certificate_holders(
         }
     }
     let holder = |((_, name), (admission, admitted)): ((bool, String), (AdmissionId, AdmissionRecord))| {
-        let AdmissionRecord { machine, hostname, names, holds: authorities, .. } = admitted;
+        let AdmissionRecord { machine, hostname, common_names: names, ca_state: authorities, .. } = admitted;
         let hostname = Some(hostname).filter(|name| !name.is_empty());
         let known = machine.clone().map(|id| KnownMachine { id, hostname });
         CertificateHolder {
@@ -214,7 +223,7 @@ fn certificate_holders(
             is_present: machine.as_ref().is_some_and(|id| present.contains(id)),
             name,
             machine,
-            authorities,
+            ca_state: authorities,
         }
     };
     latest.into_iter().map(holder).collect()
@@ -238,13 +247,13 @@ mod tests {
 
     fn admission_record(names: &[&str], machine: Option<&str>, since: &str) -> AdmissionRecord {
         AdmissionRecord {
-            names: names.iter().map(|name| name.to_string()).collect(),
+            common_names: names.iter().map(|name| name.to_string()).collect(),
             keys: None,
             machine: machine.map(|id| id.parse().unwrap()),
             hostname: machine.map(|id| format!("host-{}", &id[..1])).unwrap_or_default(),
             since: at(since),
-            until: at("2026-12-31T00:00:00Z"),
-            holds: HolderCaState::default(),
+            expires_at: at("2026-12-31T00:00:00Z"),
+            ca_state: HolderCaState::default(),
         }
     }
 
@@ -267,13 +276,13 @@ mod tests {
         let present = BTreeSet::from([M1.parse().unwrap()]);
         let change = Some(certificate::RotationRecord {
             stage: RotationStage::Trust,
-            made: Some(at(day)),
-            without: vec![],
+            new_ca_created_at: Some(at(day)),
+            skipped_names: vec![],
         });
         RotationStatus {
-            trusted: AuthorityRecord { certificates: String::new(), since: at(day), change },
-            index: 1,
-            authorities: vec!["old".into(), "new".into()],
+            ca_record: AuthorityRecord { certificates: String::new(), since: at(day), rotation: change },
+            ca_record_index: 1,
+            ca_fingerprints: vec!["old".into(), "new".into()],
             holders: certificate_holders(numbered(all), &present, "2026-12-17T00:00:00Z".parse().unwrap()),
             removed_members: vec![],
         }
@@ -297,27 +306,30 @@ mod tests {
             text.ends_with("0 of 2; waiting for host-3/33560194 (unavailable), host-8/8cd4acaf"),
             "{text}"
         );
-        status.holders[0].authorities.trusts = ca_names(&["old", "new"]);
-        status.holders[1].authorities.trusts = ca_names(&["old", "new"]);
-        status.holders[1].authorities.keys = ca_names(&["old"]);
+        status.holders[0].ca_state.trusted_cas = ca_names(&["old", "new"]);
+        status.holders[1].ca_state.trusted_cas = ca_names(&["old", "new"]);
+        status.holders[1].ca_state.held_ca_keys = ca_names(&["old"]);
         assert_eq!(pending_names(&status), ["host-8/8cd4acaf"]);
-        status.holders[1].authorities.keys = ca_names(&["old", "new"]);
+        status.holders[1].ca_state.held_ca_keys = ca_names(&["old", "new"]);
         assert_eq!(pending_names(&status), [""; 0]);
     }
 
     #[test]
     fn renew_stage_waits_for_machines_and_users() {
         let mut status = sample_status();
-        status.authorities = vec!["new".into(), "old".into()];
+        status.ca_fingerprints = vec!["new".into(), "old".into()];
         let without = vec![format!("machine:{M2}")];
-        status.trusted.change =
-            Some(certificate::RotationRecord { stage: RotationStage::Renew, made: None, without });
+        status.ca_record.rotation = Some(certificate::RotationRecord {
+            stage: RotationStage::Renew,
+            new_ca_created_at: None,
+            skipped_names: without,
+        });
         for holder in &mut status.holders {
-            holder.authorities.signed_by = ca_names(&["new", "old"]);
+            holder.ca_state.signed_by = ca_names(&["new", "old"]);
         }
         assert_eq!(pending_names(&status), ["host-8/8cd4acaf", "ann"], "excluded holders are not pending");
         for holder in &mut status.holders {
-            holder.authorities.signed_by = ca_names(&["new"]);
+            holder.ca_state.signed_by = ca_names(&["new"]);
         }
         assert_eq!(pending_names(&status), [""; 0]);
     }
@@ -325,28 +337,32 @@ mod tests {
     #[test]
     fn forget_stage_does_not_wait_for_absent_machines() {
         let mut status = sample_status();
-        status.authorities = vec!["new".into()];
+        status.ca_fingerprints = vec!["new".into()];
         let (stage, made) = (RotationStage::Forget, None);
-        status.trusted.change = Some(certificate::RotationRecord { stage, made, without: vec![] });
+        status.ca_record.rotation =
+            Some(certificate::RotationRecord { stage, new_ca_created_at: made, skipped_names: vec![] });
         assert_eq!(pending_names(&status), ["host-8/8cd4acaf"]);
-        status.holders[1].authorities =
-            HolderCaState { trusts: ca_names(&["new"]), signed_by: None, keys: ca_names(&["old"]) };
+        status.holders[1].ca_state = HolderCaState {
+            trusted_cas: ca_names(&["new"]),
+            signed_by: None,
+            held_ca_keys: ca_names(&["old"]),
+        };
         assert_eq!(pending_names(&status), ["host-8/8cd4acaf"], "its key is not destroyed");
-        assert_eq!(status.members_without_key().count(), 1);
-        status.holders[1].authorities.keys = ca_names(&["new"]);
-        assert_eq!((pending_names(&status).len(), status.members_without_key().count()), (0, 0));
+        assert_eq!(status.members_without_ca_key().count(), 1);
+        status.holders[1].ca_state.held_ca_keys = ca_names(&["new"]);
+        assert_eq!((pending_names(&status).len(), status.members_without_ca_key().count()), (0, 0));
     }
 
     #[test]
     fn holders_use_the_latest_admission_and_omit_expired_users() {
         let mut late = admission_record(&["ann"], None, "2026-12-02T00:00:00Z");
-        late.holds.signed_by = ca_names(&["new"]);
+        late.ca_state.signed_by = ca_names(&["new"]);
         let mut ended = admission_record(&["bob"], None, "2026-12-01T00:00:00Z");
-        ended.until = at("2026-12-16T00:00:00Z");
+        ended.expires_at = at("2026-12-16T00:00:00Z");
         let all = vec![late, admission_record(&["ann"], None, "2026-12-01T00:00:00Z"), ended];
         let holders =
             certificate_holders(numbered(all), &BTreeSet::new(), "2026-12-17T00:00:00Z".parse().unwrap());
         assert_eq!(holders.len(), 1);
-        assert_eq!(holders[0].authorities.signed_by, ca_names(&["new"]));
+        assert_eq!(holders[0].ca_state.signed_by, ca_names(&["new"]));
     }
 }

@@ -8,7 +8,7 @@ use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::rdata::{A, AAAA, NS, SOA, SRV, TXT};
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 
-use super::zone::{ServiceTarget, Zone, ZoneLookup, address_label};
+use super::zone::{ServiceTarget, Zone, ZoneLookup, address_to_dns_label};
 
 /// Seconds for which resolvers may cache a negative answer.
 const NEGATIVE_TTL_SECONDS: u32 = 1;
@@ -97,11 +97,11 @@ fn address_rdata(addresses: &[IpAddr], query_type: RecordType) -> impl Iterator<
     })
 }
 
-/// Returns the target name for an SRV record. This is normally the machine's DNS name. If the service has its own IP
-/// address, it is a name in the `addr` subdomain that encodes the address.
+/// Returns the target name for an SRV record. This is normally the machine's DNS name. A service with its own IP address
+/// gets the name `HEX.addr.DOMAIN`, where `HEX` is that address in hexadecimal.
 fn srv_target(domain: &Name, target: &ServiceTarget) -> Option<Name> {
     let name = match target.addresses.first().filter(|_| target.has_own_address) {
-        Some(address) => format!("{}.addr", address_label(address)),
+        Some(address) => format!("{}.addr", address_to_dns_label(address)),
         None => format!("{}.machine", target.machine),
     };
     Name::from_str(&name).ok()?.append_domain(domain).ok()

@@ -35,14 +35,14 @@ const MAX_QUEUED_RESPONSES: usize = 32;
 /// Largest EDNS payload, as recommended by dnsflagday.net/2020.
 const MAX_UDP_PAYLOAD_BYTES: u16 = 1232;
 /// Minimum time between rebuilds of the zone.
-const CHANGE_BATCH_DELAY: Duration = Duration::from_millis(20);
+const MIN_ZONE_REBUILD_INTERVAL: Duration = Duration::from_millis(20);
 const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
 pub struct DnsServerSettings {
     /// Addresses to listen on, for both UDP and TCP.
     pub listen: Vec<SocketAddr>,
-    /// The zone's origin.
+    /// Domain for which this server answers queries.
     pub domain: String,
     /// TTL of records, in seconds.
     pub ttl: u32,
@@ -114,12 +114,12 @@ impl ZoneMirror {
                 };
                 tokio::task::spawn_blocking(rebuild).await?;
             }
-            tokio::time::sleep(CHANGE_BATCH_DELAY.max(started_at.elapsed())).await;
+            tokio::time::sleep(MIN_ZONE_REBUILD_INTERVAL.max(started_at.elapsed())).await;
         }
     }
 
     async fn probe_store(&self, client: &Client) -> Infallible {
-        let outage_log = LogThrottle::until_reset();
+        let outage_log = LogThrottle::once_until_reset();
         loop {
             let response = client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await;
             // An API error also proves that the store is reachable.
@@ -152,7 +152,7 @@ impl ZoneMirror {
 }
 
 /// Multiplier for Fibonacci hashing: 2^64 divided by the golden ratio.
-const ROTATION_MULTIPLIER: usize = 0x9E37_79B9_7F4A_7C15;
+const FIBONACCI_HASH_MULTIPLIER: usize = 0x9E37_79B9_7F4A_7C15;
 
 #[derive(Clone)]
 struct DnsHandler {
@@ -180,7 +180,7 @@ impl DnsHandler {
             name.iter().take(depth).map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
         // Hash the counter: resolvers query A and AAAA in pairs, so plain rotation could give each type a fixed order.
         let rotation =
-            self.query_counter.fetch_add(1, Ordering::Relaxed).wrapping_mul(ROTATION_MULTIPLIER) >> 16;
+            self.query_counter.fetch_add(1, Ordering::Relaxed).wrapping_mul(FIBONACCI_HASH_MULTIPLIER) >> 16;
         let query_name = info.query.original().name();
         Ok(answer::build_reply(
             &zone,

@@ -24,16 +24,16 @@ const MAX_QUERY_BYTES: usize = 4096;
 /// A UDP socket that reports the destination address of each datagram.
 pub struct WildcardSocket(UdpSocket);
 
-/// Source address of a reply. A socket on `[::]` uses mapped addresses for IPv4.
-enum ReplySource {
+/// Source address of a DNS reply. On a socket bound to `[::]`, an IPv4 address appears as an IPv4-mapped IPv6 address.
+enum ReplySourceAddress {
     V4(in_pktinfo),
     V6(in6_pktinfo),
 }
 
-impl ReplySource {
+impl ReplySourceAddress {
     /// Takes the reply's source address from the query's packet info. The interface index is kept only for a link-local
     /// IPv6 address; otherwise the routing table chooses the interface.
-    fn from_control(message: ControlMessageOwned) -> Option<Self> {
+    fn from_control_message(message: ControlMessageOwned) -> Option<Self> {
         match message {
             ControlMessageOwned::Ipv4PacketInfo(info) => {
                 Some(Self::V4(in_pktinfo { ipi_ifindex: 0, ..info }))
@@ -52,7 +52,7 @@ impl ReplySource {
 struct ReceivedQuery {
     query: Vec<u8>,
     client: SocketAddr,
-    source: ReplySource,
+    source: ReplySourceAddress,
 }
 
 impl WildcardSocket {
@@ -67,14 +67,14 @@ impl WildcardSocket {
     /// Answers queries one at a time until dropped, so `handler` must not wait for I/O.
     pub async fn serve(self, handler: impl RequestHandler) {
         loop {
-            if let Err(error) = self.answer_next(&handler).await {
+            if let Err(error) = self.answer_next_query(&handler).await {
                 tracing::debug!(%error, "cannot answer a DNS query");
             }
             tokio::task::consume_budget().await;
         }
     }
 
-    async fn answer_next(&self, handler: &impl RequestHandler) -> io::Result<()> {
+    async fn answer_next_query(&self, handler: &impl RequestHandler) -> io::Result<()> {
         let ReceivedQuery { query, client, source } =
             self.0.async_io(Interest::READABLE, || self.receive_query()).await?;
         let Some(reply) = answer_datagram(handler, query, client).await else { return Ok(()) };
@@ -91,7 +91,7 @@ impl WildcardSocket {
             Some(&mut control),
             MsgFlags::empty(),
         )?;
-        let source = received.cmsgs()?.find_map(ReplySource::from_control);
+        let source = received.cmsgs()?.find_map(ReplySourceAddress::from_control_message);
         let client = received.address.and_then(|address| {
             let v4 = address.as_sockaddr_in().map(|v4| SocketAddr::V4((*v4).into()));
             v4.or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
@@ -102,10 +102,10 @@ impl WildcardSocket {
         Ok(ReceivedQuery { query: query[..length].to_vec(), client, source })
     }
 
-    fn send_reply(&self, reply: &[u8], client: SocketAddr, source: &ReplySource) -> io::Result<()> {
+    fn send_reply(&self, reply: &[u8], client: SocketAddr, source: &ReplySourceAddress) -> io::Result<()> {
         let control = match source {
-            ReplySource::V4(info) => ControlMessage::Ipv4PacketInfo(info),
-            ReplySource::V6(info) => ControlMessage::Ipv6PacketInfo(info),
+            ReplySourceAddress::V4(info) => ControlMessage::Ipv4PacketInfo(info),
+            ReplySourceAddress::V6(info) => ControlMessage::Ipv6PacketInfo(info),
         };
         let client = SockaddrStorage::from(client);
         sendmsg(self.0.as_raw_fd(), &[IoSlice::new(reply)], &[control], MsgFlags::empty(), Some(&client))?;

@@ -17,7 +17,7 @@ fn is_machine_id(name: &str) -> bool {
 /// One instance of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceTarget {
-    /// The machine's name under the `machine` subdomain.
+    /// Name of the machine that runs this instance, as used in the DNS name `NAME.machine.DOMAIN`.
     pub machine: String,
     /// The service's own address, or else all addresses of its machine.
     pub addresses: Vec<IpAddr>,
@@ -40,7 +40,7 @@ pub struct Zone {
 pub enum ZoneLookup<'a> {
     Service(Vec<&'a ServiceTarget>),
     Machine(&'a [IpAddr]),
-    /// The name is in the `addr` subdomain and encodes this address.
+    /// The queried name has the form `HEX.addr`, where `HEX` is this IP address in hexadecimal.
     Address(IpAddr),
     /// The name has no records, but names exist below it.
     EmptyNonTerminal,
@@ -48,7 +48,7 @@ pub enum ZoneLookup<'a> {
 }
 
 impl Zone {
-    /// Builds the zone from the heartbeats directory and the machines directory.
+    /// Builds the DNS zone from copies of the store's heartbeat keys and machine keys.
     pub fn new(heartbeats: &DirectoryTree, machines: &DirectoryTree) -> Self {
         let mut zone = Self::default();
         let mut hosts: BTreeMap<MachineId, (String, Vec<IpAddr>)> = BTreeMap::new();
@@ -57,7 +57,8 @@ impl Zone {
             let Some((id, MachineKey::Info)) = model::parse_machine_key(key) else { continue };
             let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value) else { continue };
             let addresses = info.addresses.iter().filter_map(|text| text.parse().ok());
-            let addresses: Vec<IpAddr> = addresses.filter(|address| !is_local(address)).collect();
+            let addresses: Vec<IpAddr> =
+                addresses.filter(|address| !is_loopback_or_link_local(address)).collect();
             let name = info.hostname.to_lowercase();
             let own_id = id.as_str().to_lowercase();
             // A host name must not be able to impersonate a machine id.
@@ -78,7 +79,7 @@ impl Zone {
         for (key, file) in heartbeats.files.iter().chain(&machines.files) {
             let Some((name, id)) = parse_heartbeat_key(key) else { continue };
             let service_info = serde_json::from_str::<HeartbeatRecord>(&file.value)
-                .map(|beat| beat.place)
+                .map(|beat| beat.service_info)
                 .unwrap_or_default();
             let (machine, addresses) =
                 hosts.get(&id).cloned().unwrap_or_else(|| (id.as_str().to_lowercase(), Vec::new()));
@@ -113,7 +114,7 @@ impl Zone {
         }
         if let Some(name) = path.strip_suffix(".machine") {
             let found = self.machines.get(name).map(|addresses| ZoneLookup::Machine(addresses));
-            return found.unwrap_or_else(|| negative_lookup(self.machines.keys(), name));
+            return found.unwrap_or_else(|| classify_missing_name(self.machines.keys(), name));
         }
         if let Some(digits) = path.strip_suffix(".addr") {
             return parse_address_label(digits).map_or(ZoneLookup::NxDomain, ZoneLookup::Address);
@@ -136,7 +137,7 @@ impl Zone {
             true if ["_tcp", "_udp"].contains(&name) && !self.services.is_empty() => {
                 ZoneLookup::EmptyNonTerminal
             }
-            true => negative_lookup(self.services.keys(), name),
+            true => classify_missing_name(self.services.keys(), name),
             false => ZoneLookup::Service(targets),
         }
     }
@@ -144,13 +145,13 @@ impl Zone {
 
 /// Returns the result for a name without records: an empty non-terminal if other names exist below it, otherwise
 /// NXDOMAIN (RFC 8020).
-fn negative_lookup<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) -> ZoneLookup<'a> {
+fn classify_missing_name<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) -> ZoneLookup<'a> {
     let is_below = |known: &String| known.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
     if names.any(is_below) { ZoneLookup::EmptyNonTerminal } else { ZoneLookup::NxDomain }
 }
 
 /// Encodes an IP address as a hexadecimal DNS label, for use in the `addr` subdomain.
-pub fn address_label(address: &IpAddr) -> String {
+pub fn address_to_dns_label(address: &IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
         IpAddr::V6(address) => format!("{:032x}", address.to_bits()),
@@ -163,11 +164,11 @@ fn parse_address_label(digits: &str) -> Option<IpAddr> {
         32 => IpAddr::V6(u128::from_str_radix(digits, 16).ok()?.into()),
         _ => return None,
     };
-    (address_label(&found) == digits).then_some(found)
+    (address_to_dns_label(&found) == digits).then_some(found)
 }
 
 /// Returns whether the address is loopback or link-local.
-fn is_local(address: &IpAddr) -> bool {
+fn is_loopback_or_link_local(address: &IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_loopback() || address.is_link_local(),
         IpAddr::V6(address) => address.is_loopback() || address.is_unicast_link_local(),
@@ -251,7 +252,10 @@ pub(super) mod tests {
             assert_eq!(resolve_name(directory), ["folder"], "{directory}");
         }
         for text in ["10.9.9.9", "fd00::2"] {
-            assert_eq!(resolve_name(&format!("{}.addr", address_label(&text.parse().unwrap()))), [text]);
+            assert_eq!(
+                resolve_name(&format!("{}.addr", address_to_dns_label(&text.parse().unwrap()))),
+                [text]
+            );
         }
         assert!(resolve_name("+a090909.addr").is_empty() && resolve_name("x.addr").is_empty());
     }

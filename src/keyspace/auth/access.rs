@@ -20,10 +20,12 @@ pub struct KeyAccess<'a> {
 }
 
 impl AuthState {
-    /// Whether a role of `principal` allows `access`. Does not check whether auth is enabled. Adds each role lookup to
-    /// `lookups`, because etcd counts role lookups as store reads.
+    /// Returns whether any role of `principal` allows `access`. Does not check whether auth is enabled.
     ///
-    /// Recursive access needs a pattern that ends in `*`. As in etcd, guests are exempt from this rule.
+    /// For a user, recursive access requires a permission pattern that ends in `*`. For a guest, the `recursive` flag is
+    /// ignored, as in etcd.
+    ///
+    /// Each role lookup is counted in `lookups`, for etcd-compatible read statistics.
     pub fn allows(&self, principal: Principal, access: KeyAccess, lookups: &mut OperationCount) -> bool {
         match principal {
             Principal::Guest => self.role_allows(GUEST, KeyAccess { recursive: false, ..access }, lookups),
@@ -54,11 +56,12 @@ impl AuthState {
 /// patterns `/*/` has no special meaning, as in etcd.
 const MUSTER_PREFIX: &str = "/muster/";
 
-/// Returns whether a permission pattern covers the requested access. A trailing `*` matches any suffix. Below
-/// [`MUSTER_PREFIX`], `/*/` also matches any one path component.
+/// Returns whether a permission pattern allows the requested access.
 ///
-/// As in etcd, `/a/*` also matches the directory `/a/` itself. Writes below [`MUSTER_PREFIX`] are an exception.
-/// Otherwise a user who may write inside a directory could replace the directory with a file.
+/// - A trailing `*` matches any suffix. As in etcd, `/a/*` therefore also matches the directory `/a/` itself.
+/// - Under `/muster/`, a trailing `/*` does not allow writing the directory itself. This keeps a user from replacing the
+///   directory with a file.
+/// - Under `/muster/`, `/*/` matches any one path component.
 fn pattern_matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAccess) -> bool {
     match pattern.strip_suffix('*') {
         Some(prefix) => {

@@ -29,8 +29,8 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// A command that changes a user or a role, or enables or disables auth. `hash` is `None` if the request had no
-/// password.
+/// A Raft log command that changes a user or a role, or enables or disables auth. In the user variants, `hash` is the
+/// password hash, or `None` if the client sent no password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AuthCommand {
     CreateUser {
@@ -43,8 +43,8 @@ pub enum AuthCommand {
     PutUser {
         name: String,
         hash: Option<PasswordHash>,
-        /// Roles given in the request: an empty list, or `None` if the field was missing. etcd's response shows the
-        /// difference.
+        /// The `roles` field of the client's request: either an empty list, or `None` if the field was missing. The two
+        /// cases are kept apart because etcd responds differently to them.
         roles: Option<Vec<String>>,
     },
     UpdateUser {

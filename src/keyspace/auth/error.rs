@@ -2,8 +2,8 @@
 
 use crate::keyspace::Blob;
 
-/// Reason why an auth command was rejected. A rejected command changes no users or roles. If it was the cluster's first
-/// auth command, it may still have advanced the store index, as in etcd.
+/// Reason why a command to change users, roles or the auth setting was rejected. A rejected command changes no users or
+/// roles.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     #[error("user {name} already exists")]

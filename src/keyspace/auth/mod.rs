@@ -29,24 +29,25 @@ pub const ROOT: &str = "root";
 /// Role of anonymous clients.
 pub const GUEST: &str = "guest";
 
-/// Name prefixes of the users and roles that represent machines in a cluster with its own CA.
+/// Name prefixes of the users and roles that Muster creates for machines and store nodes.
 const MACHINE_NAME_PREFIXES: [&str; 2] = ["machine:", "store:"];
 
-/// Extra store indexes that the first auth write consumes: etcd creates three directories and the enabled flag.
-const AUTH_INIT_INDEX_COUNT: u64 = 4;
+/// Amount by which the store index advances when the auth state is first initialized. It matches etcd, which creates
+/// four internal keys at that point.
+const AUTH_INIT_INDEX_INCREMENT: u64 = 4;
 
 /// Maximum total size of all users and roles. The limit exists because they are stored as a single snapshot record and
 /// are copied on every change.
 pub const MAX_AUTH_BYTES: usize = 10 << 20;
 
-/// Size of a user or role without its strings. This constant and [`STRING_OVERHEAD_BYTES`] are upper bounds on the
-/// encoded size.
+/// Upper bound on the encoded size of one user or role record, not counting the strings that it contains.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 const STRING_OVERHEAD_BYTES: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthState {
-    used: bool,
+    #[serde(rename = "used")]
+    initialized: bool,
     enabled: bool,
     users: BTreeMap<String, StoredUser>,
     roles: BTreeMap<String, StoredRole>,
@@ -59,7 +60,8 @@ pub enum AuthChange {
         name: String,
         /// The user's roles after the change; `None` if roles were never set.
         roles: Option<Vec<String>>,
-        /// Whether `PutUser` created the user. Always false for `CreateUser`.
+        /// Whether a `PutUser` command created a new user instead of updating an existing one. It is `false` for all
+        /// other commands, including `CreateUser`.
         created: bool,
     },
     Role {
@@ -72,9 +74,9 @@ pub enum AuthChange {
 }
 
 pub(super) struct AuthCommandResult {
-    /// Amount by which the command advances the store index. The cluster's first auth command can advance the index even
-    /// if the command is rejected.
-    pub consumed_indexes: u64,
+    /// Amount by which the command advances the store index. It can be nonzero for a rejected command, because the
+    /// cluster's first auth command also initializes the auth state.
+    pub index_increment: u64,
     pub result: Result<AuthChange, AuthError>,
 }
 
@@ -85,7 +87,7 @@ fn approx_bytes<'a>(texts: impl IntoIterator<Item = &'a String>) -> usize {
 
 /// Returns the built-in root role, which allows everything and is never stored.
 pub(super) fn root_role() -> StoredRole {
-    StoredRole::allowing_all()
+    StoredRole::with_full_access()
 }
 
 impl AuthState {
@@ -93,10 +95,12 @@ impl AuthState {
         self.enabled
     }
 
-    /// Returns whether an auth command has ever been applied. This matters for etcd-compatible statistics: until then,
-    /// each check of whether auth is enabled counts as a failed read.
+    /// Returns whether the auth state has been initialized, which happens on the first attempt to write a user or role.
+    ///
+    /// The etcd-compatible statistics depend on this. Before initialization, etcd's "auth enabled" key does not exist,
+    /// so each lookup of it counts as a failed read.
     pub fn is_initialized(&self) -> bool {
-        self.used
+        self.initialized
     }
 
     pub fn user(&self, name: &[u8]) -> Option<(&str, &StoredUser)> {
@@ -139,7 +143,7 @@ impl AuthState {
         let is_preserved = |name: &str| is_machine(name) || (name == GUEST && current.enabled);
         let roles = self.roles.iter().filter(|(name, _)| !is_preserved(name));
         merged.roles.extend(roles.map(|(name, role)| (name.clone(), role.clone())));
-        merged.used |= self.used;
+        merged.initialized |= self.initialized;
         merged.enabled |= self.enabled;
         merged
     }
@@ -155,9 +159,9 @@ impl AuthState {
         command: &AuthCommand,
         counters: &mut OperationCounters,
     ) -> AuthCommandResult {
-        let mut executor = AuthExecutor { auth: self, counters, consumed_indexes: 0 };
+        let mut executor = AuthExecutor { auth: self, counters, index_increment: 0 };
         let result = executor.run(command);
-        AuthCommandResult { consumed_indexes: executor.consumed_indexes, result }
+        AuthCommandResult { index_increment: executor.index_increment, result }
     }
 }
 
@@ -165,7 +169,7 @@ impl AuthState {
 pub(super) struct AuthExecutor<'a> {
     pub(super) auth: &'a mut AuthState,
     pub(super) counters: &'a mut OperationCounters,
-    consumed_indexes: u64,
+    index_increment: u64,
 }
 
 impl AuthExecutor<'_> {
@@ -191,13 +195,14 @@ impl AuthExecutor<'_> {
         }
     }
 
-    /// On the first auth write, advances the store index and the statistics as etcd does when it creates its auth keys.
-    /// This effect remains even if the command is then rejected.
+    /// Initializes the auth state if this is the first write to it. etcd creates four internal keys at this point, so
+    /// the store index and the create counter both advance by four. The initialization is not undone if the current
+    /// command fails afterwards.
     fn ensure_initialized(&mut self) {
-        if !self.auth.used {
-            self.auth.used = true;
-            self.consumed_indexes += AUTH_INIT_INDEX_COUNT;
-            self.counters.creates.success += AUTH_INIT_INDEX_COUNT;
+        if !self.auth.initialized {
+            self.auth.initialized = true;
+            self.index_increment += AUTH_INIT_INDEX_INCREMENT;
+            self.counters.creates.success += AUTH_INIT_INDEX_INCREMENT;
         }
     }
 
@@ -210,7 +215,7 @@ impl AuthExecutor<'_> {
     }
 
     fn advance_store_index(&mut self) {
-        self.consumed_indexes += 1;
+        self.index_increment += 1;
     }
 
     fn enable(&mut self) -> Result<AuthChange, AuthError> {
@@ -225,7 +230,7 @@ impl AuthExecutor<'_> {
         let has_guest = self.auth.roles.contains_key(GUEST);
         self.counters.gets.count(has_guest);
         if !has_guest {
-            self.create_role(GUEST, &StoredRole::allowing_all())?;
+            self.create_role(GUEST, &StoredRole::with_full_access())?;
         }
         self.set_enabled(true)
     }

@@ -96,8 +96,8 @@ fn command() -> impl Strategy<Value = AuthCommand> {
     ]
 }
 
-/// Returns `old` plus `add` minus `take`. `None` if an added item exists, or if `must_exist` is set and a removed item is
-/// missing.
+/// Returns the items of `old`, with `add` added and `take` removed. Returns `None` if an item of `add` is already
+/// present. With `must_exist`, also returns `None` if an item of `take` is absent.
 fn add_and_remove(old: &[String], add: &[String], take: &[String], must_exist: bool) -> Option<Vec<String>> {
     let mut set: BTreeSet<String> = old.iter().cloned().collect();
     let added = add.iter().all(|one| set.insert(one.clone()));
@@ -210,8 +210,8 @@ impl AuthModel {
         done
     }
 
-    /// Updates a role and deduplicates its patterns. The model does not know the patterns' original order, so the real
-    /// keyspace decides whether the update counts as a change.
+    /// Applies an `UpdateRole` command to the model and removes duplicate key patterns. The model does not track the
+    /// order of patterns. It therefore cannot predict whether the real keyspace rejects the update as a no-op.
     fn update_role(&mut self, command: &AuthCommand) -> bool {
         let AuthCommand::UpdateRole { name, grant, revoke } = command else { return false };
         let Some(old) = self.roles.get(name).cloned() else { return false };
@@ -228,10 +228,11 @@ impl AuthModel {
         true
     }
 
-    /// Consumes the four extra indexes if this is the first write.
+    /// On the first write of a user or role, advances the model's store index by four, as etcd does when it initializes
+    /// auth.
     fn initialize(&mut self) {
         if !std::mem::replace(&mut self.used, true) {
-            self.index += AUTH_INIT_INDEX_COUNT;
+            self.index += AUTH_INIT_INDEX_INCREMENT;
         }
     }
 
@@ -281,7 +282,7 @@ proptest! {
         for command in &commands {
             let known = auth.clone();
             let outcome = auth.apply(command, &mut counters);
-            index += outcome.consumed_indexes;
+            index += outcome.index_increment;
             if let (AuthCommand::UpdateRole { .. }, Err(AuthError::RoleUnchanged)) = (command, &outcome.result) {
                 prop_assert_eq!(&auth, &known);
                 continue;
@@ -335,9 +336,9 @@ proptest! {
         for command in &commands {
             let (before, outcome) = (auth.clone(), auth.apply(command, &mut counters));
             if outcome.result.is_err() {
-                let steps = if before.is_initialized() { 0 } else { outcome.consumed_indexes };
-                prop_assert!(outcome.consumed_indexes == steps && [0, AUTH_INIT_INDEX_COUNT].contains(&steps), "{:?}", command);
-                prop_assert_eq!(AuthState { used: before.used, ..auth.clone() }, before);
+                let steps = if before.is_initialized() { 0 } else { outcome.index_increment };
+                prop_assert!(outcome.index_increment == steps && [0, AUTH_INIT_INDEX_INCREMENT].contains(&steps), "{:?}", command);
+                prop_assert_eq!(AuthState { initialized: before.initialized, ..auth.clone() }, before);
             }
         }
     }

@@ -23,11 +23,11 @@ pub struct StoredRole {
     /// Key patterns that the role grants. They keep their original order until the first update, which sorts and
     /// deduplicates them.
     pub permissions: Permissions,
-    /// The `grant` field of the request that created the role. It holds no patterns and is stored only because etcd
-    /// echoes it until the next update.
+    /// Copy of the `grant` field from the request that created the role. It has no effect on permissions. It is stored
+    /// because etcd includes it in responses until the role is first updated.
     pub grant: Option<Permissions>,
-    /// The `revoke` field of the request that created the role. It holds no patterns and is stored only because etcd
-    /// echoes it until the next update.
+    /// Copy of the `revoke` field from the request that created the role. It has no effect on permissions. It is stored
+    /// because etcd includes it in responses until the role is first updated.
     pub revoke: Option<Permissions>,
 }
 
@@ -83,8 +83,8 @@ impl StoredRole {
         RECORD_OVERHEAD_BYTES + name.len() + self.permissions.approx_bytes()
     }
 
-    /// Returns a role that may read and write every key: the root role, and the initial guest role.
-    pub(super) fn allowing_all() -> Self {
+    /// Returns a role that may read and write every key. It is used for the root role and as the default guest role.
+    pub(super) fn with_full_access() -> Self {
         let all = Some(vec!["/*".to_string()]);
         let permissions = Permissions { read: all.clone(), write: all };
         Self { permissions, grant: None, revoke: None }

@@ -4,20 +4,22 @@
 use crate::keyspace::{Key, KeyspaceRecord, NodeKind, TreeNode};
 
 /// Exclusive upper bound on the store index in a backup, so that incrementing it cannot overflow.
-const INDEX_LIMIT: u64 = 1 << 62;
+const STORE_INDEX_LIMIT: u64 = 1 << 62;
 
-/// A backup can be restored only if its store index is below this limit. The limit leaves half of the valid index range
-/// for later writes, so that backups of the restored cluster are valid too.
-pub const RESTORED_INDEX_LIMIT: u64 = INDEX_LIMIT / 2;
+/// Exclusive upper bound on the store index of a backup that may be restored. It is half of the valid index range, which
+/// leaves the other half for writes after the restore.
+pub const RESTORED_INDEX_LIMIT: u64 = STORE_INDEX_LIMIT / 2;
 
-/// Validates a backup's records: the head first, nodes in tree order, and at most one auth record.
+/// Validates the sequence of records in a backup. The header record must come first, keys must be sorted with parents
+/// before children, and there may be at most one auth record.
 #[derive(Clone, Debug, Default)]
 pub struct BackupValidator {
-    /// Store index and cluster clock from the head record.
-    head: Option<(u64, i64)>,
-    /// Directories on the path to the last node, outermost first.
+    /// Store index and cluster time at which the backup was taken. `None` until the backup's header record has been
+    /// read.
+    index_and_clock: Option<(u64, i64)>,
+    /// Parent directories of the most recently validated key, outermost first. Includes that key if it is a directory.
     ancestors: Vec<Key>,
-    last: Option<Key>,
+    last_key: Option<Key>,
     has_auth: bool,
     counts: KeyCounts,
 }
@@ -38,14 +40,15 @@ pub struct KeyCounts {
 pub struct InvalidRecordError(&'static str);
 
 impl BackupValidator {
-    /// Returns the backup's store index; `None` before the head record.
+    /// Returns the store index at which the backup was taken, or `None` if its header record has not been read yet.
     pub fn index(&self) -> Option<u64> {
-        self.head.map(|(index, _)| index)
+        self.index_and_clock.map(|(index, _)| index)
     }
 
-    /// Returns the cluster clock at backup time, in nanoseconds; `None` before the head record.
+    /// Returns the cluster time at which the backup was taken, in nanoseconds. Returns `None` if the backup's header
+    /// record has not been read yet.
     pub fn clock(&self) -> Option<i64> {
-        self.head.map(|(_, clock)| clock)
+        self.index_and_clock.map(|(_, clock)| clock)
     }
 
     pub fn counts(&self) -> KeyCounts {
@@ -64,12 +67,12 @@ impl BackupValidator {
 
     /// Validates the next record. After an error the whole backup must be discarded.
     pub fn validate_record(&mut self, record: &KeyspaceRecord) -> Result<(), InvalidRecordError> {
-        match (record, self.head) {
+        match (record, self.index_and_clock) {
             (KeyspaceRecord::Head { index, now, .. }, None) => {
-                if *index >= INDEX_LIMIT || now.clock < 0 {
+                if *index >= STORE_INDEX_LIMIT || now.clock < 0 {
                     return Err(InvalidRecordError("its index or its clock is out of range"));
                 }
-                self.head = Some((*index, now.clock));
+                self.index_and_clock = Some((*index, now.clock));
                 Ok(())
             }
             (KeyspaceRecord::Head { .. }, Some(_)) => Err(InvalidRecordError("duplicate header record")),
@@ -95,7 +98,7 @@ impl BackupValidator {
 
     fn validate_node(&mut self, node: &TreeNode, index: u64) -> Result<(), InvalidRecordError> {
         let key = &node.key;
-        if key.is_root() || self.last.as_ref().is_some_and(|last| last >= key) {
+        if key.is_root() || self.last_key.as_ref().is_some_and(|last| last >= key) {
             return Err(InvalidRecordError("its keys are not in order"));
         }
         if node.created > node.modified || node.modified > index {
@@ -119,7 +122,7 @@ impl BackupValidator {
             }
         }
         self.counts.expiring += u64::from(node.deadline.is_some());
-        self.last = Some(key.clone());
+        self.last_key = Some(key.clone());
         Ok(())
     }
 }

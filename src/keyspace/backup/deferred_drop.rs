@@ -7,34 +7,41 @@ use crate::keyspace::history::EventChunks;
 use crate::keyspace::tree::Deadlines;
 use crate::keyspace::{KeyTree, TreeNode};
 
-/// Minimum number of removed nodes for which freeing is deferred. Fewer nodes are freed immediately.
-const MIN_DEFERRED_NODES: usize = 256;
+/// Minimum number of deleted tree nodes that are worth freeing on another thread. Smaller deletions are freed
+/// immediately.
+const MIN_NODES_FOR_DEFERRED_DROP: usize = 256;
 
 /// Discarded keyspace data that another thread will free, so that applying the log is not delayed.
 #[derive(Debug, Default)]
 pub struct DeferredDrops {
-    keys: Vec<(KeyTree, Deadlines, EventChunks)>,
-    staged: Vec<StagedRestore>,
+    trees: Vec<(KeyTree, Deadlines, EventChunks)>,
+    aborted_restores: Vec<StagedRestore>,
     nodes: Vec<Vec<Arc<TreeNode>>>,
 }
 
 impl DeferredDrops {
-    /// Defers dropping a replaced tree with its deadlines and history.
-    pub(in crate::keyspace) fn keys(&mut self, tree: KeyTree, deadlines: Deadlines, history: EventChunks) {
-        self.keys.push((tree, deadlines, history));
+    /// Queues a key tree that a backup restore has replaced, to be freed on another thread. Its expiry index and event
+    /// history are queued with it.
+    pub(in crate::keyspace) fn push_tree(
+        &mut self,
+        tree: KeyTree,
+        deadlines: Deadlines,
+        history: EventChunks,
+    ) {
+        self.trees.push((tree, deadlines, history));
     }
 
-    /// Defers dropping an abandoned restore.
+    /// Queues the data of an aborted backup restore, to be freed on another thread.
     pub(in crate::keyspace) fn staged(&mut self, staging: Option<StagedRestore>) {
-        self.staged.extend(staging);
+        self.aborted_restores.extend(staging);
     }
 
-    /// Defers dropping removed nodes, if there are at least [`MIN_DEFERRED_NODES`].
+    /// Defers dropping removed nodes, if there are at least [`MIN_NODES_FOR_DEFERRED_DROP`].
     pub(in crate::keyspace) fn nodes(&mut self, nodes: Vec<Arc<TreeNode>>) {
-        self.nodes.extend(Some(nodes).filter(|nodes| nodes.len() >= MIN_DEFERRED_NODES));
+        self.nodes.extend(Some(nodes).filter(|nodes| nodes.len() >= MIN_NODES_FOR_DEFERRED_DROP));
     }
 
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.staged.is_empty() && self.nodes.is_empty()
+        self.trees.is_empty() && self.aborted_restores.is_empty() && self.nodes.is_empty()
     }
 }

@@ -13,8 +13,8 @@ use crate::keyspace::{Blob, Deadline, NodeKind};
 
 pub const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 
-/// Version of the converted records.
-pub const VERSION: Version = Version::new(0, 1);
+/// Muster version to whose encoding the records of a format 1 backup are converted.
+pub const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
 
 pub fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
     let mut converted = Vec::with_capacity(chunk.len());
@@ -44,7 +44,7 @@ enum OldRecord {
         members: BTreeMap<u64, WithLengthPrefix<OldMember>>,
     },
     Node(WithLengthPrefix<OldNode>),
-    /// Placeholder that keeps the variant number of `Auth` correct. Backups contain no events.
+    /// Unused variant that keeps the serialized index of the following `Auth` variant correct.
     Event,
     Auth {
         used: bool,
@@ -63,7 +63,7 @@ struct OldMember {
 }
 
 fn version() -> Version {
-    VERSION
+    CONVERTED_RECORD_VERSION
 }
 
 #[derive(Serialize, Deserialize)]

@@ -17,28 +17,33 @@ use super::step::Digest;
 use crate::format::{self, FileFormatError, FileHeader, Version, record, with_encoding_version};
 use crate::keyspace::KeyspaceRecord;
 
-/// File type as named in the first line.
+/// File type that appears in the header line of a backup file.
 const FILE_KIND: &str = "backup";
 
 const FORMAT_VERSION: u16 = 2;
 
-/// Size at which the encoder closes a frame.
+/// Target size of one checksummed frame in a backup file. The encoder starts a new frame once this size is reached.
 const TARGET_FRAME_BYTES: usize = 1 << 20;
 
-/// Upper bound on a frame. The largest record is a 10 MiB value plus its key.
+/// Maximum size of one checksummed frame in a backup file. It leaves room for the largest possible record, which is a 10
+/// MiB value plus its key.
 pub const MAX_FRAME_BYTES: usize = 16 << 20;
 
 /// Size of the record count and the SHA-256 at the end of the file.
 const TRAILER_BYTES: usize = 8 + 32;
 
-/// Origin of a backup. Append new fields at the end.
+/// Metadata that says when and where a backup was created. New fields must be added at the end, to keep old backups
+/// readable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupInfo {
-    pub cluster: u64,
+    #[serde(rename = "cluster")]
+    pub cluster_id: u64,
     /// Id of the member that wrote the backup.
-    pub member: u64,
+    #[serde(rename = "member")]
+    pub member_id: u64,
     /// Creation time on the writer's wall clock, in nanoseconds since 1970.
-    pub wall: i64,
+    #[serde(rename = "wall")]
+    pub created_unix_nanos: i64,
     /// Muster release that wrote the backup.
     pub version: String,
 }
@@ -46,7 +51,7 @@ pub struct BackupInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSummary {
     pub info: BackupInfo,
-    /// Lowest version that can read the records.
+    /// Oldest Muster version that can read the backup.
     pub required_version: Version,
     /// Store index at backup time.
     pub index: u64,
@@ -56,7 +61,7 @@ pub struct BackupSummary {
     /// The SHA-256 of the whole file, as `sha256sum` prints it.
     pub sha256: Digest,
     pub chunks: u64,
-    /// [`chain_checksum`] over all chunks.
+    /// Combined checksum of all record chunks in the backup, computed with [`chain_checksum`].
     pub chunks_checksum: Digest,
 }
 
@@ -95,7 +100,8 @@ impl BackupError {
     }
 }
 
-/// Extends the checksum of the preceding chunks with `chunk`.
+/// Returns the SHA-256 of `before` followed by `chunk`. `before` is the result for the previous chunk, so the last
+/// result covers all chunks of a backup.
 pub fn chain_checksum(before: &Digest, chunk: &[u8]) -> Digest {
     Sha256::new().chain_update(before).chain_update(chunk).finalize().into()
 }
@@ -125,7 +131,7 @@ pub fn for_each_record<E: From<BackupError>>(
 pub struct BackupEncoder {
     hash: Sha256,
     records: u64,
-    open_frame: Vec<u8>,
+    current_frame: Vec<u8>,
     version: Version,
 }
 
@@ -135,8 +141,10 @@ impl BackupEncoder {
     /// # Errors
     /// `info` does not fit in a frame.
     pub fn begin(info: &BackupInfo, version: Version) -> Result<(Self, Bytes), BackupError> {
-        let mut writer = Self { hash: Sha256::new(), records: 0, open_frame: Vec::new(), version };
-        let mut output = FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, version }.to_bytes();
+        let mut writer = Self { hash: Sha256::new(), records: 0, current_frame: Vec::new(), version };
+        let mut output =
+            FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, min_reader_version: version }
+                .to_bytes();
         let info =
             with_encoding_version(version, || format::encode(info)).map_err(BackupError::corruption_error)?;
         append_frame(&mut output, &info)?;
@@ -144,21 +152,22 @@ impl BackupEncoder {
         Ok((writer, output.into()))
     }
 
-    /// Adds a record. Returns a frame to write if one is full.
+    /// Adds a record to the backup. Records are buffered into frames. When a frame is full, returns its bytes for the
+    /// caller to write.
     ///
     /// # Errors
     /// The frame would exceed [`MAX_FRAME_BYTES`].
     pub fn push(&mut self, record: &KeyspaceRecord) -> Result<Option<Bytes>, BackupError> {
-        let open = std::mem::take(&mut self.open_frame);
+        let open = std::mem::take(&mut self.current_frame);
         let pushed = with_encoding_version(self.version, || record::push(open, record));
-        self.open_frame = pushed.map_err(BackupError::corruption_error)?;
+        self.current_frame = pushed.map_err(BackupError::corruption_error)?;
         self.records += 1;
-        if self.open_frame.len() < TARGET_FRAME_BYTES {
+        if self.current_frame.len() < TARGET_FRAME_BYTES {
             return Ok(None);
         }
-        let mut output = Vec::with_capacity(FRAME_HEADER_BYTES + self.open_frame.len());
-        append_frame(&mut output, &self.open_frame)?;
-        self.open_frame.clear();
+        let mut output = Vec::with_capacity(FRAME_HEADER_BYTES + self.current_frame.len());
+        append_frame(&mut output, &self.current_frame)?;
+        self.current_frame.clear();
         self.hash.update(&output);
         Ok(Some(output.into()))
     }
@@ -166,8 +175,8 @@ impl BackupEncoder {
     /// Returns the remaining frames and the trailer.
     pub fn finish(mut self) -> Result<Bytes, BackupError> {
         let mut output = Vec::new();
-        if !self.open_frame.is_empty() {
-            append_frame(&mut output, &self.open_frame)?;
+        if !self.current_frame.is_empty() {
+            append_frame(&mut output, &self.current_frame)?;
         }
         append_frame(&mut output, &[])?;
         output.extend_from_slice(&self.records.to_le_bytes());
@@ -194,8 +203,9 @@ pub struct BackupReader {
     hash: Sha256,
     bytes: u64,
     required_version: Option<Version>,
-    /// Whether the file has the old format 1. The reader converts such chunks, so callers see only the current format.
-    is_form1: bool,
+    /// Whether the backup uses the legacy file format 1. If so, its records are converted to the current format as they
+    /// are read.
+    is_legacy_format: bool,
     info: Option<BackupInfo>,
     validator: BackupValidator,
     records: u64,
@@ -285,14 +295,14 @@ impl BackupReader {
 
     /// Parses the first line. Returns false if more input is needed.
     fn read_first_line(&mut self) -> Result<bool, BackupError> {
-        self.is_form1 = self.buffer.starts_with(form1::FORMAT_1_HEADER_LINE);
-        let (version, length) = if self.is_form1 {
-            (form1::VERSION, form1::FORMAT_1_HEADER_LINE.len())
+        self.is_legacy_format = self.buffer.starts_with(form1::FORMAT_1_HEADER_LINE);
+        let (version, length) = if self.is_legacy_format {
+            (form1::CONVERTED_RECORD_VERSION, form1::FORMAT_1_HEADER_LINE.len())
         } else {
             let Some((line, length)) = FileHeader::parse(FILE_KIND, FORMAT_VERSION, &self.buffer)? else {
                 return Ok(false);
             };
-            (line.version, length)
+            (line.min_reader_version, length)
         };
         self.required_version = Some(version);
         self.consume(length);
@@ -318,7 +328,7 @@ impl BackupReader {
     }
 
     fn validate_chunk(&mut self, mut frame: Bytes) -> Result<Bytes, BackupError> {
-        if self.is_form1 {
+        if self.is_legacy_format {
             frame = form1::convert_chunk(&frame).map_err(BackupError::corruption_error)?.into();
         }
         for_each_record(&frame, |record| {
@@ -369,7 +379,7 @@ mod tests {
     }
 
     fn write(keyspace: &Keyspace) -> Vec<u8> {
-        let info = BackupInfo { cluster: 1, member: 2, wall: 3, version: "4".into() };
+        let info = BackupInfo { cluster_id: 1, member_id: 2, created_unix_nanos: 3, version: "4".into() };
         let (mut writer, output) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
         let mut bytes = output.to_vec();
         let snapshot = keyspace.snapshot();

@@ -13,9 +13,10 @@ const MUSTER_DIR: &[u8] = b"/muster";
 const CERTIFICATES_DIR: &[u8] = b"/muster/certificates";
 
 /// Key of the CA record, which exists only if the cluster has its own CA.
-const CA_KEY_PATH: &[u8] = b"/muster/certificates/authority";
+const CA_RECORD_KEY: &[u8] = b"/muster/certificates/authority";
 
-/// Holds join tokens. A restore drops them, because they may have been used or revoked since the backup.
+/// Store directory that holds join tokens. Tokens are not restored from a backup, because they may have been used or
+/// revoked since it was taken.
 const TOKENS_DIR: &[u8] = b"/muster/tokens";
 
 impl Keyspace {
@@ -23,7 +24,7 @@ impl Keyspace {
     /// the certificate records, merges users and roles, and removes the backup's join tokens. `backup_clock` is the
     /// cluster time at which the backup was taken.
     pub(super) fn preserve_access_state(&self, restored: &mut Self, backup_clock: i64) {
-        if self.tree.get(CA_KEY_PATH).is_none() {
+        if self.tree.get(CA_RECORD_KEY).is_none() {
             return;
         }
         for path in [CERTIFICATES_DIR, TOKENS_DIR] {

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use super::check::{BackupValidator, KeyCounts};
 use super::format::{BackupError, chain_checksum, for_each_record};
 use super::step::{
-    CompletedRestore, Digest, MAX_STAGED_BYTES, RestoreError, RestoreStep, StagedRestoreHeader,
+    CompletedRestore, Digest, MAX_RESTORE_BYTES, RestoreError, RestoreStep, StagedRestoreHeader,
 };
 use crate::clock::NANOS_PER_SECOND;
 use crate::format::Version;
 use crate::keyspace::{AppliedCommand, Deadline, Keyspace, KeyspaceRecord, TreeNode};
 
 /// An unfinished restore is discarded if no chunk arrives for this long, as measured by the cluster clock.
-const STAGING_TIMEOUT_NANOS: i64 = 60 * NANOS_PER_SECOND;
+const RESTORE_IDLE_TIMEOUT_NANOS: i64 = 60 * NANOS_PER_SECOND;
 
 impl From<BackupError> for RestoreError {
     fn from(error: BackupError) -> Self {
@@ -27,18 +27,18 @@ impl From<BackupError> for RestoreError {
     }
 }
 
-/// The keyspace that a restore in progress has built so far.
+/// A backup restore in progress. It collects the uploaded records in a separate keyspace until the restore is committed.
 #[derive(Debug)]
 pub struct StagedRestore {
-    pub(in crate::keyspace) head: StagedRestoreHeader,
+    pub(in crate::keyspace) header: StagedRestoreHeader,
     pub(in crate::keyspace) validator: BackupValidator,
     pub(in crate::keyspace) keyspace: Box<Keyspace>,
 }
 
 impl StagedRestore {
-    /// Creates a staged restore that has no records yet. Also used when a Raft snapshot contains a restore in progress.
+    /// Creates the state of a backup restore in progress, with no records yet.
     pub(in crate::keyspace) fn new(head: StagedRestoreHeader) -> Self {
-        Self { head, validator: BackupValidator::default(), keyspace: Box::new(Keyspace::new(1)) }
+        Self { header: head, validator: BackupValidator::default(), keyspace: Box::new(Keyspace::new(1)) }
     }
 
     pub(in crate::keyspace) fn add_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
@@ -48,29 +48,28 @@ impl StagedRestore {
     }
 
     fn add_chunk(&mut self, chunk: &[u8], now: i64) -> Result<(), RestoreError> {
-        self.head.bytes += chunk.len() as u64;
-        if self.head.bytes > MAX_STAGED_BYTES {
+        self.header.bytes += chunk.len() as u64;
+        if self.header.bytes > MAX_RESTORE_BYTES {
             return Err(RestoreError::TooLarge);
         }
         for_each_record(chunk, |record| self.add_record(record))?;
-        self.head.chunks += 1;
-        self.head.chain = chain_checksum(&self.head.chain, chunk);
-        self.head.touched = now;
+        self.header.chunks += 1;
+        self.header.chunks_checksum = chain_checksum(&self.header.chunks_checksum, chunk);
+        self.header.last_chunk_at = now;
         Ok(())
     }
 
-    /// Returns the cluster clock time at which the restore is abandoned.
+    /// Returns the cluster time, in nanoseconds, at which this restore times out unless another chunk arrives.
     pub(in crate::keyspace) fn deadline(&self) -> i64 {
-        self.head.touched.saturating_add(STAGING_TIMEOUT_NANOS)
+        self.header.last_chunk_at.saturating_add(RESTORE_IDLE_TIMEOUT_NANOS)
     }
 }
 
 impl Keyspace {
     /// Builds a new cluster's initial keyspace from a backup. `fill` receives a callback and must call it with every
-    /// chunk of the backup.
+    /// chunk of the backup. `version` is the backup's data format version and becomes the cluster version.
     ///
-    /// The remaining TTLs start to run when the first log entry is applied. `version` is the version needed to read the
-    /// backup, and becomes the cluster version.
+    /// The TTLs of the restored keys are paused until the first log entry is applied.
     pub fn from_backup<E: From<BackupError>>(
         history: u64,
         version: Version,
@@ -79,9 +78,9 @@ impl Keyspace {
         let mut staging = StagedRestore::new(StagedRestoreHeader {
             id: 0,
             chunks: 0,
-            chain: Digest::default(),
+            chunks_checksum: Digest::default(),
             bytes: 0,
-            touched: 0,
+            last_chunk_at: 0,
         });
         fill(&mut |chunk| for_each_record(chunk, |record| staging.add_record(record)))?;
         let backup_clock = staging
@@ -91,22 +90,22 @@ impl Keyspace {
         let mut keyspace = Self::new(history);
         keyspace.replace_contents(*staging.keyspace);
         keyspace.now.clock = backup_clock;
-        keyspace.ttl_base = Some(backup_clock);
+        keyspace.backup_clock = Some(backup_clock);
         keyspace.version = version;
         Ok(keyspace)
     }
 
     /// Returns the last completed restore.
     pub fn restored(&self) -> Option<CompletedRestore> {
-        self.restored
+        self.last_restore
     }
 
     /// Returns the number of keys staged by the restore in progress, if any.
     pub fn staged_key_counts(&self) -> Option<KeyCounts> {
-        self.staging.as_ref().map(|staging| staging.validator.counts())
+        self.staged_restore.as_ref().map(|staging| staging.validator.counts())
     }
 
-    pub(in crate::keyspace) fn run_restore(
+    pub(in crate::keyspace) fn apply_restore_step(
         &mut self,
         step: &RestoreStep,
     ) -> Result<AppliedCommand, RestoreError> {
@@ -118,55 +117,61 @@ impl Keyspace {
             RestoreStep::Chunk { id, number, records } => self.stage_chunk(*id, *number, records)?,
             RestoreStep::Commit { id, chunks, chain } => self.commit_restore(*id, *chunks, chain)?,
             RestoreStep::Abort { id } => {
-                let aborted = self.staging.take_if(|staging| staging.head.id == *id);
+                let aborted = self.staged_restore.take_if(|staging| staging.header.id == *id);
                 self.deferred_drops.staged(aborted);
             }
         }
         Ok(self.command_result(None))
     }
 
-    fn is_restored(&self, id: u64) -> bool {
-        self.restored.is_some_and(|restored| restored.id == id)
+    fn is_restore_completed(&self, id: u64) -> bool {
+        self.last_restore.is_some_and(|restored| restored.id == id)
     }
 
     fn begin_restore(&mut self, id: u64) {
-        let is_staged = self.staging.as_ref().is_some_and(|staging| staging.head.id == id);
-        if !is_staged && !self.is_restored(id) {
+        let is_staged = self.staged_restore.as_ref().is_some_and(|staging| staging.header.id == id);
+        if !is_staged && !self.is_restore_completed(id) {
             let touched = self.now.clock;
-            let head = StagedRestoreHeader { id, chunks: 0, chain: Digest::default(), bytes: 0, touched };
-            let earlier = self.staging.replace(StagedRestore::new(head));
+            let head = StagedRestoreHeader {
+                id,
+                chunks: 0,
+                chunks_checksum: Digest::default(),
+                bytes: 0,
+                last_chunk_at: touched,
+            };
+            let earlier = self.staged_restore.replace(StagedRestore::new(head));
             self.deferred_drops.staged(earlier);
         }
     }
 
     fn stage_chunk(&mut self, id: u64, number: u64, chunk: &[u8]) -> Result<(), RestoreError> {
-        if self.is_restored(id) {
+        if self.is_restore_completed(id) {
             return Ok(());
         }
         let now = self.now.clock;
-        let staging = self.staging.as_mut().filter(|staging| staging.head.id == id);
+        let staging = self.staged_restore.as_mut().filter(|staging| staging.header.id == id);
         let staging = staging.ok_or(RestoreError::Abandoned)?;
-        if number < staging.head.chunks {
+        if number < staging.header.chunks {
             return Ok(());
         }
-        if number > staging.head.chunks {
-            return Err(RestoreError::OutOfOrder { expected: staging.head.chunks });
+        if number > staging.header.chunks {
+            return Err(RestoreError::OutOfOrder { expected: staging.header.chunks });
         }
         let result = staging.add_chunk(chunk, now);
         if result.is_err() {
-            self.deferred_drops.staged(self.staging.take());
+            self.deferred_drops.staged(self.staged_restore.take());
         }
         result
     }
 
     fn commit_restore(&mut self, id: u64, chunks: u64, chain: &Digest) -> Result<(), RestoreError> {
-        if self.is_restored(id) {
+        if self.is_restore_completed(id) {
             return Ok(());
         }
         let mut staging =
-            self.staging.take_if(|staging| staging.head.id == id).ok_or(RestoreError::Abandoned)?;
+            self.staged_restore.take_if(|staging| staging.header.id == id).ok_or(RestoreError::Abandoned)?;
         let damaged = |what: &str| RestoreError::Damaged { what: what.into() };
-        let is_complete = staging.head.chunks == chunks && staging.head.chain == *chain;
+        let is_complete = staging.header.chunks == chunks && staging.header.chunks_checksum == *chain;
         let Some(backup_clock) = staging.validator.clock().filter(|_| is_complete) else {
             self.deferred_drops.staged(Some(staging));
             return Err(damaged(if is_complete {
@@ -177,20 +182,20 @@ impl Keyspace {
         };
         self.preserve_access_state(&mut staging.keyspace, backup_clock);
         self.replace_contents(*staging.keyspace);
-        self.restored = Some(CompletedRestore { id, index: self.index });
+        self.last_restore = Some(CompletedRestore { id, index: self.index });
         self.rebase_ttls(backup_clock);
         Ok(())
     }
 
-    /// Replaces all keys, users and roles with those of `other`. The store index moves past the indexes of both
-    /// keyspaces. The history is cleared, because no events describe the replacement.
+    /// Replaces all keys, users and roles with those of `other`. The new store index is one more than the higher of the
+    /// two keyspaces' indexes. The event history is cleared, so that watchers must read the keys again.
     fn replace_contents(&mut self, other: Self) {
         self.index = self.index.max(other.index) + 1;
         let tree = mem::replace(&mut self.tree, other.tree);
         self.overwritten_bytes.count_tree(&tree);
         let deadlines = mem::replace(&mut self.deadlines, other.deadlines);
         self.auth = other.auth;
-        self.deferred_drops.keys(tree, deadlines, self.history.clear(self.index));
+        self.deferred_drops.push_tree(tree, deadlines, self.history.clear(self.index));
     }
 
     /// Restarts all TTLs after a restore. `base` is the cluster time at which the backup was taken. A key that had ten
@@ -213,14 +218,14 @@ impl Keyspace {
         }
     }
 
-    /// Performs the time-dependent steps of a restore. If this keyspace was just built from a backup, starts the TTLs of
-    /// its keys. Also discards an unfinished restore that has timed out.
+    /// Updates the backup restore state after the cluster clock has advanced. Discards an unfinished restore that has
+    /// timed out. If this keyspace was just built from a backup, also resumes the paused TTLs of its keys.
     pub(in crate::keyspace) fn advance_restore_timers(&mut self) {
-        if let Some(base) = self.ttl_base.take() {
+        if let Some(base) = self.backup_clock.take() {
             self.rebase_ttls(base);
         }
         let now = self.now.clock;
-        let abandoned = self.staging.take_if(|staging| staging.deadline() <= now);
+        let abandoned = self.staged_restore.take_if(|staging| staging.deadline() <= now);
         self.deferred_drops.staged(abandoned);
     }
 }

@@ -6,7 +6,7 @@ use crate::format::Version;
 use crate::keyspace::Blob;
 
 /// Maximum size of a backup that is being restored. Keeps a restore from exhausting the memory of all members.
-pub(super) const MAX_STAGED_BYTES: u64 = 8 << 30;
+pub(super) const MAX_RESTORE_BYTES: u64 = 8 << 30;
 
 /// A SHA-256 checksum.
 pub type Digest = [u8; 32];
@@ -14,14 +14,14 @@ pub type Digest = [u8; 32];
 /// One idempotent step of a restore. Append new variants and fields at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStep {
-    /// Starts a restore and drops any other staged restore.
+    /// Starts a backup restore and discards any other restore in progress.
     Begin {
         /// Restore id, chosen by the client.
         id: u64,
-        /// Lowest version that can read the backup.
+        /// Oldest Muster version that can read the backup.
         version: Version,
     },
-    /// Stages a chunk of records.
+    /// Adds a chunk of backup records to the restore in progress. The live keys do not change yet.
     Chunk {
         id: u64,
         /// Sequence number of the chunk, starting at 0.
@@ -29,14 +29,14 @@ pub enum RestoreStep {
         /// Concatenated encoded records.
         records: Blob,
     },
-    /// Replaces the keyspace with the staged one.
+    /// Finishes the restore by replacing the live keyspace with the uploaded backup.
     Commit {
         id: u64,
         chunks: u64,
         /// Expected [`chain_checksum`](super::format::chain_checksum) of all chunks.
         chain: Digest,
     },
-    /// Drops the staged records.
+    /// Cancels the restore and discards the records uploaded so far.
     Abort { id: u64 },
 }
 
@@ -52,7 +52,7 @@ impl RestoreStep {
 /// Reason for rejecting a restore step. The live keys are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// No restore with this id is staged: it timed out, or another restore started.
+    /// The restore is no longer in progress, because it timed out or another restore started.
     #[error(
         "the restore was aborted because it was idle too long or another restore started; start it again"
     )]
@@ -68,7 +68,7 @@ pub enum RestoreError {
     )]
     ClusterVersionTooLow { needed: Version, cluster: Version },
     /// The backup would need too much memory. The staged restore is dropped.
-    #[error("the backup is larger than {} GiB", MAX_STAGED_BYTES >> 30)]
+    #[error("the backup is larger than {} GiB", MAX_RESTORE_BYTES >> 30)]
     TooLarge,
 }
 
@@ -82,13 +82,15 @@ pub struct CompletedRestore {
 
 crate::format::extendable!(CompletedRestore);
 
-/// Progress of a staged restore, without its keys.
+/// Progress of an unfinished backup restore: its id, and the count, size and checksum of the chunks received so far.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagedRestoreHeader {
     pub(super) id: u64,
     pub(super) chunks: u64,
-    pub(super) chain: Digest,
+    #[serde(rename = "chain")]
+    pub(super) chunks_checksum: Digest,
     pub(super) bytes: u64,
-    /// Arrival time of the last chunk, on the cluster clock.
-    pub(super) touched: i64,
+    /// Cluster time, in nanoseconds, at which the latest chunk of the backup arrived.
+    #[serde(rename = "touched")]
+    pub(super) last_chunk_at: i64,
 }

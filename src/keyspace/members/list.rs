@@ -19,8 +19,8 @@ pub struct MemberEntry {
     pub replica: bool,
     /// Random id of the data directory that this member uses; 0 until the member has registered one.
     pub folder: u64,
-    /// Highest start epoch (a counter that grows with each start) that the member has reported; 0 before its first
-    /// start.
+    /// Highest start counter that the member has reported. The counter increases each time the member's process starts.
+    /// It is 0 before the first start.
     pub run: u64,
 }
 
@@ -86,7 +86,8 @@ impl MemberList {
         self.removed.contains(&id)
     }
 
-    /// Returns a counter of membership changes, for use as a precondition.
+    /// Returns the version of the member list, which increases with each membership change. Callers use it to detect
+    /// concurrent changes.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -96,14 +97,15 @@ impl MemberList {
         self.incarnation
     }
 
-    /// Returns the data directory ids by member id, omitting members with no bound directory.
+    /// Returns the id of each member's data directory, keyed by member id. Members that have not registered a data
+    /// directory are omitted.
     pub fn data_dir_ids(&self) -> BTreeMap<u64, u64> {
         let bound = self.members.iter().filter(|(_, entry)| entry.folder != 0);
         bound.map(|(id, entry)| (*id, entry.folder)).collect()
     }
 
-    /// Fills an empty list with the initial members. Also used for data written before the keyspace stored a member
-    /// list.
+    /// Fills the empty member list with `members`. This happens for a new cluster, and when loading data from an old
+    /// release that stored no member list.
     pub(in crate::keyspace) fn set_initial_members(
         &mut self,
         members: impl IntoIterator<Item = (u64, Vec<String>)>,
@@ -167,8 +169,8 @@ impl MemberList {
         Ok(())
     }
 
-    /// Makes `id` the only member and a voter, even if it was a read replica or removed. Returns the ids of the other
-    /// members.
+    /// Removes all members except `id` and returns the removed ids. Member `id` becomes a voter, even if it was a read
+    /// replica or had been removed earlier.
     pub(in crate::keyspace) fn remove_all_except(&mut self, id: u64, peer_urls: &[String]) -> Vec<u64> {
         let gone: Vec<u64> = self.members.keys().copied().filter(|other| *other != id).collect();
         self.removed.extend(&gone);
@@ -178,8 +180,10 @@ impl MemberList {
         gone
     }
 
-    /// Records the random id of a new cluster bootstrap, and each member's data directory id. Does not increment the
-    /// member list's version, so that pending membership changes stay valid.
+    /// Records the random id of a new cluster bootstrap, and the id of each member's data directory.
+    ///
+    /// The version of the member list stays the same. Otherwise a concurrent membership change that expects the current
+    /// version would be rejected.
     pub(in crate::keyspace) fn record_bootstrap(&mut self, incarnation: u64, folders: &BTreeMap<u64, u64>) {
         self.incarnation = incarnation;
         for (id, seat) in &mut self.members {

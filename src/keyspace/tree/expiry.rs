@@ -28,7 +28,7 @@ impl Deadlines {
         self.0.first().map(|(clock, _)| *clock)
     }
 
-    /// Returns the earliest key that is due at cluster time `clock`.
+    /// Returns the key with the earliest expiry time, if that key has expired at cluster time `clock`.
     pub fn next_due_key(&self, clock: i64) -> Option<&Key> {
         self.0.first().filter(|(deadline, _)| *deadline <= clock).map(|(_, key)| key)
     }

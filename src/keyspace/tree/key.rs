@@ -57,7 +57,8 @@ impl Key {
         self.0.len() > dir.len() && self.0.starts_with(dir) && self.0[dir.len()] == b'/'
     }
 
-    /// Whether a component after the prefix `ancestor` starts with `_`. Listings and watches of `ancestor` skip such keys.
+    /// Returns whether this key is hidden from listings and watches of the directory `ancestor`. It is hidden if any
+    /// path component below `ancestor` starts with `_`.
     pub fn is_hidden_from(&self, ancestor: &[u8]) -> bool {
         self.0[ancestor.len().min(self.0.len())..].windows(2).any(|pair| pair == b"/_")
     }

@@ -11,7 +11,7 @@ use crate::keyspace::{Blob, Key, Ttl};
 pub enum NodeKind {
     File(Blob),
     Dir,
-    /// A removed file, as the `node` of a delete or expire event.
+    /// A file that has been removed. This kind appears only in delete and expire events.
     GoneFile,
     /// A removed directory.
     GoneDir,
@@ -26,8 +26,8 @@ pub struct Deadline {
     pub wall: i64,
 }
 
-/// The start of the year 2000, in nanoseconds since 1970. A key with an earlier deadline never expires. etcd uses this
-/// rule to handle TTLs that overflow.
+/// The start of the year 2000, in nanoseconds since 1970. A huge TTL can overflow and produce an expiry time before this
+/// date. As in etcd, such a key never expires.
 const MIN_EXPIRY_UNIX_NANOS: i64 = 946_684_800 * NANOS_PER_SECOND;
 
 impl Deadline {
@@ -79,7 +79,7 @@ impl TreeNode {
         }
     }
 
-    /// Returns the remaining TTL at cluster time `clock`; 0 if the node has no TTL.
+    /// Returns the remaining TTL in seconds at cluster time `clock`, or 0 if the node has no TTL.
     pub fn seconds_left(&self, clock: i64) -> i64 {
         self.deadline.as_ref().map_or(0, |deadline| deadline.seconds_left(clock))
     }

@@ -52,19 +52,19 @@ fn node_bytes(node: &TreeNode) -> u64 {
 /// A node with its precomputed sort key.
 #[derive(Clone, Debug)]
 struct TreeEntry {
-    sibling: SiblingSortKey,
+    sort_key: SiblingSortKey,
     node: Arc<TreeNode>,
 }
 
 impl TreeEntry {
     fn new(node: Arc<TreeNode>) -> Self {
-        Self { sibling: SiblingSortKey::new(node.key.as_bytes()), node }
+        Self { sort_key: SiblingSortKey::new(node.key.as_bytes()), node }
     }
 }
 
 impl PartialEq for TreeEntry {
     fn eq(&self, other: &Self) -> bool {
-        self.sibling == other.sibling && self.node.key == other.node.key
+        self.sort_key == other.sort_key && self.node.key == other.node.key
     }
 }
 
@@ -72,7 +72,7 @@ impl Eq for TreeEntry {}
 
 impl Ord for TreeEntry {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.sibling.try_compare(&other.sibling).unwrap_or_else(|| self.node.key.cmp(&other.node.key))
+        self.sort_key.try_compare(&other.sort_key).unwrap_or_else(|| self.node.key.cmp(&other.node.key))
     }
 }
 
@@ -82,17 +82,18 @@ impl PartialOrd for TreeEntry {
     }
 }
 
-/// A search position in tree order: at a path, or just after its subtree.
+/// Search key for lookups in the sorted set of nodes. It points either at `path` itself, or just past the last
+/// descendant of `path`.
 #[derive(Clone, Copy)]
 struct TreePosition<'a> {
-    sibling: SiblingSortKey,
+    sort_key: SiblingSortKey,
     path: &'a [u8],
     after_subtree: bool,
 }
 
 impl<'a> TreePosition<'a> {
     fn at(path: &'a [u8]) -> Self {
-        Self { sibling: SiblingSortKey::new(path), path, after_subtree: false }
+        Self { sort_key: SiblingSortKey::new(path), path, after_subtree: false }
     }
 
     fn after_subtree(path: &'a [u8]) -> Self {
@@ -110,7 +111,7 @@ impl Comparable<TreeEntry> for TreePosition<'_> {
     fn compare(&self, entry: &TreeEntry) -> Ordering {
         // Fast path for two different names in the same directory. Neither is below the other, so `after_subtree` does
         // not matter.
-        if let Some(order) = self.sibling.try_compare(&entry.sibling) {
+        if let Some(order) = self.sort_key.try_compare(&entry.sort_key) {
             return order;
         }
         let key = &entry.node.key;

@@ -9,7 +9,7 @@ use super::*;
 use crate::keyspace::tree::Deadlines;
 use crate::keyspace::{Deadline, NodeKind};
 
-/// In this representation a directory sorts before its descendants.
+/// A key as a list of path components. Comparing such lists sorts a directory before its descendants.
 type PathComponents = Vec<&'static str>;
 
 fn key(parts: &[&str]) -> Key {

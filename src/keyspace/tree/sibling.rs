@@ -9,13 +9,14 @@ use std::sync::LazyLock;
 /// collisions.
 static DIRECTORY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// Inline sort key: a hash of the parent directory and a prefix of the name.
+/// Compact sort key for ordering two keys of the same directory without reading their full paths. It holds a hash of the
+/// directory's path and the first bytes of the last path component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SiblingSortKey {
     /// Hash of the parent path. Among a million directories, the chance of any collision is below one in ten million.
-    directory: u64,
-    /// First eight bytes of the name, big endian and zero-padded.
-    name: u64,
+    directory_hash: u64,
+    /// First eight bytes of the last path component, zero-padded and read as a big-endian integer.
+    name_prefix: u64,
 }
 
 impl SiblingSortKey {
@@ -28,12 +29,14 @@ impl SiblingSortKey {
         let mut first = [0; 8];
         let length = name.len().min(first.len());
         first[..length].copy_from_slice(&name[..length]);
-        Self { directory: DIRECTORY_HASHER.hash_one(directory), name: u64::from_be_bytes(first) }
+        Self { directory_hash: DIRECTORY_HASHER.hash_one(directory), name_prefix: u64::from_be_bytes(first) }
     }
 
-    /// Returns the order of the two paths; `None` if the full paths must be compared.
+    /// Compares two keys using only their compact sort keys. Returns `None` if the keys are in different directories or
+    /// their names start with the same eight bytes. The caller must then compare the full paths.
     pub fn try_compare(&self, other: &Self) -> Option<Ordering> {
-        (self.directory == other.directory && self.name != other.name).then(|| self.name.cmp(&other.name))
+        (self.directory_hash == other.directory_hash && self.name_prefix != other.name_prefix)
+            .then(|| self.name_prefix.cmp(&other.name_prefix))
     }
 }
 

@@ -11,7 +11,7 @@ pub struct Ttl {
 }
 
 impl Ttl {
-    /// Converts the API's whole seconds. Overflow wraps around, as in etcd.
+    /// Creates a TTL from a number of seconds. The conversion to nanoseconds wraps around on overflow, as in etcd.
     pub fn from_secs(secs: u64) -> Self {
         Self { nanos: secs.cast_signed().wrapping_mul(NANOS_PER_SECOND) }
     }

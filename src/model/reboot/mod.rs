@@ -14,8 +14,8 @@ use crate::ids::MachineId;
 
 /// Name of a group of machines that share one reboot lock.
 ///
-/// Invariant: 1 to 128 bytes, not `.` or `..`. The group `default` is both locksmith's unnamed group and FleetLock's
-/// `default`.
+/// A name has 1 to 128 bytes and is not `.` or `..`. The name `default` refers to the default group of both locksmith
+/// and FleetLock clients.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RebootGroup(Box<str>);
 
@@ -60,58 +60,73 @@ pub struct RebootRecord {
     pub phase: RebootPhase,
     /// systemd's system state before the reboot, such as `running` or `degraded`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub system_before: Option<String>,
+    #[serde(rename = "system_before")]
+    pub system_state_before: Option<String>,
     /// Id of the store's member on this machine, if it runs one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub member: Option<String>,
+    #[serde(rename = "member")]
+    pub store_member_id: Option<String>,
     /// Store index of the request that this reboot fulfills. A later request causes another reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_index: Option<u64>,
     /// The reboot triggers, such as `/run/reboot-required`, that were active at shutdown. A trigger that is unchanged
     /// after the reboot does not cause another reboot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub signs: Vec<TriggerFingerprint>,
+    #[serde(rename = "signs")]
+    pub triggers: Vec<TriggerFingerprint>,
     /// Host name of the machine. It is stored here because the machine's info record expires while the machine is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Whether rebootd has acquired the lock or is about to. It releases only a lock that it acquired itself.
+    /// Whether rebootd has acquired the reboot lock, or is about to. If this is false, rebootd does not release the
+    /// lock.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub took_lock: bool,
     /// Human-readable description of what blocks the reboot, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub waits_for: Option<String>,
+    #[serde(rename = "waits_for")]
+    pub blocked_by: Option<String>,
     /// Method used to reboot the machine; `None` until it is chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<RebootMethod>,
-    /// systemd's userspace start time when the record was written. Detects a soft-reboot, which keeps the boot id.
+    /// Time at which systemd started userspace, as of when this record was written. If the current value differs, the
+    /// machine has rebooted. This also detects a soft-reboot, which does not change the boot id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub userspace: Option<u64>,
+    #[serde(rename = "userspace")]
+    pub userspace_started_at: Option<u64>,
     /// Time at which the shutdown began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub left: Option<RecordTime>,
-    /// Store index at which the machine entered the `leaving` phase. Among several machines, the lowest index shuts down
-    /// first. The index is known only after the phase is stored, so the next write of the record adds it. Older versions
-    /// never set it.
+    #[serde(rename = "left")]
+    pub shutdown_started_at: Option<RecordTime>,
+    /// Store index of the write that set this record's phase to `leaving`. If several machines are in that phase, the
+    /// one with the lowest index shuts down first. The field is `None` until the record is written again, and in records
+    /// from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving_index: Option<u64>,
-    /// A FleetLock client requested the reboot and performs it once `ready` is set.
+    /// Whether an update agent requested this reboot through the FleetLock protocol. That agent then reboots the machine
+    /// itself, once `checks_passed` is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fleetlock: bool,
+    #[serde(rename = "fleetlock")]
+    pub via_fleetlock: bool,
     /// Whether the reboot may start outside the reboot windows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub now: bool,
+    #[serde(rename = "now")]
+    pub ignore_windows: bool,
     /// Units move to other machines before the shutdown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub drains: bool,
+    #[serde(rename = "drains")]
+    pub drains_units: bool,
     /// Whether the machine failed to become healthy in time. No other machine in the group reboots until this one
     /// recovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub stuck: bool,
-    /// Whether all checks for the reboot have passed. The machine then waits only for the reboot lock or, in the
-    /// `leaving` phase, for the FleetLock client to reboot it.
+    #[serde(rename = "stuck")]
+    pub health_timed_out: bool,
+    /// Whether all checks before the reboot have passed. The machine may still be waiting for the reboot lock, or for a
+    /// FleetLock client to perform the reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub ready: bool,
-    /// `pre-reboot.d` has started in this boot, so `post-reboot.d` must run even if the reboot is aborted.
+    #[serde(rename = "ready")]
+    pub checks_passed: bool,
+    /// Whether the hooks in `pre-reboot.d` were started during this boot. If so, the hooks in `post-reboot.d` must run
+    /// even if the reboot is aborted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pre_hooks_started: bool,
 }
@@ -123,29 +138,29 @@ impl RebootRecord {
             boot_id,
             reason,
             phase: RebootPhase::Idle,
-            system_before: None,
-            member: None,
+            system_state_before: None,
+            store_member_id: None,
             request_index: None,
-            signs: Vec::new(),
+            triggers: Vec::new(),
             hostname: None,
             took_lock: false,
-            waits_for: None,
+            blocked_by: None,
             method: None,
-            userspace: None,
-            left: None,
+            userspace_started_at: None,
+            shutdown_started_at: None,
             leaving_index: None,
-            fleetlock: false,
-            now: false,
-            drains: false,
-            stuck: false,
-            ready: false,
+            via_fleetlock: false,
+            ignore_windows: false,
+            drains_units: false,
+            health_timed_out: false,
+            checks_passed: false,
             pre_hooks_started: false,
         }
     }
 
     /// Returns whether units must currently move off the machine for this reboot.
     pub fn evicts_units(&self) -> bool {
-        self.drains && matches!(self.phase, RebootPhase::Draining | RebootPhase::Leaving)
+        self.drains_units && matches!(self.phase, RebootPhase::Draining | RebootPhase::Leaving)
     }
 }
 
@@ -180,8 +195,8 @@ pub struct RebootPause {
     pub since: RecordTime,
     /// Human-readable reason.
     pub reason: String,
-    /// Time at which the pause ends, if any. The key's TTL enforces it, so the pause also ends for versions that do not
-    /// know this field.
+    /// Time at which the pause ends, or `None` for an indefinite pause. The store key has a matching TTL, so the pause
+    /// also ends for older Muster versions that ignore this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<RecordTime>,
 }
@@ -196,10 +211,12 @@ pub struct RebootRequest {
     pub reason: String,
     /// Whether the reboot may start outside the reboot windows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub now: bool,
+    #[serde(rename = "now")]
+    pub ignore_windows: bool,
     /// The request comes from a FleetLock client, which performs the reboot itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fleetlock: bool,
+    #[serde(rename = "fleetlock")]
+    pub via_fleetlock: bool,
 }
 
 /// Record of the last reboot that a local trigger caused, such as the file `/run/reboot-required`. It prevents a reboot
@@ -210,15 +227,18 @@ pub struct HandledTriggers {
     pub boot_id: String,
     /// Time at which the machine was healthy again.
     pub since: RecordTime,
-    /// Triggers that have stayed active since before the reboot.
+    /// Reboot triggers, such as the file `/run/reboot-required`, that the reboot did not clear.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left: Vec<TriggerFingerprint>,
-    /// Human-readable reason why an active trigger is being ignored, if one is.
+    #[serde(rename = "left")]
+    pub still_active: Vec<TriggerFingerprint>,
+    /// Human-readable reason why rebootd is ignoring a reboot trigger, such as the file `/run/reboot-required`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub says: Option<String>,
-    /// Times of triggered reboots in the last day.
+    #[serde(rename = "says")]
+    pub ignore_reason: Option<String>,
+    /// Times of the automatic reboots that a trigger file or command caused in the last 24 hours.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub times: Vec<RecordTime>,
+    #[serde(rename = "times")]
+    pub recent_reboot_times: Vec<RecordTime>,
 }
 
 /// Identifies the cause of an automatic reboot: either a specific version of a file such as `/run/reboot-required`, or a
@@ -226,9 +246,11 @@ pub struct HandledTriggers {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TriggerFingerprint {
     /// Hex SHA-1 of the trigger's name and content. Long content is truncated.
-    pub content: String,
-    /// Modification time in nanoseconds since 1970; 0 for a command.
-    pub modified: i64,
+    #[serde(rename = "content")]
+    pub content_hash: String,
+    /// Modification time of the trigger file in nanoseconds since 1970, or 0 if the trigger is a command.
+    #[serde(rename = "modified")]
+    pub mtime_nanos: i64,
 }
 
 impl RebootRequest {
@@ -247,23 +269,23 @@ impl RebootGroup {
         &self.0
     }
 
-    /// Returns whether this is locksmith's unnamed group, which always exists.
+    /// Returns whether this is the default reboot group, which always exists.
     pub fn is_default(&self) -> bool {
         &*self.0 == DEFAULT_GROUP
     }
 
-    /// Returns the key of the group's semaphore in locksmith's layout.
+    /// Returns the store key of the group's reboot lock. CoreOS's locksmith uses the same key.
     pub fn semaphore_key(&self) -> String {
         if self.is_default() {
             format!("{LOCKSMITH_DIR}/semaphore")
         } else {
-            format!("{LOCKSMITH_DIR}/groups/{}/semaphore", query_escaped(&self.0))
+            format!("{LOCKSMITH_DIR}/groups/{}/semaphore", url_query_escape(&self.0))
         }
     }
 
     /// Returns the directory of the group's [`RebootRecord`]s.
     pub fn records_dir(&self) -> String {
-        format!("{REBOOT_DIR}/{}/holders", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/holders", url_query_escape(&self.0))
     }
 
     /// Returns the key of a machine's [`RebootRecord`].
@@ -272,7 +294,7 @@ impl RebootGroup {
     }
 
     pub fn handled_triggers_dir(&self) -> String {
-        format!("{REBOOT_DIR}/{}/answered", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/answered", url_query_escape(&self.0))
     }
 
     pub fn handled_triggers_key(&self, id: &MachineId) -> String {
@@ -281,11 +303,11 @@ impl RebootGroup {
 
     /// Returns the key that holds the group's limit on concurrent reboots, if it is set as a percentage.
     pub fn max_unavailable_key(&self) -> String {
-        format!("{REBOOT_DIR}/{}/share", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/share", url_query_escape(&self.0))
     }
 
     pub fn rebootd_info_dir(&self) -> String {
-        format!("{REBOOT_DIR}/{}/members", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/members", url_query_escape(&self.0))
     }
 
     pub fn rebootd_info_key(&self, id: &MachineId) -> String {
@@ -294,7 +316,7 @@ impl RebootGroup {
 
     /// Returns the key that pauses the whole group.
     pub fn pause_key(&self) -> String {
-        format!("{REBOOT_DIR}/{}/pause", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/pause", url_query_escape(&self.0))
     }
 
     pub fn machine_pause_key(&self, id: &MachineId) -> String {
@@ -302,11 +324,11 @@ impl RebootGroup {
     }
 
     pub fn machine_pauses_dir(&self) -> String {
-        format!("{REBOOT_DIR}/{}/pauses", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/pauses", url_query_escape(&self.0))
     }
 
     pub fn requests_dir(&self) -> String {
-        format!("{REBOOT_DIR}/{}/requests", query_escaped(&self.0))
+        format!("{REBOOT_DIR}/{}/requests", url_query_escape(&self.0))
     }
 
     pub fn request_key(&self, id: &MachineId) -> String {
@@ -372,13 +394,14 @@ fn parse_machine_id(key: &str, kind: &str) -> Option<MachineId> {
 }
 
 /// Returns the group that a key below [`REBOOT_DIR`] belongs to.
-pub fn group_of(key: &str) -> Option<RebootGroup> {
+pub fn parse_group_from_key(key: &str) -> Option<RebootGroup> {
     let (name, _) = key.strip_prefix(REBOOT_DIR)?.strip_prefix('/')?.split_once('/')?;
     // Decode the name as a form field without a value.
     url::form_urlencoded::parse(name.as_bytes()).next()?.0.parse().ok()
 }
 
-/// Returns the holders in a locksmith semaphore document, or none if it is invalid.
+/// Parses the JSON value of a reboot lock and returns the machines that hold the lock. Returns an empty list if the JSON
+/// is invalid.
 pub fn lock_holders(document: &str) -> Vec<MachineId> {
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     let ids = document["holders"].as_array().into_iter().flatten().filter_map(serde_json::Value::as_str);
@@ -386,7 +409,7 @@ pub fn lock_holders(document: &str) -> Vec<MachineId> {
 }
 
 /// Applies URL query escaping, with `+` for a space, as locksmith does for group names in keys.
-fn query_escaped(text: &str) -> String {
+fn url_query_escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -426,9 +449,9 @@ mod tests {
         assert_eq!(parse_reboot_record_key(&group("a/b").record_key(&id)), Some(id.clone()));
         assert_eq!(parse_reboot_record_key(&group("a/b").request_key(&id)), None);
         for name in ["default", "a/b c=d&e%f+g"] {
-            assert_eq!(group_of(&group(name).record_key(&id)), Some(group(name)));
+            assert_eq!(parse_group_from_key(&group(name).record_key(&id)), Some(group(name)));
         }
-        assert_eq!(group_of("/muster/reboot"), None);
+        assert_eq!(parse_group_from_key("/muster/reboot"), None);
     }
 
     #[test]

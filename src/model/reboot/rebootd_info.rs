@@ -23,31 +23,34 @@ pub struct RebootdInfo {
     pub schedule: Option<RebootSchedule>,
     /// Other programs on the machine that can reboot it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub rivals: Vec<String>,
-    /// Duration of the last reboot until the machine was healthy, in seconds.
+    #[serde(rename = "rivals")]
+    pub other_reboot_managers: Vec<String>,
+    /// Number of seconds that the last reboot took, until the machine was healthy again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub took: Option<u64>,
+    #[serde(rename = "took")]
+    pub last_reboot_seconds: Option<u64>,
     /// Dates on which the machine must not reboot, as calendar expressions with an explicit time zone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blackout_dates: Vec<String>,
-    /// The setting `keep_quorum`; false in records of older versions.
+    /// Value of rebootd's `keep_quorum` setting. It is false if an older Muster version wrote this record.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_quorum: bool,
-    /// Whether the machine's agent was running when this record was published. If not, a missing agent registration does
-    /// not indicate that the machine is down.
+    /// Whether `muster agent` was running on the machine when this record was published. A machine without an agent
+    /// never registers, so it must not be considered down for being unregistered.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_agent: bool,
     /// Reboot that the machine needs but that rebootd does not start, because `strategy` is `off`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub required: Option<RequiredReboot>,
+    #[serde(rename = "required")]
+    pub required_reboot: Option<RequiredReboot>,
 }
 
 /// A reboot that a machine needs and that only an operator can start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequiredReboot {
-    /// When rebootd first saw the trigger.
+    /// Time at which rebootd first noticed that the machine needs a reboot.
     pub since: RecordTime,
-    /// Description of the trigger.
+    /// Human-readable reason why the machine needs a reboot.
     pub reason: String,
 }
 
@@ -57,7 +60,7 @@ pub struct RebootSchedule {
     /// A systemd calendar expression.
     pub calendar: String,
     pub time_zone: String,
-    /// Time at which the schedule was configured. Earlier occurrences are ignored.
+    /// Time at which the reboot schedule was configured. Scheduled times before it do not cause a reboot.
     pub since: RecordTime,
 }
 
@@ -83,7 +86,8 @@ pub struct RebootWindowRecord {
     /// A systemd calendar expression.
     pub start: String,
     /// Length in seconds.
-    pub length: u64,
+    #[serde(rename = "length")]
+    pub length_seconds: u64,
     pub time_zone: String,
 }
 
@@ -97,7 +101,7 @@ impl RebootdInfo {
     pub fn windows(&self) -> Vec<TimeWindow> {
         let window = |window: &RebootWindowRecord| {
             let start = parse_calendar(&window.start, &window.time_zone)?;
-            Some(TimeWindow { start, length: Duration::from_secs(window.length) })
+            Some(TimeWindow { start, length: Duration::from_secs(window.length_seconds) })
         };
         self.windows.iter().filter_map(window).collect()
     }
@@ -112,7 +116,7 @@ impl From<&TimeWindow> for RebootWindowRecord {
     fn from(window: &TimeWindow) -> Self {
         Self {
             start: window.start.to_string(),
-            length: window.length.as_secs(),
+            length_seconds: window.length.as_secs(),
             time_zone: zone_name(&window.start),
         }
     }

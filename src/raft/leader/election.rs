@@ -93,7 +93,7 @@ pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ti
 /// is part of a leadership transfer.
 pub async fn handle_vote_request(
     node: &RaftNode,
-    round: VoteRequestKind,
+    kind: VoteRequestKind,
     request: VoteRequest<TypeConfig>,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     let vote = node.vote();
@@ -103,7 +103,7 @@ pub async fn handle_vote_request(
         return Ok(VoteResponse::new(vote, None, false));
     }
     end_openraft_lease(node).await?;
-    match round {
+    match kind {
         VoteRequestKind::PreVote => node.raft().pre_vote(request).await,
         VoteRequestKind::Vote => node.raft().vote(request).await,
     }
@@ -118,8 +118,8 @@ async fn campaign(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
 /// Ends openraft's leader lease on this follower, so that the follower can vote or start an election. The lease would
 /// otherwise last as long as the RPC timeout.
 ///
-/// Openraft has no direct call for this. The function therefore reports a leadership transfer to the current leader,
-/// which ends the lease and has no other effect.
+/// Openraft has no call that just ends the lease, but every leadership transfer ends it. This function therefore tells
+/// the local openraft that the leader is transferring leadership to itself. That has no other effect.
 async fn end_openraft_lease(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     let vote = node.vote();
     let leader = vote.leader_id.voted_for;

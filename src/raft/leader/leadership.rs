@@ -32,9 +32,10 @@ impl RaftNode {
         self.quorum_ack_age() > self.timeouts().quorum_loss_timeout()
     }
 
-    /// Returns the time since this leader sent the latest message that a quorum acknowledged. Before the first
-    /// acknowledgement, returns the time since the election. Returns zero on a follower or if this node is the only
-    /// voter.
+    /// Returns how long ago a quorum last confirmed this node's leadership. The time is measured from when the
+    /// acknowledged message was sent, or from the election if nothing was acknowledged yet.
+    ///
+    /// Returns zero if this node is not the leader or is the only voter.
     pub(in crate::raft) fn quorum_ack_age(&self) -> Duration {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -81,7 +82,8 @@ impl RaftNode {
         self.transfer_leadership_to(&self.members().into_keys().collect(), timeout).await
     }
 
-    /// Transfers leadership to one of `heirs`, waiting about `limit`. Returns whether another member now leads.
+    /// Transfers leadership to one of `candidates`, and waits up to about `timeout`. Returns whether another member is
+    /// now the leader.
     pub(in crate::raft) async fn transfer_leadership_to(
         &self,
         heirs: &BTreeSet<u64>,
@@ -91,7 +93,7 @@ impl RaftNode {
         let until = Instant::now() + limit;
         while self.leader() == Some(me) {
             let Some(heir) = self.best_successor(heirs) else { return false };
-            self.transfer_term.store(self.vote().leader_id.term, Ordering::Release);
+            self.leader_transfer_term.store(self.vote().leader_id.term, Ordering::Release);
             if self.raft().trigger().transfer_leader(heir).await.is_err() {
                 return false;
             }

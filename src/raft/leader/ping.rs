@@ -15,9 +15,9 @@ use crate::raft::peer::round_trips::PingResult;
 use crate::raft::peer::wire::PeerRequest;
 use crate::raft::types::Peer;
 
-const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+const PING_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A member is logged as distant if its round-trip time is at least this long.
+/// Round-trip time at or above which a "high latency" message is logged for a member.
 const HIGH_LATENCY_LOG_THRESHOLD: Duration = Duration::from_millis(50);
 
 /// State of the link to a member. Its changes are logged.
@@ -47,7 +47,7 @@ impl RaftNode {
         });
         let pings = join_all(failed.iter().map(|(id, peer)| ping_and_record(self, *id, peer)));
         // If the retry times out, the earlier failure remains recorded.
-        let _ = tokio::time::timeout(RETRY_TIMEOUT, pings).await;
+        let _ = tokio::time::timeout(PING_RETRY_TIMEOUT, pings).await;
     }
 }
 
@@ -77,21 +77,21 @@ pub async fn run(node: Arc<RaftNode>) {
 }
 
 async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
-    let mut state = node.ping_result(id).map(|result| link_state(result, None, node.election_timeout));
+    let mut state = node.ping_result(id).map(|result| classify_link(result, None, node.election_timeout));
     loop {
         let error = ping_and_record(node, id, peer).await;
         if let Some(result) = node.ping_result(id) {
-            let next = link_state(result, state, node.election_timeout);
+            let next = classify_link(result, state, node.election_timeout);
             if state != Some(next) {
                 log_link_state_change(node, id, (state, next), result, error);
             }
             state = Some(next);
         }
-        node.housekeeping.tick().await;
+        node.housekeeping_timer.tick().await;
     }
 }
 
-fn link_state(result: PingResult, before: Option<LinkState>, election: Duration) -> LinkState {
+fn classify_link(result: PingResult, before: Option<LinkState>, election: Duration) -> LinkState {
     // Use hysteresis, so that a round-trip time near the threshold does not flood the log.
     let distant = if before == Some(LinkState::Distant) {
         HIGH_LATENCY_LOG_THRESHOLD / 2
@@ -142,7 +142,8 @@ fn log_link_state_change(
     }
 }
 
-/// Pings member `id` and records the result. Returns the full error on failure, because only the error kind is recorded.
+/// Pings member `id` and records the round-trip time or the failure. If the ping fails, returns the error so that the
+/// caller can log it.
 async fn ping_and_record(node: &RaftNode, id: u64, peer: &Peer) -> Option<io::Error> {
     let result = ping(node, id, peer).await;
     node.peers.round_trips().record(id, result.as_ref().copied().map_err(io::Error::kind));
@@ -164,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_partition_right_after_a_refusal_is_a_new_state() {
-        let state = |error| link_state(Err(error), None, Duration::from_secs(1));
+        let state = |error| classify_link(Err(error), None, Duration::from_secs(1));
         assert_ne!(state(io::ErrorKind::PermissionDenied), state(io::ErrorKind::TimedOut));
         assert_eq!(state(io::ErrorKind::HostUnreachable), state(io::ErrorKind::TimedOut));
     }

@@ -48,8 +48,10 @@ impl UnconfirmedRead {
         self.vote.leader_id.term
     }
 
-    /// Sends a heartbeat to the voters, and returns the index as soon as a quorum has accepted it. `clock` is the leader's
-    /// reading of the cluster clock. The caller sets the timeout.
+    /// Confirms that this node is still the leader by sending a heartbeat to the voters. Returns the read index once a
+    /// quorum has accepted the heartbeat. The caller must apply a timeout.
+    ///
+    /// `clock` is the current cluster time in nanoseconds, which every heartbeat carries.
     pub async fn confirm(self, peers: &PeerNetwork, clock: i64) -> Option<u64> {
         let Self { index, vote, membership } = self;
         let (membership, me) = (membership.membership(), vote.leader_id.voted_for);

@@ -9,55 +9,57 @@ const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimeouts {
     /// The `election_timeout` setting.
-    pub election: Duration,
+    pub election_timeout: Duration,
     /// Round trip to the farthest voter.
     pub round_trip: Duration,
 }
 
 impl RaftTimeouts {
-    /// Adds four round trips to the timeout `base`: two for a request that passes through the leader, and two for a lost
-    /// packet.
+    /// Extends the timeout `base` by four network round trips. Two round trips allow for forwarding a request through
+    /// the leader. The other two allow for retransmitting a lost packet.
     pub fn add_latency(self, base: Duration) -> Duration {
         base + self.round_trip * 4
     }
 
     /// Returns how long a follower refuses to vote after each message from its leader.
     pub fn leader_lease_duration(self) -> Duration {
-        self.election / 2 + self.round_trip
+        self.election_timeout / 2 + self.round_trip
     }
 
     /// Time without a message from the leader after which a follower campaigns. `jitter` is in 0..1.
     pub fn leader_loss_timeout(self, jitter: f64) -> Duration {
-        self.election * 9 / 10 + self.round_trip + self.jitter_range().mul_f64(jitter)
+        self.election_timeout * 9 / 10 + self.round_trip + self.jitter_range().mul_f64(jitter)
     }
 
-    /// Time between campaigns while there is no leader. A Pre-Vote, a vote and the first heartbeat take three round trips.
+    /// Returns the delay between election attempts while there is no leader. The delay includes three network round
+    /// trips, so that the previous attempt can finish its Pre-Vote, vote and first heartbeat.
     pub fn campaign_retry_delay(self, failed_elections: u32, jitter: f64) -> Duration {
         let range = self.jitter_range() * (1 << failed_elections.min(MAX_BACKOFF_DOUBLINGS));
-        self.election * 2 / 5
+        self.election_timeout * 2 / 5
             + self.round_trip * 3
-            + range.min(self.add_latency(self.election * 2)).mul_f64(jitter)
+            + range.min(self.add_latency(self.election_timeout * 2)).mul_f64(jitter)
     }
 
-    /// Returns how long the leader waits for a quorum's acknowledgement before it pauses the cluster clock.
+    /// Returns how long the leader may go without an acknowledgement from a quorum before it pauses the clock that
+    /// expires TTLs.
     pub fn clock_pause_timeout(self) -> Duration {
-        self.add_latency(self.election / 2)
+        self.add_latency(self.election_timeout / 2)
     }
 
     /// Returns how long the leader waits for a quorum's acknowledgement before it refuses writes.
     pub fn quorum_loss_timeout(self) -> Duration {
-        self.add_latency(self.election)
+        self.add_latency(self.election_timeout)
     }
 
     /// Time without a message after which a member counts as unreachable.
     pub fn member_loss_timeout(self) -> Duration {
-        self.add_latency(self.election * 2)
+        self.add_latency(self.election_timeout * 2)
     }
 
     /// Returns the range of the random delay added to election timeouts. The range grows with the round trip, because
     /// two candidates that start within half a round trip of each other split the vote.
     fn jitter_range(self) -> Duration {
-        (self.election / 10).max(self.round_trip * 2)
+        (self.election_timeout / 10).max(self.round_trip * 2)
     }
 }
 
@@ -66,7 +68,10 @@ mod tests {
     use super::*;
 
     fn with_round_trip(round_trip_ms: u64) -> RaftTimeouts {
-        RaftTimeouts { election: Duration::from_secs(1), round_trip: Duration::from_millis(round_trip_ms) }
+        RaftTimeouts {
+            election_timeout: Duration::from_secs(1),
+            round_trip: Duration::from_millis(round_trip_ms),
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::raft::state::machine::{Raft, StateMachine};
 use crate::raft::state::snapshot::SnapshotSizes;
 
 /// Poll interval while the log is nearly full.
-const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const NEARLY_FULL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const MIN_PURGE_ENTRIES: u64 = 256;
 
@@ -29,25 +29,25 @@ pub async fn run(
     timer: HousekeepingTimer,
 ) {
     let mut last_inputs = None;
-    let (mut covered, mut is_urgent) = (0, false);
+    let (mut snapshot_index, mut is_urgent) = (0, false);
     loop {
         // Also wake up periodically, because compaction can become possible without log growth. For example, a snapshot
         // transfer may end or keys may be deleted.
         tokio::select! {
             () = log.wait_for_growth() => {}
-            () = wait_for_snapshot(&raft, covered) => {}
+            () = wait_for_snapshot(&raft, snapshot_index) => {}
             () = timer.tick() => {}
-            () = tokio::time::sleep(URGENT_POLL_INTERVAL), if is_urgent => {}
+            () = tokio::time::sleep(NEARLY_FULL_POLL_INTERVAL), if is_urgent => {}
         }
-        covered = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
-        let purge_limit = purge_limit(&raft, &holds, covered);
-        let upto = covered.saturating_sub(settings.kept_entries()).min(purge_limit);
+        snapshot_index = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
+        let purge_limit = purge_limit(&raft, &holds, snapshot_index);
+        let upto = snapshot_index.saturating_sub(settings.entries_kept_after_snapshot()).min(purge_limit);
         let is_purge_due = upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_PURGE_ENTRIES;
         if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
             return;
         }
         let applied = *state.watch_applied().borrow();
-        let inputs = (covered, purge_limit, applied, log.disk_limit().bytes());
+        let inputs = (snapshot_index, purge_limit, applied, log.disk_limit().bytes());
         // Skip this round if nothing has changed, so that an idle node does not scan the snapshot directory. If disk
         // space is short, scan anyway, because the snapshot sizes may have changed.
         if !is_urgent && last_inputs.is_some_and(|(last, _)| last == inputs) {
@@ -63,14 +63,14 @@ pub async fn run(
         if last_inputs.replace((inputs, sizes)) == Some((inputs, sizes)) {
             continue;
         }
-        let standing = disk_usage(&log, &state, covered, sizes);
+        let standing = disk_usage(&log, &state, snapshot_index, sizes);
         let mut verdict = DiskBudget::default().plan_compaction(&standing);
-        verdict.snapshot |=
-            settings.snapshot_count.is_none() && standing.should_snapshot(applied.saturating_sub(covered));
+        verdict.start_snapshot |= settings.snapshot_count.is_none()
+            && standing.should_snapshot(applied.saturating_sub(snapshot_index));
         tracing::trace!(?standing, ?verdict, "checked the disk budget");
         is_urgent = verdict.is_urgent;
-        let is_full = standing.log >= verdict.limit;
-        if execute_plan(&raft, &log, &state, if is_full { covered } else { purge_limit }, verdict)
+        let is_full = standing.log >= verdict.max_log_bytes;
+        if execute_plan(&raft, &log, &state, if is_full { snapshot_index } else { purge_limit }, verdict)
             .await
             .is_err()
         {
@@ -79,44 +79,45 @@ pub async fn run(
     }
 }
 
-/// Waits for a snapshot that ends after index `covered`.
-async fn wait_for_snapshot(raft: &Raft, covered: u64) {
+/// Waits until a snapshot exists whose last log index is greater than `snapshot_index`.
+async fn wait_for_snapshot(raft: &Raft, snapshot_index: u64) {
     let mut metrics = raft.metrics();
-    while metrics.borrow_watched().snapshot.is_none_or(|id| id.index <= covered) {
+    while metrics.borrow_watched().snapshot.is_none_or(|id| id.index <= snapshot_index) {
         if metrics.changed().await.is_err() {
             std::future::pending().await
         }
     }
 }
 
-fn purge_limit(raft: &Raft, holds: &LogRetentionHolds, covered: u64) -> u64 {
+fn purge_limit(raft: &Raft, holds: &LogRetentionHolds, snapshot_index: u64) -> u64 {
     let replication = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
     let matched = replication.into_iter().map(|(member, id)| (member, id.map_or(0, |id| id.index)));
-    holds.purge_limit(covered, &matched.collect(), Instant::now())
+    holds.max_purgeable_index(snapshot_index, &matched.collect(), Instant::now())
 }
 
-/// Measures disk usage. `covered` is the last index in the newest snapshot.
+/// Measures the disk space used by the log and the snapshots. `covered` is the last log index that the newest snapshot
+/// includes.
 fn disk_usage(log: &LogStore, state: &StateMachine, covered: u64, sizes: SnapshotSizes) -> DiskUsage {
     let (live, applied) = {
         let replica = state.read();
         let (keys, size) = (replica.keyspace.len() as u64, replica.keyspace.size());
-        (DiskBudget::live_bytes(keys, size.bytes), replica.applied.map_or(0, |id| id.index))
+        (DiskBudget::estimate_data_bytes(keys, size.bytes), replica.applied.map_or(0, |id| id.index))
     };
-    let SnapshotSizes { complete: complete_snapshots, unfinished, newest } = sizes;
+    let SnapshotSizes { complete: complete_snapshots, partial, newest } = sizes;
     let (first_uncovered, first_unapplied) = (covered + 1, applied.max(covered) + 1);
     let covered = log.bytes_in_range(0..first_uncovered);
     let uncovered = log.bytes_in_range(first_uncovered..first_unapplied);
     let unapplied = log.bytes_in_range(first_unapplied..u64::MAX);
     let (log, segment) = (log.disk_limit().bytes(), log.segment_bytes());
     DiskUsage {
-        live,
+        live_data: live,
         complete_snapshots,
-        partial_snapshots: unfinished,
+        partial_snapshots: partial,
         newest_snapshot: newest,
         log,
-        covered,
-        uncovered,
-        unapplied,
+        snapshotted_log: covered,
+        unsnapshotted_log: uncovered,
+        unapplied_log: unapplied,
         segment,
     }
 }
@@ -129,7 +130,13 @@ async fn execute_plan(
     purge_limit: u64,
     plan: CompactionPlan,
 ) -> Result<(), ()> {
-    let CompactionPlan { snapshot, is_urgent, keep_bytes: keep, limit, cancel_old_transfers } = plan;
+    let CompactionPlan {
+        start_snapshot: snapshot,
+        is_urgent,
+        keep_bytes: keep,
+        max_log_bytes: limit,
+        cancel_old_transfers,
+    } = plan;
     log.disk_limit().set_limit(limit);
     state.set_snapshot_urgent(is_urgent);
     if cancel_old_transfers {
@@ -167,7 +174,7 @@ mod tests {
             std::fs::write(path, "").unwrap();
         }
         let (old, new) = (directory.begin_transfer(&older), directory.begin_transfer(&newest));
-        let plan = CompactionPlan { limit: u64::MAX, ..CompactionPlan::default() };
+        let plan = CompactionPlan { max_log_bytes: u64::MAX, ..CompactionPlan::default() };
         execute_plan(node.raft(), &node.log, node.state(), 0, plan).await.unwrap();
         assert!(old.wait_until_cancelled().now_or_never().is_none());
         execute_plan(

@@ -4,13 +4,15 @@
 //! replaces the other, and three while an older one is being sent to a slow member. The log gets the rest. Event history
 //! in a snapshot is limited to a fraction of the base, so frequently overwritten keys cannot inflate it.
 
-/// Part of the budget that does not depend on the amount of data.
+/// Fixed part of the disk space allowed for the log and snapshots. The rest of the allowance grows with the amount of
+/// stored data.
 const BASE_DISK_BUDGET_BYTES: u64 = 512 << 20;
 
 /// Approximate snapshot bytes per key, excluding its name and value.
 const KEY_OVERHEAD_BYTES: u64 = 16;
 
-/// Fewest log entries between two snapshots, unless disk space or `snapshot_count` demands one sooner.
+/// Minimum number of log entries between two snapshots. It does not apply if disk space is short or `snapshot_count` is
+/// set.
 const MIN_SNAPSHOT_ENTRIES: u64 = 10_000;
 
 /// A new snapshot is taken once the log has grown by this multiple of the snapshot size. A higher ratio causes fewer
@@ -19,12 +21,12 @@ const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskBudget {
-    base: u64,
+    fixed_bytes: u64,
 }
 
 impl Default for DiskBudget {
     fn default() -> Self {
-        Self { base: super::faults::disk_base().unwrap_or(BASE_DISK_BUDGET_BYTES) }
+        Self { fixed_bytes: super::faults::disk_base().unwrap_or(BASE_DISK_BUDGET_BYTES) }
     }
 }
 
@@ -32,7 +34,7 @@ impl Default for DiskBudget {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     /// Size of the current keys and values.
-    pub live: u64,
+    pub live_data: u64,
     pub complete_snapshots: u64,
     /// Size of the snapshots that are being written or received.
     pub partial_snapshots: u64,
@@ -40,86 +42,89 @@ pub struct DiskUsage {
     /// Total size of the log segments.
     pub log: u64,
     /// Size of the log entries that the newest snapshot includes.
-    pub covered: u64,
+    pub snapshotted_log: u64,
     /// Size of the log entries that are applied but not yet in a snapshot.
-    pub uncovered: u64,
+    pub unsnapshotted_log: u64,
     /// Size of the log entries that are not yet applied.
-    pub unapplied: u64,
+    pub unapplied_log: u64,
     /// Size of one log segment.
     pub segment: u64,
 }
 
 impl DiskUsage {
-    /// Whether the `entries` applied since the newest snapshot justify the cost of writing another.
+    /// Returns whether the log has grown enough to justify a new snapshot. `entries` is the number of entries applied
+    /// since the last snapshot.
     pub fn should_snapshot(&self, entries: u64) -> bool {
         // Estimate the size of the next snapshot. `live` excludes the event history, so use the size of the previous
         // snapshot if that is larger.
-        let snapshot_bytes = self.live.max(self.newest_snapshot);
-        entries >= MIN_SNAPSHOT_ENTRIES && self.uncovered >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
+        let snapshot_bytes = self.live_data.max(self.newest_snapshot);
+        entries >= MIN_SNAPSHOT_ENTRIES && self.unsnapshotted_log >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionPlan {
     /// Whether to start a snapshot.
-    pub snapshot: bool,
-    /// The log is nearly full, so snapshots must run at normal priority.
+    pub start_snapshot: bool,
+    /// Whether the log is nearly full. Snapshots are then written at normal instead of low priority.
     pub is_urgent: bool,
     /// How many bytes of already snapshotted log entries to keep when purging. `None` means that nothing is purged.
     pub keep_bytes: Option<u64>,
     /// Log size in bytes at which writes block.
-    pub limit: u64,
+    pub max_log_bytes: u64,
     /// Whether to abort transfers of older snapshots to free their disk space.
     pub cancel_old_transfers: bool,
 }
 
 impl DiskBudget {
     /// Estimates the snapshot size of `keys` keys whose names and values total `bytes`.
-    pub fn live_bytes(keys: u64, bytes: u64) -> u64 {
+    pub fn estimate_data_bytes(keys: u64, bytes: u64) -> u64 {
         bytes + keys * KEY_OVERHEAD_BYTES
     }
 
-    /// Returns the combined limit for log and snapshots, given `live` bytes of live data.
-    pub fn total_bytes(self, live: u64) -> u64 {
-        3 * live + self.base
+    /// Returns the disk space that the log and snapshots may use together. `live` is the size of the current keys and
+    /// values in bytes.
+    pub fn max_total_bytes(self, live: u64) -> u64 {
+        3 * live + self.fixed_bytes
     }
 
-    /// Returns the limit for event history in a snapshot.
-    pub fn history_bytes(self) -> u64 {
-        self.base / 8
+    /// Returns the maximum size in bytes of the watch event history that a snapshot stores.
+    pub fn max_history_bytes(self) -> u64 {
+        self.fixed_bytes / 8
     }
 
     pub fn plan_compaction(self, usage: &DiskUsage) -> CompactionPlan {
         let DiskUsage {
-            live,
+            live_data,
             complete_snapshots,
             partial_snapshots,
             newest_snapshot,
             log,
-            covered,
-            uncovered,
-            unapplied,
+            snapshotted_log,
+            unsnapshotted_log,
+            unapplied_log,
             segment,
         } = *usage;
-        let snapshot = live + self.history_bytes();
+        let snapshot = live_data + self.max_history_bytes();
         // Reserve space for the existing snapshots plus the next one, and never for fewer than two snapshots.
         let reserved = (complete_snapshots + partial_snapshots.max(snapshot)).max(2 * snapshot);
         // Allow for the preallocated segment and for writes that arrive before the limit takes effect.
-        let margin = segment + self.base / 16;
-        let available = self.total_bytes(live).saturating_sub(reserved + margin);
+        let margin = segment + self.fixed_bytes / 16;
+        let available = self.max_total_bytes(live_data).saturating_sub(reserved + margin);
         // The log cannot shrink below this: unapplied entries stay, and only whole segments are purged.
-        let min_log_bytes = unapplied + 2 * segment + self.base / 8;
+        let min_log_bytes = unapplied_log + 2 * segment + self.fixed_bytes / 8;
         let limit = available.max(min_log_bytes);
-        let snapshot_threshold = self.base / 4 + live / 2;
+        let snapshot_threshold = self.fixed_bytes / 4 + live_data / 2;
         let full = log >= limit;
         // The newest snapshot is mostly data that has since been deleted.
-        let is_oversized = newest_snapshot > 2 * snapshot + self.base / 8;
-        let kept = self.base / 8;
+        let is_oversized = newest_snapshot > 2 * snapshot + self.fixed_bytes / 8;
+        let kept = self.fixed_bytes / 8;
         CompactionPlan {
-            snapshot: uncovered > 0 && (uncovered >= snapshot_threshold || full || is_oversized),
+            start_snapshot: unsnapshotted_log > 0
+                && (unsnapshotted_log >= snapshot_threshold || full || is_oversized),
             is_urgent: log >= limit - limit / 4,
-            keep_bytes: if full { Some(0) } else { Some(kept / 2).filter(|_| covered > kept) },
-            limit,
+            keep_bytes: if full { Some(0) } else { Some(kept / 2).filter(|_| snapshotted_log > kept) },
+            max_log_bytes: limit,
             cancel_old_transfers: full && available < min_log_bytes + snapshot_threshold,
         }
     }
@@ -131,10 +136,10 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    const BUDGET: DiskBudget = DiskBudget { base: 512 * MIB };
+    const BUDGET: DiskBudget = DiskBudget { fixed_bytes: 512 * MIB };
 
     fn usage_with_live_bytes(live: u64) -> DiskUsage {
-        DiskUsage { live, segment: 16 * MIB, ..DiskUsage::default() }
+        DiskUsage { live_data: live, segment: 16 * MIB, ..DiskUsage::default() }
     }
 
     /// Simulates `rate` bytes of writes and `snapshot_rate` bytes of snapshot output per poll. Returns the peak disk
@@ -147,29 +152,31 @@ mod tests {
         for _ in 0..5000 {
             let plan = BUDGET.plan_compaction(&now);
             if let Some(keep) = plan.keep_bytes {
-                now.covered = now.covered.min(keep);
+                now.snapshotted_log = now.snapshotted_log.min(keep);
             }
-            if building.is_none() && plan.snapshot {
-                building = Some((now.uncovered, 0));
+            if building.is_none() && plan.start_snapshot {
+                building = Some((now.unsnapshotted_log, 0));
             }
-            now.log = (now.covered + now.uncovered).next_multiple_of(now.segment) + now.segment;
-            if now.log < BUDGET.plan_compaction(&now).limit {
-                now.uncovered += rate;
+            now.log =
+                (now.snapshotted_log + now.unsnapshotted_log).next_multiple_of(now.segment) + now.segment;
+            if now.log < BUDGET.plan_compaction(&now).max_log_bytes {
+                now.unsnapshotted_log += rate;
             } else {
                 waited = true;
             }
-            let size = live + BUDGET.history_bytes();
+            let size = live + BUDGET.max_history_bytes();
             if let Some((covers, written)) = &mut building {
                 *written += snapshot_rate;
                 now.partial_snapshots = (*written).min(size);
                 if *written >= size {
-                    now.covered += *covers;
-                    now.uncovered -= *covers;
+                    now.snapshotted_log += *covers;
+                    now.unsnapshotted_log -= *covers;
                     (now.newest_snapshot, now.complete_snapshots, now.partial_snapshots) = (size, size, 0);
                     building = None;
                 }
             }
-            now.log = (now.covered + now.uncovered).next_multiple_of(now.segment) + now.segment;
+            now.log =
+                (now.snapshotted_log + now.unsnapshotted_log).next_multiple_of(now.segment) + now.segment;
             // Include the preallocated segment.
             peak = peak.max(now.log + now.segment + now.complete_snapshots + now.partial_snapshots);
         }
@@ -182,7 +189,7 @@ mod tests {
             for rate in [MIB / 10, MIB, 10 * MIB, 30 * MIB] {
                 for snapshot_rate in [MIB / 2, 5 * MIB, 100 * MIB] {
                     let (peak, _) = simulate(live, rate, snapshot_rate);
-                    let bound = BUDGET.total_bytes(live);
+                    let bound = BUDGET.max_total_bytes(live);
                     assert!(peak <= bound, "{peak} of {bound} for {live} live, {rate}, {snapshot_rate}");
                 }
             }
@@ -202,13 +209,13 @@ mod tests {
         let now = DiskUsage {
             newest_snapshot: 5000 * MIB,
             complete_snapshots: 5000 * MIB,
-            uncovered: 1,
+            unsnapshotted_log: 1,
             ..usage_with_live_bytes(0)
         };
         let plan = BUDGET.plan_compaction(&now);
-        assert!(plan.snapshot && plan.limit >= 96 * MIB, "{plan:?}");
-        let now = DiskUsage { unapplied: 900 * MIB, log: 960 * MIB, ..usage_with_live_bytes(0) };
-        assert!(BUDGET.plan_compaction(&now).limit > now.log);
+        assert!(plan.start_snapshot && plan.max_log_bytes >= 96 * MIB, "{plan:?}");
+        let now = DiskUsage { unapplied_log: 900 * MIB, log: 960 * MIB, ..usage_with_live_bytes(0) };
+        assert!(BUDGET.plan_compaction(&now).max_log_bytes > now.log);
     }
 
     #[test]
@@ -218,19 +225,24 @@ mod tests {
             newest_snapshot: newest,
             complete_snapshots: newest,
             log,
-            covered,
+            snapshotted_log: covered,
             ..usage_with_live_bytes(8 * MIB)
         };
         let plan = BUDGET.plan_compaction(&now);
-        assert_eq!((plan.snapshot, plan.is_urgent, plan.keep_bytes), (false, false, None));
+        assert_eq!((plan.start_snapshot, plan.is_urgent, plan.keep_bytes), (false, false, None));
     }
 
     #[test]
     fn snapshots_of_more_data_are_rarer() {
         let entries_until_snapshot = |live, newest_snapshot| {
             (0..1_000_000).find(|entries| {
-                DiskUsage { live, newest_snapshot, uncovered: entries * 200, ..DiskUsage::default() }
-                    .should_snapshot(*entries)
+                DiskUsage {
+                    live_data: live,
+                    newest_snapshot,
+                    unsnapshotted_log: entries * 200,
+                    ..DiskUsage::default()
+                }
+                .should_snapshot(*entries)
             })
         };
         assert_eq!(entries_until_snapshot(1000, 0), Some(10_000));

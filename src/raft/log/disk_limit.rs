@@ -8,7 +8,7 @@ use tokio::sync::watch;
 /// Current and maximum size of the log on disk, in bytes.
 pub struct LogDiskLimit {
     bytes: AtomicU64,
-    set_limit: AtomicU64,
+    max_bytes: AtomicU64,
     full: watch::Sender<bool>,
     full_count: IntCounter,
 }
@@ -16,8 +16,8 @@ pub struct LogDiskLimit {
 impl LogDiskLimit {
     /// Creates a tracker with no limit set. `full_count` is incremented each time the log becomes full.
     pub fn new(full_count: IntCounter) -> Self {
-        let (bytes, limit) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-        Self { bytes, set_limit: limit, full: watch::Sender::new(false), full_count }
+        let (bytes, max_bytes) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
+        Self { bytes, max_bytes, full: watch::Sender::new(false), full_count }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -38,7 +38,7 @@ impl LogDiskLimit {
 
     /// Sets the size at which the log counts as full.
     pub fn set_limit(&self, bytes: u64) {
-        self.set_limit.store(bytes, Ordering::Release);
+        self.max_bytes.store(bytes, Ordering::Release);
         self.update_full_flag();
     }
 
@@ -51,7 +51,7 @@ impl LogDiskLimit {
         let mut seen = (0, 0);
         let changed = self.full.send_if_modified(|was_full| {
             // Read under the sender's lock, so the later of two concurrent updates wins.
-            seen = (self.bytes(), self.set_limit.load(Ordering::Acquire));
+            seen = (self.bytes(), self.max_bytes.load(Ordering::Acquire));
             let full = seen.0 >= seen.1;
             std::mem::replace(was_full, full) != full
         });

@@ -8,7 +8,8 @@ pub fn acknowledges_early() -> bool {
     *EARLY
 }
 
-/// Returns `MUSTER_TEST_DISK_BASE`, which overrides the base of the disk budget, in bytes.
+/// Returns the byte count in `MUSTER_TEST_DISK_BASE`. Tests set it to override the fixed part of the disk space allowed
+/// for the log and snapshots.
 #[cfg(debug_assertions)]
 pub fn disk_base() -> Option<u64> {
     static BASE: std::sync::LazyLock<Option<u64>> =
@@ -32,7 +33,8 @@ pub fn stall_flushes() {
     wait_while_exists(FILE.as_deref());
 }
 
-/// Panics when the file at `MUSTER_TEST_PANIC_FILE` contains the task name `task`. Waits forever otherwise.
+/// Lets a test crash a task. Panics as soon as the file named by `MUSTER_TEST_PANIC_FILE` contains the name `task`, and
+/// stays pending until then.
 pub async fn panic_on_request(task: &str) {
     if cfg!(debug_assertions)
         && let Some(file) = std::env::var_os("MUSTER_TEST_PANIC_FILE")

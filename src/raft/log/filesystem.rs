@@ -11,7 +11,8 @@ use nix::fcntl::OFlag;
 
 const READ_CHUNK_BYTES: usize = 64 << 10;
 
-/// A root directory with one level of subdirectories. Names are relative to the root; the empty name is the root.
+/// File system operations that the Raft log needs. File names are relative to a root directory, which has one level of
+/// subdirectories. The empty name means the root itself.
 ///
 /// Data is durable only after its file is synced. Creating, renaming or removing a file is durable only after its
 /// directory is synced.

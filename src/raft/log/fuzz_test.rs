@@ -1,6 +1,6 @@
 //! Fuzz targets for the log's files; see [`crate::fuzzing`].
 
-use super::watermark::{SLOT_BYTES, decode_slot, slot_format};
+use super::watermark::{SLOT_BYTES, decode_slot, slot_format_version};
 
 pub use super::wal::fuzz_test::log_segment;
 
@@ -8,9 +8,9 @@ pub use super::wal::fuzz_test::log_segment;
 pub fn watermark(input: &[u8]) {
     let mut slot = [0; SLOT_BYTES];
     slot.iter_mut().zip(input).for_each(|(byte, given)| *byte = *given);
-    let _ = (decode_slot(&slot), slot_format(&slot));
+    let _ = (decode_slot(&slot), slot_format_version(&slot));
     let crc = crc32fast::hash(&slot[4..]);
     slot[..4].copy_from_slice(&crc.to_le_bytes());
-    assert!(slot_format(&slot).is_some());
+    assert!(slot_format_version(&slot).is_some());
     let _ = decode_slot(&slot);
 }

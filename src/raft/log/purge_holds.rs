@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// If a member makes no progress for this long after installing a snapshot, the log entries kept for it may be purged.
-const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time limit for a member that is catching up after installing a snapshot. If it makes no progress for this long, the
+/// leader stops retaining log entries for it.
+const CATCH_UP_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Log positions that must not be purged because members are catching up from a snapshot. Clones share the list.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +19,7 @@ struct LogRetentionHold {
     /// Entries after this index are kept.
     index: u64,
     /// Time at which the member last made progress; `None` while the snapshot is being transferred.
-    progress_at: Option<Instant>,
+    last_progress_at: Option<Instant>,
 }
 
 /// Guard that keeps the log entries after a snapshot from being purged while the snapshot is sent. If the transfer
@@ -35,21 +36,23 @@ impl LogRetentionHolds {
     /// Protects the entries after `index` from purging. `index` is the last entry in the snapshot that `member` is about
     /// to receive.
     pub fn begin_transfer(&self, member: u64, index: u64) -> LogRetentionGuard {
-        self.lock().push(LogRetentionHold { member, index, progress_at: None });
+        self.lock().push(LogRetentionHold { member, index, last_progress_at: None });
         LogRetentionGuard { holds: self.clone(), member, index, installed_at: None }
     }
 
-    /// Returns the highest index that may be purged, given the newest snapshot's index and each member's match index.
-    /// Also stops keeping entries for members that have caught up, stalled or left.
-    pub fn purge_limit(&self, snapshot: u64, matched: &BTreeMap<u64, u64>, now: Instant) -> u64 {
+    /// Returns the highest log index that may be purged. `snapshot` is the last index in the newest snapshot, and
+    /// `matched` holds each member's match index.
+    ///
+    /// Also releases the entries that were retained for members that have caught up, stalled or left the cluster.
+    pub fn max_purgeable_index(&self, snapshot: u64, matched: &BTreeMap<u64, u64>, now: Instant) -> u64 {
         let mut holds = self.lock();
         holds.retain_mut(|hold| {
-            let Some(progress_at) = &mut hold.progress_at else { return true };
+            let Some(progress_at) = &mut hold.last_progress_at else { return true };
             let Some(&matched) = matched.get(&hold.member) else { return false };
             if matched > hold.index {
                 (hold.index, *progress_at) = (matched, now);
             }
-            matched < snapshot && now < *progress_at + STALL_TIMEOUT
+            matched < snapshot && now < *progress_at + CATCH_UP_STALL_TIMEOUT
         });
         holds.iter().map(|hold| hold.index).fold(snapshot, u64::min)
     }
@@ -60,8 +63,8 @@ impl LogRetentionHolds {
 }
 
 impl LogRetentionGuard {
-    /// Marks the snapshot as installed. The entries written during the transfer stay protected until the member has
-    /// received them.
+    /// Records that the member has installed the snapshot. The log entries that follow the snapshot are still retained
+    /// until the member has received them.
     pub fn mark_installed(mut self, now: Instant) {
         self.installed_at = Some(now);
     }
@@ -71,11 +74,11 @@ impl Drop for LogRetentionGuard {
     fn drop(&mut self) {
         let mut holds = self.holds.lock();
         let is_own = |hold: &LogRetentionHold| {
-            (hold.member, hold.index, hold.progress_at) == (self.member, self.index, None)
+            (hold.member, hold.index, hold.last_progress_at) == (self.member, self.index, None)
         };
         let Some(own) = holds.iter().position(is_own) else { return };
         if self.installed_at.is_some() {
-            holds[own].progress_at = self.installed_at;
+            holds[own].last_progress_at = self.installed_at;
         } else {
             holds.swap_remove(own);
         }
@@ -90,23 +93,23 @@ mod tests {
     fn entries_are_held_from_the_transfer_until_the_member_has_caught_up() {
         let (holds, now) = (LogRetentionHolds::default(), Instant::now());
         let transfer = holds.begin_transfer(2, 100);
-        assert_eq!(holds.purge_limit(900, &[(2, 0)].into(), now + STALL_TIMEOUT), 100);
+        assert_eq!(holds.max_purgeable_index(900, &[(2, 0)].into(), now + CATCH_UP_STALL_TIMEOUT), 100);
         transfer.mark_installed(now);
         assert_eq!(
-            [0, 500, 900].map(|matched| holds.purge_limit(900, &[(2, matched)].into(), now)),
+            [0, 500, 900].map(|matched| holds.max_purgeable_index(900, &[(2, matched)].into(), now)),
             [100, 500, 900]
         );
-        assert_eq!(holds.purge_limit(2000, &[(2, 900)].into(), now), 2000);
+        assert_eq!(holds.max_purgeable_index(2000, &[(2, 900)].into(), now), 2000);
     }
 
     #[test]
     fn a_failed_transfer_a_stalled_member_and_a_removed_member_hold_nothing() {
         let (holds, now) = (LogRetentionHolds::default(), Instant::now());
         drop(holds.begin_transfer(2, 100));
-        assert_eq!(holds.purge_limit(900, &[(2, 0)].into(), now), 900);
+        assert_eq!(holds.max_purgeable_index(900, &[(2, 0)].into(), now), 900);
         holds.begin_transfer(2, 100).mark_installed(now);
-        assert_eq!(holds.purge_limit(900, &[(2, 100)].into(), now + STALL_TIMEOUT), 900);
+        assert_eq!(holds.max_purgeable_index(900, &[(2, 100)].into(), now + CATCH_UP_STALL_TIMEOUT), 900);
         holds.begin_transfer(2, 100).mark_installed(now);
-        assert_eq!(holds.purge_limit(900, &BTreeMap::new(), now), 900);
+        assert_eq!(holds.max_purgeable_index(900, &BTreeMap::new(), now), 900);
     }
 }

@@ -38,13 +38,13 @@ const MAX_CACHE_BYTES: usize = 32 << 20;
 /// byte limit when snapshots are rare.
 const MAX_CACHE_ENTRIES: usize = 10_000;
 
-/// Approximate size of one batched read. A larger entry is read alone.
+/// Approximate number of bytes of log entries to read in one batch. An entry larger than this forms a batch of its own.
 const READ_BATCH_BYTES: usize = 4 << 20;
 
 /// Number of appended bytes after which compaction is woken.
 const COMPACTION_WAKEUP_BYTES: u64 = 4 << 20;
 
-/// The Raft log on disk. Clones share it.
+/// The Raft log on disk. All clones refer to the same log.
 #[derive(Clone)]
 pub struct LogStore(Arc<LogStoreInner>);
 
@@ -55,10 +55,10 @@ struct LogStoreInner {
     vote: Mutex<Option<RaftVote>>,
     cache: Mutex<EntryCache>,
     /// Notified after every [`COMPACTION_WAKEUP_BYTES`] of appended entries.
-    grown: Notify,
-    /// Bytes appended since `grown` was last notified.
-    growth: AtomicU64,
-    announced_purge: watch::Sender<u64>,
+    compaction_wakeup: Notify,
+    /// Number of bytes appended to the log since the compaction task was last notified.
+    bytes_since_wakeup: AtomicU64,
+    first_kept_index: watch::Sender<u64>,
     metrics: Arc<RaftLayerMetrics>,
     data_dir: PathBuf,
     /// Highest version known to be recorded in the data directory's `version` file.
@@ -72,14 +72,14 @@ struct EntryCache {
 }
 
 impl LogStore {
-    /// Opens or creates the log. `must_exist` means that the member has run before, so the log must exist.
+    /// Opens or creates the log. Set `must_exist` if the member has run before; a missing log is then an error.
     ///
     /// # Errors
     /// The directory is inaccessible, or the log is corrupt or incomplete.
     pub fn open(data_dir: &Path, must_exist: bool, metrics: Arc<RaftLayerMetrics>) -> io::Result<Self> {
         let fs = Arc::new(OsFilesystem::new(data_dir));
         let (wal, opened) = Wal::open(fs, SEGMENT_SIZES, must_exist, metrics.clone())?;
-        let RecoveredState { purged, vote, committed } = opened;
+        let RecoveredState { last_purged_id: purged, vote, committed } = opened;
         let vote: Option<RaftVote> = vote.map(|bytes| decode(&bytes, "vote")).transpose()?;
         let purged: Option<RaftLogId> = purged.map(|bytes| decode(&bytes, "purge point")).transpose()?;
         let (first, _) = wal.index_range();
@@ -94,16 +94,17 @@ impl LogStore {
         let (purged, cache) = (Mutex::new(purged), Mutex::default());
         let data_dir = data_dir.to_path_buf();
         let recorded_version = AtomicU16::new(MIN_VERSION.number());
-        let (grown, growth, announced_purge) = (Notify::new(), AtomicU64::new(0), watch::Sender::new(0));
+        let (compaction_wakeup, bytes_since_wakeup, first_kept_index) =
+            (Notify::new(), AtomicU64::new(0), watch::Sender::new(0));
         let inner = LogStoreInner {
             wal,
             purged,
             committed,
             vote,
             cache,
-            grown,
-            growth,
-            announced_purge,
+            compaction_wakeup,
+            bytes_since_wakeup,
+            first_kept_index,
             metrics,
             data_dir,
             recorded_version,
@@ -115,7 +116,7 @@ impl LogStore {
         *lock(&self.0.purged)
     }
 
-    /// Whether the log has no entries, purge point or vote.
+    /// Returns whether the log was never used: it has no entries, has never been purged and stores no vote.
     pub fn is_uninitialized(&self) -> bool {
         let (first, next) = self.0.wal.index_range();
         first == next && self.last_purged_id().is_none() && lock(&self.0.vote).is_none()
@@ -134,19 +135,19 @@ impl LogStore {
         self.0.wal.bytes_in_range(indexes)
     }
 
-    /// Returns the index up to which the log must be purged so that at most `keep` bytes remain. Only entries up to
-    /// index `upto` are counted. Returns `None` if they already fit.
+    /// Finds where to purge the log so that the entries up to index `upto` take at most `keep` bytes. Returns the index
+    /// of the last entry to purge, or `None` if no purge is needed.
     pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
         self.0.wal.purge_index_for_size(upto, keep)
     }
 
     pub async fn wait_for_growth(&self) {
-        self.0.grown.notified().await;
+        self.0.compaction_wakeup.notified().await;
     }
 
     /// Announces that entries up to `index` will be purged, so replication stops sending them.
     pub fn announce_purge(&self, index: u64) {
-        self.0.announced_purge.send_if_modified(|first_kept| {
+        self.0.first_kept_index.send_if_modified(|first_kept| {
             let advanced = index + 1 > *first_kept;
             *first_kept = (*first_kept).max(index + 1);
             advanced
@@ -155,8 +156,8 @@ impl LogStore {
 
     /// Returns a receiver for the first log index that compaction intends to keep. Replication stops sending earlier
     /// entries. The value is 0 until [`LogStore::announce_purge`] is called.
-    pub fn announced_purge(&self) -> watch::Receiver<u64> {
-        self.0.announced_purge.subscribe()
+    pub fn watch_first_kept_index(&self) -> watch::Receiver<u64> {
+        self.0.first_kept_index.subscribe()
     }
 
     /// Whether a vote is stored, which shows that Raft has run on this log.
@@ -187,8 +188,10 @@ impl LogStore {
         Ok(None)
     }
 
-    /// Durably appends `entries` after the entry `last`. Raft must be stopped. If `last` exists only in a snapshot, the
-    /// log is first purged up to `last`.
+    /// Durably appends `entries` after the entry `last`. Raft must be stopped.
+    ///
+    /// The log may end before `last` if a snapshot is ahead of the log. In that case the existing entries are purged
+    /// first, so that the log has no gap.
     pub fn append_durably(&self, last: RaftLogId, entries: &[RaftEntry]) -> io::Result<()> {
         if self.0.wal.index_range().1 <= last.index {
             let id = encode(&last)?;
@@ -215,9 +218,9 @@ impl LogStore {
 
     fn record_growth(&self, bytes: u64) {
         self.0.metrics.log_bytes.inc_by(bytes);
-        if self.0.growth.fetch_add(bytes, Ordering::Relaxed) + bytes >= COMPACTION_WAKEUP_BYTES {
-            self.0.growth.store(0, Ordering::Relaxed);
-            self.0.grown.notify_one();
+        if self.0.bytes_since_wakeup.fetch_add(bytes, Ordering::Relaxed) + bytes >= COMPACTION_WAKEUP_BYTES {
+            self.0.bytes_since_wakeup.store(0, Ordering::Relaxed);
+            self.0.compaction_wakeup.notify_one();
         }
     }
 
@@ -336,8 +339,8 @@ impl EntryCache {
         }
     }
 
-    /// Evicts the oldest entries above the limits. Entries from `durable_until` on stay, as they are not on disk
-    /// yet.
+    /// Evicts the oldest entries until the cache is within its size limits. Entries at or after index `durable_until`
+    /// are never evicted, because they are not on disk yet.
     fn shrink(&mut self, durable_until: u64) {
         while (self.bytes > MAX_CACHE_BYTES || self.entries.len() > MAX_CACHE_ENTRIES)
             && let Some(first) = self.entries.first_entry()
@@ -438,8 +441,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Remembers the commit index, which is written to disk with the next log record. Losing it in a crash is harmless,
-    /// so it is not flushed. It only lets a restarted node apply entries before the node finds a leader.
+    /// Stores the commit index in memory. It reaches the disk with the next log record.
+    ///
+    /// Losing the index in a crash is harmless. Its only purpose is to let a restarted node apply entries before it has
+    /// found a leader.
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         self.0.wal.set_commit_index(committed.map_or(0, |id| id.index));
         Ok(())
@@ -475,7 +480,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.record_growth(bytes_in);
         let metrics = self.0.metrics.clone();
         let on_durable = move |result| {
-            observe_duration(&metrics.append, started_at.elapsed());
+            observe_duration(&metrics.append_duration, started_at.elapsed());
             callback.io_completed(result);
         };
         self.0.wal.append(encoded, Box::new(on_durable))
@@ -518,9 +523,9 @@ mod tests {
     async fn log_with_large_entries(directory: &Path, count: u64) -> LogStore {
         let log = LogStore::open(directory, false, RaftLayerMetrics::new().unwrap()).unwrap();
         let entry = |index| {
-            let ticket = BatchId { node: 1, session: 1, seq: index };
+            let ticket = BatchId { node: 1, start_epoch: 1, seq: index };
             let commands = vec![0; READ_BATCH_BYTES / 2 + 1].into();
-            let proposal = Proposal { at: LogTimestamp::default(), ticket, commands };
+            let proposal = Proposal { proposed_at: LogTimestamp::default(), batch_id: ticket, commands };
             let log_id = RaftLogId::new(CommittedLeader::new(1), index);
             RaftEntry { log_id, payload: EntryPayload::Normal(proposal) }
         };
@@ -571,8 +576,12 @@ mod tests {
         for (commands, reason) in
             [(&b"\x09\x09later"[..], "needs Muster 9.9 or later"), (b"\x01", "the version is missing")]
         {
-            let ticket = BatchId { node: 1, session: 1, seq: 1 };
-            let proposal = Proposal { at: LogTimestamp::default(), ticket, commands: commands.into() };
+            let ticket = BatchId { node: 1, start_epoch: 1, seq: 1 };
+            let proposal = Proposal {
+                proposed_at: LogTimestamp::default(),
+                batch_id: ticket,
+                commands: commands.into(),
+            };
             let log_id = RaftLogId::new(CommittedLeader::new(1), 0);
             let entry = RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let error = log.append([entry], IOFlushed::noop()).await.unwrap_err();

@@ -13,10 +13,12 @@ use super::filesystem::{Filesystem, SharedLogFile};
 
 const FILE_NAME: &str = "watermark";
 
-/// Size of each of the file's two slots. It equals one disk sector, so a slot is written atomically.
+/// Size of one slot. The watermark file has two slots, which take turns storing the number of the last flushed record.
+/// Each slot fills one disk sector, so it is written atomically.
 pub(super) const SLOT_BYTES: usize = 512;
 
-/// Version of the slot format. A slot holds a CRC-32 of its remaining bytes, this version, and a record sequence number.
+/// Format version of the watermark file. Each of the file's two slots holds a CRC-32, this version and the number of the
+/// last flushed log record.
 const FORMAT_VERSION: u32 = 1;
 
 pub struct FlushWatermark {
@@ -27,21 +29,22 @@ pub struct FlushWatermark {
 }
 
 impl FlushWatermark {
-    /// Opens the watermark file, creating it only if the log is `new`.
+    /// Opens the watermark file, which stores the number of the last flushed log record. A missing file is created only
+    /// if `is_new_log` is set.
     ///
     /// # Errors
-    /// The file is inaccessible, is missing for an existing log, or has no valid slot.
-    pub fn open(fs: &dyn Filesystem, new: bool) -> io::Result<Self> {
+    /// The file is inaccessible or corrupt, or it is missing although the log exists.
+    pub fn open(fs: &dyn Filesystem, is_new_log: bool) -> io::Result<Self> {
         let path = fs.path(FILE_NAME);
         let add_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         let exists = fs.exists(FILE_NAME)?;
-        if !new && !exists {
+        if !is_new_log && !exists {
             let reason = "damaged: the file is missing, but the log exists";
             return Err(add_path(io::Error::new(io::ErrorKind::NotFound, reason)));
         }
         let file = if exists { fs.open(FILE_NAME)? } else { fs.create(FILE_NAME)? };
         let mut slots = [0, 1].map(|slot| read_slot(&file, slot));
-        if new && slots.iter().flatten().all(|record| *record == 0) {
+        if is_new_log && slots.iter().flatten().all(|record| *record == 0) {
             // Rewrite even valid slots: an earlier start may have crashed before syncing them.
             initialize(fs, &file)?;
             slots = [Some(0), Some(0)];
@@ -52,7 +55,8 @@ impl FlushWatermark {
             [None, Some(b)] => (b, 0),
             [None, None] => {
                 let mut first = [0; SLOT_BYTES];
-                let version = file.read_exact_at(&mut first, 0).ok().and_then(|()| slot_format(&first));
+                let version =
+                    file.read_exact_at(&mut first, 0).ok().and_then(|()| slot_format_version(&first));
                 let reason = match version.filter(|version| *version != FORMAT_VERSION) {
                     Some(version) => format!(
                         "it was written by another version of Muster in format {version}; this version reads only \
@@ -82,15 +86,15 @@ impl FlushWatermark {
     }
 }
 
-/// Writes both slots durably, so later writes need no new disk space.
+/// Writes and syncs a new watermark file at its full size, so that later updates need no additional disk space.
 fn initialize(fs: &dyn Filesystem, file: &SharedLogFile) -> io::Result<()> {
     file.write_all_at(&[encode_slot(0), encode_slot(0)].concat(), 0)?;
     file.sync_all()?;
     fs.sync_dir("")
 }
 
-/// Returns the slot's format version; `None` if its checksum is wrong.
-pub(super) fn slot_format(slot: &[u8; SLOT_BYTES]) -> Option<u32> {
+/// Returns the format version stored in one slot (sector) of the watermark file, or `None` if the checksum is wrong.
+pub(super) fn slot_format_version(slot: &[u8; SLOT_BYTES]) -> Option<u32> {
     let crc = u32::from_le_bytes(slot[..4].try_into().ok()?);
     let version = u32::from_le_bytes(slot[4..8].try_into().ok()?);
     (crc == crc32fast::hash(&slot[4..])).then_some(version)
@@ -111,7 +115,7 @@ fn read_slot(file: &SharedLogFile, number: u64) -> Option<u64> {
     decode_slot(&bytes)
 }
 
-/// Returns the slot's sequence number; `None` if the slot is corrupt.
+/// Returns the log record number stored in one slot (sector) of the watermark file, or `None` if the slot is corrupt.
 pub(super) fn decode_slot(bytes: &[u8; SLOT_BYTES]) -> Option<u64> {
     let record = u64::from_le_bytes(bytes[8..16].try_into().ok()?);
     (*bytes == encode_slot(record)).then_some(record)

@@ -27,23 +27,27 @@ use crate::raft::storage::Storage;
 use crate::raft::types::{BatchId, Peer};
 use crate::repeats::LogThrottle;
 
-/// Time that a majority of new members waits for the rest before bootstrapping without them.
+/// Time to wait for the remaining initial members once a majority has responded. After that, the cluster is bootstrapped
+/// without them.
 pub const BOOTSTRAP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Minimum time that a node waits before it bootstraps a single-member cluster. If the node already belongs to a
-/// cluster, its peers connect within this time: a leader tries at every heartbeat, and other members about once per
-/// election timeout.
-const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_millis(1500);
+/// Minimum time that a node waits before it bootstraps a single-member cluster.
+///
+/// The node may in fact belong to an existing cluster and have lost its data. The delay gives that cluster's members
+/// time to connect, which prevents the bootstrap.
+const SINGLE_NODE_BOOTSTRAP_DELAY: Duration = Duration::from_millis(1500);
 
-/// Longer form of [`SOLO_BOOTSTRAP_DELAY`] for a node that other machines can reach. It leaves time for a distant peer's
-/// TLS handshake and one lost packet.
-const NETWORKED_SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_secs(3);
+/// Time that a node with a non-loopback peer URL waits before it bootstraps a single-member cluster. Members of an
+/// existing cluster can connect during this time. It is long enough for a TLS handshake over a slow link, with one lost
+/// packet.
+const NETWORKED_SINGLE_NODE_BOOTSTRAP_DELAY: Duration = Duration::from_secs(3);
 
-/// Time to wait for an existing cluster to list this node as a member. The peer that answers may not have applied the
-/// entry that added this node yet.
-const UNKNOWN_MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that a joining node waits for its id to appear in the cluster's member list. The wait is needed because the
+/// contacted peer may have an outdated list.
+const MEMBERSHIP_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Probe interval for the first [`FAST_PROBE_COUNT`] probes, and for later ones.
+/// Intervals at which a starting node probes the other members. The first value applies to the first
+/// [`FAST_PROBE_COUNT`] probes, and the second value to all later probes.
 const PROBE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
 
 const FAST_PROBE_COUNT: u32 = 100;
@@ -63,9 +67,9 @@ pub struct BootstrapConfig {
     pub members: BTreeMap<u64, Peer>,
     pub may_bootstrap: bool,
     /// Whether a bootstrap requires all initial members instead of a majority.
-    pub requires_all: bool,
-    pub heartbeat: Duration,
-    pub election: Duration,
+    pub requires_all_members: bool,
+    pub heartbeat_interval: Duration,
+    pub election_timeout: Duration,
     pub dialer: Dialer,
 }
 
@@ -95,8 +99,7 @@ pub enum RaftBootstrapError {
 }
 
 /// Joins an existing cluster or bootstraps a new one, and returns once this node may start Raft. There is no timeout.
-/// While waiting, the node answers other members' probes on `listeners`. It saves an accepted bootstrap proposal to disk
-/// before reporting it to peers.
+/// While waiting, the node answers other members' bootstrap probes on `listeners`.
 pub async fn join_or_bootstrap(
     storage: &mut Storage,
     listeners: &[Arc<PeerListener>],
@@ -107,20 +110,21 @@ pub async fn join_or_bootstrap(
     }
     let me = config.identity.member;
     let data_dir_id = storage.data_dir_id;
-    let accepted = join_record::accepted_proposal(&storage.metadata)?;
-    let batch_id = BatchId { node: me, session: storage.start_epoch, seq: 1 };
+    let accepted_proposal = join_record::accepted_proposal(&storage.metadata)?;
+    let batch_id = BatchId { node: me, start_epoch: storage.start_epoch, seq: 1 };
     // `batch_id` uses up the current start epoch, the number that identifies this start of the node. Allocate a higher
     // epoch, so that later batches are not mistaken for duplicates.
-    storage.start_epoch = storage.metadata.next_start_epoch(batch_id.session)?;
+    storage.start_epoch = storage.metadata.next_start_epoch(batch_id.start_epoch)?;
     let identity = PeerIdentity {
         cluster: config.identity.cluster,
         member: me,
         incarnation: 0,
         folder: data_dir_id,
         run: storage.start_epoch,
-        previous: storage.previous_epoch,
+        previous: storage.previous_start_epoch,
     };
-    let server = Arc::new(BootstrapServer::new(identity, bootstrap_state(data_dir_id, accepted.as_ref())));
+    let server =
+        Arc::new(BootstrapServer::new(identity, bootstrap_state(data_dir_id, accepted_proposal.as_ref())));
     let mut tasks = JoinSet::new();
     for listener in listeners {
         tasks.spawn(server.clone().serve(listener.clone()));
@@ -130,7 +134,7 @@ pub async fn join_or_bootstrap(
         config,
         data_dir_id,
         start_epoch,
-        accepted,
+        accepted_proposal,
         server,
         batch_id,
         majority_since: None,
@@ -156,11 +160,11 @@ fn initial_join_record(
     proposal: BootstrapProposal,
 ) -> io::Result<JoinRecord> {
     // A data directory restored from a backup has the initial membership in its snapshot.
-    let founders =
+    let initial_members =
         if storage.snapshot_dir.newest_path()?.is_none() { config.members.clone() } else { BTreeMap::new() };
-    let BootstrapProposal { incarnation, folders: data_dir_ids, .. } = proposal;
+    let BootstrapProposal { incarnation: bootstrap_id, folders: data_dir_ids, .. } = proposal;
     let identity = config.identity.clone();
-    Ok(JoinRecord { identity, incarnation, folders: data_dir_ids, founds: true, founders })
+    Ok(JoinRecord { identity, bootstrap_id, data_dir_ids, took_part_in_bootstrap: true, initial_members })
 }
 
 /// State of the bootstrap probes: the latest result for each member, the channel that delivers new results, and the
@@ -171,10 +175,10 @@ struct BootstrapDriver {
     config: BootstrapConfig,
     data_dir_id: u64,
     start_epoch: u64,
-    accepted: Option<BootstrapProposal>,
+    accepted_proposal: Option<BootstrapProposal>,
     server: Arc<BootstrapServer>,
     batch_id: BatchId,
-    /// Time since which a majority of new members has been responding.
+    /// Time since which a majority of the initial members has been responding; `None` while there is no such majority.
     majority_since: Option<Instant>,
     /// Time at which a peer first reported that the cluster already exists.
     cluster_seen_since: Option<Instant>,
@@ -200,26 +204,31 @@ impl BootstrapDriver {
                 BootstrapStep::StartRaft(proposal) => {
                     return Ok(initial_join_record(storage, &self.config, proposal)?);
                 }
-                BootstrapStep::Refuse(status) => {
-                    return Err(refusal_error(status, self.config.identity.member));
+                BootstrapStep::RefuseToStart(status) => {
+                    return Err(join_refused_error(status, self.config.identity.member));
                 }
                 BootstrapStep::Accept(proposal) => self.set_accepted_proposal(storage, Some(proposal))?,
                 BootstrapStep::DropProposal => self.set_accepted_proposal(storage, None)?,
                 BootstrapStep::Propose(data_dir_ids) => {
-                    let (incarnation, by) = (crate::raft::random_id()?, self.config.identity.member);
+                    let (bootstrap_id, proposer_id) =
+                        (crate::raft::random_id()?, self.config.identity.member);
                     self.set_accepted_proposal(
                         storage,
-                        Some(BootstrapProposal { incarnation, by, folders: data_dir_ids }),
+                        Some(BootstrapProposal {
+                            incarnation: bootstrap_id,
+                            by: proposer_id,
+                            folders: data_dir_ids,
+                        }),
                     )?;
                 }
-                BootstrapStep::BindDataDir(None) => {
+                BootstrapStep::JoinCluster(None) => {
                     if let Some(record) = self.register_data_dir(&probes).await? {
                         return Ok(record);
                     }
                     // Wait for fresh probe results.
                     tokio::time::sleep(PROBE_INTERVALS[1]).await;
                 }
-                BootstrapStep::BindDataDir(Some(member_id)) => {
+                BootstrapStep::JoinCluster(Some(member_id)) => {
                     self.adopt_identity(MemberIdentity { member: member_id, ..self.config.identity.clone() });
                     (probes, results, _probe_tasks) = self.start_probes();
                 }
@@ -281,17 +290,20 @@ impl BootstrapDriver {
             .iter()
             .filter_map(|url| PeerAddress::from_url(url))
             .all(|at| at.is_loopback());
-        let alone_grace = if is_local { SOLO_BOOTSTRAP_DELAY } else { NETWORKED_SOLO_BOOTSTRAP_DELAY };
+        let single_node_delay =
+            if is_local { SINGLE_NODE_BOOTSTRAP_DELAY } else { NETWORKED_SINGLE_NODE_BOOTSTRAP_DELAY };
         let grace = match listed.len() {
-            1 => alone_grace.max(self.config.heartbeat * 3).max(self.config.election * 3 / 2),
+            1 => single_node_delay
+                .max(self.config.heartbeat_interval * 3)
+                .max(self.config.election_timeout * 3 / 2),
             _ => BOOTSTRAP_GRACE_PERIOD,
         };
         let phase = match self.majority_since.map(|since| since.elapsed()) {
             Some(waited) if waited >= grace * 3 => BootstrapWaitPhase::ProposerOverdue,
-            Some(waited) if waited >= grace => BootstrapWaitPhase::Expired,
+            Some(waited) if waited >= grace => BootstrapWaitPhase::GracePeriodExpired,
             _ => BootstrapWaitPhase::GracePeriod,
         };
-        let mut callers = self.server.callers();
+        let mut callers = self.server.recently_connected_peers();
         callers.retain(|caller, _| !listed.contains(caller));
         let cluster_exists = probes
             .values()
@@ -303,18 +315,19 @@ impl BootstrapDriver {
             data_dir_id: self.data_dir_id,
             initial_members: &listed,
             may_bootstrap: self.config.may_bootstrap,
-            requires_all: self.config.requires_all,
-            accepted: self.accepted.as_ref(),
+            requires_all_members: self.config.requires_all_members,
+            accepted_proposal: self.accepted_proposal.as_ref(),
             probes,
-            callers: &callers,
+            unlisted_peers: &callers,
             phase,
-            recognition_timed_out: self
+            membership_wait_timed_out: self
                 .cluster_seen_since
-                .is_some_and(|since| since.elapsed() >= UNKNOWN_MEMBER_TIMEOUT),
+                .is_some_and(|since| since.elapsed() >= MEMBERSHIP_WAIT_TIMEOUT),
         })
     }
 
-    /// Accepts or withdraws a proposal. The change is durable before peers can see it.
+    /// Records which bootstrap proposal this node accepts; `None` withdraws its acceptance. The choice is saved to disk
+    /// before it is reported to peers.
     fn set_accepted_proposal(
         &mut self,
         storage: &Storage,
@@ -329,8 +342,8 @@ impl BootstrapDriver {
             }
             None => tracing::info!("bootstrap proposal was not accepted by a majority; starting over"),
         }
-        self.accepted = proposal;
-        self.server.set_state(bootstrap_state(self.data_dir_id, self.accepted.as_ref()));
+        self.accepted_proposal = proposal;
+        self.server.set_state(bootstrap_state(self.data_dir_id, self.accepted_proposal.as_ref()));
         Ok(())
     }
 
@@ -352,25 +365,25 @@ impl BootstrapDriver {
             let PeerProbeResult::Responded(BootstrapState::Founded { .. }) = result else { continue };
             let Some(peer) = self.config.members.get(id) else { continue };
             let failure =
-                match peer_query::query_with_commit(&self.config.dialer, &peer.peer_urls, &request).await {
+                match peer_query::send_write_request(&self.config.dialer, &peer.peer_urls, &request).await {
                     Ok(PeerResponse::Entered(info)) => {
                         tracing::info!(
                             member = format!("{member:x}"),
                             "the cluster accepted this member's data directory"
                         );
-                        let (incarnation, data_dir_ids) = (info.incarnation, info.folders);
-                        let founders = BTreeMap::new();
+                        let (bootstrap_id, data_dir_ids) = (info.incarnation, info.folders);
+                        let initial_members = BTreeMap::new();
                         return Ok(Some(JoinRecord {
                             identity,
-                            incarnation,
-                            folders: data_dir_ids,
-                            founds: false,
-                            founders,
+                            bootstrap_id,
+                            data_dir_ids,
+                            took_part_in_bootstrap: false,
+                            initial_members,
                         }));
                     }
                     // Not fatal: the node may have been re-added under a new id, which the next probe reveals.
                     Ok(PeerResponse::NotEntered(DataDirStatus::Removed)) => "this member was removed".into(),
-                    Ok(PeerResponse::NotEntered(status)) => return Err(refusal_error(status, member)),
+                    Ok(PeerResponse::NotEntered(status)) => return Err(join_refused_error(status, member)),
                     Err(PeerQueryError::VersionTooOld(reason)) => {
                         return Err(RaftBootstrapError::VersionTooOld(reason));
                     }
@@ -408,19 +421,19 @@ impl BootstrapDriver {
             display_name(id) + &detail
         };
         self.log_throttled(match wait_reason {
-            BootstrapWaitReason::Responses(missing) => {
+            BootstrapWaitReason::MissingResponses(missing) => {
                 let missing: Vec<String> = missing.iter().map(describe).collect();
                 format!("waiting for initial members to respond: {}", missing.join("; "))
             }
-            BootstrapWaitReason::Proposal(by) => format!("waiting for a bootstrap proposal from {}", describe(by)),
-            BootstrapWaitReason::Acceptance(missing) => {
+            BootstrapWaitReason::AwaitingProposal(proposer_id) => format!("waiting for a bootstrap proposal from {}", describe(proposer_id)),
+            BootstrapWaitReason::AwaitingAcceptance(missing) => {
                 let missing: Vec<String> = missing.iter().map(describe).collect();
                 format!("waiting for initial members to accept the bootstrap proposal: {}", missing.join("; "))
             }
-            BootstrapWaitReason::OtherBootstrap(founders) => {
-                let founders: Vec<String> = founders.iter().map(describe).collect();
-                let founders = founders.join("; ");
-                format!("other members are bootstrapping the cluster; joining afterwards: {founders}")
+            BootstrapWaitReason::OtherBootstrap(initial_members) => {
+                let initial_members: Vec<String> = initial_members.iter().map(describe).collect();
+                let initial_members = initial_members.join("; ");
+                format!("other members are bootstrapping the cluster; joining afterwards: {initial_members}")
             }
             BootstrapWaitReason::MemberListMismatch(members) => {
                 let members: Vec<String> = members.iter().map(describe).collect();
@@ -430,11 +443,11 @@ impl BootstrapDriver {
                     members.join("; ")
                 )
             }
-            BootstrapWaitReason::Recognition => {
+            BootstrapWaitReason::NotInMemberList => {
                 "the cluster does not list this member yet; waiting".into()
             }
-            BootstrapWaitReason::Callers => "bootstrapping alone unless a member of an existing cluster connects".into(),
-            BootstrapWaitReason::InitialMembers(callers) => {
+            BootstrapWaitReason::SingleNodeDelay => "bootstrapping alone unless a member of an existing cluster connects".into(),
+            BootstrapWaitReason::UnlistedPeersConnected(callers) => {
                 let callers: Vec<String> = callers.iter().map(|id| format!("{id:x}")).collect();
                 format!(
                     "not bootstrapping: members outside the initial member list have connected ({}), so the cluster \
@@ -454,7 +467,7 @@ impl BootstrapDriver {
     }
 }
 
-fn refusal_error(status: DataDirStatus, member: u64) -> RaftBootstrapError {
+fn join_refused_error(status: DataDirStatus, member: u64) -> RaftBootstrapError {
     match status {
         DataDirStatus::Removed => RaftBootstrapError::Removed(member),
         DataDirStatus::Stranger => RaftBootstrapError::Unknown(member),
@@ -474,9 +487,7 @@ async fn probe_peer(
         Ok(PeerResponse::Word { cluster, word: state }) if cluster == own_cluster => {
             PeerProbeResult::Responded(state)
         }
-        Ok(PeerResponse::Word { cluster, word: state }) => {
-            PeerProbeResult::OtherCluster { cluster, word: state }
-        }
+        Ok(PeerResponse::Word { cluster, word: state }) => PeerProbeResult::OtherCluster { cluster, state },
         Ok(other) => {
             tracing::debug!(?other, "unexpected response to a bootstrap probe");
             PeerProbeResult::TimedOut

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct BootstrapProposal {
-    /// Random, nonzero id that distinguishes this bootstrap of the cluster from any other.
+    /// Random, nonzero id of this bootstrap attempt. It distinguishes clusters that have the same cluster id but were
+    /// created separately.
     pub incarnation: u64,
-    /// Id of the proposing member.
     pub by: u64,
     /// Data directory id of each participating member.
     pub folders: BTreeMap<u64, u64>,
@@ -30,7 +30,7 @@ pub enum BootstrapState {
         /// Data directory id.
         folder: u64,
     },
-    /// The node has accepted a proposal but has not seen the bootstrap complete.
+    /// The node has accepted a proposal to bootstrap the cluster. As far as it knows, the bootstrap is not complete yet.
     Bound {
         charter: BootstrapProposal,
         /// Whether the node has started Raft.
@@ -40,9 +40,9 @@ pub enum BootstrapState {
     Founded {
         /// Random id chosen when the cluster was bootstrapped.
         incarnation: u64,
-        /// Status of the probing node in this cluster.
+        /// Whether the cluster knows the node that sent the probe, and that node's data directory.
         you: DataDirStatus,
-        /// Id of the member registered at the probing node's peer URLs.
+        /// Member id that the cluster has registered for the probe sender's peer URLs, if any.
         seat: Option<u64>,
     },
 }
@@ -73,7 +73,7 @@ pub enum PeerProbeResult {
     /// The peer has a different initial member list or belongs to another cluster.
     OtherCluster {
         cluster: u64,
-        word: BootstrapState,
+        state: BootstrapState,
     },
     /// The peer's cluster requires a newer version. Holds the error message.
     NewerVersion(String),
@@ -84,9 +84,9 @@ pub enum PeerProbeResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BootstrapWaitPhase {
     GracePeriod,
-    /// The bootstrap may proceed without unreachable members.
-    Expired,
-    /// The expected proposer has not acted, so any member may propose.
+    /// The grace period is over. The cluster may be bootstrapped without the unreachable members.
+    GracePeriodExpired,
+    /// The member with the lowest id has not proposed a bootstrap in time. Any member may now propose one.
     ProposerOverdue,
 }
 
@@ -98,35 +98,36 @@ pub struct BootstrapInputs<'a> {
     pub initial_members: &'a BTreeSet<u64>,
     pub may_bootstrap: bool,
     /// Whether a bootstrap requires all initial members instead of a majority.
-    pub requires_all: bool,
-    pub accepted: Option<&'a BootstrapProposal>,
+    pub requires_all_members: bool,
+    pub accepted_proposal: Option<&'a BootstrapProposal>,
     pub probes: &'a BTreeMap<u64, PeerProbeResult>,
-    /// Recent connections from nodes that are not in the initial member list. Maps the caller's member id to the member
-    /// id that the caller tried to reach.
-    pub callers: &'a BTreeMap<u64, u64>,
+    /// Nodes that recently connected to this node but are not initial members. The key is the connecting node's member
+    /// id. The value is the member id that it expected at this address.
+    pub unlisted_peers: &'a BTreeMap<u64, u64>,
     pub phase: BootstrapWaitPhase,
-    /// Whether the wait for an existing cluster to list this node as a member has timed out. Until then, the responding
-    /// peer may just be lagging.
-    pub recognition_timed_out: bool,
+    /// Whether this node has given up waiting for its id to appear in an existing cluster's member list.
+    pub membership_wait_timed_out: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapStep {
-    /// Join the existing cluster, under the given member id if there is one.
-    BindDataDir(Option<u64>),
-    /// Take these ids from an existing cluster that lists this node's URLs, and probe again. The cluster id can differ
-    /// from the one derived from the initial member list if the cluster has grown or was restored from a backup.
+    /// Join the existing cluster. If a member id is given, the node first replaces its own id with it.
+    JoinCluster(Option<u64>),
+    /// Switch to this cluster id and member id, then probe the peers again. The ids come from an existing cluster that
+    /// has a member with this node's peer URLs.
+    ///
+    /// The configured ids can be outdated if the cluster has grown or was restored from a backup.
     AdoptIdentity {
         cluster: u64,
         member: u64,
     },
     /// The node must not start.
-    Refuse(DataDirStatus),
+    RefuseToStart(DataDirStatus),
     /// Start Raft, because a majority has accepted this bootstrap proposal.
     StartRaft(BootstrapProposal),
     /// Accept this proposal, replacing any earlier one.
     Accept(BootstrapProposal),
-    /// Withdraw from the accepted proposal, which cannot reach a majority.
+    /// Stop supporting the bootstrap proposal that this node accepted, because it can no longer win a majority.
     DropProposal,
     /// Propose a bootstrap with these members and data directory ids.
     Propose(BTreeMap<u64, u64>),
@@ -137,32 +138,33 @@ pub enum BootstrapStep {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapWaitReason {
     /// These members have not responded.
-    Responses(BTreeSet<u64>),
-    /// This member is expected to propose.
-    Proposal(u64),
-    /// The proposal lacks a majority; these members have not accepted it.
-    Acceptance(BTreeSet<u64>),
+    MissingResponses(BTreeSet<u64>),
+    /// The node waits for the member with this id to propose a bootstrap.
+    AwaitingProposal(u64),
+    /// The node waits for a majority to accept the bootstrap proposal. Holds the ids of the members that have not
+    /// accepted it yet.
+    AwaitingAcceptance(BTreeSet<u64>),
     /// These members are bootstrapping without this node, which joins afterwards.
     OtherBootstrap(BTreeSet<u64>),
     /// The existing cluster does not list this node yet.
-    Recognition,
+    NotInMemberList,
     /// These members belong to a different cluster that does not list this node.
     MemberListMismatch(BTreeSet<u64>),
     /// The node is the only initial member. Before it bootstraps, it waits to see whether members of an existing cluster
     /// connect to it.
-    Callers,
-    /// The node waits for one of the configured initial members to respond. It must not bootstrap, because other nodes
-    /// of an existing cluster have connected to it. Holds the ids of those nodes.
-    InitialMembers(BTreeSet<u64>),
+    SingleNodeDelay,
+    /// The node waits for an initial member to respond, so that it can join the existing cluster. It knows that a
+    /// cluster exists because other members have connected to it. Holds the ids of those members.
+    UnlistedPeersConnected(BTreeSet<u64>),
 }
 
 pub fn decide_next_step(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
-    decide_existing_cluster(inputs)
-        .or_else(|| decide_other_cluster(inputs))
-        .or_else(|| decide_for_unknown_peers(inputs))
-        .unwrap_or_else(|| match inputs.accepted {
-            Some(proposal) => decide_with_proposal(inputs, proposal),
-            None => decide_without_proposal(inputs),
+    step_for_existing_cluster(inputs)
+        .or_else(|| step_for_foreign_cluster(inputs))
+        .or_else(|| step_for_unlisted_peers(inputs))
+        .unwrap_or_else(|| match inputs.accepted_proposal {
+            Some(proposal) => step_with_accepted_proposal(inputs, proposal),
+            None => step_without_proposal(inputs),
         })
 }
 
@@ -185,13 +187,14 @@ impl<'a> BootstrapInputs<'a> {
         if pending.is_empty() {
             decision
         } else {
-            BootstrapStep::Wait(BootstrapWaitReason::Responses(pending))
+            BootstrapStep::Wait(BootstrapWaitReason::MissingResponses(pending))
         }
     }
 
-    /// Returns the peers' bootstrap proposals that include this node's data directory, keyed by proposer. Skips the
-    /// proposal whose id is `own_bootstrap_id`.
-    fn other_proposals(&self, own_bootstrap_id: u64) -> BTreeMap<u64, &'a BootstrapProposal> {
+    /// Returns the competing bootstrap proposals that this node could accept, keyed by the proposer's member id. A
+    /// proposal is acceptable if it lists this node's data directory. The proposal with id `own_bootstrap_id` is left
+    /// out.
+    fn competing_proposals(&self, own_bootstrap_id: u64) -> BTreeMap<u64, &'a BootstrapProposal> {
         let proposals = self.peer_states().filter_map(|(_, state)| match state {
             BootstrapState::Bound { charter: proposal, .. } => Some(proposal),
             _ => None,
@@ -207,9 +210,9 @@ impl<'a> BootstrapInputs<'a> {
 
 /// Decides the next step if a peer already belongs to a running cluster.
 ///
-/// Lagging peers may report different statuses for this node. The status always advances in this order: unknown, data
-/// directory registered, removed, re-added. The most advanced reported status is used.
-fn decide_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
+/// Peers may disagree about this node's membership, because some lag behind. The most recent state wins. From oldest to
+/// newest, the states are: unknown, data directory registered, removed, added again.
+fn step_for_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     let reports = || {
         inputs.peer_states().filter_map(|(_, state)| match state {
             BootstrapState::Founded { you, seat, .. } => {
@@ -222,30 +225,30 @@ fn decide_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep
     // A re-added node has a new member id.
     let seat =
         |expected: DataDirStatus| reports().filter(|(you, _)| *you == expected).find_map(|(_, seat)| seat);
-    let refuse = |known| inputs.defer_until_all_probed(BootstrapStep::Refuse(known));
+    let refuse = |known| inputs.defer_until_all_probed(BootstrapStep::RefuseToStart(known));
     let decision = if reported(DataDirStatus::Removed) {
         let seat = seat(DataDirStatus::Removed);
-        seat.map_or_else(|| refuse(DataDirStatus::Removed), |seat| BootstrapStep::BindDataDir(Some(seat)))
+        seat.map_or_else(|| refuse(DataDirStatus::Removed), |seat| BootstrapStep::JoinCluster(Some(seat)))
     } else if reported(DataDirStatus::Other) {
         refuse(DataDirStatus::Other)
     } else if reported(DataDirStatus::Same) || reported(DataDirStatus::Unintroduced) {
-        BootstrapStep::BindDataDir(None)
+        BootstrapStep::JoinCluster(None)
     } else if !reported(DataDirStatus::Stranger) {
         return None;
-    } else if inputs.recognition_timed_out {
+    } else if inputs.membership_wait_timed_out {
         let seat = seat(DataDirStatus::Stranger);
-        seat.map_or_else(|| refuse(DataDirStatus::Stranger), |seat| BootstrapStep::BindDataDir(Some(seat)))
+        seat.map_or_else(|| refuse(DataDirStatus::Stranger), |seat| BootstrapStep::JoinCluster(Some(seat)))
     } else {
-        BootstrapStep::Wait(BootstrapWaitReason::Recognition)
+        BootstrapStep::Wait(BootstrapWaitReason::NotInMemberList)
     };
     Some(decision)
 }
 
-/// Handles the case that a listed peer belongs to a cluster with different initial members.
-fn decide_other_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
+/// Decides the next step if a configured peer reports that it belongs to a different cluster.
+fn step_for_foreign_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     let reports = || {
         inputs.probes.iter().filter_map(|(id, probe)| match probe {
-            PeerProbeResult::OtherCluster { cluster, word: BootstrapState::Founded { you, seat, .. } } => {
+            PeerProbeResult::OtherCluster { cluster, state: BootstrapState::Founded { you, seat, .. } } => {
                 Some((*id, *cluster, *you, *seat))
             }
             _ => None,
@@ -261,31 +264,38 @@ fn decide_other_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     // once its member.
     for status in [DataDirStatus::Removed, DataDirStatus::Other] {
         if reports().any(|(_, _, you, _)| you == status) {
-            return Some(inputs.defer_until_all_probed(BootstrapStep::Refuse(status)));
+            return Some(inputs.defer_until_all_probed(BootstrapStep::RefuseToStart(status)));
         }
     }
     Some(BootstrapStep::Wait(BootstrapWaitReason::MemberListMismatch(reports().map(|(id, ..)| id).collect())))
 }
 
-/// Decides the next step if nodes outside the initial member list have connected. Such connections prove that the
-/// cluster already exists. The callers cannot be probed, because their addresses are unknown.
+/// Decides the next step if members that are not in the initial member list have connected to this node. That proves
+/// that the cluster already exists.
 ///
-/// If this node is the only initial member, it must have created that cluster and lost its data, so it refuses to start.
-/// Otherwise it waits for another initial member.
-fn decide_for_unknown_peers(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
-    if !inputs.may_bootstrap || inputs.callers.is_empty() {
+/// If this node is the only initial member, it created that cluster and has lost its data since. It therefore refuses to
+/// start. Otherwise it waits for another initial member to respond, because it knows no other addresses.
+fn step_for_unlisted_peers(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
+    if !inputs.may_bootstrap || inputs.unlisted_peers.is_empty() {
         return None;
     }
     if inputs.initial_members.len() > 1 {
-        return Some(BootstrapStep::Wait(BootstrapWaitReason::InitialMembers(
-            inputs.callers.keys().copied().collect(),
+        return Some(BootstrapStep::Wait(BootstrapWaitReason::UnlistedPeersConnected(
+            inputs.unlisted_peers.keys().copied().collect(),
         )));
     }
-    let status = inputs.callers.values().any(|target_id| *target_id == inputs.member_id);
-    Some(BootstrapStep::Refuse(if status { DataDirStatus::Other } else { DataDirStatus::Stranger }))
+    let expects_this_member = inputs.unlisted_peers.values().any(|target_id| *target_id == inputs.member_id);
+    Some(BootstrapStep::RefuseToStart(if expects_this_member {
+        DataDirStatus::Other
+    } else {
+        DataDirStatus::Stranger
+    }))
 }
 
-fn decide_with_proposal(inputs: &BootstrapInputs<'_>, own_proposal: &BootstrapProposal) -> BootstrapStep {
+fn step_with_accepted_proposal(
+    inputs: &BootstrapInputs<'_>,
+    own_proposal: &BootstrapProposal,
+) -> BootstrapStep {
     let (mut accepted_count, mut declined_count, mut possible_count, mut blank) = (1, 0, 1, 1);
     let mut missing: BTreeSet<u64> =
         own_proposal.folders.keys().copied().filter(|id| *id != inputs.member_id).collect();
@@ -314,11 +324,11 @@ fn decide_with_proposal(inputs: &BootstrapInputs<'_>, own_proposal: &BootstrapPr
         return BootstrapStep::StartRaft(own_proposal.clone());
     }
     let (left, offers) =
-        (inputs.initial_members.len() - declined_count, inputs.other_proposals(own_proposal.incarnation));
+        (inputs.initial_members.len() - declined_count, inputs.competing_proposals(own_proposal.incarnation));
     let stalled = missing.iter().any(|id| inputs.probes.get(id) == Some(&PeerProbeResult::TimedOut));
     match offers.first_key_value() {
-        Some((by, offer))
-            if *by < own_proposal.by
+        Some((proposer_id, offer))
+            if *proposer_id < own_proposal.by
                 && inputs.phase > BootstrapWaitPhase::GracePeriod
                 && possible_count < needed =>
         {
@@ -329,12 +339,12 @@ fn decide_with_proposal(inputs: &BootstrapInputs<'_>, own_proposal: &BootstrapPr
         _ if inputs.phase == BootstrapWaitPhase::ProposerOverdue && blank >= needed && !stalled => {
             BootstrapStep::DropProposal
         }
-        _ => BootstrapStep::Wait(BootstrapWaitReason::Acceptance(missing)),
+        _ => BootstrapStep::Wait(BootstrapWaitReason::AwaitingAcceptance(missing)),
     }
 }
 
-fn decide_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
-    if let Some((_, offer)) = inputs.other_proposals(0).first_key_value() {
+fn step_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
+    if let Some((_, offer)) = inputs.competing_proposals(0).first_key_value() {
         return BootstrapStep::Accept((*offer).clone());
     }
     let mut blank = BTreeMap::from([(inputs.member_id, inputs.data_dir_id)]);
@@ -351,7 +361,7 @@ fn decide_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
                 let lost = other && *begun;
                 let founders = || proposal.folders.keys().copied().collect();
                 return match lost {
-                    true => BootstrapStep::Refuse(DataDirStatus::Other),
+                    true => BootstrapStep::RefuseToStart(DataDirStatus::Other),
                     false => BootstrapStep::Wait(BootstrapWaitReason::OtherBootstrap(founders())),
                 };
             }
@@ -366,18 +376,18 @@ fn decide_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
         .probes
         .values()
         .any(|probe| matches!(probe, PeerProbeResult::Pending | PeerProbeResult::TimedOut));
-    let enough = blank.len() >= majority(inputs.initial_members.len()) && !inputs.requires_all;
+    let enough = blank.len() >= majority(inputs.initial_members.len()) && !inputs.requires_all_members;
     let grace_expired = inputs.phase > BootstrapWaitPhase::GracePeriod;
     if inputs.may_bootstrap && inputs.initial_members.len() == 1 && !grace_expired {
-        return BootstrapStep::Wait(BootstrapWaitReason::Callers);
+        return BootstrapStep::Wait(BootstrapWaitReason::SingleNodeDelay);
     }
     let complete = missing.is_empty() || enough && all_probed && grace_expired;
     if !inputs.may_bootstrap || !complete {
-        return BootstrapStep::Wait(BootstrapWaitReason::Responses(missing));
+        return BootstrapStep::Wait(BootstrapWaitReason::MissingResponses(missing));
     }
     match blank.keys().next() {
         Some(first) if *first != inputs.member_id && inputs.phase < BootstrapWaitPhase::ProposerOverdue => {
-            BootstrapStep::Wait(BootstrapWaitReason::Proposal(*first))
+            BootstrapStep::Wait(BootstrapWaitReason::AwaitingProposal(*first))
         }
         _ => BootstrapStep::Propose(blank),
     }
@@ -465,18 +475,18 @@ mod tests {
                 data_dir_id: self.me * 11,
                 initial_members: &self.listed,
                 may_bootstrap: self.may_bootstrap,
-                requires_all: self.requires_all,
-                accepted: self.accepted.as_ref(),
+                requires_all_members: self.requires_all,
+                accepted_proposal: self.accepted.as_ref(),
                 probes: &self.probes,
-                callers: &self.callers,
+                unlisted_peers: &self.callers,
                 phase: self.phase,
-                recognition_timed_out: self.recognition_timed_out,
+                membership_wait_timed_out: self.recognition_timed_out,
             })
         }
     }
 
     fn waits(members: &[u64]) -> BootstrapStep {
-        BootstrapStep::Wait(BootstrapWaitReason::Responses(members.iter().copied().collect()))
+        BootstrapStep::Wait(BootstrapWaitReason::MissingResponses(members.iter().copied().collect()))
     }
 
     #[test]
@@ -484,7 +494,7 @@ mod tests {
         let all = || cluster_of(3).with_response(2, blank(2)).with_response(3, blank(3));
         assert_eq!(all().decision(), BootstrapStep::Propose(proposal_of(0, 0, &[1, 2, 3]).folders));
         let second = all().with_response(1, blank(1)).seen_by(2);
-        assert_eq!(second.decision(), BootstrapStep::Wait(BootstrapWaitReason::Proposal(1)));
+        assert_eq!(second.decision(), BootstrapStep::Wait(BootstrapWaitReason::AwaitingProposal(1)));
         assert_eq!(
             second.after(BootstrapWaitPhase::ProposerOverdue).decision(),
             BootstrapStep::Propose(proposal_of(0, 0, &[1, 2, 3]).folders),
@@ -497,7 +507,7 @@ mod tests {
         let two = || cluster_of(3).with_response(2, blank(2));
         assert_eq!(two().decision(), waits(&[3]));
         assert_eq!(
-            two().after(BootstrapWaitPhase::Expired).decision(),
+            two().after(BootstrapWaitPhase::GracePeriodExpired).decision(),
             BootstrapStep::Propose(proposal_of(0, 0, &[1, 2]).folders)
         );
         let third = |probe| two().with_probe(3, probe).after(BootstrapWaitPhase::ProposerOverdue).decision();
@@ -522,14 +532,17 @@ mod tests {
 
     #[test]
     fn single_member_bootstraps_unless_an_existing_peer_calls() {
-        assert_eq!(cluster_of(1).decision(), BootstrapStep::Wait(BootstrapWaitReason::Callers));
-        let over = || cluster_of(1).after(BootstrapWaitPhase::Expired);
+        assert_eq!(cluster_of(1).decision(), BootstrapStep::Wait(BootstrapWaitReason::SingleNodeDelay));
+        let over = || cluster_of(1).after(BootstrapWaitPhase::GracePeriodExpired);
         assert_eq!(over().decision(), BootstrapStep::Propose(proposal_of(0, 0, &[1]).folders));
-        assert_eq!(cluster_of(1).called_by(7, 1).decision(), BootstrapStep::Refuse(DataDirStatus::Other));
-        assert_eq!(over().called_by(7, 1).decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        assert_eq!(
+            cluster_of(1).called_by(7, 1).decision(),
+            BootstrapStep::RefuseToStart(DataDirStatus::Other)
+        );
+        assert_eq!(over().called_by(7, 1).decision(), BootstrapStep::RefuseToStart(DataDirStatus::Other));
         assert_eq!(
             over().called_by(7, 8).decision(),
-            BootstrapStep::Refuse(DataDirStatus::Stranger),
+            BootstrapStep::RefuseToStart(DataDirStatus::Stranger),
             "added anew"
         );
         let mut bound = over();
@@ -540,7 +553,7 @@ mod tests {
     #[test]
     fn call_from_an_existing_member_blocks_bootstrap() {
         let two = || cluster_of(3).with_response(2, blank(2)).after(BootstrapWaitPhase::ProposerOverdue);
-        let waits = BootstrapStep::Wait(BootstrapWaitReason::InitialMembers([7].into()));
+        let waits = BootstrapStep::Wait(BootstrapWaitReason::UnlistedPeersConnected([7].into()));
         assert_eq!(two().called_by(7, 1).decision(), waits);
         let mut bound = two().with_response(2, bound_to(&proposal_of(5, 1, &[1, 2]), false));
         bound.accepted = Some(proposal_of(5, 1, &[1, 2]));
@@ -548,14 +561,14 @@ mod tests {
         let informed = two().with_response(3, bootstrapped(DataDirStatus::Unintroduced)).called_by(7, 1);
         assert_eq!(
             informed.decision(),
-            BootstrapStep::BindDataDir(None),
+            BootstrapStep::JoinCluster(None),
             "a member of the existing cluster responded"
         );
     }
 
     #[test]
     fn peer_with_another_member_list_does_not_count() {
-        let foreign = || PeerProbeResult::OtherCluster { cluster: 77, word: blank(2) };
+        let foreign = || PeerProbeResult::OtherCluster { cluster: 77, state: blank(2) };
         let two = cluster_of(3).with_probe(2, foreign()).after(BootstrapWaitPhase::ProposerOverdue);
         assert_eq!(two.decision(), waits(&[2, 3]));
         let enough = cluster_of(3)
@@ -569,7 +582,7 @@ mod tests {
     fn peer_in_a_grown_or_restored_cluster_blocks_bootstrap() {
         let foreign = |you, seat| {
             let state = BootstrapState::Founded { incarnation: 9, you, seat };
-            let probe = PeerProbeResult::OtherCluster { cluster: 77, word: state };
+            let probe = PeerProbeResult::OtherCluster { cluster: 77, state };
             cluster_of(3)
                 .with_probe(2, probe)
                 .with_response(3, blank(3))
@@ -581,11 +594,11 @@ mod tests {
         assert_eq!(foreign(DataDirStatus::Other, Some(1)).decision(), same);
         assert_eq!(
             foreign(DataDirStatus::Other, None).decision(),
-            BootstrapStep::Refuse(DataDirStatus::Other)
+            BootstrapStep::RefuseToStart(DataDirStatus::Other)
         );
         assert_eq!(
             foreign(DataDirStatus::Removed, None).decision(),
-            BootstrapStep::Refuse(DataDirStatus::Removed)
+            BootstrapStep::RefuseToStart(DataDirStatus::Removed)
         );
         let other = foreign(DataDirStatus::Stranger, None);
         assert_eq!(
@@ -601,7 +614,7 @@ mod tests {
         );
         let own = foreign(DataDirStatus::Stranger, Some(8))
             .with_response(3, bootstrapped(DataDirStatus::Unintroduced));
-        assert_eq!(own.decision(), BootstrapStep::BindDataDir(None), "its own cluster is there as well");
+        assert_eq!(own.decision(), BootstrapStep::JoinCluster(None), "its own cluster is there as well");
     }
 
     #[test]
@@ -619,25 +632,25 @@ mod tests {
         let two = || cluster_of(3).with_response(2, blank(2)).after(BootstrapWaitPhase::ProposerOverdue);
         assert_eq!(
             two().with_response(3, bootstrapped(DataDirStatus::Unintroduced)).decision(),
-            BootstrapStep::BindDataDir(None)
+            BootstrapStep::JoinCluster(None)
         );
         assert_eq!(
             two().with_response(3, bootstrapped(DataDirStatus::Same)).decision(),
-            BootstrapStep::BindDataDir(None),
+            BootstrapStep::JoinCluster(None),
             "an earlier join was interrupted"
         );
         assert_eq!(
             two().with_response(3, bootstrapped(DataDirStatus::Other)).decision(),
-            BootstrapStep::Refuse(DataDirStatus::Other)
+            BootstrapStep::RefuseToStart(DataDirStatus::Other)
         );
         let mut unknown = two().with_response(3, bootstrapped(DataDirStatus::Stranger));
         assert_eq!(
             unknown.decision(),
-            BootstrapStep::Wait(BootstrapWaitReason::Recognition),
+            BootstrapStep::Wait(BootstrapWaitReason::NotInMemberList),
             "it may lag behind"
         );
         unknown.recognition_timed_out = true;
-        assert_eq!(unknown.decision(), BootstrapStep::Refuse(DataDirStatus::Stranger));
+        assert_eq!(unknown.decision(), BootstrapStep::RefuseToStart(DataDirStatus::Stranger));
     }
 
     #[test]
@@ -645,23 +658,23 @@ mod tests {
         let both = cluster_of(3)
             .with_response(2, bootstrapped(DataDirStatus::Unintroduced))
             .with_response(3, bootstrapped(DataDirStatus::Other));
-        assert_eq!(both.decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        assert_eq!(both.decision(), BootstrapStep::RefuseToStart(DataDirStatus::Other));
         let mut bound = cluster_of(3)
             .with_response(2, bootstrapped(DataDirStatus::Other))
             .with_response(3, bootstrapped(DataDirStatus::Unintroduced));
         bound.accepted = Some(proposal_of(5, 1, &[1, 2, 3]));
-        assert_eq!(bound.decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        assert_eq!(bound.decision(), BootstrapStep::RefuseToStart(DataDirStatus::Other));
     }
 
     #[test]
     fn member_added_again_adopts_its_new_id() {
         assert_eq!(
             cluster_of(3).with_response(2, bootstrapped(DataDirStatus::Removed)).decision(),
-            BootstrapStep::Refuse(DataDirStatus::Removed)
+            BootstrapStep::RefuseToStart(DataDirStatus::Removed)
         );
         assert_eq!(
             cluster_of(3).with_response(2, added_again()).decision(),
-            BootstrapStep::BindDataDir(Some(8))
+            BootstrapStep::JoinCluster(Some(8))
         );
     }
 
@@ -675,7 +688,7 @@ mod tests {
         let before = || cluster_of(3).with_response(2, bootstrapped(DataDirStatus::Other));
         assert_eq!(
             before().with_response(3, added_again()).decision(),
-            BootstrapStep::BindDataDir(Some(8)),
+            BootstrapStep::JoinCluster(Some(8)),
             "removed since"
         );
         assert_eq!(
@@ -687,7 +700,7 @@ mod tests {
         let removed = || cluster_of(3).with_response(2, between.clone());
         assert_eq!(
             removed().with_response(3, added_again()).decision(),
-            BootstrapStep::BindDataDir(Some(8)),
+            BootstrapStep::JoinCluster(Some(8)),
             "added since"
         );
         assert_eq!(removed().with_probe(3, PeerProbeResult::Pending).decision(), waits(&[3]));
@@ -695,10 +708,10 @@ mod tests {
         let old = BootstrapState::Founded { incarnation: 9, you: DataDirStatus::Stranger, seat: Some(1) };
         let mut new = cluster_of(3).with_response(2, old);
         new.me = 8;
-        assert_eq!(new.decision(), BootstrapStep::Wait(BootstrapWaitReason::Recognition));
+        assert_eq!(new.decision(), BootstrapStep::Wait(BootstrapWaitReason::NotInMemberList));
         assert_eq!(
             new.with_response(3, bootstrapped(DataDirStatus::Unintroduced)).decision(),
-            BootstrapStep::BindDataDir(None)
+            BootstrapStep::JoinCluster(None)
         );
     }
 
@@ -711,7 +724,10 @@ mod tests {
         assert_eq!(second().decision(), BootstrapStep::Accept(proposed.clone()));
         let mut third = cluster_of(3).with_response(1, blank(1)).with_response(2, blank(2)).seen_by(3);
         third.accepted = Some(proposed.clone());
-        assert_eq!(third.decision(), BootstrapStep::Wait(BootstrapWaitReason::Acceptance([1, 2].into())));
+        assert_eq!(
+            third.decision(),
+            BootstrapStep::Wait(BootstrapWaitReason::AwaitingAcceptance([1, 2].into()))
+        );
         assert_eq!(
             third.with_response(1, bound_to(&proposed, false)).decision(),
             BootstrapStep::StartRaft(proposed)
@@ -733,7 +749,7 @@ mod tests {
         );
         assert_eq!(
             third().with_response(1, bootstrapped(DataDirStatus::Unintroduced)).decision(),
-            BootstrapStep::BindDataDir(None)
+            BootstrapStep::JoinCluster(None)
         );
     }
 
@@ -747,7 +763,7 @@ mod tests {
                 .with_response(3, blank(3))
                 .seen_by(2)
         };
-        assert_eq!(second(true).decision(), BootstrapStep::Refuse(DataDirStatus::Other));
+        assert_eq!(second(true).decision(), BootstrapStep::RefuseToStart(DataDirStatus::Other));
         let all = BootstrapWaitReason::OtherBootstrap([1, 2, 3].into());
         assert_eq!(second(false).decision(), BootstrapStep::Wait(all), "nobody has counted its vote");
         let mut first =
@@ -774,12 +790,12 @@ mod tests {
             BootstrapStep::DropProposal
         );
         let gone = second(PeerProbeResult::Unreachable(String::new()));
-        assert_eq!(gone.decision(), BootstrapStep::Wait(BootstrapWaitReason::Acceptance([1].into())));
+        assert_eq!(gone.decision(), BootstrapStep::Wait(BootstrapWaitReason::AwaitingAcceptance([1].into())));
         assert_eq!(gone.after(BootstrapWaitPhase::ProposerOverdue).decision(), BootstrapStep::DropProposal);
         let stalled = second(PeerProbeResult::TimedOut).after(BootstrapWaitPhase::ProposerOverdue);
         assert_eq!(
             stalled.decision(),
-            BootstrapStep::Wait(BootstrapWaitReason::Acceptance([1].into())),
+            BootstrapStep::Wait(BootstrapWaitReason::AwaitingAcceptance([1].into())),
             "a slow peer still exists"
         );
     }
@@ -790,10 +806,13 @@ mod tests {
         let mut second = cluster_of(3).with_response(1, bound_to(&one, false)).seen_by(2);
         second.accepted = Some(two.clone());
         let waits = |missing: &[u64]| {
-            BootstrapStep::Wait(BootstrapWaitReason::Acceptance(missing.iter().copied().collect()))
+            BootstrapStep::Wait(BootstrapWaitReason::AwaitingAcceptance(missing.iter().copied().collect()))
         };
         assert_eq!(second.decision(), waits(&[1, 3]), "the third may accept it yet");
-        assert_eq!(second.after(BootstrapWaitPhase::Expired).decision(), BootstrapStep::Accept(one.clone()));
+        assert_eq!(
+            second.after(BootstrapWaitPhase::GracePeriodExpired).decision(),
+            BootstrapStep::Accept(one.clone())
+        );
         let mut first =
             cluster_of(3).with_response(2, bound_to(&two, false)).after(BootstrapWaitPhase::ProposerOverdue);
         first.accepted = Some(one.clone());

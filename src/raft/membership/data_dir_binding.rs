@@ -13,10 +13,11 @@ const DATA_DIR_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(7);
 impl RaftNode {
     /// Whether this node has applied the log entry that records the cluster's bootstrap.
     pub(in crate::raft) fn is_bootstrapped(&self) -> bool {
-        self.state().read().keyspace.member_list().incarnation() == self.join_record.incarnation
+        self.state().read().keyspace.member_list().incarnation() == self.join_record.bootstrap_id
     }
 
-    /// Answers a probe from a node with id `member`, data directory id `folder` and the given peer URLs.
+    /// Answers a starting node that asks whether the cluster is bootstrapped and knows that node. The arguments identify
+    /// the asking node.
     pub(in crate::raft) fn bootstrap_state(
         &self,
         member: u64,
@@ -25,7 +26,7 @@ impl RaftNode {
     ) -> BootstrapState {
         let replica = self.state().read();
         let roster = replica.keyspace.member_list();
-        let incarnation = self.join_record.incarnation;
+        let incarnation = self.join_record.bootstrap_id;
         if roster.incarnation() == incarnation {
             let seat = roster
                 .members()
@@ -37,13 +38,14 @@ impl RaftNode {
                 seat: seat.map(|(id, _)| *id),
             };
         }
-        if self.join_record.founds {
+        if self.join_record.took_part_in_bootstrap {
             // This node has already started Raft, so its bootstrap proposal must win over all others. Report the
             // proposer id as 0, because the lowest id wins.
-            let charter = BootstrapProposal { incarnation, by: 0, folders: self.join_record.folders.clone() };
+            let charter =
+                BootstrapProposal { incarnation, by: 0, folders: self.join_record.data_dir_ids.clone() };
             return BootstrapState::Bound { charter, begun: true };
         }
-        let you = match self.join_record.folders.get(&member) {
+        let you = match self.join_record.data_dir_ids.get(&member) {
             None => DataDirStatus::Unintroduced,
             Some(known) if *known == folder => DataDirStatus::Same,
             Some(_) => DataDirStatus::Other,

@@ -15,20 +15,24 @@ const ACCEPTED_PROPOSAL_KEY: &str = "charter";
 
 const JOIN_RECORD_KEY: &str = "admission";
 
-/// Records that a member may participate in Raft. Written before Raft first starts.
+/// Durable record that this member has bootstrapped or joined a cluster. It is written before Raft first starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRecord {
     pub identity: MemberIdentity,
     /// Random id chosen when the cluster was bootstrapped.
-    pub incarnation: u64,
+    #[serde(rename = "incarnation")]
+    pub bootstrap_id: u64,
     /// Maps each member id to that member's data directory id, as of the time when this node joined. The node uses this
     /// map to verify peers until it has caught up with the log.
-    pub folders: BTreeMap<u64, u64>,
+    #[serde(rename = "folders")]
+    pub data_dir_ids: BTreeMap<u64, u64>,
     /// Whether this member took part in bootstrapping the cluster.
-    pub founds: bool,
+    #[serde(rename = "founds")]
+    pub took_part_in_bootstrap: bool,
     /// Members with which to initialize Raft. The map is empty if the node gets its membership from a snapshot or from
     /// an existing cluster.
-    pub founders: BTreeMap<u64, Peer>,
+    #[serde(rename = "founders")]
+    pub initial_members: BTreeMap<u64, Peer>,
 }
 
 /// Returns the data directory's random id, generating and durably storing it on first use.

@@ -36,8 +36,8 @@ impl RaftNode {
         }
     }
 
-    /// Pings `members` and returns those that respond within `timeout`. Unlike the leader's progress report, this excludes
-    /// members that have just died.
+    /// Pings `members` and returns those that respond within `timeout`. This detects a failed member sooner than the
+    /// leader's replication status does.
     pub async fn responding_members(&self, members: &BTreeSet<u64>, timeout: Duration) -> BTreeSet<u64> {
         let (peers, me) = (self.members(), self.identity().member);
         let ping = async |id: u64| {
@@ -127,8 +127,8 @@ impl RaftNode {
         })
     }
 
-    /// Whether member `id` was removed from both the member list and the Raft membership, including a joint
-    /// configuration.
+    /// Returns whether member `id` has been removed from both the keyspace's member list and the Raft membership. During
+    /// joint consensus, it must be absent from both configurations.
     pub fn is_fully_removed(&self, id: u64) -> bool {
         let replica = self.state().read();
         replica.keyspace.member_list().is_removed(id) && !replica.has_member(id)
@@ -171,7 +171,8 @@ impl RaftNode {
         ClusterInfo { cluster: self.identity().cluster, member, members }
     }
 
-    /// Waits until the cluster rejects this node and returns the reason. A permanent reason is first saved to disk.
+    /// Waits until the cluster rejects this node, and returns the reason. If the rejection is permanent, as after a
+    /// removal, it is saved to disk before returning.
     pub async fn wait_until_rejected(&self) -> io::Result<RejectionReason> {
         let mut rejection = self.peers.registry().watch_rejection();
         let refusal = match rejection.wait_for(Option::is_some).await.map(|reason| *reason) {

@@ -26,7 +26,7 @@ pub enum PeerQueryError {
 /// Response timeout for requests that commit a log entry.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Sends an anonymous request to each peer URL in `peer_urls` until one responds.
+/// Sends `request` to each URL in `peer_urls` until one responds. The sender does not identify itself as a member.
 pub async fn query(
     dialer: &Dialer,
     peer_urls: &[String],
@@ -36,7 +36,7 @@ pub async fn query(
 }
 
 /// Like [`query`], but for requests that commit a log entry. Waits up to [`PROPOSAL_TIMEOUT`].
-pub async fn query_with_commit(
+pub async fn send_write_request(
     dialer: &Dialer,
     peer_urls: &[String],
     request: &PeerRequest,
@@ -72,7 +72,7 @@ async fn query_with_timeout(
         };
         last_error = match tokio::time::timeout(timeout, exchange).await {
             Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(error)) if versions.unsupported_version().is_some() => {
+            Ok(Err(error)) if versions.required_upgrade_version().is_some() => {
                 return Err(PeerQueryError::VersionTooOld(error.to_string()));
             }
             Ok(Err(error)) => to_error(error),
@@ -98,11 +98,11 @@ pub async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -> Optio
     None
 }
 
-/// Fetches the member list and this node's member id from the peer at `peer_urls`. The peer looks up the id by
-/// `own_urls`.
+/// Fetches the member list and this node's member id from the peer at `peer_urls`. `own_urls` are this node's peer URLs,
+/// by which the peer finds it in the list.
 ///
 /// # Errors
-/// No member responds. The kind is `Unsupported` if the cluster requires a newer version.
+/// No member responds. The error kind is `Unsupported` if the cluster requires a newer Muster version.
 pub async fn fetch_cluster_info(
     dialer: &Dialer,
     peer_urls: &[String],

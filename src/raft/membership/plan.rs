@@ -14,7 +14,7 @@ pub struct MembershipView<'a> {
     /// Current voters; during joint consensus, those of both configurations.
     pub voters: BTreeSet<u64>,
     /// Whether Raft is in joint consensus.
-    pub joint: bool,
+    pub in_joint_consensus: bool,
     /// Current voters and learners.
     pub nodes: BTreeMap<u64, Peer>,
     /// Members that responded recently, including the leader.
@@ -44,13 +44,13 @@ pub fn next_change(view: &MembershipView<'_>) -> Option<MembershipChange> {
     if view.member_list.members().is_empty() {
         return None;
     }
-    if view.joint {
+    if view.in_joint_consensus {
         return Some(MembershipChange::Settle);
     }
-    plan_add_or_url_update(view).or_else(|| remove_learners(view)).or_else(|| change_voters(view))
+    plan_add_or_url_update(view).or_else(|| plan_learner_removal(view)).or_else(|| plan_voter_change(view))
 }
 
-/// Finds a member that Raft lacks or knows under outdated URLs.
+/// Returns a change that adds a missing member to the Raft membership, or that updates a member's outdated peer URLs.
 fn plan_add_or_url_update(view: &MembershipView<'_>) -> Option<MembershipChange> {
     view.member_list.members().iter().find_map(|(id, entry)| match view.nodes.get(id) {
         None => Some(MembershipChange::Learn(
@@ -65,14 +65,15 @@ fn plan_add_or_url_update(view: &MembershipView<'_>) -> Option<MembershipChange>
     })
 }
 
-fn remove_learners(view: &MembershipView<'_>) -> Option<MembershipChange> {
+fn plan_learner_removal(view: &MembershipView<'_>) -> Option<MembershipChange> {
     let removed = |id: &&u64| view.member_list.get(**id).is_none() && !view.voters.contains(id);
     let removed: BTreeSet<u64> = view.nodes.keys().filter(removed).copied().collect();
     (!removed.is_empty()).then_some(MembershipChange::Forget(removed))
 }
 
-/// Drops removed voters or promotes one caught-up learner, but only if a majority of the resulting voters is running.
-fn change_voters(view: &MembershipView<'_>) -> Option<MembershipChange> {
+/// Plans a change to the set of voters: either drop the voters that were removed from the member list, or promote one
+/// learner that has caught up. Returns `None` unless a majority of the new set is running.
+fn plan_voter_change(view: &MembershipView<'_>) -> Option<MembershipChange> {
     let remaining: BTreeSet<u64> =
         view.voters.iter().filter(|id| view.member_list.get(**id).is_some()).copied().collect();
     if remaining != view.voters && has_quorum(&remaining, &view.running) {
@@ -144,7 +145,7 @@ mod tests {
                 leader_id: 1,
                 member_list: self.keyspace.member_list(),
                 voters: self.voters.clone(),
-                joint: self.joint,
+                in_joint_consensus: self.joint,
                 nodes: self.nodes.clone(),
                 running: self.running.clone(),
                 caught_up: self.caught_up.clone(),

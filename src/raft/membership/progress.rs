@@ -13,7 +13,8 @@ use crate::raft::types::TypeConfig;
 pub struct ReplicationProgress {
     pub leader: u64,
     /// Last index of the leader's log.
-    pub last: u64,
+    #[serde(rename = "last")]
+    pub last_log_index: u64,
     /// All voters and learners.
     pub members: Vec<MemberProgress>,
 }
@@ -51,7 +52,7 @@ impl ReplicationProgress {
             MemberProgress { id, voter: voters.contains(&id), matched, running: me || lately }
         };
         let members = membership.nodes().map(|(id, _)| progress(*id)).collect();
-        Some(Self { leader: metrics.id, last, members })
+        Some(Self { leader: metrics.id, last_log_index: last, members })
     }
 
     pub fn voters(&self) -> BTreeSet<u64> {
@@ -65,7 +66,9 @@ impl ReplicationProgress {
     /// Returns the members that are at most `entries` behind the leader.
     pub fn members_within_lag(&self, entries: u64) -> BTreeSet<u64> {
         let is_caught_up = |member: &&MemberProgress| {
-            member.matched.is_some_and(|matched| self.last - matched.min(self.last) <= entries)
+            member
+                .matched
+                .is_some_and(|matched| self.last_log_index - matched.min(self.last_log_index) <= entries)
         };
         self.members.iter().filter(is_caught_up).map(|member| member.id).collect()
     }

@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Largest lag at which a learner is promoted, not counting entries in flight.
+/// A learner is promoted to voter once it is at most this many entries behind the leader. Entries that are still in
+/// transit to the learner do not count.
 const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 200;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,7 +98,8 @@ pub async fn run(node: Arc<RaftNode>) {
 
 /// Waits until this node leads and the Raft membership differs from the member list. Returns `None` if Raft stops.
 async fn wait_for_pending_change(node: &RaftNode) -> Option<()> {
-    let (mut metrics, mut cluster) = (node.raft().server_metrics(), node.state().signals().watch_cluster());
+    let (mut metrics, mut cluster) =
+        (node.raft().server_metrics(), node.state().signals().watch_cluster_changes());
     while !node.is_leader() || is_reconciled(node) {
         tokio::select! {
             changed = metrics.changed() => changed.ok()?,
@@ -107,8 +109,8 @@ async fn wait_for_pending_change(node: &RaftNode) -> Option<()> {
     Some(())
 }
 
-/// Returns whether the Raft membership fully matches the member list. A change that is only waiting for a member to
-/// respond or catch up counts as a mismatch.
+/// Returns whether the Raft membership fully matches the keyspace's member list. Returns `false` if any change is
+/// outstanding, even one that cannot be made yet.
 fn is_reconciled(node: &RaftNode) -> bool {
     let config = node.raft().server_metrics().borrow_watched().membership_config.clone();
     let (nodes, voters) = (node.members(), node.voters());
@@ -117,7 +119,7 @@ fn is_reconciled(node: &RaftNode) -> bool {
         leader_id: node.identity().member,
         member_list: replica.keyspace.member_list(),
         voters,
-        joint: config.membership().get_joint_config().len() > 1,
+        in_joint_consensus: config.membership().get_joint_config().len() > 1,
         running: nodes.keys().copied().collect(),
         caught_up: nodes.keys().copied().collect(),
         nodes,
@@ -128,7 +130,7 @@ fn is_reconciled(node: &RaftNode) -> bool {
 fn next_change(node: &RaftNode, max_lag: u64) -> Option<MembershipChange> {
     let progress = node.progress_as_leader()?;
     let metrics = node.raft().metrics();
-    let (joint, nodes) = {
+    let (in_joint_consensus, nodes) = {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let nodes: BTreeMap<_, _> = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
@@ -142,7 +144,7 @@ fn next_change(node: &RaftNode, max_lag: u64) -> Option<MembershipChange> {
         leader_id,
         member_list: replica.keyspace.member_list(),
         voters,
-        joint,
+        in_joint_consensus,
         nodes,
         running,
         caught_up,

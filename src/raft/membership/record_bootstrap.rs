@@ -17,10 +17,12 @@ pub async fn run(node: Arc<RaftNode>) {
     let mut applied = node.state().watch_applied();
     while !node.is_bootstrapped() {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        let ready = node.join_record.founds && node.is_leader() && node.read_barrier(deadline).await.is_ok();
+        let ready = node.join_record.took_part_in_bootstrap
+            && node.is_leader()
+            && node.read_barrier(deadline).await.is_ok();
         if ready && !node.is_bootstrapped() {
-            let incarnation = node.join_record.incarnation;
-            let command = Command::Found { incarnation, folders: node.join_record.folders.clone() };
+            let incarnation = node.join_record.bootstrap_id;
+            let command = Command::Found { incarnation, folders: node.join_record.data_dir_ids.clone() };
             let commands = match batch::encode(&[command], node.state().cluster_version().current()) {
                 Ok(commands) => commands.into(),
                 Err(error) => {
@@ -28,7 +30,7 @@ pub async fn run(node: Arc<RaftNode>) {
                     return;
                 }
             };
-            let batch_id = BatchId { node: incarnation, session: 1, seq: 1 };
+            let batch_id = BatchId { node: incarnation, start_epoch: 1, seq: 1 };
             if let Err(error) = node.propose(batch_id, commands, deadline).await {
                 tracing::info!(%error, "cannot commit the bootstrap record yet; retrying");
             }

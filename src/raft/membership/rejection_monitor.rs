@@ -8,12 +8,14 @@ use openraft::async_runtime::WatchReceiver;
 
 use crate::raft::leader::ticker::HOUSEKEEPING_INTERVAL;
 use crate::raft::node::RaftNode;
-use crate::raft::peer::identity::decide_rejection;
+use crate::raft::peer::identity::confirmed_rejection_reason;
 use crate::raft::peer::network::TrafficClass;
 use crate::raft::peer::wire::PeerRequest;
 
-/// Number of election timeouts without a leader after which a node counts as isolated. An isolated node stops as soon as
-/// one peer reports that `--force-new-cluster` excluded the node.
+/// Number of election timeouts without a leader after which a node considers itself isolated.
+///
+/// This matters if `--force-new-cluster` has excluded the node. Normally the node stops only when a majority reports the
+/// exclusion. Once it is isolated, one peer's report is enough.
 const ELECTION_TIMEOUTS_UNTIL_ISOLATED: u32 = 20;
 
 /// Asks the peers whether they still accept this node whenever it loses contact with the cluster. Runs until Raft stops
@@ -24,7 +26,7 @@ pub async fn run(node: Arc<RaftNode>) {
     loop {
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { return },
-            () = node.housekeeping.tick() => {}
+            () = node.housekeeping_timer.tick() => {}
         }
         let members = node.members();
         if !members.is_empty() {
@@ -57,7 +59,9 @@ pub async fn run(node: Arc<RaftNode>) {
             }
         }
         let ids: Vec<u64> = members.keys().copied().collect();
-        if let Some(refusal) = decide_rejection(me, &ids, &registry.recent_rejections(), is_long_isolated) {
+        if let Some(refusal) =
+            confirmed_rejection_reason(me, &ids, &registry.recent_rejections(), is_long_isolated)
+        {
             registry.set_rejected(refusal);
             return;
         }

@@ -28,16 +28,16 @@ pub async fn copy_as_new_cluster(from: &Path, to: &Path) -> io::Result<MemberIde
     }
     let last = RaftLogId::new(CommittedLeader::new(0), 0);
     let meta = SnapshotHeader {
-        last: Some(last),
+        last_log_id: Some(last),
         membership: RaftMembership::default(),
-        sessions: BatchDeduplicator::default(),
+        deduplicator: BatchDeduplicator::default(),
     };
     // Write the snapshot last, so no node can start from an incomplete directory.
     let Storage { mut log, metadata, snapshot_dir, .. } = Storage::open(to).map_err(add_path)?;
     // The log starts after the snapshot.
-    snapshot_dir.record_version(contents.version()).map_err(add_path)?;
+    snapshot_dir.raise_data_dir_version(contents.version()).map_err(add_path)?;
     log.purge(last).await.map_err(add_path)?;
     metadata.write(IDENTITY_KEY, &identity).map_err(add_path)?;
-    snapshot::write(&snapshot_dir.path_for(meta.last), &meta, &contents).map_err(add_path)?;
+    snapshot::write(&snapshot_dir.path_for(meta.last_log_id), &meta, &contents).map_err(add_path)?;
     Ok(identity)
 }

@@ -40,12 +40,13 @@ pub fn create_data_dir(
     let voters: BTreeSet<u64> = members.keys().copied().collect();
     let membership = Membership::new(vec![voters], members).map_err(io::Error::other)?;
     let membership = RaftMembership::new(Some(last), membership);
-    let meta = SnapshotHeader { last: Some(last), membership, sessions: BatchDeduplicator::default() };
+    let meta =
+        SnapshotHeader { last_log_id: Some(last), membership, deduplicator: BatchDeduplicator::default() };
     // Write the snapshot last, so no node can start from an incomplete directory.
     let Storage { metadata, snapshot_dir, .. } = Storage::open(data_dir)?;
-    snapshot_dir.record_version(keyspace.version())?;
+    snapshot_dir.raise_data_dir_version(keyspace.version())?;
     metadata.write(IDENTITY_KEY, identity)?;
-    snapshot::write(&snapshot_dir.path_for(meta.last), &meta, &keyspace.snapshot())
+    snapshot::write(&snapshot_dir.path_for(meta.last_log_id), &meta, &keyspace.snapshot())
 }
 
 /// Reads a stopped node's keyspace: the newest snapshot plus all later log entries, including uncommitted ones. Writes
@@ -59,7 +60,7 @@ pub fn read_keyspace(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSna
     }
     // This call writes nothing: it creates the `version` file only in a directory without a log.
     data_version::open(data_dir)?;
-    let (_lock, identity) = identity_copy::lock_and_read(&data_dir.join("state"))?;
+    let (_lock, identity) = identity_copy::lock_and_read_identity(&data_dir.join("state"))?;
     let snapshot_dir = SnapshotDir::from_path(data_dir.join("snapshots"));
     // A copy of the data directory may lack empty directories.
     let newest = if snapshot_dir.path().try_exists()? { snapshot_dir.newest_path()? } else { None };

@@ -15,10 +15,10 @@ use crate::raft::types::{BatchId, Peer, Proposal, RaftEntry, RaftLogId, RaftMemb
 
 impl Storage {
     /// Appends log entries that make this node the only member. As in etcd, this also commits all uncommitted entries.
-    /// Keys, index, cluster id and peer URLs are kept; `peer_urls` is used only if none are stored.
+    /// The keys, store index and cluster id do not change. `peer_urls` is used only if the node has no stored peer URLs.
     ///
     /// # Errors
-    /// There is no data, or the disk fails.
+    /// The data directory is empty, or the disk fails.
     pub fn force_new_cluster(&mut self, peer_urls: &[String]) -> io::Result<()> {
         let no_data_error =
             || io::Error::new(io::ErrorKind::NotFound, "there is no data to start a cluster from");
@@ -28,7 +28,7 @@ impl Storage {
             Some(path) => Some(snapshot::read_header(&path)?),
             None => None,
         };
-        let in_snapshot = saved.as_ref().and_then(|meta| meta.last);
+        let in_snapshot = saved.as_ref().and_then(|meta| meta.last_log_id);
         let last: RaftLogId = self.log.last_id()?.max(in_snapshot).ok_or_else(no_data_error)?;
         let last_membership: Option<Membership<u64, Peer>> = match self.log.last_membership()? {
             Some(membership) => Some(membership),
@@ -46,9 +46,9 @@ impl Storage {
         let at = LogTimestamp { clock: i64::MIN, wall: wall_nanos() };
         // Use the current start epoch for this batch only. Later batches get a higher epoch, so they are not mistaken
         // for duplicates.
-        let session = self.start_epoch;
-        self.start_epoch = self.metadata.next_start_epoch(session)?;
-        let batch_id = BatchId { node: me, session, seq: 1 };
+        let start_epoch = self.start_epoch;
+        self.start_epoch = self.metadata.next_start_epoch(start_epoch)?;
+        let batch_id = BatchId { node: me, start_epoch, seq: 1 };
         let alone = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));
         let alone = alone.map_err(io::Error::other)?;
         let log_id_at = |offset: u64| LogId::new(*last.committed_leader_id(), last.index + offset);
@@ -56,17 +56,17 @@ impl Storage {
             RaftEntry { log_id: log_id_at(1), payload: EntryPayload::Membership(alone) },
             RaftEntry {
                 log_id: log_id_at(2),
-                payload: EntryPayload::Normal(Proposal { at, ticket: batch_id, commands }),
+                payload: EntryPayload::Normal(Proposal { proposed_at: at, batch_id, commands }),
             },
         ];
         // The new bootstrap id makes this node and its former peers reject each other.
-        let founders = BTreeMap::new();
+        let initial_members = BTreeMap::new();
         self.save_join_record(JoinRecord {
             identity,
-            incarnation,
-            folders: data_dir_ids,
-            founds: true,
-            founders,
+            bootstrap_id: incarnation,
+            data_dir_ids,
+            took_part_in_bootstrap: true,
+            initial_members,
         })?;
         self.metadata.write(REJECTION_KEY, &None::<RejectionReason>)?;
         self.rejection = None;

@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use crate::raft::metadata_store::{MemberIdentity, MetadataStore};
 use crate::raft::storage::IDENTITY_KEY;
 
-/// Returns the identity stored in `database`, and a lock that keeps a node from starting until it is dropped.
+/// Locks `database` and reads the member identity from it. No node can start on this database until the returned lock
+/// file is dropped.
 ///
 /// # Errors
 /// A node is running, the database is unreadable or has no identity, or no temporary directory is writable.
-pub fn lock_and_read(database: &Path) -> io::Result<(File, MemberIdentity)> {
+pub fn lock_and_read_identity(database: &Path) -> io::Result<(File, MemberIdentity)> {
     let with_path =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", database.display()));
     // sled holds an exclusive flock(2) on this file.
@@ -49,18 +50,18 @@ fn read_identity_from_copy(database: &Path, parent: &Path) -> io::Result<Option<
     let path = parent.join(format!("muster-identity-{:016x}", crate::raft::random_id()?));
     DirBuilder::new().mode(0o700).create(&path).map_err(not_copied)?;
     let copy = TemporaryDirectory(path);
-    copy_contents(database, &copy.0).map_err(not_copied)?;
+    copy_dir_recursively(database, &copy.0).map_err(not_copied)?;
     MetadataStore::open(&copy.0)?.read(IDENTITY_KEY)
 }
 
 /// Copies a directory recursively. Permissions are not copied, so the copy of a read-only file is writable.
-fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_dir_recursively(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             fs::create_dir(&target)?;
-            copy_contents(&entry.path(), &target)?;
+            copy_dir_recursively(&entry.path(), &target)?;
         } else {
             io::copy(&mut File::open(entry.path())?, &mut File::create_new(target)?)?;
         }

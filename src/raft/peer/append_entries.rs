@@ -16,7 +16,8 @@ use super::wire::PeerResponse;
 use crate::raft::node::RaftNode;
 use crate::raft::types::TypeConfig;
 
-/// Maximum wait while the log is full. Shorter than [`APPEND_TIMEOUT`], so the leader learns the reason.
+/// Maximum time that an AppendEntries request waits while this follower's log is full. It is shorter than the leader's
+/// [`APPEND_TIMEOUT`], so that the leader gets a "log is full" error instead of a timeout.
 const LOG_SPACE_TIMEOUT: Duration = Duration::from_secs(4);
 
 const _: () = assert!(LOG_SPACE_TIMEOUT.as_millis() < APPEND_TIMEOUT.as_millis());
@@ -64,8 +65,8 @@ pub async fn handle_append_entries(
     answer.map_or_else(|error| PeerResponse::Failed(error.to_string()), PeerResponse::Append)
 }
 
-/// Returns whether this node accepted the sender of an AppendEntries as the current leader. A log conflict also counts
-/// as acceptance, so that a node follows the leader's cluster clock even while it waits for a snapshot.
+/// Returns whether this node's AppendEntries response recognizes the sender as the current leader. Every response except
+/// `HigherVote` does, including a log conflict.
 fn is_from_current_leader(answer: &AppendEntriesResponse<TypeConfig>) -> bool {
     !matches!(answer, AppendEntriesResponse::HigherVote(_))
 }

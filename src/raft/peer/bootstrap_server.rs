@@ -27,17 +27,17 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time for which a member's connection attempt is remembered.
 const RECENT_PEER_TTL: Duration = Duration::from_secs(10);
 
-/// Maximum number of connecting members to remember. Their ids are not verified, because the worst that a forged id can
-/// do is prevent a bootstrap.
+/// Maximum number of recently connected members to remember during bootstrap. The ids that they claim are not verified;
+/// a forged id can at worst block the bootstrap.
 const MAX_RECENT_PEERS: usize = 64;
 
 pub struct BootstrapServer {
     identity: PeerIdentity,
     state: Mutex<BootstrapState>,
-    /// Recent connection attempts. Maps the caller's member id to the member id that the caller tried to reach and the
-    /// time of the attempt.
-    recent_callers: Mutex<BTreeMap<u64, (u64, Instant)>>,
-    callers: PeerConnections,
+    /// Members that recently tried to connect, by member id. Each value holds the id that the member expected at this
+    /// address, and the time of the attempt.
+    recent_peers: Mutex<BTreeMap<u64, (u64, Instant)>>,
+    connections: PeerConnections,
 }
 
 impl BootstrapServer {
@@ -45,8 +45,8 @@ impl BootstrapServer {
         Self {
             identity,
             state: Mutex::new(state),
-            recent_callers: Mutex::default(),
-            callers: PeerConnections::default(),
+            recent_peers: Mutex::default(),
+            connections: PeerConnections::default(),
         }
     }
 
@@ -54,16 +54,16 @@ impl BootstrapServer {
         *self.state.lock().expect("bootstrap state lock poisoned") = state;
     }
 
-    /// Returns the running members of this cluster that recently connected. Each is mapped to the member id that it
-    /// tried to reach.
-    pub fn callers(&self) -> BTreeMap<u64, u64> {
-        let mut callers = self.recent_callers.lock().expect("recent callers lock poisoned");
+    /// Returns the members of this cluster that recently tried to connect. The key is the connecting member's id. The
+    /// value is the member id that it expected at this address.
+    pub fn recently_connected_peers(&self) -> BTreeMap<u64, u64> {
+        let mut callers = self.recent_peers.lock().expect("recent callers lock poisoned");
         callers.retain(|_, (_, at)| at.elapsed() < RECENT_PEER_TTL);
         callers.iter().map(|(caller, (target_id, _))| (*caller, *target_id)).collect()
     }
 
-    fn record_caller(&self, caller: u64, target_id: u64) {
-        let mut callers = self.recent_callers.lock().expect("recent callers lock poisoned");
+    fn record_connection_attempt(&self, caller: u64, target_id: u64) {
+        let mut callers = self.recent_peers.lock().expect("recent callers lock poisoned");
         if callers.len() < MAX_RECENT_PEERS || callers.contains_key(&caller) {
             callers.insert(caller, (target_id, Instant::now()));
         }
@@ -79,10 +79,11 @@ impl BootstrapServer {
             };
             match accepted {
                 Ok((stream, from)) => {
-                    let permit = match self.callers.acquire(from.ip()) {
+                    let permit = match self.connections.acquire(from.ip()) {
                         Ok(permit) => permit,
                         Err(limit_error) => {
-                            if let Some(before) = self.callers.should_log(from.ip(), &limit_error) {
+                            if let Some(before) = self.connections.should_log_refusal(from.ip(), &limit_error)
+                            {
                                 tracing::warn!(from = %from.ip(), reason = %limit_error, before, "peer refused during bootstrap: too many connections");
                             }
                             continue;
@@ -99,14 +100,14 @@ impl BootstrapServer {
                         let Ok(Err(error)) = exchange else { return };
                         tracing::debug!(%from, %error, "peer connection failed during bootstrap");
                         if error.kind() == io::ErrorKind::InvalidData
-                            && let Some(before) = server.callers.should_log(from.ip(), &error)
+                            && let Some(before) = server.connections.should_log_refusal(from.ip(), &error)
                         {
                             tracing::warn!(from = %from.ip(), reason = %error, before, "peer refused during bootstrap: invalid handshake");
                         }
                     });
                 }
                 Err(error) => {
-                    if let Some(before) = self.callers.accept_errors.should_log(&error.raw_os_error()) {
+                    if let Some(before) = self.connections.accept_errors.should_log(&error.raw_os_error()) {
                         tracing::warn!(%error, before, "cannot accept a peer connection during bootstrap; retrying");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -124,8 +125,8 @@ impl BootstrapServer {
         };
         let hello = wire::decode::<HandshakeRequest>(hello?)?.1.map_err(io::Error::other)?;
         if !hello.is_anonymous() {
-            if hello.card.cluster == self.identity.cluster && hello.card.incarnation != 0 {
-                self.record_caller(hello.card.member, hello.to);
+            if hello.identity.cluster == self.identity.cluster && hello.identity.incarnation != 0 {
+                self.record_connection_attempt(hello.identity.member, hello.target_id);
             }
             return sink
                 .send(wire::encode(
@@ -157,7 +158,7 @@ impl BootstrapServer {
                     PeerResponse::Word { cluster: self.identity.cluster, word: state }
                 }
                 Ok(_) => PeerResponse::Dismissed(self.not_joined_rejection()),
-                Err(error) => wire::decode_error_response(&error),
+                Err(error) => wire::response_for_decode_error(&error),
             };
             sink.send(wire::encode(number, &answer, version)?).await?;
         }
@@ -205,14 +206,17 @@ mod tests {
         };
         call(PeerIdentity { cluster: 9, ..test_identity(2, 5) }, 1).await;
         call(test_identity(3, 0), 1).await;
-        assert!(server.callers().is_empty(), "foreign and bootstrapping callers are ignored");
+        assert!(
+            server.recently_connected_peers().is_empty(),
+            "foreign and bootstrapping callers are ignored"
+        );
         call(test_identity(2, 5), 1).await;
         call(test_identity(4, 5), 8).await;
-        assert_eq!(server.callers(), BTreeMap::from([(2, 1), (4, 8)]));
+        assert_eq!(server.recently_connected_peers(), BTreeMap::from([(2, 1), (4, 8)]));
         for member in 100..300 {
-            server.record_caller(member, 1);
+            server.record_connection_attempt(member, 1);
         }
-        assert_eq!(server.callers().len(), MAX_RECENT_PEERS);
+        assert_eq!(server.recently_connected_peers().len(), MAX_RECENT_PEERS);
     }
 
     #[tokio::test]

@@ -29,8 +29,10 @@ use crate::trust::{MaybeTlsStream, WriteHalf};
 /// Maximum number of unanswered requests on one connection. It bounds the memory used when a member stops responding.
 const MAX_UNANSWERED_REQUESTS: usize = 8192;
 
-/// Delays between the pings that are sent while a reply is overdue. The pings speed up loss recovery: TCP retransmits a
-/// lost packet immediately if a later packet arrives, but otherwise only after 200 ms.
+/// Delays between the extra pings that are sent while a reply is overdue.
+///
+/// The pings help if the request's packet was lost. TCP detects a loss as soon as a later packet arrives. Without
+/// further traffic, it would retransmit only after 200 ms.
 const PACKET_LOSS_PROBE_DELAYS: [Duration; 3] =
     [Duration::from_millis(8), Duration::from_millis(16), Duration::from_millis(48)];
 
@@ -38,7 +40,7 @@ const PACKET_LOSS_PROBE_DELAYS: [Duration; 3] =
 const MIN_LINK_BYTES_PER_SECOND: u32 = 16 << 10;
 
 /// Delay before a member's next address is tried. Earlier connection attempts continue in parallel.
-const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(500);
+const ADDRESS_FALLBACK_DELAY: Duration = Duration::from_millis(500);
 
 /// A reconnecting channel to one member. Clones share the connection.
 #[derive(Clone)]
@@ -48,7 +50,7 @@ struct PeerChannelInner {
     connector: PeerConnector,
     addresses: Mutex<Vec<PeerAddress>>,
     /// The latest connection attempt. If it succeeded, its result holds the current connection.
-    attempt: Mutex<Option<ConnectAttempt>>,
+    connect_attempt: Mutex<Option<ConnectAttempt>>,
 }
 
 /// An attempt to connect, shared by all callers. It runs as a task, so a caller's timeout does not cancel it.
@@ -57,7 +59,7 @@ type ConnectAttempt = Shared<BoxFuture<'static, Result<PeerConnection, Arc<io::E
 /// Opens connections to one member.
 #[derive(Clone)]
 struct PeerConnector {
-    hello: HandshakeRequest,
+    handshake_request: HandshakeRequest,
     /// Verifies the peer's identity; `None` accepts any peer.
     registry: Option<Arc<PeerRegistry>>,
     versions: ClusterVersion,
@@ -68,7 +70,8 @@ struct PeerConnector {
 pub struct PeerConnection(Arc<PeerConnectionState>);
 
 struct PeerConnectionState {
-    /// Registry that is updated if the peer rejects this member; `None` on an anonymous connection.
+    /// Registry in which to record it if the peer rejects this member. It is `None` if this node connected without
+    /// identifying itself as a member.
     registry: Option<Arc<PeerRegistry>>,
     frames: mpsc::UnboundedSender<Bytes>,
     /// Version negotiated in the handshake.
@@ -79,7 +82,7 @@ struct PeerConnectionState {
 
 #[derive(Debug, Default)]
 struct PendingRequests {
-    next: u64,
+    last_request_number: u64,
     closed: bool,
     requests: HashMap<u64, oneshot::Sender<PeerResponse>>,
 }
@@ -93,19 +96,27 @@ impl PeerChannel {
         addresses: Vec<PeerAddress>,
         versions: ClusterVersion,
     ) -> Self {
-        let hello = HandshakeRequest::new(registry.identity().clone(), to);
-        Self::from_connector(PeerConnector { hello, registry: Some(registry), versions, dialer }, addresses)
+        let handshake_request = HandshakeRequest::new(registry.identity().clone(), to);
+        Self::from_connector(
+            PeerConnector { handshake_request, registry: Some(registry), versions, dialer },
+            addresses,
+        )
     }
 
-    /// Creates a channel to `host:port` addresses that sends `hello` and accepts any peer.
+    /// Creates a channel to `host:port` addresses. It sends the given handshake request and does not verify the peer's
+    /// identity.
     #[cfg(test)]
-    pub fn with_hello(hello: HandshakeRequest, addresses: Vec<String>, versions: ClusterVersion) -> Self {
+    pub fn with_hello(
+        handshake_request: HandshakeRequest,
+        addresses: Vec<String>,
+        versions: ClusterVersion,
+    ) -> Self {
         let addresses = addresses
             .iter()
             .filter_map(|address| PeerAddress::from_url(&format!("http://{address}")))
             .collect();
         Self::from_connector(
-            PeerConnector { hello, registry: None, versions, dialer: Dialer::default() },
+            PeerConnector { handshake_request, registry: None, versions, dialer: Dialer::default() },
             addresses,
         )
     }
@@ -114,7 +125,7 @@ impl PeerChannel {
         Self(Arc::new(PeerChannelInner {
             connector,
             addresses: Mutex::new(addresses),
-            attempt: Mutex::default(),
+            connect_attempt: Mutex::default(),
         }))
     }
 
@@ -131,7 +142,7 @@ impl PeerChannel {
         if self.has_lost_entries() {
             let message = format!(
                 "refusing to connect to member {:x}: {}",
-                self.0.connector.hello.to,
+                self.0.connector.handshake_request.target_id,
                 RejectionReason::LostEntries
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
@@ -146,19 +157,19 @@ impl PeerChannel {
 
     /// Returns the current connection if it is open. Does not connect.
     pub fn current_connection(&self) -> Option<PeerConnection> {
-        let attempt = self.0.attempt.lock().expect("peer connection lock poisoned").clone()?;
+        let attempt = self.0.connect_attempt.lock().expect("peer connection lock poisoned").clone()?;
         attempt.now_or_never()?.ok().filter(|connection| !connection.is_closed() && !self.has_lost_entries())
     }
 
     fn has_lost_entries(&self) -> bool {
-        let PeerConnector { hello, registry, .. } = &self.0.connector;
-        registry.as_ref().is_some_and(|registry| registry.has_lost_entries(hello.to))
+        let PeerConnector { handshake_request, registry, .. } = &self.0.connector;
+        registry.as_ref().is_some_and(|registry| registry.has_lost_entries(handshake_request.target_id))
     }
 
     /// Returns the latest connection attempt if it is still running or its connection is still open. Otherwise starts a
     /// new attempt.
     fn attempt(&self) -> ConnectAttempt {
-        let mut latest = self.0.attempt.lock().expect("peer connection lock poisoned");
+        let mut latest = self.0.connect_attempt.lock().expect("peer connection lock poisoned");
         let usable = |attempt: &&ConnectAttempt| match ConnectAttempt::clone(attempt).now_or_never() {
             None => true,
             Some(Ok(connection)) => !connection.is_closed(),
@@ -202,7 +213,7 @@ impl PeerConnector {
                     Some(Err(error)) => last_error = error,
                     None => return Err(last_error),
                 },
-                () = tokio::time::sleep(NEXT_ADDRESS_DELAY), if !is_last => {}
+                () = tokio::time::sleep(ADDRESS_FALLBACK_DELAY), if !is_last => {}
             }
         }
     }
@@ -219,17 +230,22 @@ impl PeerConnector {
     }
 
     async fn connect_and_handshake(&self, address: &PeerAddress) -> io::Result<PeerConnection> {
-        let Self { hello, registry, versions, dialer } = self;
+        let Self { handshake_request, registry, versions, dialer } = self;
         let stream = dialer.connect(address).await?;
-        let (connection, identity) = PeerConnection::open(stream, hello, versions, registry.clone()).await?;
+        let (connection, identity) =
+            PeerConnection::open(stream, handshake_request, versions, registry.clone()).await?;
         let Some(registry) = registry else { return Ok(connection) };
-        let accepted = if identity.member == hello.to {
+        let accepted = if identity.member == handshake_request.target_id {
             registry.accept_peer(&identity).await
         } else {
-            Err(RejectionReason::OtherMember(hello.to))
+            Err(RejectionReason::OtherMember(handshake_request.target_id))
         };
         if let Err(refusal) = accepted {
-            registry.log_rejection(hello.to, refusal, "rejecting a peer after connecting to it");
+            registry.log_rejection(
+                handshake_request.target_id,
+                refusal,
+                "rejecting a peer after connecting to it",
+            );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal));
         }
         registry.record_acceptance(identity.member);
@@ -242,13 +258,15 @@ pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / MIN_LINK_BYTES_PER_SECOND
 }
 
-/// Extracts the rejection that `error` wraps, if any.
+/// Returns the details if `error` was caused by a peer rejecting this member.
 pub fn peer_rejection(error: &io::Error) -> Option<PeerRejection> {
     error.get_ref()?.downcast_ref::<PeerRejection>().copied()
 }
 
-/// Records that a peer rejected this member, and converts the rejection to an I/O error. An `OtherMember` rejection is
-/// logged but not recorded, because it only means that this member dialed a wrong address.
+/// Records that a peer rejected this member, and converts the rejection to an I/O error.
+///
+/// An `OtherMember` rejection is only logged. It means that the address led to the wrong peer, which says nothing about
+/// this node's membership.
 fn record_rejection(registry: Option<&Arc<PeerRegistry>>, rejection: PeerRejection) -> io::Error {
     match (registry, rejection.refusal) {
         (Some(registry), refusal @ RejectionReason::OtherMember(_)) => {
@@ -260,7 +278,8 @@ fn record_rejection(registry: Option<&Arc<PeerRegistry>>, rejection: PeerRejecti
     io::Error::new(io::ErrorKind::PermissionDenied, rejection)
 }
 
-/// Records a rejection and returns it as an error; passes other responses through.
+/// Returns `response` unchanged, unless it says that the peer rejects this member. A rejection is recorded in `registry`
+/// and returned as an error.
 fn check_rejection(registry: Option<&Arc<PeerRegistry>>, response: PeerResponse) -> io::Result<PeerResponse> {
     match response {
         PeerResponse::Dismissed(rejection) => Err(record_rejection(registry, rejection)),
@@ -298,7 +317,7 @@ impl PeerConnection {
     /// Performs the client handshake on `stream`. Returns the connection and the peer's identity.
     pub async fn open(
         stream: MaybeTlsStream,
-        hello: &HandshakeRequest,
+        handshake_request: &HandshakeRequest,
         versions: &ClusterVersion,
         registry: Option<Arc<PeerRegistry>>,
     ) -> io::Result<(Self, PeerIdentity)> {
@@ -307,22 +326,23 @@ impl PeerConnection {
         let mut sink = FramedWrite::new(write_half, wire::codec());
         let mut source = FramedRead::new(read, wire::handshake_codec());
         // No version is negotiated yet, so the handshake uses the oldest encoding.
-        sink.send(wire::encode(0, &hello.with_cluster_version(versions), MIN_VERSION)?).await?;
-        let hello_response =
+        sink.send(wire::encode(0, &handshake_request.with_cluster_version(versions), MIN_VERSION)?).await?;
+        let handshake_response =
             source.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))?;
         let unreadable = |error| HandshakeError {
             why: format!("cannot decode the handshake response: {error}"),
             needed: None,
         };
-        let hello_response = wire::decode::<HandshakeResponse>(hello_response)?.1.map_err(unreadable)?;
-        let identity = match &hello_response {
+        let handshake_response =
+            wire::decode::<HandshakeResponse>(handshake_response)?.1.map_err(unreadable)?;
+        let identity = match &handshake_response {
             HandshakeResponse::Agreed { card: identity, .. } => identity.clone(),
             HandshakeResponse::Refused { .. } => PeerIdentity::default(),
             HandshakeResponse::Unwelcome(rejection) => {
                 return Err(record_rejection(registry.as_ref(), *rejection));
             }
         };
-        let version = handshake::check_response(hello_response, versions)?;
+        let version = handshake::check_response(handshake_response, versions)?;
         source.decoder_mut().set_max_frame_length(wire::MAX_FRAME_BYTES);
 
         let (frames, queue) = mpsc::unbounded_channel::<Bytes>();
@@ -363,21 +383,21 @@ impl PeerConnection {
         self.0.pending.lock().expect("open requests lock poisoned").closed
     }
 
-    /// Sends pings after request number `last_sent`, so that TCP notices a lost packet sooner. A ping is sent after each
-    /// delay in [`PACKET_LOSS_PROBE_DELAYS`], unless another request was sent in the meantime.
+    /// Sends extra pings while request number `last_sent` awaits its reply, so that TCP detects a lost packet sooner.
+    /// [`PACKET_LOSS_PROBE_DELAYS`] sets the timing. A ping is skipped if another request was sent in the meantime.
     async fn probe_for_packet_loss(&self, mut last_sent: u64) -> Infallible {
         for delay in PACKET_LOSS_PROBE_DELAYS {
             tokio::time::sleep(delay).await;
             let mut pending = self.0.pending.lock().expect("open requests lock poisoned");
-            if pending.next == last_sent
+            if pending.last_request_number == last_sent
                 && let Ok(ping) = wire::encode(last_sent + 1, &PeerRequest::Belong, self.0.version)
             {
-                pending.next += 1;
+                pending.last_request_number += 1;
                 // Ignore a send error, because the original request reports a broken connection. The reply to the ping
                 // is discarded.
                 let _ = self.0.frames.send(ping);
             }
-            last_sent = pending.next;
+            last_sent = pending.last_request_number;
         }
         std::future::pending().await
     }
@@ -405,8 +425,8 @@ impl PeerConnection {
                     "connection closed after {MAX_UNANSWERED_REQUESTS} requests without a response"
                 )));
             }
-            pending.next += 1;
-            let number = pending.next;
+            pending.last_request_number += 1;
+            let number = pending.last_request_number;
             pending.requests.insert(number, sender);
             number
         };

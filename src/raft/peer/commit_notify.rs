@@ -18,14 +18,16 @@ use crate::raft::types::TypeConfig;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
-/// Longest time after sending entries for which a commit index update may be held back. If entries are sent less often
-/// than this, updates are never held back.
+/// Maximum time that the leader delays a commit index update, in the hope of sending it together with the next log
+/// entries. The time counts from when entries were last sent.
 const MAX_COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(5);
 
-/// After a linearizable read on a follower, commit index updates are sent without delay for this long.
+/// Period after a follower's linearizable read during which the leader does not delay commit index updates. Such reads
+/// have to wait for those updates.
 const FOLLOWER_READ_WINDOW: Duration = Duration::from_millis(100);
 
-/// Time of the latest linearizable read through a follower. Such reads wait for commit notifications.
+/// Tracks when a follower last requested a linearizable read. While followers are reading, the leader sends commit index
+/// updates without delay.
 #[derive(Clone, Debug)]
 pub struct FollowerReadTracker(Arc<watch::Sender<Option<Instant>>>);
 
@@ -50,19 +52,19 @@ impl FollowerReadTracker {
 pub fn coalesce_commits<S>(
     requests: S,
     target: u64,
-    readers: FollowerReadTracker,
+    follower_reads: FollowerReadTracker,
 ) -> impl Stream<Item = AppendRequest> + Send + use<S>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin,
 {
-    coalesce_with_delay(MAX_COMMIT_NOTIFY_DELAY, requests, target, readers)
+    coalesce_with_delay(MAX_COMMIT_NOTIFY_DELAY, requests, target, follower_reads)
 }
 
 fn coalesce_with_delay<S>(
     max_delay: Duration,
     requests: S,
     target: u64,
-    readers: FollowerReadTracker,
+    follower_reads: FollowerReadTracker,
 ) -> impl Stream<Item = AppendRequest> + Send + use<S>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin,
@@ -70,10 +72,10 @@ where
     let sender = CommitCoalescer {
         requests: requests.fuse(),
         target,
-        readers,
+        follower_reads,
         max_delay,
         last_sent_at: None,
-        may_delay: false,
+        may_delay_commit_update: false,
     };
     stream::unfold(sender, |mut sender| async move { Some((sender.next().await?, sender)) })
 }
@@ -81,20 +83,20 @@ where
 struct CommitCoalescer<S> {
     requests: Fuse<S>,
     target: u64,
-    readers: FollowerReadTracker,
+    follower_reads: FollowerReadTracker,
     max_delay: Duration,
     /// Time when entries were last sent.
     last_sent_at: Option<Instant>,
-    /// Whether commit index updates may be held back. This is true while entries are sent in quick succession. It is
-    /// false if the follower proposed the latest entries, because its clients are waiting for them.
-    may_delay: bool,
+    /// Whether a commit index update may be delayed until the next entries are sent. This requires that entries are
+    /// being sent in quick succession, and that no client of the follower is waiting for the latest entries.
+    may_delay_commit_update: bool,
 }
 
 impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
     async fn next(&mut self) -> Option<AppendRequest> {
         let mut request = self.requests.next().await?;
         while request.entries.is_empty() {
-            let mut reads = self.readers.0.subscribe();
+            let mut reads = self.follower_reads.0.subscribe();
             let Some(until) = self.coalescing_deadline() else { break };
             tokio::select! {
                 next = self.requests.next() => match next {
@@ -102,7 +104,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
                     Some(next) => request = next,
                     None => break,
                 },
-                // Cannot fail: `self.readers` holds the sender.
+                // Cannot fail: `self.follower_reads` holds the sender.
                 _ = reads.changed() => {}
                 () = tokio::time::sleep_until(until) => break,
             }
@@ -114,17 +116,17 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
     }
 
     fn coalescing_deadline(&self) -> Option<Instant> {
-        let until = self.last_sent_at.filter(|_| self.may_delay)? + self.max_delay;
-        (Instant::now() < until && !self.readers.is_active()).then_some(until)
+        let until = self.last_sent_at.filter(|_| self.may_delay_commit_update)? + self.max_delay;
+        (Instant::now() < until && !self.follower_reads.is_active()).then_some(until)
     }
 
     fn record_entries(&mut self, request: &AppendRequest) {
         let now = Instant::now();
         let target_may_wait = request.entries.iter().any(|entry| match &entry.payload {
-            EntryPayload::Normal(proposal) => proposal.ticket.node == self.target,
+            EntryPayload::Normal(proposal) => proposal.batch_id.node == self.target,
             EntryPayload::Blank | EntryPayload::Membership(_) => true,
         });
-        self.may_delay =
+        self.may_delay_commit_update =
             !target_may_wait && self.last_sent_at.is_some_and(|last| now < last + self.max_delay);
         self.last_sent_at = Some(now);
     }
@@ -143,7 +145,8 @@ mod tests {
 
     const TARGET: u64 = 2;
 
-    /// Long enough for a slow machine to send the next entries.
+    /// Maximum delay of commit index updates in these tests. It is long, so that it does not expire early on a slow
+    /// machine.
     const TEST_DELAY: Duration = Duration::from_secs(1);
 
     fn id(index: u64) -> RaftLogId {
@@ -153,9 +156,12 @@ mod tests {
     /// Builds a request that ends at index `last`: one entry proposed by `node`, or a commit notification if `None`.
     fn request(last: u64, node: Option<u64>) -> AppendRequest {
         let entry = |node| {
-            let batch_id = BatchId { node, session: 1, seq: last };
-            let proposal =
-                Proposal { at: LogTimestamp { clock: 0, wall: 0 }, ticket: batch_id, commands: Bytes::new() };
+            let batch_id = BatchId { node, start_epoch: 1, seq: last };
+            let proposal = Proposal {
+                proposed_at: LogTimestamp { clock: 0, wall: 0 },
+                batch_id,
+                commands: Bytes::new(),
+            };
             Entry { log_id: id(last), payload: EntryPayload::Normal(proposal) }
         };
         AppendEntriesRequest {

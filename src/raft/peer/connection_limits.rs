@@ -13,8 +13,8 @@ use crate::repeats::LogThrottle;
 const MAX_ANONYMOUS_PER_ADDRESS: usize = 32;
 const MAX_ANONYMOUS_CONNECTIONS: usize = 128;
 
-/// Maximum connections from one member. It leaves room for one per traffic class, plus broken connections that are not
-/// yet detected.
+/// Maximum number of connections from one member. A member needs three: for control messages, log entries and snapshots.
+/// The rest allows for broken connections that have not timed out yet.
 const MAX_CONNECTIONS_PER_MEMBER: usize = 16;
 
 const MAX_MEMBER_CONNECTIONS: usize = 192;
@@ -35,8 +35,8 @@ pub enum PeerLimitError {
 #[derive(Clone, Debug, Default)]
 pub struct PeerConnections {
     counts: Arc<Mutex<PeerConnectionCounts>>,
-    pub transfers: IncomingTransfers,
-    refusal_log: Arc<LogThrottle<(IpAddr, String)>>,
+    pub snapshot_transfers: IncomingTransfers,
+    refusal_log_throttle: Arc<LogThrottle<(IpAddr, String)>>,
     /// Throttles the logging of accept errors, by errno.
     pub accept_errors: Arc<LogThrottle<Option<i32>>>,
     /// Throttles the logging of invalid received snapshots.
@@ -58,12 +58,13 @@ pub struct PeerPermit {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PermitOwner {
-    Unknown(IpAddr),
+    Anonymous(IpAddr),
     Member(u64),
 }
 
 impl PeerConnections {
-    /// Acquires a permit for a new, still anonymous connection. On error, close the connection.
+    /// Counts a new connection against the limit for peers that have not identified themselves yet. On error, the caller
+    /// must close the connection.
     pub fn acquire(&self, from: IpAddr) -> Result<PeerPermit, PeerLimitError> {
         let mut counts = self.counts.lock().expect("peer connection counts lock poisoned");
         if counts.anonymous.values().sum::<usize>() >= MAX_ANONYMOUS_CONNECTIONS {
@@ -73,17 +74,19 @@ impl PeerConnections {
             return Err(PeerLimitError::Address);
         }
         *counts.anonymous.entry(from).or_default() += 1;
-        Ok(PeerPermit { counts: self.counts.clone(), holder: PermitOwner::Unknown(from) })
+        Ok(PeerPermit { counts: self.counts.clone(), holder: PermitOwner::Anonymous(from) })
     }
 
-    /// Throttles logging per address and reason. Returns the number of suppressed messages if this one should be logged.
-    pub fn should_log(&self, from: IpAddr, reason: &dyn std::fmt::Display) -> Option<u64> {
-        self.refusal_log.should_log(&(from, reason.to_string()))
+    /// Decides whether to log a refused connection, with a rate limit for each address and reason. Returns `None` to
+    /// suppress the message. Otherwise returns how many messages were suppressed before it.
+    pub fn should_log_refusal(&self, from: IpAddr, reason: &dyn std::fmt::Display) -> Option<u64> {
+        self.refusal_log_throttle.should_log(&(from, reason.to_string()))
     }
 }
 
 impl PeerPermit {
-    /// Moves the permit from the anonymous quota to that of `member`. On error, close the connection.
+    /// Counts this connection against the limit of `member` instead of the limit for unidentified peers. On error, the
+    /// caller must close the connection.
     pub fn assign_to_member(&mut self, member: u64) -> Result<(), PeerLimitError> {
         let mut counts = self.counts.lock().expect("peer connection counts lock poisoned");
         if counts.members.values().sum::<usize>() >= MAX_MEMBER_CONNECTIONS {
@@ -119,7 +122,7 @@ impl PeerConnectionCounts {
             }
         }
         match holder {
-            PermitOwner::Unknown(from) => decrement_count(&mut self.anonymous, from),
+            PermitOwner::Anonymous(from) => decrement_count(&mut self.anonymous, from),
             PermitOwner::Member(id) => decrement_count(&mut self.members, id),
         }
     }

@@ -11,8 +11,8 @@ use super::handshake::{
 };
 use super::identity::{KnownPeer, PeerIdentity};
 use super::wire::{
-    MAX_HANDSHAKE_FRAME_BYTES, PeerRequest, PeerResponse, decode, decode_error_response, encode,
-    handshake_codec,
+    MAX_HANDSHAKE_FRAME_BYTES, PeerRequest, PeerResponse, decode, encode, handshake_codec,
+    response_for_decode_error,
 };
 use crate::format::CURRENT_VERSION;
 use crate::keyspace::batch;
@@ -29,7 +29,7 @@ pub fn hello(input: &[u8]) {
         assert!(frame.len() <= MAX_HANDSHAKE_FRAME_BYTES);
         if let Some(hello) = check_round_trip::<HandshakeRequest>(&frame) {
             let known = KnownPeer { data_dir_id: Some(3), start_epochs: [4, 5], has_lost_entries: false };
-            let _ = (negotiate_version(&hello, &versions), me.check_peer(&hello.card, known));
+            let _ = (negotiate_version(&hello, &versions), me.check_peer(&hello.identity, known));
         }
         if let Some(response) = check_round_trip::<HandshakeResponse>(&frame) {
             let _ = check_response(response, &versions);
@@ -56,7 +56,7 @@ pub fn message(input: &[u8]) {
 /// Checks that a decodable frame survives re-encoding and stays within about twice its size.
 fn check_round_trip<T: Serialize + DeserializeOwned>(frame: &[u8]) -> Option<T> {
     let (number, message) = decode::<T>(frame.into()).ok()?;
-    let message = message.inspect_err(|error| drop(decode_error_response(error))).ok()?;
+    let message = message.inspect_err(|error| drop(response_for_decode_error(error))).ok()?;
     let written = encode(number, &message, CURRENT_VERSION).expect("encode the decoded value");
     assert!(written.len() <= 2 * frame.len() + 64, "{} bytes became {}", frame.len(), written.len());
     let (_, again) = decode::<T>((&*written).into()).expect("it has a number");

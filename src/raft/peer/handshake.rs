@@ -10,7 +10,7 @@ use crate::format::{MIN_VERSION, Version, max_supported_version};
 use crate::raft::cluster_version::ClusterVersion;
 use crate::trust::TLS_HANDSHAKE_RECORD;
 
-/// The preface without the protocol version. No HTTP request starts with these bytes.
+/// Bytes that start every peer connection, followed by the protocol version. No HTTP request starts with them.
 const PREFACE_PREFIX: &[u8; 12] = b"MUSTER-PEER/";
 
 /// Version of the framing and the handshake, as an ASCII digit.
@@ -19,7 +19,8 @@ const PROTOCOL_VERSION: u8 = b'2';
 /// The first bytes of every peer connection.
 pub const PREFACE: &[u8; 14] = b"MUSTER-PEER/2\n";
 
-/// Checks the peer's preface. The error distinguishes another protocol version, TLS and unrelated traffic.
+/// Checks the first bytes that a peer sends on a connection. The error says whether the peer uses another protocol
+/// version, TLS or an unrelated protocol.
 pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
     if preface == PREFACE {
         return Ok(());
@@ -43,15 +44,20 @@ pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeRequest {
     /// Identity of the connecting node.
-    pub card: PeerIdentity,
+    #[serde(rename = "card")]
+    pub identity: PeerIdentity,
     /// Member id that the caller expects to reach.
-    pub to: u64,
+    #[serde(rename = "to")]
+    pub target_id: u64,
     /// Oldest version that the caller supports.
-    pub lowest: Version,
+    #[serde(rename = "lowest")]
+    pub min_version: Version,
     /// Newest version that the caller supports.
-    pub highest: Version,
+    #[serde(rename = "highest")]
+    pub max_version: Version,
     /// Cluster version known to the caller.
-    pub reached: Version,
+    #[serde(rename = "reached")]
+    pub cluster_version: Version,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +71,7 @@ pub enum HandshakeResponse {
     /// The versions are incompatible or a connection limit is reached. The connection closes.
     Refused {
         why: String,
-        /// The cluster version, if the caller is too old for it.
+        /// Version to which the connecting node must upgrade. It is set only if that node is too old for the cluster.
         needed: Option<Version>,
     },
     /// The caller's identity is rejected. The connection closes.
@@ -76,7 +82,7 @@ pub enum HandshakeResponse {
 #[error("refused: {why}")]
 pub struct HandshakeError {
     pub why: String,
-    /// The cluster version, if the caller is too old for it.
+    /// Version to which the connecting node must upgrade. It is set only if that node is too old for the cluster.
     pub needed: Option<Version>,
 }
 
@@ -87,14 +93,15 @@ impl From<HandshakeError> for io::Error {
 }
 
 impl HandshakeRequest {
-    /// Creates a request to member `to`. Call [`HandshakeRequest::with_cluster_version`] before sending it.
-    pub fn new(identity: PeerIdentity, to: u64) -> Self {
+    /// Creates a handshake request for member `target_id`. Call [`HandshakeRequest::with_cluster_version`] before
+    /// sending it.
+    pub fn new(identity: PeerIdentity, target_id: u64) -> Self {
         Self {
-            card: identity,
-            to,
-            lowest: MIN_VERSION,
-            highest: max_supported_version(),
-            reached: MIN_VERSION,
+            identity,
+            target_id,
+            min_version: MIN_VERSION,
+            max_version: max_supported_version(),
+            cluster_version: MIN_VERSION,
         }
     }
 
@@ -105,59 +112,60 @@ impl HandshakeRequest {
     }
 
     pub fn is_anonymous(&self) -> bool {
-        self.card.member == 0
+        self.identity.member == 0
     }
 
     pub fn with_cluster_version(&self, versions: &ClusterVersion) -> Self {
-        Self { reached: versions.current(), ..self.clone() }
+        Self { cluster_version: versions.current(), ..self.clone() }
     }
 }
 
-/// Server side: picks the newest version that both sides support, which must not be below the cluster version. If this
-/// node is too old, records that in `versions`.
+/// Picks the version for an incoming connection: the newest one that both sides support. Fails if either side is too old
+/// for the cluster. If this node is the outdated side, the required version is recorded in `versions`.
 pub fn negotiate_version(
-    hello: &HandshakeRequest,
+    request: &HandshakeRequest,
     versions: &ClusterVersion,
 ) -> Result<Version, HandshakeError> {
     let (own_version, cluster_version) = (max_supported_version(), versions.current());
     let refused =
         |reason: fmt::Arguments<'_>, needed| Err(HandshakeError { why: reason.to_string(), needed });
-    if hello.highest < cluster_version {
-        let peer_version = hello.highest;
+    if request.max_version < cluster_version {
+        let peer_version = request.max_version;
         let reason = format_args!(
             "the cluster is at version {cluster_version}, but the connecting member supports only up to \
              {peer_version}: it needs Muster {cluster_version} or later"
         );
         return refused(reason, Some(cluster_version));
     }
-    if hello.reached > own_version {
-        versions.record_required_version(hello.reached);
+    if request.cluster_version > own_version {
+        versions.record_required_version(request.cluster_version);
         return refused(
             format_args!("the contacted member supports only versions up to {own_version}"),
             None,
         );
     }
-    let version = hello.highest.min(own_version);
-    if version < hello.lowest.max(MIN_VERSION) {
+    let version = request.max_version.min(own_version);
+    if version < request.min_version.max(MIN_VERSION) {
         let reason = format_args!(
             "no common version: the connecting member supports {} to {}, the contacted member {MIN_VERSION} to \
              {own_version}; upgrade one version at a time",
-            hello.lowest, hello.highest
+            request.min_version, request.max_version
         );
         return refused(reason, None);
     }
     Ok(version)
 }
 
-/// Client side: returns the negotiated version. If this node is too old, records that in `versions`.
+/// Checks the server's handshake response and returns the negotiated version. If the response says that this node is too
+/// old, the required version is recorded in `versions`.
 ///
 /// # Errors
-/// The peer refused, or chose a version that is unsupported or below the cluster version.
+/// The peer refused the connection, or chose a version that is unsupported or below the cluster version.
 pub fn check_response(
-    hello_response: HandshakeResponse,
+    response: HandshakeResponse,
     versions: &ClusterVersion,
 ) -> Result<Version, HandshakeError> {
-    match hello_response {
+    match response {
         HandshakeResponse::Agreed { version, .. }
             if version < versions.current() || version > max_supported_version() =>
         {
@@ -190,9 +198,9 @@ mod tests {
         let hello = HandshakeRequest::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
             .with_cluster_version(&versions);
         assert_eq!(negotiate_version(&hello, &versions), Ok(max_supported_version()));
-        let newer = HandshakeRequest { highest: NEXT, ..hello.clone() };
+        let newer = HandshakeRequest { max_version: NEXT, ..hello.clone() };
         assert_eq!(negotiate_version(&newer, &versions), Ok(max_supported_version()));
-        let far = HandshakeRequest { highest: NEXT, lowest: NEXT, ..hello };
+        let far = HandshakeRequest { max_version: NEXT, min_version: NEXT, ..hello };
         let reason = negotiate_version(&far, &versions).unwrap_err().why;
         assert!(reason.contains("no common version"), "{reason}");
     }
@@ -209,21 +217,21 @@ mod tests {
         let caller = ClusterVersion::unknown();
         let HandshakeError { why: reason, needed } = refused.clone();
         assert_eq!(check_response(HandshakeResponse::Refused { why: reason, needed }, &caller), Err(refused));
-        assert_eq!(caller.unsupported_version(), Some(NEXT));
+        assert_eq!(caller.required_upgrade_version(), Some(NEXT));
     }
 
     #[test]
     fn only_a_newer_cluster_version_marks_this_node_unsupported() {
         let versions = ClusterVersion::unknown();
         let hello = HandshakeRequest {
-            lowest: NEXT,
-            highest: NEXT,
+            min_version: NEXT,
+            max_version: NEXT,
             ..HandshakeRequest::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
         };
         assert!(negotiate_version(&hello, &versions).is_err());
-        assert_eq!(versions.unsupported_version(), None);
-        assert!(negotiate_version(&HandshakeRequest { reached: NEXT, ..hello }, &versions).is_err());
-        assert_eq!(versions.unsupported_version(), Some(NEXT));
+        assert_eq!(versions.required_upgrade_version(), None);
+        assert!(negotiate_version(&HandshakeRequest { cluster_version: NEXT, ..hello }, &versions).is_err());
+        assert_eq!(versions.required_upgrade_version(), Some(NEXT));
     }
 
     #[test]

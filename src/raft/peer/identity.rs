@@ -14,11 +14,12 @@ pub struct PeerIdentity {
     pub member: u64,
     /// Random id chosen when the cluster was bootstrapped.
     pub incarnation: u64,
-    /// Data directory id.
+    /// Random id of the member's data directory.
     pub folder: u64,
-    /// Start epoch: a number that increases each time the member starts.
+    /// Number that increases each time the member starts.
     pub run: u64,
-    /// Start epoch (`run`) of the member's previous start, read from its data directory. It is 0 on the first start.
+    /// Value that `start_epoch` had when the member previously started from this data directory. It is 0 on the first
+    /// start.
     pub previous: u64,
 }
 crate::format::extendable!(PeerIdentity);
@@ -40,8 +41,8 @@ pub enum RejectionReason {
     /// The cluster has registered a different data directory for this member.
     #[error("its data directory is not the one registered with the cluster")]
     OtherFolder,
-    /// The member runs from an outdated copy of its data directory: peers have seen a later start of the member than the
-    /// copy records. Holds the number (epoch) of that later start.
+    /// The member runs from an outdated copy of its data directory. Peers detect this because they remember a start of
+    /// the member that is missing from the copy. Holds the epoch number of that start.
     #[error("its data directory is an older copy, with no record of a later start (epoch {0:x})")]
     OlderCopy(u64),
     #[error("it has lost acknowledged log entries, so its data directory is stale")]
@@ -52,7 +53,7 @@ pub enum RejectionReason {
     /// The member was excluded by `--force-new-cluster`.
     #[error("it was excluded from the cluster by --force-new-cluster")]
     LeftBehind,
-    /// Another node runs at the member's address with the same data directory id.
+    /// The member is running twice: another node with a copy of the same data directory responds at its address.
     #[error("another node with the same data runs at the address of this member")]
     Twice,
 }
@@ -75,14 +76,15 @@ crate::format::extendable!(PeerRejection);
 pub struct KnownPeer {
     /// Id of the data directory registered for the peer; `None` if there is none yet.
     pub data_dir_id: Option<u64>,
-    /// Number (epoch) of the peer's latest known start. The first value comes from handshakes with the peer, and the
-    /// second from the Raft log.
+    /// The peer's latest start epoch (a number that increases with each restart), according to two sources: handshakes
+    /// with the peer, and the Raft log.
     pub start_epochs: [u64; 2],
     pub has_lost_entries: bool,
 }
 
 impl PeerIdentity {
-    /// Checks the peer identity `other` against this member's identity and the recorded facts `known`.
+    /// Checks whether to accept a peer that presents the identity `other`. The peer must belong to this member's
+    /// cluster, and must match what was recorded about it earlier (`known`).
     pub fn check_peer(&self, other: &Self, known: KnownPeer) -> Result<(), RejectionReason> {
         if other.cluster != self.cluster {
             return Err(RejectionReason::OtherCluster);
@@ -107,14 +109,14 @@ impl PeerIdentity {
     }
 }
 
-/// Decides whether this member must stop, given the rejections that it received from its peers. The required number of
-/// rejections depends on the reason:
+/// Decides whether this member must stop because its peers reject it. The required evidence depends on the reason:
 ///
-/// - `Removed` or `OtherMember`: one, because these reasons are certain.
-/// - A different bootstrap: a majority of all members, because a single node can bootstrap an unrelated cluster with the
-///   same id. After long isolation, one `LeftBehind` is enough.
-/// - A wrong, stale or duplicated data directory: the acting leader, a majority, or all other members.
-pub fn decide_rejection(
+/// - The member was removed, or runs at another member's address: one rejection is enough.
+/// - The peers belong to a separately bootstrapped cluster: a majority must say so, because a single peer could be the
+///   one in the wrong cluster.
+/// - The member was excluded by `--force-new-cluster`: a majority must say so, or one peer if `is_long_isolated` is set.
+/// - The data directory is wrong, stale or duplicated: the leader, a majority or all other members must say so.
+pub fn confirmed_rejection_reason(
     me: u64,
     members: &[u64],
     rejections: &BTreeMap<u64, PeerRejection>,
@@ -226,7 +228,8 @@ mod tests {
     fn rejection_by_a_majority_or_the_leader_stops_a_member() {
         let other = RejectionReason::OtherFolder;
         let three = [1, 2, 3];
-        let decision = |members: &[u64], by: &[_]| decide_rejection(1, members, &rejections_from(by), true);
+        let decision =
+            |members: &[u64], by: &[_]| confirmed_rejection_reason(1, members, &rejections_from(by), true);
         assert_eq!(decision(&three, &[(2, other, false)]), None);
         assert_eq!(decision(&three, &[(2, other, true)]), Some(other));
         assert_eq!(decision(&three, &[(2, other, false), (3, other, false)]), Some(other));
@@ -241,7 +244,8 @@ mod tests {
     #[test]
     fn lone_leader_of_another_incarnation_stops_no_member() {
         let other = RejectionReason::OtherFounding(7);
-        let decision = |members: &[u64], by: &[_]| decide_rejection(1, members, &rejections_from(by), true);
+        let decision =
+            |members: &[u64], by: &[_]| confirmed_rejection_reason(1, members, &rejections_from(by), true);
         assert_eq!(decision(&[1, 2, 3], &[(2, other, true)]), None);
         assert_eq!(decision(&[1, 2], &[(2, other, true)]), None, "each would end the other");
         assert_eq!(decision(&[1, 2, 3], &[(2, other, true), (3, other, false)]), Some(other));
@@ -252,14 +256,14 @@ mod tests {
     #[test]
     fn forced_new_cluster_stops_only_isolated_members() {
         let by = rejections_from(&[(2, RejectionReason::LeftBehind, true)]);
-        assert_eq!(decide_rejection(1, &[1, 2, 3], &by, false), None);
-        assert_eq!(decide_rejection(1, &[1, 2, 3], &by, true), Some(RejectionReason::LeftBehind));
+        assert_eq!(confirmed_rejection_reason(1, &[1, 2, 3], &by, false), None);
+        assert_eq!(confirmed_rejection_reason(1, &[1, 2, 3], &by, true), Some(RejectionReason::LeftBehind));
     }
 
     #[test]
     fn one_report_of_removal_or_wrong_id_stops_a_member() {
         let three = [1, 2, 3];
-        let decision = |by: &[_]| decide_rejection(1, &three, &rejections_from(by), false);
+        let decision = |by: &[_]| confirmed_rejection_reason(1, &three, &rejections_from(by), false);
         assert_eq!(decision(&[(2, RejectionReason::Removed, false)]), Some(RejectionReason::Removed));
         let wrong_member = RejectionReason::OtherMember(3);
         assert_eq!(decision(&[(2, wrong_member, false)]), Some(wrong_member));

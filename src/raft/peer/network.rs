@@ -24,7 +24,7 @@ use super::pipeline::pipeline_requests;
 use super::registry::PeerRegistry;
 use super::round_trips::{MIN_RTT_FOR_PIPELINING, RoundTripTimes};
 use super::snapshot_sender::send_snapshot;
-use super::wire::{PeerRequest, PeerResponse, unexpected_response};
+use super::wire::{PeerRequest, PeerResponse, unexpected_response_error};
 use crate::raft::log::purge_holds::LogRetentionHolds;
 use crate::raft::metrics::PeerMetrics;
 use crate::raft::settings::RaftSettings;
@@ -53,23 +53,24 @@ struct PeerNetworkInner {
     dialer: Dialer,
     statistics: Arc<RaftStatistics>,
     state: StateMachine,
-    announced_purge: watch::Receiver<u64>,
+    first_kept_index: watch::Receiver<u64>,
     channels: Mutex<HashMap<(u64, TrafficClass), (Peer, PeerChannel)>>,
-    readers: FollowerReadTracker,
+    follower_reads: FollowerReadTracker,
     round_trips: RoundTripTimes,
-    purge_holds: LogRetentionHolds,
-    heartbeat: Duration,
+    log_retention_holds: LogRetentionHolds,
+    heartbeat_interval: Duration,
 }
 
 impl PeerNetwork {
-    /// Creates the network layer without connecting to any peer. `state` supplies the cluster clock, which is sent with
-    /// each AppendEntries. `announced_purge` holds the first log index that compaction will keep; replication of earlier
-    /// entries is aborted.
+    /// Creates the network layer without connecting to any peer.
+    ///
+    /// `state` supplies the cluster time that is sent with each AppendEntries. `first_kept_index` is the first log index
+    /// that compaction will keep. Replication of earlier entries is aborted.
     pub fn new(
         registry: Arc<PeerRegistry>,
         statistics: Arc<RaftStatistics>,
         state: StateMachine,
-        announced_purge: watch::Receiver<u64>,
+        first_kept_index: watch::Receiver<u64>,
         settings: &RaftSettings,
     ) -> Self {
         Self(Arc::new(PeerNetworkInner {
@@ -77,12 +78,12 @@ impl PeerNetwork {
             dialer: settings.dialer.clone(),
             statistics,
             state,
-            announced_purge,
+            first_kept_index,
             channels: Mutex::default(),
-            readers: FollowerReadTracker::default(),
+            follower_reads: FollowerReadTracker::default(),
             round_trips: RoundTripTimes::default(),
-            purge_holds: LogRetentionHolds::default(),
-            heartbeat: settings.heartbeat_interval,
+            log_retention_holds: LogRetentionHolds::default(),
+            heartbeat_interval: settings.heartbeat_interval,
         }))
     }
 
@@ -91,15 +92,15 @@ impl PeerNetwork {
     }
 
     pub fn follower_reads(&self) -> &FollowerReadTracker {
-        &self.0.readers
+        &self.0.follower_reads
     }
 
     pub fn round_trips(&self) -> &RoundTripTimes {
         &self.0.round_trips
     }
 
-    pub fn purge_holds(&self) -> &LogRetentionHolds {
-        &self.0.purge_holds
+    pub fn log_retention_holds(&self) -> &LogRetentionHolds {
+        &self.0.log_retention_holds
     }
 
     pub fn dialer(&self) -> &Dialer {
@@ -128,8 +129,8 @@ impl PeerNetwork {
         channel
     }
 
-    /// Updates channel addresses and drops the channels of former members. Open connections stay open. Channels that
-    /// openraft holds use the new addresses when they reconnect.
+    /// Applies a membership change: updates each member's addresses and drops the channels to removed members. New
+    /// addresses take effect at the next reconnect; open connections stay open.
     pub fn update_members(&self, members: &BTreeMap<u64, Peer>) {
         let mut channels = self.0.channels.lock().expect("peer channels lock poisoned");
         channels.retain(|(id, _), (known, channel)| {
@@ -151,10 +152,10 @@ fn parse_addresses(peer: &Peer) -> Vec<PeerAddress> {
 pub struct PeerClient {
     target: u64,
     channel: PeerChannel,
-    /// Carries votes, which must not wait behind log entries.
-    control: PeerChannel,
+    /// Separate channel for vote requests, so that they do not queue behind log entries.
+    control_channel: PeerChannel,
     class: TrafficClass,
-    appends: AppendStatistics,
+    append_statistics: AppendStatistics,
     peers: PeerNetwork,
 }
 
@@ -175,9 +176,11 @@ impl AppendStatistics {
 
     /// Records the follower's match index from an AppendEntries response.
     ///
-    /// Fails if the follower reports a conflict at entry `prev` although it had acknowledged that entry before this
-    /// request was sent (`was_acknowledged`). The follower has then lost data, and passing the conflict on would stall
-    /// openraft. Other conflicts are normal, because requests can overtake each other.
+    /// Fails if the follower reports a conflict at entry `prev`, which it has already acknowledged. Openraft would stall
+    /// on such a response.
+    ///
+    /// `was_acknowledged` says that the acknowledgement arrived before this request was sent. Reordering cannot explain
+    /// the conflict then, so the follower is marked as having lost data.
     fn check_response(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,
@@ -220,10 +223,11 @@ impl PeerNetwork {
     fn build_client(&self, target: u64, node: &Peer, class: TrafficClass) -> PeerClient {
         let statistics = self.0.statistics.clone();
         let metrics = statistics.metrics().peer(target);
-        let appends = AppendStatistics { target, statistics, metrics, registry: self.0.registry.clone() };
-        let (channel, control) =
+        let append_statistics =
+            AppendStatistics { target, statistics, metrics, registry: self.0.registry.clone() };
+        let (channel, control_channel) =
             (self.channel(target, node, class), self.channel(target, node, TrafficClass::Control));
-        PeerClient { target, channel, control, class, appends, peers: self.clone() }
+        PeerClient { target, channel, control_channel, class, append_statistics, peers: self.clone() }
     }
 }
 
@@ -259,9 +263,9 @@ fn to_rpc_error(error: &io::Error) -> RpcError {
 #[derive(Default)]
 struct AppendPosition {
     term: u64,
-    /// Index before the first entry.
+    /// Log index that precedes the request's first entry (Raft's `prevLogIndex`).
     prev: Option<u64>,
-    /// Index of the last entry; `prev` if there are no entries.
+    /// Log index of the request's last entry. It equals `prev` if the request has no entries.
     last: Option<u64>,
 }
 
@@ -278,9 +282,9 @@ impl PeerClient {
         request: PeerRequest,
         timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        match self.control.call(&request, timeout).await {
+        match self.control_channel.call(&request, timeout).await {
             Ok(PeerResponse::Vote(answer)) => Ok(answer),
-            Ok(other) => Err(to_rpc_error(&unexpected_response(other))),
+            Ok(other) => Err(to_rpc_error(&unexpected_response_error(other))),
             Err(error) => Err(to_rpc_error(&error)),
         }
     }
@@ -289,7 +293,7 @@ impl PeerClient {
         self.channel
             .get_or_connect()
             .await
-            .inspect_err(|_| self.appends.record_send_failure())
+            .inspect_err(|_| self.append_statistics.record_send_failure())
             .map_err(|e| to_rpc_error(&e))
     }
 
@@ -309,9 +313,10 @@ impl PeerClient {
         let (started_at, sent) = (Instant::now(), connection.send(&request));
         let bytes = sent.as_ref().map_or(0, |(bytes, _)| *bytes);
         let reply = async move {
-            let (_, reply) =
-                sent.inspect_err(|_| self.appends.record_send_failure()).map_err(|e| to_rpc_error(&e))?;
-            self.appends.statistics.sent(bytes);
+            let (_, reply) = sent
+                .inspect_err(|_| self.append_statistics.record_send_failure())
+                .map_err(|e| to_rpc_error(&e))?;
+            self.append_statistics.statistics.sent(bytes);
             let interrupted = async {
                 match heartbeat {
                     Some(heartbeat) => self.repeat_heartbeat(&connection, heartbeat).await,
@@ -326,12 +331,12 @@ impl PeerClient {
             };
             let reply = match reply {
                 Ok(PeerResponse::Append(reply)) => {
-                    self.appends.check_response(reply, term, prev, last, was_acknowledged)
+                    self.append_statistics.check_response(reply, term, prev, last, was_acknowledged)
                 }
-                Ok(other) => Err(to_rpc_error(&unexpected_response(other))),
+                Ok(other) => Err(to_rpc_error(&unexpected_response_error(other))),
                 Err(error) => Err(to_rpc_error(&error)),
             };
-            self.appends.record_response(started_at, reply.is_ok());
+            self.append_statistics.record_response(started_at, reply.is_ok());
             reply
         };
         (bytes, reply)
@@ -349,18 +354,20 @@ impl PeerClient {
         heartbeat: AppendEntriesRequest<TypeConfig>,
     ) -> io::Error {
         loop {
-            tokio::time::sleep(self.peers.0.heartbeat).await;
+            tokio::time::sleep(self.peers.0.heartbeat_interval).await;
             if let Err(error) = connection.send(&self.build_append_request(heartbeat.clone())) {
                 return error;
             }
         }
     }
 
-    /// Waits until compaction wants to purge entry `index`, and then returns an error. The error makes openraft stop
-    /// replicating the entry and send a snapshot instead. This is needed because openraft never purges entries that it
-    /// is replicating.
+    /// Waits until compaction wants to purge entry `index`, and then returns an error that aborts the entry's
+    /// replication.
+    ///
+    /// Openraft never purges entries while it replicates them, so a slow follower would otherwise block compaction. The
+    /// follower gets a snapshot instead.
     async fn wait_for_purge(&self, index: u64) -> io::Error {
-        if self.peers.0.announced_purge.clone().wait_for(|kept| *kept > index).await.is_err() {
+        if self.peers.0.first_kept_index.clone().wait_for(|kept| *kept > index).await.is_err() {
             std::future::pending::<()>().await;
         }
         io::Error::other("the member is too far behind and needs a snapshot")
@@ -376,7 +383,7 @@ impl PeerClient {
         // Connect first, so that an unreachable member does not block the removal of snapshots or log entries.
         let connection = self.channel.get_or_connect().await?;
         let sending = self.peers.0.state.snapshot_dir().begin_transfer(&file.0);
-        let hold = self.peers.purge_holds().begin_transfer(self.target, index);
+        let hold = self.peers.log_retention_holds().begin_transfer(self.target, index);
         let reply = tokio::select! {
             () = sending.wait_until_cancelled() => return Err(io::Error::other("snapshot transfer cancelled to free disk space on the leader")),
             sent = send_snapshot(&connection, self.target, vote, &file.0) => sent?,
@@ -466,10 +473,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        match self.control.call(&PeerRequest::Transfer(request), option.hard_ttl()).await {
+        match self.control_channel.call(&PeerRequest::Transfer(request), option.hard_ttl()).await {
             Ok(PeerResponse::Transfer(Ok(()))) => Ok(Ok(())),
             Ok(PeerResponse::Transfer(Err(reason))) => Err(to_rpc_error(&io::Error::other(reason))),
-            Ok(other) => Err(to_rpc_error(&unexpected_response(other))),
+            Ok(other) => Err(to_rpc_error(&unexpected_response_error(other))),
             Err(error) => Err(to_rpc_error(&error)),
         }
     }
@@ -505,7 +512,7 @@ mod tests {
             let mut frames = Framed::new(stream, wire::codec());
             let hello = frames.next().await.unwrap().unwrap();
             let hello = wire::decode::<HandshakeRequest>(hello).unwrap().1.unwrap();
-            let card = PeerIdentity { member: hello.to, ..hello.card };
+            let card = PeerIdentity { member: hello.target_id, ..hello.identity };
             let response = HandshakeResponse::Agreed { version: CURRENT_VERSION, card };
             frames.send(wire::encode(0, &response, CURRENT_VERSION).unwrap()).await.unwrap();
             Self(frames)

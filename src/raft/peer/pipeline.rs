@@ -20,21 +20,23 @@ pub fn pipeline_requests<F: Future>(
     is_enabled: impl Fn() -> bool,
 ) -> impl Stream<Item = F::Output> {
     let mut requests = Box::pin(requests.fuse());
-    let (mut open, mut open_bytes) = (VecDeque::new(), 0);
+    let (mut in_flight, mut in_flight_bytes) = (VecDeque::new(), 0);
     stream::poll_fn(move |context| {
-        while (open.is_empty()
-            || open.len() < MAX_IN_FLIGHT_REQUESTS && open_bytes < MAX_IN_FLIGHT_BYTES && is_enabled())
+        while (in_flight.is_empty()
+            || in_flight.len() < MAX_IN_FLIGHT_REQUESTS
+                && in_flight_bytes < MAX_IN_FLIGHT_BYTES
+                && is_enabled())
             && let Poll::Ready(Some((bytes, reply))) = requests.poll_next_unpin(context)
         {
-            open_bytes += bytes;
-            open.push_back((bytes, Box::pin(reply)));
+            in_flight_bytes += bytes;
+            in_flight.push_back((bytes, Box::pin(reply)));
         }
-        let Some((bytes, reply)) = open.front_mut() else {
+        let Some((bytes, reply)) = in_flight.front_mut() else {
             return if requests.is_done() { Poll::Ready(None) } else { Poll::Pending };
         };
         let reply = std::task::ready!(reply.as_mut().poll(context));
-        open_bytes -= *bytes;
-        open.pop_front();
+        in_flight_bytes -= *bytes;
+        in_flight.pop_front();
         Poll::Ready(Some(reply))
     })
 }

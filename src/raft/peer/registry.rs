@@ -14,8 +14,7 @@ use crate::repeats::LogThrottle;
 
 const START_EPOCHS_KEY: &str = "runs";
 
-/// Time for which this member remembers that a peer rejected it. An isolated member queries its peers again every
-/// second.
+/// Time for which this member remembers that a peer rejected it.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
 pub struct PeerRegistry {
@@ -23,21 +22,24 @@ pub struct PeerRegistry {
     data_dir_ids: BTreeMap<u64, u64>,
     state: StateMachine,
     store: MetadataStore,
-    /// Epoch of the latest start that each peer reported in a handshake. A new epoch is saved to disk before the peer is
-    /// accepted.
+    /// Latest start epoch of each peer, by member id. The epoch is a number that increases each time the peer starts. A
+    /// new value is saved to disk before the peer's connection is accepted.
     start_epochs: tokio::sync::Mutex<BTreeMap<u64, u64>>,
     /// Term and highest log index that each member has acknowledged to this leader.
-    acknowledged: Mutex<BTreeMap<u64, (u64, u64)>>,
-    /// Members that lost acknowledged entries, with their data directory ids.
-    lost: Mutex<BTreeMap<u64, u64>>,
+    acknowledged_indexes: Mutex<BTreeMap<u64, (u64, u64)>>,
+    /// Members that have lost log entries which they acknowledged earlier. Maps the member id to its data directory id.
+    members_with_lost_entries: Mutex<BTreeMap<u64, u64>>,
     recent_rejections: Mutex<BTreeMap<u64, (PeerRejection, Instant)>>,
     rejection: watch::Sender<Option<RejectionReason>>,
     log_throttle: LogThrottle<(u64, RejectionReason)>,
 }
 
 impl PeerRegistry {
-    /// Creates the registry for the local member `identity`, and loads the latest known start of each peer from `store`.
-    /// Peers are checked against `data_dir_ids` until the replicated `state` contains their data directory ids.
+    /// Creates the registry for the local member `identity`, and loads the saved information about its peers from
+    /// `store`.
+    ///
+    /// `data_dir_ids` holds the data directory id to expect from each peer. It is a fallback for peers whose id is not
+    /// in the replicated `state` yet.
     pub fn open(
         identity: PeerIdentity,
         data_dir_ids: BTreeMap<u64, u64>,
@@ -51,8 +53,8 @@ impl PeerRegistry {
             state,
             store,
             start_epochs: tokio::sync::Mutex::new(start_epochs),
-            acknowledged: Mutex::default(),
-            lost: Mutex::default(),
+            acknowledged_indexes: Mutex::default(),
+            members_with_lost_entries: Mutex::default(),
             recent_rejections: Mutex::default(),
             rejection: watch::Sender::new(None),
             log_throttle: LogThrottle::new(),
@@ -68,8 +70,8 @@ impl PeerRegistry {
         self.start_epochs.lock().await.get(&other.member).is_none_or(|recorded| *recorded < other.run)
     }
 
-    /// Checks a peer's identity, and saves the number (epoch) of the peer's current start to disk. If saving fails, the
-    /// peer is rejected with `RejectionReason::Blank`.
+    /// Checks the identity that a peer presents in the handshake. If the peer has restarted, its new `start_epoch` is
+    /// saved to disk. If that write fails, the peer is rejected.
     pub async fn accept_peer(&self, other: &PeerIdentity) -> Result<(), RejectionReason> {
         let mut start_epochs = self.start_epochs.lock().await;
         let recorded = start_epochs.get(&other.member).copied().unwrap_or_default();
@@ -80,7 +82,7 @@ impl PeerRegistry {
             let data_dir_id = entry.map(|entry| entry.folder).filter(|data_dir_id| *data_dir_id != 0);
             let data_dir_id = data_dir_id.or_else(|| self.data_dir_ids.get(&other.member).copied());
             let start_epochs = [recorded, entry.map_or(0, |entry| entry.run)];
-            let lost = lock(&self.lost).get(&other.member) == Some(&other.folder);
+            let lost = lock(&self.members_with_lost_entries).get(&other.member) == Some(&other.folder);
             let is_removed = member_list.is_removed(other.member) && !replica.has_member(other.member);
             (is_removed, KnownPeer { data_dir_id, start_epochs, has_lost_entries: lost })
         };
@@ -117,23 +119,26 @@ impl PeerRegistry {
         self.log_rejection(rejection.by, rejection.refusal, message);
     }
 
-    /// Records that peer `by` accepts this member, and forgets any earlier rejection by that peer. A rejection for
-    /// running at another member's address (`OtherMember`) is kept.
-    pub fn record_acceptance(&self, by: u64) {
+    /// Records that peer `peer_id` accepts this member, which clears an earlier rejection by that peer.
+    ///
+    /// An `OtherMember` rejection is not cleared. It says that this node listens at the wrong address, which an outgoing
+    /// connection cannot disprove.
+    pub fn record_acceptance(&self, peer_id: u64) {
         let mut rejections = lock(&self.recent_rejections);
         if rejections
-            .get(&by)
+            .get(&peer_id)
             .is_some_and(|(rejection, _)| !matches!(rejection.refusal, RejectionReason::OtherMember(_)))
         {
-            rejections.remove(&by);
+            rejections.remove(&peer_id);
         }
     }
 
-    /// Returns the rejections received within [`REJECTION_TTL`], by rejecting member.
+    /// Returns the rejections that this member received within the last [`REJECTION_TTL`], keyed by the id of the
+    /// rejecting peer.
     pub fn recent_rejections(&self) -> BTreeMap<u64, PeerRejection> {
         let mut rejections = lock(&self.recent_rejections);
         rejections.retain(|_, (_, at)| at.elapsed() < REJECTION_TTL);
-        rejections.iter().map(|(by, (rejection, _))| (*by, *rejection)).collect()
+        rejections.iter().map(|(peer_id, (rejection, _))| (*peer_id, *rejection)).collect()
     }
 
     /// Signals that the cluster has rejected this member, which must stop.
@@ -157,24 +162,25 @@ impl PeerRegistry {
 
     /// Records that `member` acknowledged the log up to `index` to this leader in `term`.
     pub fn record_ack(&self, member: u64, term: u64, index: u64) {
-        let mut acknowledged = lock(&self.acknowledged);
+        let mut acknowledged = lock(&self.acknowledged_indexes);
         let known = acknowledged.entry(member).or_insert((term, index));
         *known = if known.0 == term { (term, known.1.max(index)) } else { (term, index) };
     }
 
-    /// Whether `member` has acknowledged entry `index` to this leader in `term`. Raft never truncates an acknowledged
-    /// entry within the same term.
+    /// Returns whether `member` has acknowledged log entry `index` to this leader during `term`. If so, the member must
+    /// still have the entry, unless it has lost data.
     pub fn has_acknowledged(&self, member: u64, term: u64, index: u64) -> bool {
-        lock(&self.acknowledged)
+        lock(&self.acknowledged_indexes)
             .get(&member)
             .is_some_and(|&(ack_term, upto)| ack_term == term && index <= upto)
     }
 
-    /// Refuses `member` from now on, because it lacks the acknowledged entry `index`.
+    /// Records that `member` has lost log entry `index`, which it acknowledged earlier. The member is rejected from now
+    /// on.
     pub fn mark_entries_lost(&self, member: u64, index: u64) {
-        let known = lock(&self.acknowledged).get(&member).copied();
+        let known = lock(&self.acknowledged_indexes).get(&member).copied();
         if let Some(data_dir_id) = self.data_dir_id_of(member)
-            && lock(&self.lost).insert(member, data_dir_id) != Some(data_dir_id)
+            && lock(&self.members_with_lost_entries).insert(member, data_dir_id) != Some(data_dir_id)
         {
             let (member, acknowledged) = (format!("{member:x}"), known.map_or(0, |(_, upto)| upto));
             tracing::error!(
@@ -188,7 +194,7 @@ impl PeerRegistry {
     }
 
     pub fn has_lost_entries(&self, member: u64) -> bool {
-        lock(&self.lost).contains_key(&member)
+        lock(&self.members_with_lost_entries).contains_key(&member)
     }
 
     fn data_dir_id_of(&self, member: u64) -> Option<u64> {
@@ -197,7 +203,8 @@ impl PeerRegistry {
     }
 }
 
-/// Saves the peer's start epoch with `write`, and updates `start_epochs` only if that succeeds.
+/// Records that peer `other` has restarted. Calls `write` to save the peer's new `start_epoch` to disk, and updates the
+/// in-memory map `start_epochs` only if that succeeds.
 async fn save_start_epoch(
     start_epochs: &mut BTreeMap<u64, u64>,
     other: &PeerIdentity,

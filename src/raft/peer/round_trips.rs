@@ -15,7 +15,7 @@ const MAX_SAMPLES: usize = 5;
 /// Round-trip time of a successful ping, or the error kind of a failed one.
 pub type PingResult = Result<Duration, ErrorKind>;
 
-/// Ping results by member. Clones share them.
+/// Recent ping results for each member. All clones refer to the same data.
 #[derive(Clone, Debug, Default)]
 pub struct RoundTripTimes(Arc<Mutex<PingTable>>);
 
@@ -28,13 +28,14 @@ struct PingTable {
 #[derive(Debug, Default)]
 struct PingHistory {
     samples: VecDeque<Duration>,
-    /// Median of `samples`, so that one delayed reply does not count. Kept while the member is unreachable.
+    /// Median of the recent round-trip times, which ignores a single slow reply. It keeps its last value while the
+    /// member is unreachable.
     median: Duration,
     latest_error: Option<ErrorKind>,
 }
 
 impl RoundTripTimes {
-    /// Forgets members that have left, and notes which ones vote.
+    /// Discards the ping results of members that have left the cluster, and updates the set of voters.
     pub fn set_members(&self, members: &BTreeSet<u64>, voters: BTreeSet<u64>) {
         let mut table = self.lock();
         table.members.retain(|id, _| members.contains(id));

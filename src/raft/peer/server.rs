@@ -39,14 +39,14 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 1024;
 /// Total size of unfinished requests at which the server stops reading from a connection.
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 
-/// Timeout for probing a restarted peer's registered address. The probe detects two nodes that run from copies of the
-/// same data directory.
-const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for checking whether a connecting member is running twice, from copies of the same data directory. The check
+/// connects back to the member's registered address.
+const DUPLICATE_MEMBER_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum lifetime of a connection that has not identified as a member.
 pub(super) const ANONYMOUS_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-const REVOKED_MESSAGE: &str = "its certificate is revoked";
+const CERTIFICATE_REVOKED_MESSAGE: &str = "its certificate is revoked";
 
 type PeerFrameReader = FramedRead<ReadHalf, LengthDelimitedCodec>;
 type PeerFrameWriter = FramedWrite<WriteHalf, LengthDelimitedCodec>;
@@ -77,7 +77,7 @@ async fn accept_connections(
                 let permit = match node.connections.acquire(from) {
                     Ok(permit) => permit,
                     Err(limit_error) => {
-                        log_refusal(node, from, None, &limit_error);
+                        log_refused_connection(node, from, None, &limit_error);
                         continue;
                     }
                 };
@@ -101,8 +101,8 @@ async fn accept_connections(
 }
 
 /// Logs a refused connection, at most once a minute per address and reason.
-fn log_refusal(node: &RaftNode, from: IpAddr, member: Option<u64>, why: &dyn std::fmt::Display) {
-    if let Some(before) = node.connections.should_log(from, why) {
+fn log_refused_connection(node: &RaftNode, from: IpAddr, member: Option<u64>, why: &dyn std::fmt::Display) {
+    if let Some(before) = node.connections.should_log_refusal(from, why) {
         let member = member.map(|id| format!("{id:x}"));
         tracing::warn!(%from, member, reason = %why, before, "peer refused");
     }
@@ -117,24 +117,24 @@ async fn handle_connection(
 ) -> io::Result<()> {
     let preface_result = listener.read_preface(stream, address).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::InvalidData {
-            log_refusal(&node, address, None, error);
+            log_refused_connection(&node, address, None, error);
         }
     });
     let stream = preface_result?;
     let certificate = stream.certificate().cloned();
     if node.revocations().is_revoked(certificate.as_deref()) {
-        log_refusal(&node, address, None, &REVOKED_MESSAGE);
+        log_refused_connection(&node, address, None, &CERTIFICATE_REVOKED_MESSAGE);
         return notify_if_removed(&node, stream).await;
     }
     tokio::select! {
         // Check revocation before serving further requests.
         biased;
         () = node.revocations().wait_until_revoked(certificate.as_deref()) => {
-            log_refusal(&node, address, None, &REVOKED_MESSAGE);
+            log_refused_connection(&node, address, None, &CERTIFICATE_REVOKED_MESSAGE);
             Ok(())
         }
         () = node.revocations().wait_until_ca_removed(certificate.as_deref()) => {
-            log_refusal(&node, address, None, &"the CA that signed its certificate was replaced");
+            log_refused_connection(&node, address, None, &"the CA that signed its certificate was replaced");
             Ok(())
         }
         ended = handshake_and_serve(&node, stream, address, &mut permit) => ended,
@@ -155,7 +155,7 @@ async fn notify_if_removed(node: &RaftNode, stream: MaybeTlsStream) -> io::Resul
     let (read, write) = stream.into_split();
     let hello = read_handshake_request(&mut FramedRead::new(read, wire::handshake_codec())).await?;
     let Some(hello) = hello else { return Ok(()) };
-    if !hello.is_anonymous() && node.is_fully_removed(hello.card.member) {
+    if !hello.is_anonymous() && node.is_fully_removed(hello.identity.member) {
         let response = HandshakeResponse::Unwelcome(build_rejection(node, RejectionReason::Removed));
         FramedWrite::new(write, wire::codec()).send(wire::encode(0, &response, MIN_VERSION)?).await?;
     }
@@ -172,8 +172,8 @@ async fn handshake_and_serve(
     let mut source = FramedRead::new(read, wire::handshake_codec());
     let mut sink = FramedWrite::new(write, wire::codec());
     let Some(hello) = read_handshake_request(&mut source).await? else { return Ok(()) };
-    let (hello_response, version) = respond_to_handshake(node, &hello, address, permit).await;
-    sink.send(wire::encode(0, &hello_response, MIN_VERSION)?).await?;
+    let (handshake_response, version) = respond_to_handshake(node, &hello, address, permit).await;
+    sink.send(wire::encode(0, &handshake_response, MIN_VERSION)?).await?;
     let version = version?;
     if hello.is_anonymous() {
         let handler = serve_requests(node, &hello, version, source, sink);
@@ -191,8 +191,9 @@ async fn serve_requests(
     mut sink: PeerFrameWriter,
 ) -> io::Result<()> {
     let encode = |number: u64, response: &PeerResponse| wire::encode(number, response, version);
-    let (transfers, directory) = (node.connections.transfers.clone(), node.state().snapshot_dir().clone());
-    let mut incoming = SnapshotReceiver::new(transfers, hello.card.member, directory);
+    let (transfers, directory) =
+        (node.connections.snapshot_transfers.clone(), node.state().snapshot_dir().clone());
+    let mut incoming = SnapshotReceiver::new(transfers, hello.identity.member, directory);
     // Futures are first polled in push order, which keeps concurrent appends ordered.
     let order = AppendOrderLock::default();
     let mut open = FuturesUnordered::new();
@@ -207,8 +208,8 @@ async fn serve_requests(
                 let request = match request {
                     Ok(request) => request,
                     Err(error) => {
-                        tracing::debug!(from = format!("{:x}", hello.card.member), %error, "cannot decode a peer request");
-                        sink.send(encode(number, &wire::decode_error_response(&error))?).await?;
+                        tracing::debug!(from = format!("{:x}", hello.identity.member), %error, "cannot decode a peer request");
+                        sink.send(encode(number, &wire::response_for_decode_error(&error))?).await?;
                         continue;
                     }
                 };
@@ -261,9 +262,9 @@ async fn respond_to_handshake(
     address: IpAddr,
     permit: &mut PeerPermit,
 ) -> (HandshakeResponse, io::Result<Version>) {
-    let from = hello.card.member;
+    let from = hello.identity.member;
     if let Err(refusal) = check_peer_identity(node, hello).await {
-        log_refusal(node, address, Some(from), &refusal);
+        log_refused_connection(node, address, Some(from), &refusal);
         return (
             HandshakeResponse::Unwelcome(build_rejection(node, refusal)),
             Err(io::Error::other(refusal)),
@@ -284,7 +285,7 @@ async fn respond_to_handshake(
         ),
         Err(refused) => {
             let HandshakeError { why: reason, needed } = refused.clone();
-            log_refusal(node, address, Some(from), &reason);
+            log_refused_connection(node, address, Some(from), &reason);
             (HandshakeResponse::Refused { why: reason, needed }, Err(refused.into()))
         }
     }
@@ -294,11 +295,11 @@ async fn check_peer_identity(node: &RaftNode, hello: &HandshakeRequest) -> Resul
     if hello.is_anonymous() {
         return Ok(());
     }
-    let (registry, HandshakeRequest { card: identity, to, .. }) = (node.peers.registry(), hello);
+    let (registry, HandshakeRequest { identity, target_id: to, .. }) = (node.peers.registry(), hello);
     if *to == node.identity.member {
         // Look for a duplicate once after each start of the peer. Without this check, a node running from a copied data
         // directory would be accepted, and the real member would then be rejected as stale.
-        if registry.is_new_or_restarted(identity).await && is_duplicate(node, identity).await {
+        if registry.is_new_or_restarted(identity).await && is_member_running_twice(node, identity).await {
             return Err(RejectionReason::Twice);
         }
         return registry.accept_peer(identity).await;
@@ -322,11 +323,12 @@ async fn check_peer_identity(node: &RaftNode, hello: &HandshakeRequest) -> Resul
     Err(refusal)
 }
 
-/// Whether another process with the caller's data directory id responds at the caller's registered address.
-async fn is_duplicate(node: &RaftNode, caller: &PeerIdentity) -> bool {
+/// Returns whether the connecting member `caller` is running twice. Connects to the member's registered address, and
+/// checks whether a different process with the same data directory id responds.
+async fn is_member_running_twice(node: &RaftNode, caller: &PeerIdentity) -> bool {
     let Some(peer) = node.members().remove(&caller.member) else { return false };
     let responder = tokio::time::timeout(
-        node.timeouts().add_latency(DUPLICATE_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
+        node.timeouts().add_latency(DUPLICATE_MEMBER_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
         peer_query::fetch_peer_identity(node.peers.dialer(), &peer.peer_urls),
     )
     .await;
@@ -343,8 +345,8 @@ fn build_rejection(node: &RaftNode, refusal: RejectionReason) -> PeerRejection {
     PeerRejection { refusal, by: me, leading }
 }
 
-/// Returns a refusal if the request is not allowed. Anonymous peers may send only bootstrap and join requests. Members
-/// that were removed or lost entries may send none.
+/// Returns an error response if the peer may not send `request`. A peer that has not identified itself as a member may
+/// send only bootstrap and join requests. A member that was removed or has lost log entries may send no requests.
 fn refusal_response(
     node: &RaftNode,
     hello: &HandshakeRequest,
@@ -358,7 +360,7 @@ fn refusal_response(
         return (!allowed)
             .then(|| PeerResponse::Failed("this request is not allowed on an anonymous connection".into()));
     }
-    let member = hello.card.member;
+    let member = hello.identity.member;
     if node.is_fully_removed(member) {
         return Some(PeerResponse::Dismissed(build_rejection(node, RejectionReason::Removed)));
     }
@@ -561,7 +563,7 @@ mod tests {
     #[tokio::test]
     async fn call_for_a_former_member_is_not_counted_as_a_rejection() {
         let server = TestServer::start().await;
-        let old = HandshakeRequest { to: 77, ..member_hello() };
+        let old = HandshakeRequest { target_id: 77, ..member_hello() };
         assert!(server.channel(old).call(&PeerRequest::Belong, TEST_TIMEOUT).await.is_err());
         assert!(server.node.peers.registry().recent_rejections().is_empty(), "the node records no rejection");
         server.shutdown().await;

@@ -12,10 +12,11 @@ use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use crate::raft::state::background;
 use crate::raft::state::snapshot::SnapshotDir;
 
-/// Maximum concurrent senders. More than one is allowed because a deposed leader may still be sending.
-const MAX_TRANSFERS: usize = 4;
+/// Maximum number of members that may send a snapshot to this node at once. It is more than one because a former leader
+/// may still be sending.
+const MAX_CONCURRENT_TRANSFERS: usize = 4;
 
-/// Upper bound on the size of a received snapshot, whose keyspace must fit in memory.
+/// Maximum size of a received snapshot. The limit exists because the snapshot's contents must fit in memory.
 const MAX_SNAPSHOT_BYTES: u64 = 64 << 30;
 
 /// Snapshots being received, at most one per sender. Clones share the state.
@@ -25,20 +26,20 @@ pub struct IncomingTransfers(Arc<Mutex<OpenTransfers>>);
 #[derive(Debug, Default)]
 struct OpenTransfers {
     started_count: u64,
-    /// Transfer number and file, by sending member.
-    members: BTreeMap<u64, (u64, PathBuf)>,
+    /// Snapshot transfers in progress. Maps the sender's member id to the transfer's number and its temporary file.
+    by_sender: BTreeMap<u64, (u64, PathBuf)>,
 }
 
 impl IncomingTransfers {
     /// Starts a transfer from `member` into `path`, aborting that member's previous transfer.
     fn begin(&self, member: u64, path: &Path) -> io::Result<PartialSnapshot> {
         let mut open = self.0.lock().expect("transfers lock poisoned");
-        if !open.members.contains_key(&member) && open.members.len() >= MAX_TRANSFERS {
+        if !open.by_sender.contains_key(&member) && open.by_sender.len() >= MAX_CONCURRENT_TRANSFERS {
             return Err(io::Error::other("too many concurrent snapshot transfers"));
         }
         open.started_count += 1;
         let number = open.started_count;
-        let earlier = open.members.insert(member, (number, path.to_path_buf()));
+        let earlier = open.by_sender.insert(member, (number, path.to_path_buf()));
         drop(open);
         if let Some((_, earlier)) = earlier {
             remove_in_background(earlier);
@@ -46,21 +47,21 @@ impl IncomingTransfers {
         Ok(PartialSnapshot { transfers: self.clone(), member, number, path: path.to_path_buf() })
     }
 
-    /// Marks a transfer as complete, so a later one does not delete its file. Returns `false` if it was already
-    /// superseded.
+    /// Marks a snapshot transfer as complete, so that its file survives if `member` starts another transfer. Returns
+    /// `false` if a newer transfer has already replaced this one.
     fn complete(&self, member: u64, number: u64) -> bool {
         let mut open = self.0.lock().expect("transfers lock poisoned");
-        let known = open.members.get(&member).is_some_and(|(known, _)| *known == number);
+        let known = open.by_sender.get(&member).is_some_and(|(known, _)| *known == number);
         if known {
-            open.members.remove(&member);
+            open.by_sender.remove(&member);
         }
         known
     }
 
     /// Whether `number` is still the member's current transfer.
-    fn is_open(&self, member: u64, number: u64) -> bool {
+    fn is_current_transfer(&self, member: u64, number: u64) -> bool {
         let open = self.0.lock().expect("transfers lock poisoned");
-        open.members.get(&member).is_some_and(|(known, _)| *known == number)
+        open.by_sender.get(&member).is_some_and(|(known, _)| *known == number)
     }
 }
 
@@ -82,9 +83,9 @@ impl PartialSnapshot {
 impl Drop for PartialSnapshot {
     fn drop(&mut self) {
         if let Ok(mut open) = self.transfers.0.lock()
-            && open.members.get(&self.member).is_some_and(|(number, _)| *number == self.number)
+            && open.by_sender.get(&self.member).is_some_and(|(number, _)| *number == self.number)
         {
-            open.members.remove(&self.member);
+            open.by_sender.remove(&self.member);
         }
         remove_in_background(std::mem::take(&mut self.path));
     }
@@ -112,7 +113,7 @@ struct CurrentTransfer {
     /// Transfer id chosen by the sender.
     id: u64,
     file: File,
-    length: u64,
+    received_bytes: u64,
     part: PartialSnapshot,
 }
 
@@ -140,22 +141,22 @@ impl SnapshotReceiver {
                 .transfers
                 .begin(self.member, &self.snapshot_dir.incoming_path(crate::raft::random_id()?))?;
             let file = File::create(part.path()).await?;
-            self.current = Some(CurrentTransfer { id, file, length: 0, part });
+            self.current = Some(CurrentTransfer { id, file, received_bytes: 0, part });
         }
         let current = self.current.as_mut().filter(|current| current.id == id);
         let current = current.ok_or_else(|| io::Error::other("unknown transfer"))?;
-        if !self.transfers.is_open(self.member, current.part.number) {
+        if !self.transfers.is_current_transfer(self.member, current.part.number) {
             return Err(io::Error::other("the sender started a newer snapshot transfer"));
         }
-        if offset != current.length {
+        if offset != current.received_bytes {
             return Err(io::Error::other("a snapshot chunk is missing"));
         }
-        if current.length + data.len() as u64 > MAX_SNAPSHOT_BYTES {
+        if current.received_bytes + data.len() as u64 > MAX_SNAPSHOT_BYTES {
             return Err(io::Error::other("the snapshot is too large"));
         }
         current.file.seek(io::SeekFrom::Start(offset)).await?;
         current.file.write_all(data).await?;
-        current.length += data.len() as u64;
+        current.received_bytes += data.len() as u64;
         Ok(())
     }
 
@@ -165,7 +166,7 @@ impl SnapshotReceiver {
     /// The file is not `length` bytes long, the transfer was superseded, or the disk fails.
     pub async fn finish(&mut self, id: u64, length: u64) -> io::Result<PartialSnapshot> {
         let current = self.current.take().filter(|current| current.id == id);
-        let CurrentTransfer { file, length: received, part, .. } =
+        let CurrentTransfer { file, received_bytes: received, part, .. } =
             current.ok_or_else(|| io::Error::other("unknown transfer"))?;
         if received != length {
             return Err(io::Error::other("the snapshot is not complete"));
@@ -241,7 +242,7 @@ mod tests {
         wait_for_files(&snapshot_dir, 1).await;
         drop(second);
         wait_for_files(&snapshot_dir, 0).await;
-        assert!(transfers.0.lock().unwrap().members.is_empty());
+        assert!(transfers.0.lock().unwrap().by_sender.is_empty());
     }
 
     #[tokio::test]
@@ -257,8 +258,9 @@ mod tests {
         assert!(one.finish(2, 3).await.is_err(), "it is too short");
         wait_for_files(&root.path().join("0"), 0).await;
 
-        let mut all: Vec<SnapshotReceiver> =
-            (0..MAX_TRANSFERS as u64).map(|member| receiver(&transfers, member, root.path())).collect();
+        let mut all: Vec<SnapshotReceiver> = (0..MAX_CONCURRENT_TRANSFERS as u64)
+            .map(|member| receiver(&transfers, member, root.path()))
+            .collect();
         for receiver in &mut all {
             receiver.receive_chunk(1, 0, b"ab").await.unwrap();
         }

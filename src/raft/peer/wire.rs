@@ -24,11 +24,11 @@ use crate::raft::types::{BatchId, Peer, RaftVote, TypeConfig};
 /// Maximum size of a frame. The largest valid frame holds one entry with a value of about 10 MiB.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
-/// Frame limit until the peer has identified as a member.
+/// Maximum frame size on a connection whose peer has not yet identified itself as a member.
 pub const MAX_HANDSHAKE_FRAME_BYTES: usize = 64 << 10;
 
-/// Snapshot bytes per request.
-pub const CHUNK_BYTES: usize = 256 << 10;
+/// Number of snapshot bytes sent in one `Chunk` request.
+pub const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerRequest {
@@ -67,7 +67,7 @@ pub enum PeerRequest {
     },
     /// Asks the leader for the index that a linearizable read must wait for.
     ReadIndex,
-    /// Asks for the member list and the caller's member id. Allowed anonymously.
+    /// Asks for the member list and the sender's member id. Nodes that have not joined yet may send this request.
     Introduce {
         /// The caller's advertised peer URLs.
         peer_urls: Vec<String>,
@@ -81,7 +81,8 @@ pub enum PeerRequest {
         /// The new leader; `None` selects the most up-to-date voter.
         to: Option<u64>,
     },
-    /// Bootstrap probe: asks for the receiver's [`BootstrapState`]. The fields describe the caller. Allowed anonymously.
+    /// Asks for the receiver's [`BootstrapState`]. The fields identify the sender. Nodes that have not joined yet may
+    /// send this request.
     Inquire {
         cluster: u64,
         member: u64,
@@ -89,15 +90,15 @@ pub enum PeerRequest {
         folder: u64,
         peer_urls: Vec<String>,
     },
-    /// Asks the receiver to register the caller's data directory id under its member id. Allowed on anonymous
-    /// connections.
+    /// Asks the cluster to register the data directory of a joining member. Nodes that have not joined yet may send this
+    /// request.
     Enter {
         member: u64,
         /// Data directory id.
         folder: u64,
         /// The caller's start epoch, a number that increases each time it starts.
         run: u64,
-        /// Batch id for the log entry that registers the data directory.
+        /// Deduplication id for the log entry that registers the data directory.
         ticket: BatchId,
     },
 }
@@ -127,7 +128,7 @@ pub enum PeerResponse {
     Progress(ReplicationProgress),
     /// Response to `MoveLeader`: the new leader, or why the transfer failed.
     Moved(Result<u64, String>),
-    /// The receiver does not know the request's variant.
+    /// The receiver does not support this type of request.
     Unknown {
         /// Variant index of the request.
         kind: u32,
@@ -147,7 +148,8 @@ pub enum PeerResponse {
     NoQuorum,
 }
 
-/// Ids that a joining member needs to verify its peers.
+/// The cluster's bootstrap id and its members' data directory ids. A joining member checks its peers' handshakes against
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct BootstrapInfo {
@@ -197,8 +199,8 @@ pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Resu
     Ok((number, crate::format::decode(&frame)))
 }
 
-/// Turns a reply that does not fit its request into an error.
-pub fn unexpected_response(response: PeerResponse) -> io::Error {
+/// Converts a failure response, or a response of the wrong type, into an I/O error.
+pub fn unexpected_response_error(response: PeerResponse) -> io::Error {
     match response {
         PeerResponse::Failed(reason) => io::Error::other(reason),
         PeerResponse::Unknown { kind, version } => {
@@ -209,7 +211,7 @@ pub fn unexpected_response(response: PeerResponse) -> io::Error {
     }
 }
 
-pub fn decode_error_response(error: &DecodeError) -> PeerResponse {
+pub fn response_for_decode_error(error: &DecodeError) -> PeerResponse {
     match error {
         DecodeError::UnknownKind { kind } => {
             PeerResponse::Unknown { kind: *kind, version: max_supported_version() }
@@ -228,7 +230,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let batch_id = BatchId { node: 1, session: 2, seq: 3 };
+        let batch_id = BatchId { node: 1, start_epoch: 2, seq: 3 };
         let request = PeerRequest::Propose { ticket: batch_id, commands: Bytes::from_static(b"abc") };
         let frame = encode(7, &request, CURRENT_VERSION).unwrap();
         let (number, back) = decode::<PeerRequest>(BytesMut::from(&frame[..])).unwrap();
@@ -245,12 +247,12 @@ mod tests {
         let (number, unknown) = read(b"\0\0\0\0\0\0\0\x09\xff\x01and more").unwrap();
         let unknown = unknown.unwrap_err();
         assert_eq!((number, &unknown), (9, &DecodeError::UnknownKind { kind: 255 }));
-        let answer = decode_error_response(&unknown);
+        let answer = response_for_decode_error(&unknown);
         assert!(
             matches!(answer, PeerResponse::Unknown { kind: 255, version } if version == max_supported_version())
         );
         // Belong has no fields.
         let (_, unknown) = read(b"\0\0\0\0\0\0\0\x09\x09more").unwrap();
-        assert!(matches!(decode_error_response(&unknown.unwrap_err()), PeerResponse::Failed(_)));
+        assert!(matches!(response_for_decode_error(&unknown.unwrap_err()), PeerResponse::Failed(_)));
     }
 }

@@ -61,8 +61,8 @@ pub fn drop_in_background(value: impl Send + 'static) {
     }
 }
 
-/// Calls `step` until it returns `false` or fails. Runs at the lowest priority until `is_urgent` is set, then continues on
-/// the calling thread.
+/// Calls `step` repeatedly until it returns `false` or fails. The calls run on a separate thread with the lowest
+/// priority. Once `is_urgent` is set, the remaining calls run on the calling thread at its normal priority.
 pub fn run_at_low_priority(
     is_urgent: &AtomicBool,
     step: &mut (dyn FnMut() -> io::Result<bool> + Send),

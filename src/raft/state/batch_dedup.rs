@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::types::BatchId;
 
-/// Maximum number of applied batches to remember per node while an earlier batch from that node is still missing. At
-/// this limit, the missing batch is given up and will never be applied. Its clients have already been told that the
-/// outcome is unknown.
+/// Maximum number of out-of-order batches to track for one node. A batch is out of order if it was applied before an
+/// earlier batch from the same node.
+///
+/// Beyond this limit, the missing earlier batch is abandoned and will never be applied. Its clients have already been
+/// told that the outcome is unknown.
 const MAX_OUT_OF_ORDER_BATCHES: usize = 1024;
 
-/// Applied batches by proposing node.
+/// Records which command batches from each node have been applied, so that a resent batch is not applied twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchDeduplicator(BTreeMap<u64, AppliedBatchSequences>);
 
@@ -19,42 +21,46 @@ pub struct BatchDeduplicator(BTreeMap<u64, AppliedBatchSequences>);
 #[serde(remote = "Self")]
 struct AppliedBatchSequences {
     id: u64,
-    /// All sequence numbers up to this one are applied or abandoned.
+    /// Every batch with a sequence number up to this one has been applied or abandoned.
     floor: u64,
-    /// Applied sequence numbers above `floor`.
+    /// Sequence numbers of batches that were applied while an earlier batch was still missing.
     above: BTreeSet<u64>,
 }
 
 crate::format::extendable!(AppliedBatchSequences);
 
 impl BatchDeduplicator {
-    /// Records a batch and returns whether to apply it. Returns `false` for a duplicate. Also returns `false` for a
-    /// batch sent before the node's latest known restart, because that batch may already have been applied.
+    /// Records a batch and returns whether to apply it. Returns `false` for a duplicate.
+    ///
+    /// Also returns `false` if the batch predates a restart of its sender. Only batches since the sender's latest start
+    /// are tracked, so an older batch could be a duplicate.
     pub fn record_if_new(&mut self, batch_id: BatchId) -> bool {
-        let session = self.0.entry(batch_id.node).or_default();
-        if batch_id.session < session.id {
+        let sequences = self.0.entry(batch_id.node).or_default();
+        if batch_id.start_epoch < sequences.id {
             return false;
         }
-        if session.id != batch_id.session {
-            *session = AppliedBatchSequences { id: batch_id.session, ..AppliedBatchSequences::default() };
+        if sequences.id != batch_id.start_epoch {
+            *sequences =
+                AppliedBatchSequences { id: batch_id.start_epoch, ..AppliedBatchSequences::default() };
         }
-        if batch_id.seq <= session.floor || !session.above.insert(batch_id.seq) {
+        if batch_id.seq <= sequences.floor || !sequences.above.insert(batch_id.seq) {
             return false;
         }
-        if session.above.len() > MAX_OUT_OF_ORDER_BATCHES
-            && let Some(oldest) = session.above.first()
+        if sequences.above.len() > MAX_OUT_OF_ORDER_BATCHES
+            && let Some(oldest) = sequences.above.first()
         {
-            session.floor = oldest - 1;
+            sequences.floor = oldest - 1;
         }
-        while session.above.remove(&session.floor.saturating_add(1)) {
-            session.floor += 1;
+        while sequences.above.remove(&sequences.floor.saturating_add(1)) {
+            sequences.floor += 1;
         }
         true
     }
 
-    /// Returns the number (epoch) of the latest start of `node` from which a batch was applied, or 0 if there is none.
+    /// Returns the highest `start_epoch` among the applied batches from `node`, or 0 if there are none. The epoch
+    /// increases each time that node starts.
     pub fn newest_start_epoch(&self, node: u64) -> u64 {
-        self.0.get(&node).map_or(0, |session| session.id)
+        self.0.get(&node).map_or(0, |sequences| sequences.id)
     }
 
     /// Removes the deduplication state of each node for which `keep` returns false. This is safe for removed members,
@@ -69,7 +75,7 @@ mod tests {
     use super::*;
 
     fn test_batch_id(session: u64, seq: u64) -> BatchId {
-        BatchId { node: 1, session, seq }
+        BatchId { node: 1, start_epoch: session, seq }
     }
 
     #[test]

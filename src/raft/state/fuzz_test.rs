@@ -11,7 +11,8 @@ use super::snapshot::read_all;
 /// History limits large enough for any input.
 const HISTORY_LIMITS: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 20 };
 
-/// Loads `input` as a snapshot file, or builds a file with valid checksums from its chunks: the header, then records.
+/// Fuzzes snapshot loading. If `input` starts like a snapshot file, it is loaded as is. Otherwise it is split into a
+/// header and records, which are given valid checksums.
 pub fn snapshot(input: &[u8]) {
     let made = if input.starts_with(b"muster") { input.to_vec() } else { build_snapshot(pieces(input)) };
     let Ok((meta, mut keyspace)) = read_all(&mut made.as_slice(), HISTORY_LIMITS) else { return };
@@ -32,7 +33,8 @@ pub fn snapshot(input: &[u8]) {
 }
 
 fn build_snapshot<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let mut file = FileHeader { kind: "snapshot", format_version: 2, version: MIN_VERSION }.to_bytes();
+    let mut file =
+        FileHeader { kind: "snapshot", format_version: 2, min_reader_version: MIN_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
         file.extend(FrameHeader::encode(bytes).expect("the length fits"));
         file.extend(bytes);

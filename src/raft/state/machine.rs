@@ -42,14 +42,14 @@ pub struct ReplicatedState {
     pub applied: Option<RaftLogId>,
     /// The last membership applied.
     pub membership: RaftMembership,
-    sessions: BatchDeduplicator,
+    deduplicator: BatchDeduplicator,
 }
 
 #[derive(Debug)]
 pub struct AppliedBatch {
     pub batch_id: BatchId,
     /// Time at which the leader proposed the batch.
-    pub at: LogTimestamp,
+    pub proposed_at: LogTimestamp,
     pub log_id: RaftLogId,
     pub commands: Vec<Command>,
     /// One result per command, in order. Empty if the batch was a duplicate or came from a removed member.
@@ -57,25 +57,25 @@ pub struct AppliedBatch {
     pub changes: Vec<AppliedChange>,
     /// The new users and roles, if the batch changed them.
     pub auth: Option<Arc<AuthState>>,
-    /// Position in `changes` at which a backup restore replaced the keyspace; `None` if the batch contains no restore.
-    /// The restore itself produces no events.
-    pub replaced_after: Option<usize>,
+    /// If the batch restored a backup, the number of items in `changes` that happened before the restore. The restore
+    /// itself adds no items.
+    pub changes_before_restore: Option<usize>,
 }
 
-/// Receives applied batches in log order. Runs on Raft's task and must not block. The state lock is not held during
-/// calls, so an observer may take it under its own lock without deadlock.
+/// Receives each applied batch of commands, in log order. The methods run on Raft's task and must not block. They are
+/// called without the state machine's lock held, so they may read the state.
 pub trait ApplyObserver: Send + Sync + 'static {
     fn on_applied(&self, outcome: AppliedBatch);
     /// Called after a snapshot replaced the state, with the new users, roles and store index.
     fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64);
 }
 
-/// The node's state machine. Clones share it.
+/// The node's Raft state machine. All clones refer to the same state.
 #[derive(Clone)]
 pub struct StateMachine(Arc<StateMachineInner>);
 
 struct StateMachineInner {
-    replica: RwLock<ReplicatedState>,
+    state: RwLock<ReplicatedState>,
     snapshot_dir: SnapshotDir,
     history: HistoryLimits,
     metrics: Arc<RaftLayerMetrics>,
@@ -84,9 +84,9 @@ struct StateMachineInner {
     signals: StateChangeNotifier,
     clock: Mutex<ClusterClock>,
     panic_signal: PanicSignal,
-    versions: ClusterVersion,
+    cluster_version: ClusterVersion,
     /// Whether snapshots are written at normal instead of low priority.
-    is_urgent: Arc<AtomicBool>,
+    is_snapshot_urgent: Arc<AtomicBool>,
 }
 
 /// Path of a complete snapshot.
@@ -118,22 +118,26 @@ impl StateMachine {
             Some(path) => snapshot::load(&path, history)?,
             None => {
                 let sessions = BatchDeduplicator::default();
-                let meta = SnapshotHeader { last: None, membership: RaftMembership::default(), sessions };
+                let meta = SnapshotHeader {
+                    last_log_id: None,
+                    membership: RaftMembership::default(),
+                    deduplicator: sessions,
+                };
                 (meta, Keyspace::new(history))
             }
         };
-        let SnapshotHeader { last, membership, sessions } = meta;
+        let SnapshotHeader { last_log_id: last, membership, deduplicator: sessions } = meta;
         let reading = keyspace.now().clock;
         let signals = StateChangeNotifier::new(keyspace.next_expiry());
         let versions = ClusterVersion::new(keyspace.version());
-        let mut replica = ReplicatedState { keyspace, applied: last, membership, sessions };
+        let mut replica = ReplicatedState { keyspace, applied: last, membership, deduplicator: sessions };
         replica.seed_member_list();
         let replica = RwLock::new(replica);
         let applied = watch::Sender::new(last.map_or(0, |id| id.index));
         let clock = Mutex::new(ClusterClock::new(reading, Instant::now()));
         let alarm = PanicSignal::default();
         Ok(Self(Arc::new(StateMachineInner {
-            replica,
+            state: replica,
             snapshot_dir: folder,
             history,
             metrics,
@@ -142,14 +146,14 @@ impl StateMachine {
             signals,
             clock,
             panic_signal: alarm,
-            versions,
-            is_urgent: Arc::default(),
+            cluster_version: versions,
+            is_snapshot_urgent: Arc::default(),
         })))
     }
 
     /// Locks the state for reading. Hold the guard briefly: it blocks the applying of entries.
     pub fn read(&self) -> RwLockReadGuard<'_, ReplicatedState> {
-        self.0.replica.read().expect("replica lock poisoned")
+        self.0.state.read().expect("replica lock poisoned")
     }
 
     /// Watches the last applied index.
@@ -162,7 +166,7 @@ impl StateMachine {
     }
 
     pub fn cluster_version(&self) -> &ClusterVersion {
-        &self.0.versions
+        &self.0.cluster_version
     }
 
     /// Locks this node's copy of the cluster clock.
@@ -170,28 +174,28 @@ impl StateMachine {
         self.0.clock.lock().expect("cluster clock lock poisoned")
     }
 
-    /// Adopts the cluster clock reading sent by the leader of `term`.
+    /// Sets this node's copy of the cluster clock to `reading`, the time in nanoseconds sent by the leader of `term`.
     pub fn sync_clock_to_leader(&self, term: u64, reading: i64) {
         self.clock().sync_to_leader(term, reading, Instant::now());
     }
 
-    fn observe_entry_timestamp(&self, stamp: i64) {
+    fn observe_entry_timestamp(&self, timestamp: i64) {
         let mut clock = self.clock();
-        if stamp > clock.reading() {
-            clock.observe(stamp, Instant::now());
+        if timestamp > clock.reading() {
+            clock.observe(timestamp, Instant::now());
             self.0.signals.notify_clock_jumped();
         }
     }
 
-    /// Returns the signal raised by a panic while applying entries or installing a snapshot. The state may then be
-    /// inconsistent, so the node must stop serving reads and exit.
+    /// Returns the signal that reports a panic in the state machine or another essential task. After such a panic the
+    /// state may be inconsistent, so the node must stop serving reads and exit.
     pub fn panic_signal(&self) -> &PanicSignal {
         &self.0.panic_signal
     }
 
     /// Sets whether snapshots are urgent. Urgent snapshots are written at normal instead of low priority.
     pub fn set_snapshot_urgent(&self, is_urgent: bool) {
-        self.0.is_urgent.store(is_urgent, Ordering::Release);
+        self.0.is_snapshot_urgent.store(is_urgent, Ordering::Release);
     }
 
     pub fn snapshot_dir(&self) -> &SnapshotDir {
@@ -199,7 +203,7 @@ impl StateMachine {
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, ReplicatedState> {
-        self.0.replica.write().expect("replica lock poisoned")
+        self.0.state.write().expect("replica lock poisoned")
     }
 
     pub(in crate::raft) fn apply_batch(
@@ -210,20 +214,20 @@ impl StateMachine {
         // Decode the whole batch before applying any command.
         let commands = batch::decode(&proposal.commands)
             .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("log entry {log_id}: {e}")))?;
-        self.observe_entry_timestamp(proposal.at.clock);
-        self.0.metrics.batch_commands.observe(commands.len() as f64);
+        self.observe_entry_timestamp(proposal.proposed_at.clock);
+        self.0.metrics.commands_per_batch.observe(commands.len() as f64);
         let mut changes = Vec::with_capacity(commands.len());
         let mut replica = self.write();
         let before = replica.keyspace.auth().clone();
         let members = replica.keyspace.member_list().version();
         // Skip batches of removed members: no client waits for them, and their deduplication state is gone.
-        let removed = replica.keyspace.member_list().is_removed(proposal.ticket.node);
+        let removed = replica.keyspace.member_list().is_removed(proposal.batch_id.node);
         let mut results = Vec::new();
         let mut replaced_after = None;
-        if !removed && replica.sessions.record_if_new(proposal.ticket) {
+        if !removed && replica.deduplicator.record_if_new(proposal.batch_id) {
             let mut restored = replica.keyspace.restored();
             for command in &commands {
-                results.push(replica.keyspace.apply(command, proposal.at, &mut changes));
+                results.push(replica.keyspace.apply(command, proposal.proposed_at, &mut changes));
                 if replica.keyspace.restored() != restored {
                     restored = replica.keyspace.restored();
                     replaced_after = Some(changes.len());
@@ -231,11 +235,11 @@ impl StateMachine {
             }
         }
         if replica.keyspace.member_list().version() != members {
-            let ReplicatedState { sessions, keyspace, .. } = &mut *replica;
+            let ReplicatedState { deduplicator: sessions, keyspace, .. } = &mut *replica;
             sessions.retain(|node| !keyspace.member_list().is_removed(node));
         }
         replica.applied = Some(log_id);
-        self.0.versions.set(replica.keyspace.version());
+        self.0.cluster_version.set(replica.keyspace.version());
         let auth = replica.keyspace.auth();
         let auth = (!Arc::ptr_eq(auth, &before)).then(|| auth.clone());
         let outdated = replica.keyspace.take_deferred_drops();
@@ -247,14 +251,14 @@ impl StateMachine {
             background::drop_in_background(outdated);
         }
         Ok(AppliedBatch {
-            batch_id: proposal.ticket,
-            at: proposal.at,
+            batch_id: proposal.batch_id,
+            proposed_at: proposal.proposed_at,
             log_id,
             commands,
             results,
             changes,
             auth,
-            replaced_after,
+            changes_before_restore: replaced_after,
         })
     }
 }
@@ -265,7 +269,8 @@ impl ReplicatedState {
         self.membership.membership().get_node(&id).is_some()
     }
 
-    /// Returns the member's published name, else its name in the Raft membership, else an empty string.
+    /// Returns the name that member `id` has published in the keyspace. Falls back to its name in the Raft membership,
+    /// and then to an empty string.
     pub fn member_name(&self, id: u64) -> String {
         let published = self.keyspace.members().get(id).map(|attributes| attributes.name.clone());
         let raft_name = || self.membership.membership().get_node(&id).map(|peer| peer.name.clone());
@@ -284,22 +289,22 @@ impl ReplicatedState {
 
     fn take_snapshot(&self) -> (SnapshotHeader, KeyspaceSnapshot) {
         let meta = SnapshotHeader {
-            last: self.applied,
+            last_log_id: self.applied,
             membership: self.membership.clone(),
-            sessions: self.sessions.clone(),
+            deduplicator: self.deduplicator.clone(),
         };
         (meta, self.keyspace.snapshot())
     }
 }
 
 pub(in crate::raft) fn to_snapshot_meta(meta: &SnapshotHeader) -> SnapshotMeta {
-    SnapshotMeta { last_log_id: meta.last, last_membership: meta.membership.clone() }
+    SnapshotMeta { last_log_id: meta.last_log_id, last_membership: meta.membership.clone() }
 }
 
 /// Writes a snapshot of the state as it was when the builder was created.
 pub struct StateSnapshotBuilder {
     meta: SnapshotHeader,
-    frozen: Option<KeyspaceSnapshot>,
+    keyspace: Option<KeyspaceSnapshot>,
     snapshot_dir: SnapshotDir,
     is_urgent: Arc<AtomicBool>,
     metrics: Arc<RaftLayerMetrics>,
@@ -307,7 +312,7 @@ pub struct StateSnapshotBuilder {
 
 impl Drop for StateSnapshotBuilder {
     fn drop(&mut self) {
-        if let Some(unused) = self.frozen.take() {
+        if let Some(unused) = self.keyspace.take() {
             background::drop_in_background(unused);
         }
     }
@@ -317,15 +322,15 @@ impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let path = self.snapshot_dir.path_for(self.meta.last);
-        if let Some(mut contents) = self.frozen.take() {
+        let path = self.snapshot_dir.path_for(self.meta.last_log_id);
+        if let Some(mut contents) = self.keyspace.take() {
             let started_at = Instant::now();
             let (meta, snapshot_dir, target) = (self.meta.clone(), self.snapshot_dir.clone(), path.clone());
             let is_urgent = self.is_urgent.clone();
             let work = move || {
                 faults::stall_snapshots();
-                contents.shorten_history(DiskBudget::default().history_bytes());
-                snapshot::write_in_parts(&target, &meta, &contents, |part| {
+                contents.shorten_history(DiskBudget::default().max_history_bytes());
+                snapshot::write_frame_by_frame(&target, &meta, &contents, |part| {
                     background::run_at_low_priority(&is_urgent, part)
                 })?;
                 snapshot_dir.remove_old_snapshots()
@@ -380,8 +385,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
         let (meta, contents) = self.read().take_snapshot();
         let (snapshot_dir, is_urgent, metrics) =
-            (self.0.snapshot_dir.clone(), self.0.is_urgent.clone(), self.0.metrics.clone());
-        StateSnapshotBuilder { meta, frozen: Some(contents), snapshot_dir, is_urgent, metrics }
+            (self.0.snapshot_dir.clone(), self.0.is_snapshot_urgent.clone(), self.0.metrics.clone());
+        StateSnapshotBuilder { meta, keyspace: Some(contents), snapshot_dir, is_urgent, metrics }
     }
 
     async fn install_snapshot(&mut self, _: &SnapshotMeta, received: SnapshotFile) -> io::Result<()> {
@@ -389,23 +394,23 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (snapshot_dir, history) = (self.0.snapshot_dir.clone(), self.0.history);
         let work = move || {
             let (meta, keyspace) = snapshot::load(&received.0, history)?;
-            snapshot_dir.record_version(keyspace.version())?;
-            let path = snapshot_dir.path_for(meta.last);
+            snapshot_dir.raise_data_dir_version(keyspace.version())?;
+            let path = snapshot_dir.path_for(meta.last_log_id);
             snapshot::rename_durably(&received.0, &path)?;
             snapshot_dir.remove_old_snapshots()?;
             io::Result::Ok((meta, keyspace))
         };
         let started_at = Instant::now();
-        let installing = GaugeGuard::new(&self.0.metrics.installing);
+        let installing = GaugeGuard::new(&self.0.metrics.snapshot_installs_in_progress);
         let (meta, keyspace) = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??;
         drop(installing);
         observe_duration(&self.0.metrics.snapshot_install, started_at.elapsed());
-        let SnapshotHeader { last, membership, sessions } = meta;
+        let SnapshotHeader { last_log_id: last, membership, deduplicator } = meta;
         self.observe_entry_timestamp(keyspace.now().clock);
-        let mut replica = ReplicatedState { keyspace, applied: last, membership, sessions };
+        let mut replica = ReplicatedState { keyspace, applied: last, membership, deduplicator };
         replica.seed_member_list();
         let (auth, index) = (replica.keyspace.auth().clone(), replica.keyspace.index());
-        self.0.versions.set(replica.keyspace.version());
+        self.0.cluster_version.set(replica.keyspace.version());
         let next_expiry = replica.keyspace.next_expiry();
         let old = mem::replace(&mut *self.write(), replica);
         self.0.signals.set_next_expiry(next_expiry);
@@ -449,7 +454,8 @@ mod tests {
 
         let last = Some(RaftLogId::new(CommittedLeader::new(1), 500));
         let membership = RaftMembership::new(last, Membership::default());
-        let meta = SnapshotHeader { last, membership, sessions: BatchDeduplicator::default() };
+        let meta =
+            SnapshotHeader { last_log_id: last, membership, deduplicator: BatchDeduplicator::default() };
         let received = snapshot_dir.incoming_path(1);
         snapshot::write(&received.with_extension("snap"), &meta, &Keyspace::new(memory).snapshot()).unwrap();
         std::fs::rename(received.with_extension("snap"), &received).unwrap();
@@ -476,9 +482,9 @@ mod tests {
         let later = [b"\x09\x09", &understood[2..]].concat();
         for (commands, reason) in [(unknown, "unknown kind 255"), (later, "needs Muster 9.9 or later")] {
             let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
-            let batch_id = BatchId { node: 1, session: 1, seq: 1 };
+            let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
             let proposal =
-                Proposal { at: LogTimestamp::default(), ticket: batch_id, commands: commands.into() };
+                Proposal { proposed_at: LogTimestamp::default(), batch_id, commands: commands.into() };
             let entry = crate::raft::types::RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let applied = state.apply(futures_util::stream::iter([Ok((entry, None))])).await;
             let error = applied.unwrap_err().to_string();
@@ -509,7 +515,7 @@ mod tests {
 
     impl LockProbe {
         fn try_lock(&self) {
-            let free = self.0.get().unwrap().0.replica.try_write().is_ok();
+            let free = self.0.get().unwrap().0.state.try_write().is_ok();
             self.1.lock().unwrap().push(free);
         }
     }
@@ -537,9 +543,9 @@ mod tests {
 
         let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
         let commands = batch::encode(&[Command::Expire], CURRENT_VERSION).unwrap().into();
-        let batch_id = BatchId { node: 1, session: 1, seq: 1 };
+        let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
         let payload =
-            EntryPayload::Normal(Proposal { at: LogTimestamp::default(), ticket: batch_id, commands });
+            EntryPayload::Normal(Proposal { proposed_at: LogTimestamp::default(), batch_id, commands });
         let entry = crate::raft::types::RaftEntry { log_id, payload };
         state.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
 

@@ -6,22 +6,23 @@ use crate::keyspace::{AppliedChange, Command, Key};
 use crate::model::certificate::{CA_RECORD_KEY, REVOCATIONS_DIR};
 
 pub struct StateChangeNotifier {
-    cluster: watch::Sender<()>,
+    cluster_changed: watch::Sender<()>,
     next_expiry: watch::Sender<Option<i64>>,
 }
 
 impl StateChangeNotifier {
     pub(super) fn new(next_expiry: Option<i64>) -> Self {
-        Self { cluster: watch::Sender::new(()), next_expiry: watch::Sender::new(next_expiry) }
+        Self { cluster_changed: watch::Sender::new(()), next_expiry: watch::Sender::new(next_expiry) }
     }
 
     /// Watches for possible changes of the members, the cluster version, the CAs and the revoked certificates.
-    pub fn watch_cluster(&self) -> watch::Receiver<()> {
-        self.cluster.subscribe()
+    pub fn watch_cluster_changes(&self) -> watch::Receiver<()> {
+        self.cluster_changed.subscribe()
     }
 
-    /// Watches the cluster time of the next expiry. The value is always current, but only an earlier time or a jump of
-    /// the clock notifies.
+    /// Returns a receiver for the cluster time, in nanoseconds, at which the next key expires. The receiver is woken
+    /// when that time moves earlier or the cluster clock jumps. If the time moves later, the value is updated without a
+    /// wakeup.
     pub fn watch_next_expiry(&self) -> watch::Receiver<Option<i64>> {
         self.next_expiry.subscribe()
     }
@@ -33,13 +34,14 @@ impl StateChangeNotifier {
         });
     }
 
-    /// Reports that the next expiry came closer, as when a restarted leader applies the end of its log.
+    /// Wakes the key expiry task because the cluster clock has jumped forward, so keys may expire sooner than planned.
+    /// This happens, for example, when a restarted leader replays its log.
     pub(super) fn notify_clock_jumped(&self) {
         self.next_expiry.send_modify(|_| ());
     }
 
     pub(super) fn notify_cluster_changed(&self) {
-        self.cluster.send_replace(());
+        self.cluster_changed.send_replace(());
     }
 
     pub(super) fn notify_applied(&self, commands: &[Command], changes: &[AppliedChange]) {
@@ -51,7 +53,7 @@ impl StateChangeNotifier {
     }
 }
 
-/// Returns whether `command` changes only keys, so that its watch events describe its whole effect.
+/// Returns whether `command` changes only keys, as opposed to other state such as members or users.
 fn is_key_command(command: &Command) -> bool {
     matches!(
         command,
@@ -66,7 +68,8 @@ fn is_key_command(command: &Command) -> bool {
     )
 }
 
-/// Whether `key` may be the CA record, a revocation, or a directory that contains them.
+/// Returns whether a change to `key` may affect the trusted CAs or the revoked certificates. This includes changes to
+/// their parent directories.
 fn affects_ca_or_revocations(key: &Key) -> bool {
     [CA_RECORD_KEY, REVOCATIONS_DIR]
         .map(str::as_bytes)
@@ -84,7 +87,7 @@ mod tests {
     fn only_changes_of_members_or_trust_wake_the_cluster_tasks() {
         let (signals, mut keyspace) = (StateChangeNotifier::new(None), Keyspace::new(10));
         let mut wakes = |command: Command| {
-            let (cluster, mut changes) = (signals.watch_cluster(), Vec::new());
+            let (cluster, mut changes) = (signals.watch_cluster_changes(), Vec::new());
             keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
             signals.notify_applied(&[command], &changes);
             cluster.has_changed().unwrap()

@@ -26,7 +26,7 @@ const FORMAT_VERSION: u16 = 2;
 
 const MAX_HEADER_BYTES: u64 = 64;
 
-/// Size at which the writer closes a frame.
+/// Snapshot records are grouped into checksummed frames. A new frame starts once the current one reaches this size.
 const TARGET_FRAME_BYTES: usize = 1 << 20;
 
 /// Maximum size of a valid frame. The largest record holds two values of about 10 MiB.
@@ -36,14 +36,16 @@ const MAX_FRAME_BYTES: usize = 64 << 20;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
     /// Last log entry included in the snapshot.
-    pub last: Option<RaftLogId>,
+    #[serde(rename = "last")]
+    pub last_log_id: Option<RaftLogId>,
     pub membership: RaftMembership,
-    pub sessions: BatchDeduplicator,
+    #[serde(rename = "sessions")]
+    pub deduplicator: BatchDeduplicator,
 }
 
 /// Writes a snapshot to `path` atomically and durably.
 pub fn write(path: &Path, header: &SnapshotHeader, contents: &KeyspaceSnapshot) -> io::Result<()> {
-    write_in_parts(path, header, contents, |part| {
+    write_frame_by_frame(path, header, contents, |part| {
         while part()? {}
         Ok(())
     })
@@ -54,7 +56,7 @@ pub type WriteNextFrameFn<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
 
 /// Like [`write()`], but lets the caller choose the thread and pace. `pace` receives a function that writes one frame,
 /// and must call that function until it returns `false`.
-pub fn write_in_parts(
+pub fn write_frame_by_frame(
     path: &Path,
     header: &SnapshotHeader,
     contents: &KeyspaceSnapshot,
@@ -63,8 +65,12 @@ pub fn write_in_parts(
     let unfinished = path.with_extension("part");
     let mut out = BufWriter::new(File::create(&unfinished)?);
     out.write_all(
-        &FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, version: contents.version() }
-            .to_bytes(),
+        &FileHeader {
+            kind: FILE_KIND,
+            format_version: FORMAT_VERSION,
+            min_reader_version: contents.version(),
+        }
+        .to_bytes(),
     )?;
     // Encode for the cluster version, since an older member may receive this snapshot.
     let head =
@@ -202,7 +208,8 @@ fn corruption_error(reason: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("damaged: {reason}"))
 }
 
-/// The snapshot directory, which holds at most one snapshot when idle. Clones share the list of outgoing transfers.
+/// The directory that holds the snapshot files. Only the newest snapshot is kept, plus any that are being written or
+/// transferred. Clones share the list of outgoing transfers.
 #[derive(Clone, Debug)]
 pub struct SnapshotDir(PathBuf, Arc<Mutex<Vec<ActiveTransfer>>>);
 
@@ -210,7 +217,7 @@ pub struct SnapshotDir(PathBuf, Arc<Mutex<Vec<ActiveTransfer>>>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotSizes {
     pub complete: u64,
-    pub unfinished: u64,
+    pub partial: u64,
     /// Size of the newest complete snapshot.
     pub newest: u64,
 }
@@ -266,8 +273,9 @@ impl SnapshotDir {
         Self(path, Arc::default())
     }
 
-    /// Raises the data directory's version. Call this before storing a snapshot of `version`.
-    pub fn record_version(&self, version: Version) -> io::Result<()> {
+    /// Records that reading the data directory requires at least Muster `version`. Call this before storing a snapshot
+    /// in that version's format.
+    pub fn raise_data_dir_version(&self, version: Version) -> io::Result<()> {
         self.0.parent().map_or(Ok(()), |data_dir| data_version::raise_recorded_version(data_dir, version))
     }
 
@@ -315,7 +323,8 @@ impl SnapshotDir {
         TransferGuard { snapshot_dir: self.clone(), number, stop }
     }
 
-    /// Cancels transfers of all but the newest snapshot to free disk space. They restart with the newest one.
+    /// Cancels outgoing transfers of outdated snapshots, so that their files can be deleted. The affected members get
+    /// the newest snapshot instead.
     pub fn cancel_outdated_transfers(&self) {
         let Ok(newest) = self.newest_path() else { return };
         for sent in self.transfers().iter().filter(|sent| Some(&sent.path) != newest.as_ref()) {
@@ -335,15 +344,15 @@ impl SnapshotDir {
                 sizes.newest = length;
             }
             let is_complete = path.extension().is_some_and(|extension| extension == "snap");
-            *(if is_complete { &mut sizes.complete } else { &mut sizes.unfinished }) += length;
+            *(if is_complete { &mut sizes.complete } else { &mut sizes.partial }) += length;
         }
         Ok(sizes)
     }
 
     /// Deletes all snapshots except the newest one and those being sent. This is slow for large files.
     ///
-    /// The newest snapshot is chosen by log index, because a local snapshot can finish after a newer one has arrived
-    /// from the leader. If a file is deleted just before its transfer begins, the transfer restarts.
+    /// "Newest" means the highest log index, not the latest write. A slow local snapshot can finish after a more recent
+    /// one has arrived from the leader.
     pub fn remove_old_snapshots(&self) -> io::Result<()> {
         let mut files = self.files_with_extension("snap")?;
         files.pop();
@@ -389,9 +398,9 @@ mod tests {
                 .unwrap();
         }
         let header = SnapshotHeader {
-            last: None,
+            last_log_id: None,
             membership: RaftMembership::default(),
-            sessions: BatchDeduplicator::default(),
+            deduplicator: BatchDeduplicator::default(),
         };
         (header, keyspace)
     }

@@ -20,14 +20,14 @@ use crate::reboot::semaphore::RebootSemaphore;
 use crate::systemd::transient::TransientOutcome;
 
 /// Delay before the reboot windows are checked again, if the next opening time is unknown.
-const DEFAULT_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
+const WINDOW_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// Selects which reboot records to search for a machine that stayed unhealthy after its reboot. Such a machine blocks
-/// all other reboots in its group.
+/// Selects which machines' reboot records are read to find a stuck machine. A machine is stuck if it stays unhealthy
+/// after its reboot. It then blocks all other reboots in its group.
 #[derive(Clone, Copy)]
 pub(super) enum RebootRecordScope {
-    /// Read the records of all machines in the group. This is required before draining and before shutting down, because
-    /// an unhealthy machine does not always hold the lock.
+    /// Read the reboot records of all machines in the group. This also finds an unhealthy machine that does not hold the
+    /// reboot lock. It is used before draining and before shutting down.
     AllMachines,
     /// Read only the records of the lock holders and of a machine that is already known to be unhealthy. This is cheap
     /// enough for polling.
@@ -37,20 +37,21 @@ pub(super) enum RebootRecordScope {
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks that reboots are not paused and that a reboot window is open. Otherwise returns `Ok(Err(_))` with the
     /// reason and the delay until the next check.
-    pub(super) async fn check_allowed(
+    pub(super) async fn check_pause_and_window(
         &self,
         reboot: &ActiveReboot,
     ) -> Result<Result<(), (String, Duration)>, RebootError> {
         if let Some(pause) = self.records.effective_pause(&self.id).await? {
-            return Ok(Err((format!("reboots are paused: {}", pause.reason), DEFAULT_RECHECK_DELAY)));
+            return Ok(Err((format!("reboots are paused: {}", pause.reason), WINDOW_RECHECK_DELAY)));
         }
-        if reboot.record.now {
+        if reboot.record.ignore_windows {
             return Ok(Ok(()));
         }
         Ok(self.check_window())
     }
 
-    /// Checks the windows and blackout dates. The error holds the reason and the delay until the next check.
+    /// Checks that a reboot window is open and that today is not a blackout date. The error holds the reason and the
+    /// delay until the next check.
     pub(super) fn check_window(&self) -> Result<(), (String, Duration)> {
         let now = wall_time();
         let blackouts = &self.settings.blackout_dates;
@@ -62,12 +63,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 let delay = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
                 Err((format!("{blackout}the reboot window opens at {opens:.0}"), delay))
             }
-            None => Err((format!("{blackout}no upcoming reboot window"), DEFAULT_RECHECK_DELAY)),
+            None => Err((format!("{blackout}no upcoming reboot window"), WINDOW_RECHECK_DELAY)),
         }
     }
 
     /// Runs the configured Prometheus query and `block_command`. The error says why the reboot is blocked.
-    pub(super) async fn check_blockers(&self, reason: &str) -> Result<(), String> {
+    pub(super) async fn check_configured_blockers(&self, reason: &str) -> Result<(), String> {
         if let Some((server, query)) = &self.settings.prometheus {
             // Fail closed: an unreachable Prometheus blocks the reboot.
             match prometheus::count_series(server, query).await {
@@ -82,16 +83,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Checks whether this machine must abort its reboot after taking the lock, and returns the event that describes the
-    /// cause.
+    /// Checks whether this machine must abort its reboot, and returns the cause as an event.
     ///
-    /// A reboot is aborted if the lock was lost, the request was withdrawn or a precondition no longer holds. In the
-    /// last case, this method also releases the lock. Once the shutdown may have begun, only a lost lock aborts the
-    /// reboot.
-    pub(super) async fn abort_event(
+    /// There are three causes:
+    ///
+    /// - The machine has lost the reboot lock.
+    /// - The reboot request was withdrawn.
+    /// - A precondition no longer holds. This method then releases the lock.
+    ///
+    /// If a shutdown may already be in progress, only the first cause is checked.
+    pub(super) async fn check_for_abort(
         &self,
         reboot: &mut ActiveReboot,
-        scan: RebootRecordScope,
+        record_scope: RebootRecordScope,
     ) -> Result<Option<RebootEvent>, RebootError> {
         if self.needs_lock() && !self.lock.read().await?.semaphore.is_held_by(&self.id) {
             return Ok(Some(RebootEvent::LockLost));
@@ -105,13 +109,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         // Update the flag. If a `--now` request was cancelled and only a trigger remains, the reboot windows apply
         // again.
-        reboot.record.now = request.is_some_and(|(request, _)| request.now);
-        let event = if self.check_allowed(reboot).await?.is_err() {
+        reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
+        let event = if self.check_pause_and_window(reboot).await?.is_err() {
             RebootEvent::Closed
-        } else if let Some(reason) = self.blocking_run().await? {
-            return self.yield_lock(reboot, reason, self.settings.check_interval).await.map(Some);
-        } else if let Some(reason) = self.check_rollout(reboot, scan).await? {
-            return self.yield_lock(reboot, reason, self.settings.check_interval).await.map(Some);
+        } else if let Some(reason) = self.describe_blocking_command().await? {
+            return self.postpone_reboot(reboot, reason, self.settings.check_interval).await.map(Some);
+        } else if let Some(reason) = self.describe_stuck_machine(reboot, record_scope).await? {
+            return self.postpone_reboot(reboot, reason, self.settings.check_interval).await.map(Some);
         } else {
             return Ok(None);
         };
@@ -120,27 +124,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Returns a message if another machine blocks the group's reboots because it stayed unhealthy after its own reboot.
-    pub(super) async fn check_rollout(
+    pub(super) async fn describe_stuck_machine(
         &self,
         reboot: &mut ActiveReboot,
-        scan: RebootRecordScope,
+        record_scope: RebootRecordScope,
     ) -> Result<Option<String>, RebootError> {
         let semaphore = self.lock.read().await?.semaphore;
-        let records = match scan {
+        let records = match record_scope {
             RebootRecordScope::AllMachines => self.records.list_reboots().await?,
             RebootRecordScope::Holders => {
                 let machines = semaphore.holders().chain(&reboot.stuck_machine).cloned().collect();
                 self.records.read_reboots(machines).await?
             }
         };
-        let (machine, reason) = rollout_blocker(&records, &semaphore, &self.id).unzip();
+        let (machine, reason) = find_stuck_machine(&records, &semaphore, &self.id).unzip();
         reboot.stuck_machine = machine;
         Ok(reason)
     }
 
     /// Returns a message if a `muster run` command on this machine blocks the reboot. Only commands started with
     /// `--budget` or `--max-away` block reboots.
-    pub(super) async fn blocking_run(&self) -> Result<Option<String>, RebootError> {
+    pub(super) async fn describe_blocking_command(&self) -> Result<Option<String>, RebootError> {
         let store_error = RebootError::store("list this machine's run assignments");
         let assignments = self.client.read_tree(&assignments_dir(&self.id)).await.map_err(store_error)?;
         for (_, run) in assignments.files.keys().filter_map(|key| parse_run_assignment_key(key)) {
@@ -149,7 +153,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 found => found.map_err(RebootError::store("read the run record"))?,
             };
             let record = found.node.value.and_then(|text| serde_json::from_str::<RunRecord>(&text).ok());
-            if record.is_some_and(|record| record.careful) {
+            if record.is_some_and(|record| record.is_disruptive) {
                 return Ok(Some(format!(
                     "a run is in progress on this machine; see `muster run attach {run}`"
                 )));
@@ -164,8 +168,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.host.system_state().await.is_ok_and(|state| state != "stopping")
     }
 
-    /// Releases the lock and delays the next attempt by `delay`.
-    pub(super) async fn yield_lock(
+    /// Releases the reboot lock because the reboot is blocked. The machine waits for `delay` before it tries to take the
+    /// lock again.
+    pub(super) async fn postpone_reboot(
         &self,
         reboot: &mut ActiveReboot,
         reason: String,
@@ -176,8 +181,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(RebootEvent::Inhibited)
     }
 
-    /// Releases the reboot lock if this coordinator acquired it. Does nothing if the pre-reboot hooks have started;
-    /// [`Self::undo_pre_hooks_if_aborted`] then releases the lock after it has run the post-reboot hooks.
+    /// Releases the reboot lock if this coordinator acquired it.
+    ///
+    /// Keeps the lock if the pre-reboot hooks have started, because their effects must be undone first.
+    /// [`Self::undo_pre_hooks_if_aborted`] releases the lock in that case.
     pub(super) async fn release_lock(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
         if reboot.record.took_lock && !reboot.record.pre_hooks_started {
             self.lock.release(&self.id).await?;
@@ -185,8 +192,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Sleeps until `until`, or until the reboot is no longer wanted.
-    pub(super) async fn back_off(&self, until: Instant) {
+    /// Sleeps until the given deadline. Returns early if the reboot is cancelled.
+    pub(super) async fn sleep_unless_cancelled(&self, until: Instant) {
         let wait_until_withdrawn = async {
             loop {
                 // Sleep first. A short backoff then ends without opening a watch, and errors cannot cause a busy loop.
@@ -251,15 +258,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
 /// Finds a machine other than `id` that stayed unhealthy after its reboot and so blocks the group's reboots. Returns
 /// that machine and a message for operators.
-pub(super) fn rollout_blocker(
+pub(super) fn find_stuck_machine(
     records: &BTreeMap<MachineId, Indexed<RebootRecord>>,
     semaphore: &RebootSemaphore,
     id: &MachineId,
 ) -> Option<(MachineId, String)> {
     // A stuck machine no longer blocks once its slot has been released.
     let (id, (record, _)) = records.iter().find(|(other, (record, _))| {
-        *other != id && record.stuck && (!record.took_lock || semaphore.is_held_by(other))
+        *other != id && record.health_timed_out && (!record.took_lock || semaphore.is_held_by(other))
     })?;
-    let reason = record.waits_for.as_deref().unwrap_or("the machine is unhealthy");
+    let reason = record.blocked_by.as_deref().unwrap_or("the machine is unhealthy");
     Some((id.clone(), format!("the rollout has stopped at {id}: {reason}")))
 }

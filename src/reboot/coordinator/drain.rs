@@ -27,7 +27,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the `draining` phase. After a crash the whole phase is repeated.
     pub(super) async fn drain(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
-        if let Some(event) = self.abort_event(reboot, RebootRecordScope::AllMachines).await? {
+        if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::AllMachines).await? {
             return Ok(event);
         }
         // Two machines may acquire slots at the same time although the store's quorum allows only one of them to reboot.
@@ -37,21 +37,21 @@ impl<H: RebootHost> RebootCoordinator<H> {
             record.phase == RebootPhase::Leaving || (record.since, id) < (since, &self.id)
         };
         if let Err(reason) = self.check_quorum(&self.probe_members().await?, goes_first).await? {
-            return self.yield_lock(reboot, reason, self.settings.check_interval).await;
+            return self.postpone_reboot(reboot, reason, self.settings.check_interval).await;
         }
-        self.record_triggers(reboot).await?;
+        self.record_reboot_causes(reboot).await?;
         // Reserve budget for the machine before moving any unit, and later for the units that stay.
         if let Some(event) = self.reserve_budget(reboot, vec![self.id.to_string()]).await? {
             return Ok(event);
         }
-        if let Some(timeout) = self.settings.drain {
-            reboot.record.drains = true;
+        if let Some(timeout) = self.settings.drain_timeout {
+            reboot.record.drains_units = true;
             self.write_record(reboot).await?;
             if let Some(event) = self.wait_for_evictions(reboot, timeout).await? {
                 return Ok(event);
             }
         }
-        let remaining = self.remaining_units().await?;
+        let remaining = self.units_still_assigned().await?;
         if let Some(event) = self.reserve_budget(reboot, remaining).await? {
             return Ok(event);
         }
@@ -60,41 +60,41 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         if let Err(failure) = self.run_pre_hooks(reboot).await? {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
-            return self.yield_lock(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
+            return self.postpone_reboot(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
         }
-        match self.abort_event(reboot, RebootRecordScope::Holders).await? {
+        match self.check_for_abort(reboot, RebootRecordScope::Holders).await? {
             Some(event) => Ok(event),
             None => {
                 // New requests or triggers may have appeared during the drain.
-                self.record_triggers(reboot).await?;
+                self.record_reboot_causes(reboot).await?;
                 Ok(RebootEvent::Drained)
             }
         }
     }
 
-    /// Copies the current reboot request and the active reboot triggers into the in-memory record, so that they count as
-    /// handled after this reboot.
-    pub(super) async fn record_triggers(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+    /// Notes in the in-memory reboot record what causes this reboot: the current request and any local triggers, such as
+    /// a sentinel file. This prevents the same causes from starting a second reboot.
+    pub(super) async fn record_reboot_causes(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let (request, _) = self.records.read_request(&self.id).await?;
         reboot.record.request_index = request.as_ref().map(|(_, index)| *index);
-        reboot.record.fleetlock = request.as_ref().is_some_and(|(request, _)| request.fleetlock);
+        reboot.record.via_fleetlock = request.as_ref().is_some_and(|(request, _)| request.via_fleetlock);
         if let Some((request, _)) = request {
             reboot.record.reason = request.reason;
         }
-        reboot.record.signs =
+        reboot.record.triggers =
             self.current_triggers().await.into_iter().map(|trigger| trigger.fingerprint).collect();
         Ok(())
     }
 
-    /// Waits until all movable units run on other machines, with `patience` as the timeout. Returns an event if the
-    /// reboot is aborted.
+    /// Waits until all movable units run on other machines, or until the timeout expires. Returns an event if the reboot
+    /// is aborted in the meantime.
     async fn wait_for_evictions(
         &self,
         reboot: &mut ActiveReboot,
-        patience: Duration,
+        drain_timeout: Duration,
     ) -> Result<Option<RebootEvent>, RebootError> {
         let started_at = Instant::now();
-        let until = started_at + patience;
+        let until = started_at + drain_timeout;
         let mut last_check = Instant::now();
         loop {
             let remaining = self.units_being_moved().await?;
@@ -103,13 +103,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             let names = remaining.iter().map(UnitName::as_str).collect::<Vec<_>>().join(", ");
             if Instant::now() >= until {
-                tracing::warn!(units = %names, timeout = ?patience, "drain timed out; these units stop with the machine");
+                tracing::warn!(units = %names, timeout = ?drain_timeout, "drain timed out; these units stop with the machine");
                 return Ok(None);
             }
-            self.set_waiting(reboot, &format!("waiting for units to move: {names}")).await?;
+            self.set_wait_reason(reboot, &format!("waiting for units to move: {names}")).await?;
             if last_check.elapsed() >= self.settings.check_interval {
                 last_check = Instant::now();
-                if let Some(event) = self.abort_event(reboot, RebootRecordScope::Holders).await? {
+                if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::Holders).await? {
                     return Ok(Some(event));
                 }
             }
@@ -119,8 +119,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Reserves slots in the disruption budgets for `subjects`, which are unit names or a machine id. If that fails,
-    /// releases the reboot lock and returns the event that aborts the reboot.
+    /// Reserves capacity in the disruption budgets, which limit how many units or machines may be down at once.
+    /// `subjects` contains unit names or a machine id. On failure, releases the reboot lock and returns the event that
+    /// aborts the reboot.
     async fn reserve_budget(
         &self,
         reboot: &mut ActiveReboot,
@@ -128,21 +129,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<Option<RebootEvent>, RebootError> {
         let slots = self.budget_slots(subjects, &reboot.record.reason);
         let Err(reason) = budget::reserve_slots(&self.client, &slots).await else { return Ok(None) };
-        self.yield_lock(reboot, reason.to_string(), BUDGET_RETRY_DELAY).await.map(Some)
+        self.postpone_reboot(reboot, reason.to_string(), BUDGET_RETRY_DELAY).await.map(Some)
     }
 
     pub(super) fn budget_slots(&self, what: Vec<String>, reason: &str) -> Vec<BudgetSlot> {
         what.into_iter().map(|what| self.budget_slot(what, reason)).collect()
     }
 
-    /// Builds the budget slot for a unit or machine that this reboot makes unavailable.
-    pub(super) fn budget_slot(&self, what: String, reason: &str) -> BudgetSlot {
+    /// Builds the disruption budget entry for a unit or machine that this reboot makes unavailable.
+    pub(super) fn budget_slot(&self, subject: String, reason: &str) -> BudgetSlot {
         let (since, machine) = (RecordTime::new(wall_time()), Some(self.id.clone()));
-        BudgetSlot { what, by: DisruptionCause::Reboot, machine, since, reason: reason.into() }
+        BudgetSlot {
+            unit_or_machine: subject,
+            cause: DisruptionCause::Reboot,
+            machine,
+            since,
+            reason: reason.into(),
+        }
     }
 
     /// Returns the started units still assigned to this machine.
-    pub(super) async fn remaining_units(&self) -> Result<Vec<String>, RebootError> {
+    pub(super) async fn units_still_assigned(&self) -> Result<Vec<String>, RebootError> {
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
         let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
         let remaining = assignments.files.iter().filter_map(|(key, file)| {
@@ -164,16 +171,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
             let leaves = record.moved_to.is_some() || record.desired == DesiredUnitState::Inactive;
-            if leaves || record.desired == DesiredUnitState::Launched && self.is_placed(&unit).await? {
+            if leaves
+                || record.desired == DesiredUnitState::Launched && self.has_active_placement(&unit).await?
+            {
                 remaining.insert(unit);
             }
         }
         Ok(remaining)
     }
 
-    /// Returns whether the scheduler has chosen a machine for `unit`, in which case the drain waits for the unit to
-    /// move. Returns false for global units, for units that fit on no other machine and for finished `oneshot` services.
-    async fn is_placed(&self, unit: &UnitName) -> Result<bool, RebootError> {
+    /// Returns whether the scheduler has chosen a machine for `unit`. A drain waits only for such units.
+    ///
+    /// Returns false for global units, for units that fit on no other machine and for finished `oneshot` services.
+    async fn has_active_placement(&self, unit: &UnitName) -> Result<bool, RebootError> {
         let found = self.client.get(&model::placement_key(unit), &GetOptions::linearizable()).await;
         let found = match found {
             Err(error) if error.is_not_found() => return Ok(false),
@@ -181,7 +191,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         };
         let placement: Option<PlacementRecord> =
             found.node.value.and_then(|text| serde_json::from_str(&text).ok());
-        Ok(placement.is_some_and(|it| it.machine.is_some() && it.finished.is_none()))
+        Ok(placement.is_some_and(|it| it.machine.is_some() && it.finished_generation.is_none()))
     }
 
     /// Warns logged-in users with wall(1) and waits up to `users_wait` for them to log out.
@@ -206,9 +216,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     tracing::warn!(%error, "cannot warn logged-in users of the reboot");
                 }
             }
-            self.set_waiting(reboot, &format!("waiting up to users_wait for users to log out: {users}"))
+            self.set_wait_reason(reboot, &format!("waiting up to users_wait for users to log out: {users}"))
                 .await?;
-            if let Some(event) = self.abort_event(reboot, RebootRecordScope::Holders).await? {
+            if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::Holders).await? {
                 return Ok(Some(event));
             }
             tokio::time::sleep(self.settings.check_interval).await;

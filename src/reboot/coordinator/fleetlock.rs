@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::rollout_blocker;
+use super::checks::find_stuck_machine;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
@@ -23,38 +23,39 @@ use crate::reboot::{RebootError, metrics};
 use crate::schedule::budget;
 
 const MACHINE_CACHE_TTL: Duration = Duration::from_secs(2);
-/// Time for the local coordinator to react to a new or withdrawn request.
-const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that a FleetLock handler waits for this machine's reboot coordinator to notice a new or withdrawn reboot
+/// request.
+const REQUEST_PICKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const FLEETLOCK_REASON: &str = "requested through FleetLock";
+const FLEETLOCK_REBOOT_REASON: &str = "requested through FleetLock";
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct MachineCache {
     /// Maps each id that a FleetLock client may send to a machine id. A client sends either the machine id itself or the
     /// id that Zincati derives from it.
-    names: BTreeMap<MachineId, MachineId>,
-    /// Info records of the present machines.
+    by_client_id: BTreeMap<MachineId, MachineId>,
+    /// Info records of the machines that are currently registered in the store.
     pub infos: Vec<MachineInfo>,
 }
 
 impl MachineCache {
     fn add(&mut self, id: &MachineId) {
-        self.names.insert(id.clone(), id.clone());
+        self.by_client_id.insert(id.clone(), id.clone());
         if let Some(alias) = zincati_id(id) {
-            self.names.insert(alias, id.clone());
+            self.by_client_id.insert(alias, id.clone());
         }
     }
 }
 
-/// Withdraws the reboot request on drop if the client disconnected before the response.
-struct PendingGrant {
+/// Drop guard that withdraws a FleetLock client's reboot request if the client disconnects before it gets a response.
+struct FleetLockRequestGuard {
     records: RebootRecords,
     id: MachineId,
     is_answered: bool,
 }
 
-impl Drop for PendingGrant {
+impl Drop for FleetLockRequestGuard {
     fn drop(&mut self) {
         if self.is_answered {
             return;
@@ -76,18 +77,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// # Errors
     /// The lock is taken, reboots are not allowed now, or the store is unavailable.
     pub async fn grant_reboot(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
-        let outcome = self.try_grant(caller).await;
+        let outcome = self.try_grant_reboot(caller).await;
         if outcome.as_ref().is_err_and(|refusal| refusal.status.is_server_error()) {
-            self.reset_absences().await;
+            self.reset_offline_timers().await;
         }
         outcome
     }
 
-    async fn try_grant(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
-        let lock = self.lock_for_client(caller).await?;
-        let id = self.resolve_caller(caller, &lock).await?;
+    async fn try_grant_reboot(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
+        let lock = self.client_group_lock(caller).await?;
+        let id = self.resolve_client_machine_id(caller, &lock).await?;
         if id == self.id {
-            return self.grant_local().await;
+            return self.grant_local_reboot().await;
         }
         // Cheap check first: thousands of clients may compete for one slot.
         self.require_free_slot(&lock, &id).await?;
@@ -96,13 +97,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.require_free_slot(&lock, &id).await?;
         // Refuse before acquiring. Otherwise the error path below would release a slot that the machine's own rebootd
         // holds.
-        if let Some(record) = self.record_in_any_group(&id).await.map_err(FleetLockError::server_error)? {
+        if let Some(record) =
+            self.find_reboot_in_any_group(&id).await.map_err(FleetLockError::server_error)?
+        {
             return Err(FleetLockError::locked(format!(
                 "the machine's rebootd already has a reboot in progress: {}",
                 record.reason
             )));
         }
-        if let Err(refusal) = self.acquire_for_client(caller, &lock, &id).await {
+        if let Err(refusal) = self.acquire_lock_for_client(caller, &lock, &id).await {
             // Release the slot, even one from an earlier request. A refused client does not reboot, so it would never
             // release the slot itself.
             lock.release(&id).await.map_err(FleetLockError::server_error)?;
@@ -114,7 +117,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Takes a slot of the reboot lock for a FleetLock client on another machine, and checks all preconditions of the
     /// reboot. If this fails, the caller must release the slot.
-    async fn acquire_for_client(
+    async fn acquire_lock_for_client(
         &self,
         caller: &FleetLockClient,
         lock: &RebootLock,
@@ -128,46 +131,52 @@ impl<H: RebootHost> RebootCoordinator<H> {
             error => FleetLockError::server_error(error),
         })?;
         // Check the quorum after acquiring, so that concurrent holders see each other.
-        self.check_quorum_without(id)
+        self.check_quorum_without_machine(id)
             .await
             .map_err(FleetLockError::server_error)?
             .map_err(FleetLockError::locked)?;
-        let slot =
-            BudgetSlot { machine: Some(id.clone()), ..self.budget_slot(id.to_string(), FLEETLOCK_REASON) };
+        let slot = BudgetSlot {
+            machine: Some(id.clone()),
+            ..self.budget_slot(id.to_string(), FLEETLOCK_REBOOT_REASON)
+        };
         budget::reserve_slots(&self.client, &[slot])
             .await
             .map_err(|error| FleetLockError::locked(error.to_string()))?;
         Ok(())
     }
 
-    async fn record_in_any_group(&self, id: &MachineId) -> Result<Option<RebootRecord>, RebootError> {
+    async fn find_reboot_in_any_group(&self, id: &MachineId) -> Result<Option<RebootRecord>, RebootError> {
         let keys = self.records.list_groups().await?.iter().map(|group| group.record_key(id)).collect();
-        let files = self.records.read_files(keys).await?;
+        let files = self.records.read_keys_recursively(keys).await?;
         Ok(files.values().next().and_then(|file| serde_json::from_str(&file.value).ok()))
     }
 
-    /// Checks that the reboot lock has a slot available for machine `id`. If the lock is full, tries to release the slot
-    /// of a holder that has been offline for the configured time `lost_after`.
+    /// Checks that the reboot lock has a free slot for machine `id`. If the lock is full, first tries to free the slot
+    /// of a machine that has been offline for longer than the `lost_after` setting.
     async fn require_free_slot(&self, lock: &RebootLock, id: &MachineId) -> Result<(), FleetLockError> {
         let semaphore = lock.read().await.map_err(FleetLockError::server_error)?.semaphore;
         let Err(full) = semaphore.clone().acquire(id) else { return Ok(()) };
         let is_own_group = lock.key() == self.lock.key();
-        if is_own_group && self.release_lost_holder(&semaphore).await.map_err(FleetLockError::server_error)? {
+        if is_own_group
+            && self.evict_offline_lock_holder(&semaphore).await.map_err(FleetLockError::server_error)?
+        {
             return Ok(());
         }
         Err(FleetLockError::locked(full.to_string()))
     }
 
-    /// Releases the reboot lock for a FleetLock client. Does not release a slot that the rebootd on the client's machine
-    /// acquired itself.
+    /// Releases the reboot lock that a FleetLock client holds.
+    ///
+    /// The client's machine may also run rebootd. If rebootd took the lock, the lock stays held.
     ///
     /// # Errors
-    /// The store is unavailable, the group is unknown, or that rebootd is using the client's slot for a reboot.
-    pub async fn release_grant(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
-        let lock = self.lock_for_client(caller).await?;
-        let id = self.resolve_caller(caller, &lock).await?;
+    /// The store is unavailable, or the group is unknown. Also fails while rebootd is rebooting the machine under the
+    /// lock that the client took.
+    pub async fn release_client_lock(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
+        let lock = self.client_group_lock(caller).await?;
+        let id = self.resolve_client_machine_id(caller, &lock).await?;
         if id == self.id {
-            return self.release_local_grant().await;
+            return self.cancel_local_fleetlock_reboot().await;
         }
         let records = RebootRecords::new(self.client.clone(), caller.group.clone());
         match records.read_reboot(&id).await.map_err(FleetLockError::server_error)? {
@@ -182,19 +191,20 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Withdraws the reboot that a FleetLock client requested for this machine, and waits until the coordinator has
-    /// cancelled it. This method does not release the lock. The coordinator releases its own slot, and a slot that an
-    /// operator took must stay.
-    async fn release_local_grant(&self) -> Result<(), FleetLockError> {
+    /// Cancels the reboot that a FleetLock client requested for this machine. Deletes the request, and then waits until
+    /// the coordinator has aborted the reboot. Releasing the reboot lock is left to the coordinator, which knows whether
+    /// it took the lock.
+    async fn cancel_local_fleetlock_reboot(&self) -> Result<(), FleetLockError> {
         let boot_id = self.host.boot_id().map_err(FleetLockError::server_error)?;
         withdraw_fleetlock_request(&self.records, &self.id).await.map_err(FleetLockError::server_error)?;
         let started_at = Instant::now();
-        while started_at.elapsed() < COORDINATOR_TIMEOUT {
+        while started_at.elapsed() < REQUEST_PICKUP_TIMEOUT {
             let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
             let is_cancellable = |record: &RebootRecord| {
                 // A cancelled reboot still holds its slot at the start of `Releasing`.
-                let is_cleaning_up = record.phase == RebootPhase::Releasing && record.left.is_none();
-                record.fleetlock
+                let is_cleaning_up =
+                    record.phase == RebootPhase::Releasing && record.shutdown_started_at.is_none();
+                record.via_fleetlock
                     && record.boot_id == boot_id
                     && (record.phase <= RebootPhase::Leaving || is_cleaning_up)
             };
@@ -208,7 +218,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns the Prometheus metrics, or `None` if they are disabled.
     pub async fn metrics(&self) -> Option<Result<String, RebootError>> {
-        if !self.settings.metrics {
+        if !self.settings.serves_metrics {
             return None;
         }
         let now = wall_time();
@@ -243,14 +253,20 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(cache)
     }
 
-    /// Resolves a client id, which is a machine id or the id that Zincati derives from it.
-    async fn resolve_caller(
+    /// Returns the machine id of a FleetLock client. The client sends either its machine id or an id that Zincati
+    /// derives from the machine id.
+    async fn resolve_client_machine_id(
         &self,
         caller: &FleetLockClient,
         lock: &RebootLock,
     ) -> Result<MachineId, FleetLockError> {
-        let known =
-            self.known_machines().await.map_err(FleetLockError::server_error)?.names.get(&caller.id).cloned();
+        let known = self
+            .known_machines()
+            .await
+            .map_err(FleetLockError::server_error)?
+            .by_client_id
+            .get(&caller.id)
+            .cloned();
         if let Some(id) = known {
             return Ok(id);
         }
@@ -261,9 +277,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Returns the lock of the client's group. Fails if the group does not exist.
-    async fn lock_for_client(&self, caller: &FleetLockClient) -> Result<RebootLock, FleetLockError> {
+    async fn client_group_lock(&self, caller: &FleetLockClient) -> Result<RebootLock, FleetLockError> {
         let lock = RebootLock::new(self.client.clone(), &caller.group);
-        lock.require_exists().await.map_err(|error| match error {
+        lock.require_group_exists().await.map_err(|error| match error {
             RebootError::NoGroup(_) => FleetLockError {
                 status: hyper::StatusCode::BAD_REQUEST,
                 kind: "unknown_group",
@@ -274,12 +290,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(lock)
     }
 
-    /// Requests a reboot of this machine and waits until the client may perform it.
-    async fn grant_local(&self) -> Result<(), FleetLockError> {
+    /// Handles a FleetLock client that runs on this machine. Stores a reboot request, and waits until the machine is
+    /// drained and ready to reboot.
+    async fn grant_local_reboot(&self) -> Result<(), FleetLockError> {
         let boot_id = self.host.boot_id().map_err(FleetLockError::server_error)?;
         let (request, _) = self.records.read_request(&self.id).await.map_err(FleetLockError::server_error)?;
         match request {
-            Some((request, _)) if !request.fleetlock => {
+            Some((request, _)) if !request.via_fleetlock => {
                 return Err(FleetLockError::locked(format!(
                     "this machine already has a reboot request: {}",
                     request.reason
@@ -288,13 +305,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
             Some(_) => {}
             None => {
                 let since = Some(RecordTime::new(wall_time()));
-                let request =
-                    RebootRequest { since, reason: FLEETLOCK_REASON.into(), fleetlock: true, now: false };
+                let request = RebootRequest {
+                    since,
+                    reason: FLEETLOCK_REBOOT_REASON.into(),
+                    via_fleetlock: true,
+                    ignore_windows: false,
+                };
                 self.records.put_request(&self.id, &request).await.map_err(FleetLockError::server_error)?;
             }
         }
         let mut pending =
-            PendingGrant { records: self.records.clone(), id: self.id.clone(), is_answered: false };
+            FleetLockRequestGuard { records: self.records.clone(), id: self.id.clone(), is_answered: false };
         let outcome = self.wait_until_ready(&boot_id).await;
         if outcome.is_err() {
             withdraw_fleetlock_request(&self.records, &self.id)
@@ -311,7 +332,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         loop {
             let (request, _) =
                 self.records.read_request(&self.id).await.map_err(FleetLockError::server_error)?;
-            let Some((_, index)) = request.filter(|(request, _)| request.fleetlock) else {
+            let Some((_, index)) = request.filter(|(request, _)| request.via_fleetlock) else {
                 return Err(FleetLockError::locked(
                     "the FleetLock request was cancelled or replaced by another reboot request",
                 ));
@@ -319,12 +340,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
             let reason = match record.map(|(record, _)| record) {
                 Some(record)
-                    if record.phase == RebootPhase::Leaving && record.boot_id == boot_id && record.ready =>
+                    if record.phase == RebootPhase::Leaving
+                        && record.boot_id == boot_id
+                        && record.checks_passed =>
                 {
                     if record.request_index == Some(index) {
                         // The record may be old, so recheck the window and pauses.
                         let allowed = self
-                            .check_allowed(&ActiveReboot::new(record, index))
+                            .check_pause_and_window(&ActiveReboot::new(record, index))
                             .await
                             .map_err(FleetLockError::server_error)?;
                         return allowed.map_err(|(reason, _)| FleetLockError::locked(reason));
@@ -333,8 +356,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     None
                 }
                 Some(record) if record.phase == RebootPhase::Draining => None,
-                Some(record) => record.waits_for,
-                None => (started_at.elapsed() >= COORDINATOR_TIMEOUT)
+                Some(record) => record.blocked_by,
+                None => (started_at.elapsed() >= REQUEST_PICKUP_TIMEOUT)
                     .then(|| "timed out waiting for this machine's rebootd to pick up the request".into()),
             };
             if let Some(reason) = reason {
@@ -359,10 +382,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         let lock = RebootLock::new(self.client.clone(), &caller.group);
         let reboots = records.list_reboots().await?;
-        if let Some((_, reason)) = rollout_blocker(&reboots, &lock.read().await?.semaphore, id) {
+        if let Some((_, reason)) = find_stuck_machine(&reboots, &lock.read().await?.semaphore, id) {
             return Ok(Some(reason));
         }
-        Ok(self.check_blockers(FLEETLOCK_REASON).await.err())
+        Ok(self.check_configured_blockers(FLEETLOCK_REBOOT_REASON).await.err())
     }
 }
 
@@ -372,7 +395,7 @@ pub(super) async fn withdraw_fleetlock_request(
     id: &MachineId,
 ) -> Result<(), RebootError> {
     let (request, _) = records.read_request(id).await?;
-    if let Some((_, index)) = request.filter(|(request, _)| request.fleetlock) {
+    if let Some((_, index)) = request.filter(|(request, _)| request.via_fleetlock) {
         records.remove_request(id, Some(index)).await?;
     }
     Ok(())

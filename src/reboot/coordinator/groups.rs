@@ -2,17 +2,18 @@
 
 use super::RebootCoordinator;
 use crate::client::DeleteOptions;
-use crate::model::reboot::{RebootPhase, RebootRecord, RebootRequest, group_of};
+use crate::model::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_group_from_key};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;
 use crate::reboot::records::RebootRecords;
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Removes this machine from all other groups, releases its slots there and moves its request to the current group.
+    /// Removes this machine from its former reboot groups and releases their reboot locks. A pending reboot request is
+    /// moved to the current group.
     ///
     /// # Errors
-    /// `Unfinished` if a reboot in another group is too far along to move.
+    /// `Unfinished` if a reboot in a former group has already reached the pre-reboot hooks or the shutdown.
     pub(super) async fn leave_other_groups(&self) -> Result<(), RebootError> {
         let mut keys = Vec::new();
         for group in self.records.list_groups().await? {
@@ -26,8 +27,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 ]);
             }
         }
-        let files = self.records.read_files(keys).await?;
-        let others = files.iter().filter_map(|(key, file)| Some((key, file, group_of(key)?)));
+        let files = self.records.read_keys_recursively(keys).await?;
+        let others = files.iter().filter_map(|(key, file)| Some((key, file, parse_group_from_key(key)?)));
         let others: Vec<_> = others.collect();
         for (key, file, group) in &others {
             if **key != group.record_key(&self.id) {

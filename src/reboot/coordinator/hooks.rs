@@ -9,7 +9,7 @@ use crate::reboot::host::RebootHost;
 use crate::reboot::{RebootError, hooks};
 
 /// Environment variable that is set to `1` for the `post-reboot.d` hooks if the reboot was aborted.
-const ABORTED_VARIABLE: &str = "MUSTER_REBOOT_ABORTED";
+const REBOOT_ABORTED_ENV_VAR: &str = "MUSTER_REBOOT_ABORTED";
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs `pre-reboot.d`. The inner error describes the first hook that failed.
@@ -42,7 +42,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if let Some(trigger) = trigger {
                 // Retry here instead of returning the error. If the caller repeated the whole step, the hooks would
                 // already have removed the trigger.
-                while let Err(error) = self.request_if_trigger_removed(reboot, &trigger.name).await {
+                while let Err(error) = self.keep_aborted_reboot_pending(reboot, &trigger.description).await {
                     tracing::warn!(%error, "cannot keep the aborted reboot pending; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
                 }
@@ -53,9 +53,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Writes a reboot request if the post-reboot hooks of an aborted reboot have removed its trigger, such as
-    /// `/run/reboot-required`. Otherwise the reboot would be forgotten.
-    async fn request_if_trigger_removed(
+    /// Keeps an aborted reboot pending.
+    ///
+    /// The post-reboot hooks also run after an abort, and they may delete the trigger, such as `/run/reboot-required`.
+    /// If the trigger is gone, this method stores a reboot request in its place.
+    async fn keep_aborted_reboot_pending(
         &self,
         reboot: &ActiveReboot,
         reason: &str,
@@ -78,11 +80,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Runs the `post-reboot.d` hooks if the reboot was aborted after the `pre-reboot.d` hooks had started. Releases the
-    /// reboot lock only afterwards, so that no other machine drains while this machine is out of service.
+    /// Undoes the `pre-reboot.d` hooks of an aborted reboot by running the `post-reboot.d` hooks. The reboot lock is
+    /// held until they finish, so that no other machine starts draining.
     ///
-    /// The caller must store the abort first. Otherwise a restarted rebootd could resume the reboot after some hooks
-    /// were undone.
+    /// The caller must first record the abort in the store. Otherwise rebootd could crash here and then resume a reboot
+    /// whose preparation is partly undone.
     pub(super) async fn undo_pre_hooks_if_aborted(
         &self,
         reboot: &mut ActiveReboot,
@@ -98,13 +100,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         // Clear `took_lock` if the slot is already gone. Otherwise a later hook failure would look as if an operator had
         // overridden it by releasing the slot.
-        if reboot.record.took_lock && !reboot.record.stuck {
+        if reboot.record.took_lock && !reboot.record.health_timed_out {
             reboot.record.took_lock = self.lock.read().await?.semaphore.is_held_by(&self.id);
         }
         tracing::info!("reboot aborted; running post-reboot.d to undo pre-reboot.d");
         self.run_post_hooks(reboot).await?;
-        (reboot.record.pre_hooks_started, reboot.record.stuck) = (false, false);
-        reboot.record.waits_for = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
+        (reboot.record.pre_hooks_started, reboot.record.health_timed_out) = (false, false);
+        reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
         // Retry here instead of returning the error, because the next phase does not always release the slot.
         while let Err(error) = self.abandon_lock(reboot).await {
             tracing::warn!(%error, "cannot release the reboot lock; retrying");
@@ -114,7 +116,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     fn list_hooks(&self, directory: &str) -> Result<Vec<PathBuf>, String> {
-        let directory = self.settings.hooks.join(directory);
+        let directory = self.settings.hooks_dir.join(directory);
         hooks::list_executables(&directory)
             .map_err(|error| format!("cannot list {}: {error}", directory.display()))
     }
@@ -122,7 +124,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn run_hooks(&self, programs: &[PathBuf], reason: &str, is_aborted: bool) -> Result<(), String> {
         let mut environment = self.command_environment(reason);
         if is_aborted {
-            environment.insert(ABORTED_VARIABLE.into(), "1".into());
+            environment.insert(REBOOT_ABORTED_ENV_VAR.into(), "1".into());
         }
         for program in programs {
             self.run_command("hook", &[program.display().to_string()], environment.clone()).await?;

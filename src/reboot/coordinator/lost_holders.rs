@@ -12,39 +12,44 @@ use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::semaphore::RebootSemaphore;
 
-/// Longest gap between two checks for which a machine counts as continuously absent. After a longer gap the timer
-/// restarts, because the machine may have returned in between.
-const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(15 * 60);
+/// Maximum time between two checks of an offline lock holder. After a longer gap, its offline time is counted from zero
+/// again, because the machine may have been online in between.
+const MAX_TIME_BETWEEN_OFFLINE_CHECKS: Duration = Duration::from_secs(15 * 60);
 
-/// Period during which a lock holder was observed to be absent.
+/// Period during which a machine that holds the reboot lock was seen to be offline.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HolderAbsence {
+pub(super) struct LockHolderOfflinePeriod {
     since: Instant,
     /// Time of the last check.
     last_checked: Instant,
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Releases the reboot lock for one holder that has been offline for the configured time `lost_after`. Returns
-    /// whether a slot was freed.
-    pub(super) async fn release_lost_holder(&self, semaphore: &RebootSemaphore) -> Result<bool, RebootError> {
-        let Some(patience) = self.settings.lost_after else { return Ok(false) };
-        let mut gone = Vec::new();
+    /// Takes the reboot lock away from one holder that has been offline for longer than the `lost_after` setting.
+    /// Returns whether there was such a holder.
+    pub(super) async fn evict_offline_lock_holder(
+        &self,
+        semaphore: &RebootSemaphore,
+    ) -> Result<bool, RebootError> {
+        let Some(offline_timeout) = self.settings.lost_after else { return Ok(false) };
+        let mut offline_holders = Vec::new();
         for id in semaphore.holders().filter(|id| **id != self.id) {
-            if !self.is_present(id).await? {
-                gone.push(id.clone());
+            if !self.is_machine_registered(id).await? {
+                offline_holders.push(id.clone());
             }
         }
         let mut absent = self.absent_holders.lock().await;
-        absent
-            .retain(|id, absence| gone.contains(id) && absence.last_checked.elapsed() < MAX_OBSERVATION_GAP);
+        absent.retain(|id, absence| {
+            offline_holders.contains(id) && absence.last_checked.elapsed() < MAX_TIME_BETWEEN_OFFLINE_CHECKS
+        });
         let now = Instant::now();
-        for id in gone {
-            let absence = absent.entry(id.clone()).or_insert(HolderAbsence { since: now, last_checked: now });
+        for id in offline_holders {
+            let absence =
+                absent.entry(id.clone()).or_insert(LockHolderOfflinePeriod { since: now, last_checked: now });
             absence.last_checked = now;
-            if absence.since.elapsed() >= patience && self.is_certainly_gone(&id).await? {
+            if absence.since.elapsed() >= offline_timeout && self.is_confirmed_offline(&id).await? {
                 tracing::warn!(
-                    machine = %id, timeout = ?patience, "releasing the reboot slot of a lost machine"
+                    machine = %id, timeout = ?offline_timeout, "releasing the reboot slot of a lost machine"
                 );
                 self.lock.release(&id).await?;
                 absent.remove(&id);
@@ -54,23 +59,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(false)
     }
 
-    /// Restarts the timers that measure how long each lock holder has been offline. Call this after a store error,
-    /// because even running machines cannot register during a store outage.
-    pub(super) async fn reset_absences(&self) {
+    /// Restarts the timers that measure how long each holder of the reboot lock has been offline. Call this after a
+    /// store error, because a store outage makes running machines look offline too.
+    pub(super) async fn reset_offline_timers(&self) {
         self.absent_holders.lock().await.clear();
     }
 
-    pub(super) async fn is_present(&self, id: &MachineId) -> Result<bool, RebootError> {
+    pub(super) async fn is_machine_registered(&self, id: &MachineId) -> Result<bool, RebootError> {
         self.key_exists(&model::machine_info_key(id)).await
     }
 
     /// Returns whether a machine shows no sign of life: its agent is not registered, it has no lease key, and it runs no
     /// healthy store member.
-    async fn is_certainly_gone(&self, id: &MachineId) -> Result<bool, RebootError> {
-        if self.is_present(id).await? || self.key_exists(&model::lease_guard_key(id)).await? {
+    async fn is_confirmed_offline(&self, id: &MachineId) -> Result<bool, RebootError> {
+        if self.is_machine_registered(id).await? || self.key_exists(&model::lease_guard_key(id)).await? {
             return Ok(false);
         }
-        let member = self.records.read_reboot(id).await?.and_then(|(record, _)| record.member);
+        let member = self.records.read_reboot(id).await?.and_then(|(record, _)| record.store_member_id);
         let members = self.probe_members().await?;
         Ok(!members.iter().any(|probed| probed.healthy && Some(&probed.id) == member.as_ref()))
     }

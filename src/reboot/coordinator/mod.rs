@@ -42,10 +42,11 @@ use crate::model::machine::RefusedMachineRecord;
 use crate::model::reboot::{RebootPhase, RebootRecord, RebootSchedule, RebootdInfo, RequiredReboot};
 use crate::systemd::notify;
 
-/// Delay before retrying after a hook, a blocking check or the shutdown request failed.
+/// Delay before a reboot is retried after a failure of a hook, of the shutdown request or of a check such as
+/// `block_command`.
 const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Upper bound of the backoff after a failed step.
+/// Maximum delay before the reboot coordinator retries after an error.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
@@ -62,33 +63,33 @@ pub struct RebootCoordinator<H> {
     settings: RebootdSettings,
     /// Start time of this coordinator; gives a lower bound for the uptime.
     started_at: Instant,
-    /// Cached exit statuses of the reboot check commands, by purpose, with the time each ran.
+    /// Cached results of the commands that check whether a reboot is needed. Maps a command's label, such as `trigger`,
+    /// to the time of its last run and its exit status.
     check_results: Mutex<BTreeMap<&'static str, (Instant, Option<i32>)>>,
     /// Calendar schedule for periodic reboots.
     schedule: Mutex<Option<RebootSchedule>>,
     /// Cache of the known machines, with the time it was loaded.
     machine_cache: Mutex<Option<(Instant, fleetlock::MachineCache)>>,
-    /// Serializes FleetLock grants to other machines.
+    /// Ensures that FleetLock reboot requests from other machines are handled one at a time.
     grant_mutex: Mutex<()>,
-    absent_holders: Mutex<BTreeMap<MachineId, lost_holders::HolderAbsence>>,
+    absent_holders: Mutex<BTreeMap<MachineId, lost_holders::LockHolderOfflinePeriod>>,
     /// This machine's `RebootdInfo` record as last written; `None` before the first write.
-    published: Mutex<Option<RebootdInfo>>,
+    published_info: Mutex<Option<RebootdInfo>>,
 }
 
-/// A reboot in progress: its record and that record's modified index in the store.
+/// In-memory state of this machine's reboot in progress, including a copy of its record in the store.
 struct ActiveReboot {
     record: RebootRecord,
     index: u64,
-    /// Time of the next attempt to acquire the lock, and the reason for the delay. Set after a blocked reboot has
-    /// released the lock.
+    /// Earliest time at which to try the reboot lock again, and the reason for waiting. Set when this machine gives up
+    /// the lock because something blocks its reboot.
     backoff: Option<(Instant, String)>,
-    /// The last write failed, so the stored record may be stale.
+    /// Whether the reboot record must be written to the store again, for example because the last write failed.
     needs_write: bool,
-    /// Whether this process has already requested the shutdown. The flag is a field so that it keeps its value when a
-    /// failed phase is retried.
+    /// Whether this process has already requested the shutdown of the machine.
     is_shutdown_requested: bool,
-    /// This machine's estimated position in the queue for the reboot lock. It is kept across phases, so that the
-    /// machines do not all read the whole queue again after a pause or a closed window.
+    /// This machine's estimated position in the queue for the reboot lock. It is kept when the reboot changes phase,
+    /// because rebuilding it requires reading the whole queue.
     queue: RebootQueuePosition,
     /// The machine that blocked the group's reboots at the last check, because it stayed unhealthy after its own reboot.
     stuck_machine: Option<MachineId>,
@@ -126,20 +127,21 @@ impl<H: RebootHost> RebootCoordinator<H> {
             machine_cache: Mutex::default(),
             grant_mutex: Mutex::default(),
             absent_holders: Mutex::default(),
-            published: Mutex::default(),
+            published_info: Mutex::default(),
         }
     }
 
-    /// Runs until dropped. Retries after errors from the store, systemd and logind.
+    /// Runs the reboot coordinator until the future is dropped. Retries after errors from the store, systemd and logind.
     ///
     /// # Errors
-    /// - `Duplicate`: another machine uses this id. Only a note about the conflict is written to the store.
-    /// - `Unfinished`: call [`finish`](Self::finish) on a coordinator for that group first.
+    /// - `Duplicate`: another machine has the same machine id. The conflict is recorded in the store.
+    /// - `Unfinished`: a reboot in this machine's former group is incomplete. Call [`finish`](Self::finish) on a
+    ///   coordinator for that group first.
     /// - `Machine`, `InvalidTransition`: unrecoverable local errors.
     pub async fn run(&self) -> Result<Infallible, RebootError> {
         let outcome = tokio::select! {
             ended = async { loop { if let Err(error) = self.run_phase_loop(true).await { break Err(error) } } } => ended,
-            never = self.refresh_info() => match never {},
+            never = self.keep_rebootd_info_current() => match never {},
         };
         if let Err(RebootError::Duplicate(_)) = &outcome {
             let addresses = self.host.addresses()?;
@@ -159,12 +161,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.run_phase_loop(false).await
     }
 
-    /// Runs the reboot state machine. `is_current_group` is false if the machine has left this coordinator's group; the
-    /// method then returns as soon as no reboot is in progress.
+    /// Runs the reboot state machine.
+    ///
+    /// If `is_current_group` is true, it runs forever. Pass false to finish a reboot in a group that the machine has
+    /// left; the method then returns when that reboot is complete.
     async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         // The id may belong to another machine, or the presence from this machine's previous boot may not have expired.
-        claim::resolve_ownership(&self.client, &self.id, &boot_id, false).await?;
+        claim::wait_until_id_available(&self.client, &self.id, &boot_id, false).await?;
         let mut retry_delay = self.settings.check_interval;
         let mut is_initialized = false;
         let mut reboot = None;
@@ -191,7 +195,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 ) => return Err(error),
                 Err(error) => {
                     if matches!(error, RebootError::Store { .. }) {
-                        self.reset_absences().await;
+                        self.reset_offline_timers().await;
                     }
                     tracing::warn!(%error, delay = ?retry_delay, "reboot coordinator step failed; retrying");
                     notify::status(&format!("retrying in {retry_delay:?}: {error}"));
@@ -203,12 +207,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Checks that no other machine has claimed this machine's id. Call before any write under that id.
-    async fn verify_id_claim(&self) -> Result<(), RebootError> {
+    async fn verify_machine_id_owner(&self) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
-        let found = claim::find_presence(&self.client, &self.id, &boot_id, false).await;
+        let found = claim::read_registration(&self.client, &self.id, &boot_id, false).await;
         let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
         if found.is_some_and(|found| matches!(found.owner, PresenceOwner::OtherBoot(_))) {
-            claim::resolve_ownership(&self.client, &self.id, &boot_id, false).await?;
+            claim::wait_until_id_available(&self.client, &self.id, &boot_id, false).await?;
         }
         Ok(())
     }
@@ -224,28 +228,29 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if is_current_group {
             self.leave_other_groups().await?;
         }
-        let info = self.publish_info(None).await?;
-        if !info.rivals.is_empty() {
+        let info = self.publish_rebootd_info(None).await?;
+        if !info.other_reboot_managers.is_empty() {
             tracing::warn!(
-                managers = %info.rivals.join(", "), "other software also reboots this machine; disable it or rebootd"
+                managers = %info.other_reboot_managers.join(", "), "other software also reboots this machine; disable it or rebootd"
             );
         }
         *self.schedule.lock().await = info.schedule;
         let Some((record, index)) = self.records.read_reboot(&self.id).await? else { return Ok(None) };
         tracing::info!(phase = %record.phase, reason = %record.reason, "resuming a reboot");
         let mut reboot = ActiveReboot::new(record, index);
-        let userspace = match reboot.record.userspace {
+        let userspace = match reboot.record.userspace_started_at {
             Some(_) => Some(self.host.userspace_start_us().await?),
             None => None,
         };
-        if reboot.record.boot_id != boot_id || reboot.record.userspace != userspace {
+        if reboot.record.boot_id != boot_id || reboot.record.userspace_started_at != userspace {
             reboot.record.boot_id = boot_id.to_string();
             reboot = self.advance_phase(reboot, RebootEvent::Booted).await?;
         }
         Ok(Some(reboot))
     }
 
-    /// Runs the current phase and advances to the next. `reboot` stays valid after an error.
+    /// Runs the current phase of the reboot and advances to the next phase. After an error, the call can be retried with
+    /// the same `reboot`.
     async fn run_current_phase(
         &self,
         reboot: &mut Option<ActiveReboot>,
@@ -263,7 +268,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             RebootPhase::WaitingForLock => self.wait_for_lock(active).await?,
             RebootPhase::Draining => self.drain(active).await?,
             RebootPhase::Leaving => self.shut_down(active).await?,
-            RebootPhase::Back => self.after_boot(active).await?,
+            RebootPhase::Back => self.run_post_boot_phase(active).await?,
             RebootPhase::Checking => self.wait_until_healthy(active).await?,
             RebootPhase::Releasing => {
                 self.release_and_clean_up(active).await?;
@@ -289,45 +294,46 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let to = lifecycle::next_phase(from, event)?;
         reboot.record.phase = to;
         reboot.record.leaving_index = None;
-        reboot.record.waits_for = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
+        reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
         reboot.record.pre_hooks_started &= event != RebootEvent::Booted;
         // A waiting machine has no slot, except while it undoes its hooks.
         reboot.record.took_lock &= to >= RebootPhase::Draining || reboot.record.pre_hooks_started;
-        (reboot.record.ready, reboot.record.stuck) = (false, false);
-        reboot.record.drains &= to == RebootPhase::Leaving;
+        (reboot.record.checks_passed, reboot.record.health_timed_out) = (false, false);
+        reboot.record.drains_units &= to == RebootPhase::Leaving;
         if to < RebootPhase::Draining || event == RebootEvent::Withdrawn {
             // No reboot happened, so the triggers remain unhandled.
-            reboot.record.signs.clear();
-            reboot.record.left = None;
+            reboot.record.triggers.clear();
+            reboot.record.shutdown_started_at = None;
         }
         if to == RebootPhase::Leaving {
-            reboot.record.left = Some(RecordTime::new(wall_time()));
+            reboot.record.shutdown_started_at = Some(RecordTime::new(wall_time()));
         } else {
-            reboot.record.userspace = None;
+            reboot.record.userspace_started_at = None;
         }
         self.write_record(&mut reboot).await?;
         tracing::info!(%from, to = %reboot.record.phase, "reboot: {from} -> {} ({})", reboot.record.phase, reboot.record.reason);
         Ok(reboot)
     }
 
-    /// Republishes this machine's `RebootdInfo` periodically, and as soon as the need for a manual reboot changes.
-    async fn refresh_info(&self) -> Infallible {
+    /// Rewrites this machine's `RebootdInfo` record periodically. Also rewrites it as soon as the machine starts or
+    /// stops needing a reboot that an operator must request.
+    async fn keep_rebootd_info_current(&self) -> Infallible {
         let mut refreshed = Instant::now();
         loop {
             tokio::time::sleep(self.settings.check_interval).await;
-            let Some(published) = self.published.lock().await.clone() else { continue };
-            let is_current =
-                published.required.map(|required| required.reason) == self.manual_reboot_reason().await;
+            let Some(published) = self.published_info.lock().await.clone() else { continue };
+            let is_current = published.required_reboot.map(|required| required.reason)
+                == self.manual_reboot_reason().await;
             let has_agent_started = !published.has_agent
                 && self.started_at.elapsed() < AGENT_START_TIMEOUT
-                && self.is_present(&self.id).await.is_ok_and(|is_present| is_present);
+                && self.is_machine_registered(&self.id).await.is_ok_and(|is_present| is_present);
             if is_current && !has_agent_started && refreshed.elapsed() < INFO_REFRESH_INTERVAL {
                 continue;
             }
             refreshed = Instant::now();
             let refresh = async {
-                self.verify_id_claim().await?;
-                self.publish_info(None).await
+                self.verify_machine_id_owner().await?;
+                self.publish_rebootd_info(None).await
             };
             if let Err(error) = refresh.await {
                 tracing::warn!(%error, "cannot update this machine's rebootd record; reboot status may be stale");
@@ -336,62 +342,70 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Publishes this machine's `RebootdInfo`. `took` is the duration of the last reboot in seconds.
-    async fn publish_info(&self, took: Option<u64>) -> Result<RebootdInfo, RebootError> {
+    /// Writes this machine's `RebootdInfo` record to the store. `reboot_seconds` is the duration of the last reboot;
+    /// `None` keeps the stored duration.
+    async fn publish_rebootd_info(&self, reboot_seconds: Option<u64>) -> Result<RebootdInfo, RebootError> {
         let strategy = match self.settings.strategy {
             RebootStrategy::Off => "off",
             RebootStrategy::Lock => "lock",
             RebootStrategy::Reboot => "reboot",
         };
-        let mut published = self.published.lock().await;
+        let mut published = self.published_info.lock().await;
         let now = RecordTime::new(wall_time());
         let info = RebootdInfo {
             hostname: self.host.hostname(),
             strategy: strategy.into(),
             windows: self.settings.windows.iter().map(Into::into).collect(),
             schedule: self.settings.schedule.as_ref().map(|calendar| RebootSchedule::new(calendar, now)),
-            rivals: self.host.other_reboot_managers().await,
-            took,
+            other_reboot_managers: self.host.other_reboot_managers().await,
+            last_reboot_seconds: reboot_seconds,
             blackout_dates: self.settings.blackout_dates.iter().map(CalendarSpec::to_zoned_string).collect(),
             keep_quorum: self.settings.keep_quorum,
-            has_agent: self.is_present(&self.id).await?,
-            required: self.manual_reboot_reason().await.map(|reason| RequiredReboot { since: now, reason }),
+            has_agent: self.is_machine_registered(&self.id).await?,
+            required_reboot: self
+                .manual_reboot_reason()
+                .await
+                .map(|reason| RequiredReboot { since: now, reason }),
         };
         Ok(published.insert(self.records.put_rebootd_info(&self.id, &info).await?).clone())
     }
 
     /// Stores and logs what the reboot is waiting for, if that has changed.
-    async fn set_waiting(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
-        self.report_waiting(reboot, waits_for, false).await
+    async fn set_wait_reason(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
+        self.store_wait_status(reboot, waits_for, false).await
     }
 
-    /// Stores what the reboot is waiting for, and records that all checks have passed. The machine then waits only for
-    /// the lock or for its FleetLock client.
-    async fn set_ready_waiting(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
-        self.report_waiting(reboot, waits_for, true).await
+    /// Marks the reboot as ready, which means that all its preconditions hold. `waits_for` is the status text, which
+    /// says whether the machine still waits for the reboot lock or for a FleetLock client.
+    async fn mark_ready_to_reboot(
+        &self,
+        reboot: &mut ActiveReboot,
+        waits_for: &str,
+    ) -> Result<(), RebootError> {
+        self.store_wait_status(reboot, waits_for, true).await
     }
 
-    async fn report_waiting(
+    async fn store_wait_status(
         &self,
         reboot: &mut ActiveReboot,
         waits_for: &str,
         ready: bool,
     ) -> Result<(), RebootError> {
         let is_reported =
-            reboot.record.waits_for.as_deref() == Some(waits_for) && reboot.record.ready == ready;
+            reboot.record.blocked_by.as_deref() == Some(waits_for) && reboot.record.checks_passed == ready;
         if is_reported && !reboot.needs_write {
             return Ok(());
         }
         tracing::info!(phase = %reboot.record.phase, reason = %waits_for, "reboot is waiting");
         notify::status(&format!("{}: {waits_for}", reboot.record.phase));
-        reboot.record.waits_for = Some(waits_for.to_string());
-        reboot.record.ready = ready;
+        reboot.record.blocked_by = Some(waits_for.to_string());
+        reboot.record.checks_passed = ready;
         self.write_record(reboot).await
     }
 
     async fn write_record(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         reboot.needs_write = true;
-        self.verify_id_claim().await?;
+        self.verify_machine_id_owner().await?;
         reboot.index = self.records.put_reboot(&self.id, &reboot.record).await?;
         reboot.needs_write = false;
         Ok(())
@@ -405,11 +419,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Waits for a watch event or error. The caller must reread the key.
     async fn wait_for_change(&self, watch: KeyWatch) {
-        self.wait_for_value(watch, |_| true).await;
+        self.wait_for_matching_value(watch, |_| true).await;
     }
 
     /// Waits for a watch error, or for an event whose new value satisfies `is_relevant`.
-    async fn wait_for_value(&self, mut watch: KeyWatch, is_relevant: impl Fn(&str) -> bool) {
+    async fn wait_for_matching_value(&self, mut watch: KeyWatch, is_relevant: impl Fn(&str) -> bool) {
         let mut outcome = watch.next().await;
         while outcome
             .as_ref()

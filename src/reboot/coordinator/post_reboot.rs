@@ -27,7 +27,10 @@ impl From<String> for HealthProblem {
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the post-reboot hooks. This is the first phase after the machine has booted.
-    pub(super) async fn after_boot(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+    pub(super) async fn run_post_boot_phase(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<RebootEvent, RebootError> {
         self.run_post_hooks(reboot).await?;
         Ok(RebootEvent::Settled)
     }
@@ -41,14 +44,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let started_at = Instant::now();
         let mut healthy_since = None;
         loop {
-            match self.health_problem(reboot).await? {
+            match self.find_health_problem(reboot).await? {
                 None => {
                     let healthy_for = healthy_since.get_or_insert_with(Instant::now).elapsed();
-                    if healthy_for >= self.settings.settle {
+                    if healthy_for >= self.settings.settle_time {
                         return Ok(RebootEvent::Healthy);
                     }
-                    let remaining = self.settings.settle - healthy_for;
-                    self.set_waiting(reboot, "healthy; waiting for the settle period to end").await?;
+                    let remaining = self.settings.settle_time - healthy_for;
+                    self.set_wait_reason(reboot, "healthy; waiting for the settle period to end").await?;
                     tokio::time::sleep(remaining.min(self.settings.check_interval)).await;
                 }
                 Some(HealthProblem { reason, is_permanent }) => {
@@ -56,7 +59,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     if is_permanent || started_at.elapsed() >= self.settings.health_timeout {
                         self.stop_rollout(reboot, &reason).await?;
                     } else {
-                        self.set_waiting(reboot, &reason).await?;
+                        self.set_wait_reason(reboot, &reason).await?;
                     }
                     tokio::time::sleep(self.settings.check_interval).await;
                 }
@@ -64,41 +67,50 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Marks the machine as stuck, which blocks the group's reboots, and runs `notify_command` once.
-    pub(super) async fn stop_rollout(&self, reboot: &mut ActiveReboot, why: &str) -> Result<(), RebootError> {
-        if reboot.record.stuck {
-            return self.set_waiting(reboot, why).await;
+    /// Marks this machine as stuck (unhealthy after a reboot), which blocks the other reboots in its group. Runs
+    /// `notify_command` unless the machine was already marked.
+    pub(super) async fn stop_rollout(
+        &self,
+        reboot: &mut ActiveReboot,
+        failure_reason: &str,
+    ) -> Result<(), RebootError> {
+        if reboot.record.health_timed_out {
+            return self.set_wait_reason(reboot, failure_reason).await;
         }
-        (reboot.record.stuck, reboot.record.waits_for) = (true, Some(why.into()));
+        (reboot.record.health_timed_out, reboot.record.blocked_by) = (true, Some(failure_reason.into()));
         let written = self.write_record(reboot).await;
         // Reset the flag after a failed write, so that the retry still notifies.
-        reboot.record.stuck = written.is_ok();
+        reboot.record.health_timed_out = written.is_ok();
         written?;
         tracing::error!(
-            reason = why,
+            reason = failure_reason,
             "this machine is unhealthy; the group's reboots are blocked until it recovers"
         );
         if let Some(argv) = &self.settings.notify_command
-            && let Err(failure) = self.run_configured_command("notify", argv, why).await
+            && let Err(failure) = self.run_configured_command("notify", argv, failure_reason).await
         {
             tracing::error!(error = %failure, "notify_command failed; the stopped rollout was not reported");
         }
         Ok(())
     }
 
-    async fn health_problem(&self, reboot: &ActiveReboot) -> Result<Option<HealthProblem>, RebootError> {
+    async fn find_health_problem(&self, reboot: &ActiveReboot) -> Result<Option<HealthProblem>, RebootError> {
         let state = match self.host.system_state().await {
             Ok(state) => state,
             Err(error) => return Ok(Some(error.to_string().into())),
         };
-        if let Err(reason) = health::check_system_state(reboot.record.system_before.as_deref(), &state) {
-            return Ok(Some(HealthProblem { reason, is_permanent: !health::is_transitional(&state) }));
+        if let Err(reason) = health::check_system_state(reboot.record.system_state_before.as_deref(), &state)
+        {
+            return Ok(Some(HealthProblem {
+                reason,
+                is_permanent: !health::is_starting_or_stopping(&state),
+            }));
         }
         let mut members = self.probe_members().await?;
         // Also recognize the local member by the id recorded before the reboot, because its host name may not resolve
         // yet.
         for member in &mut members {
-            member.is_local |= reboot.record.member.as_ref() == Some(&member.id);
+            member.is_local |= reboot.record.store_member_id.as_ref() == Some(&member.id);
         }
         if let Err(reason) = health::check_local_member(&members) {
             return Ok(Some(reason.into()));
@@ -146,13 +158,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Finishes a reboot: records which triggers it has handled, deletes the request, releases the lock and deletes the
     /// reboot record. The record is deleted last, so that a restarted coordinator can repeat the other steps.
     pub(super) async fn release_and_clean_up(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
-        self.verify_id_claim().await?;
+        self.verify_machine_id_owner().await?;
         self.record_handled_triggers(reboot).await?;
         if reboot.record.phase == RebootPhase::Releasing
-            && let Some(shutdown_at) = reboot.record.left
+            && let Some(shutdown_at) = reboot.record.shutdown_started_at
         {
-            let took = Some(shutdown_at.seconds_until(wall_time()));
-            self.publish_info(took).await?;
+            let reboot_seconds = Some(shutdown_at.seconds_until(wall_time()));
+            self.publish_rebootd_info(reboot_seconds).await?;
         }
         if let Some(index) = reboot.record.request_index {
             self.records.remove_request(&self.id, Some(index)).await?;

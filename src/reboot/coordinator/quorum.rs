@@ -11,11 +11,13 @@ use crate::reboot::RebootError;
 use crate::reboot::health::{self, StoreMemberHealth};
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;
-use crate::reboot::member_probe::members_at;
+use crate::reboot::member_probe::member_ids_at_addresses;
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Checks that the store keeps its quorum if this machine reboots now. Machines that have rebooted but are not yet
-    /// healthy count as down. For machines that are draining or about to shut down, `counts_as_down` decides.
+    /// Checks that the store keeps its quorum if this machine reboots now.
+    ///
+    /// Other machines that are still recovering from a reboot count as down. A machine that is draining or about to shut
+    /// down counts as down if `counts_as_down` returns true for it.
     pub(super) async fn check_quorum(
         &self,
         members: &[StoreMemberHealth],
@@ -28,14 +30,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
-    pub(super) async fn check_quorum_without(
+    pub(super) async fn check_quorum_without_machine(
         &self,
         id: &MachineId,
     ) -> Result<Result<(), String>, RebootError> {
         if !self.settings.keep_quorum {
             return Ok(Ok(()));
         }
-        let member_ids = self.members_on(&BTreeSet::from([id.clone()])).await?;
+        let member_ids = self.store_members_on_machines(&BTreeSet::from([id.clone()])).await?;
         let mut probed = self.probe_members().await?;
         for member in &mut probed {
             member.is_local = member_ids.contains(&member.id);
@@ -51,7 +53,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<BTreeSet<String>, RebootError> {
         let groups = self.records.list_groups().await?;
         let directories = groups.iter().map(RebootGroup::records_dir).collect();
-        let records = self.records.read_files(directories).await?;
+        let records = self.records.read_keys_recursively(directories).await?;
         let mut rebooting: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
         // Machines without a recorded store member. Their members are found by address.
         let mut member_unknown = BTreeSet::new();
@@ -69,10 +71,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 RebootPhase::Back | RebootPhase::Checking => true,
                 _ => false,
             };
-            if is_down && record.member.is_none() && id != *excluded {
+            if is_down && record.store_member_id.is_none() && id != *excluded {
                 member_unknown.insert(id.clone());
             }
-            rebooting.insert(id, record.member.filter(|_| is_down));
+            rebooting.insert(id, record.store_member_id.filter(|_| is_down));
         }
         // FleetLock clients can hold a slot without a reboot record.
         for group in groups {
@@ -80,14 +82,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let holders = semaphore.holders().filter(|id| *id != excluded && !rebooting.contains_key(*id));
             member_unknown.extend(holders.cloned());
         }
-        let mut down = self.members_on(&member_unknown).await?;
+        let mut down = self.store_members_on_machines(&member_unknown).await?;
         rebooting.remove(excluded);
         down.extend(rebooting.into_values().flatten());
         Ok(down)
     }
 
     /// Returns the ids of the store members on `machines`.
-    async fn members_on(&self, machines: &BTreeSet<MachineId>) -> Result<BTreeSet<String>, RebootError> {
+    async fn store_members_on_machines(
+        &self,
+        machines: &BTreeSet<MachineId>,
+    ) -> Result<BTreeSet<String>, RebootError> {
         if machines.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -97,6 +102,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
             infos.flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok()).collect();
         let members: Vec<MemberInfo> =
             self.client.members().await.map_err(RebootError::store("list the store members"))?;
-        Ok(members_at(&members, &addresses).await)
+        Ok(member_ids_at_addresses(&members, &addresses).await)
     }
 }

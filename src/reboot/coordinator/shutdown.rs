@@ -14,35 +14,35 @@ use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
 use crate::reboot::method::{self, RebootScope};
 
-/// How long a shutdown may take before it counts as stuck and logind is asked again. systemd gives each unit 90 s to
+/// Time to wait for a requested shutdown before requesting it again. It is long because systemd allows each unit 90 s to
 /// stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time a FleetLock client gets to reboot the machine after the grant.
+/// Time within which a FleetLock client must reboot the machine after it has received permission.
 const EXTERNAL_REBOOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Repeats the checks and shuts the machine down. Returns only on an error, or if the lock is lost or the reboot is
-    /// cancelled or blocked. A blocked reboot releases the lock.
+    /// Checks the reboot's preconditions once more and shuts the machine down. Does not return if the shutdown succeeds.
+    /// If the reboot is aborted, returns the cause as an event.
     pub(super) async fn shut_down(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
         loop {
-            if reboot.record.fleetlock
-                && reboot.record.ready
+            if reboot.record.via_fleetlock
+                && reboot.record.checks_passed
                 && let Some(event) = self.wait_for_external_reboot(reboot).await?
             {
                 return Ok(event);
             }
             // For a FleetLock client this is the last check before the shutdown.
-            let scan = if reboot.record.fleetlock {
+            let scan = if reboot.record.via_fleetlock {
                 RebootRecordScope::AllMachines
             } else {
                 RebootRecordScope::Holders
             };
-            if let Some(event) = self.abort_event(reboot, scan).await? {
+            if let Some(event) = self.check_for_abort(reboot, scan).await? {
                 return Ok(event);
             }
             if !reboot.is_shutdown_requested {
                 let before = reboot.record.clone();
-                self.record_triggers(reboot).await?;
+                self.record_reboot_causes(reboot).await?;
                 reboot.record.leaving_index.get_or_insert(reboot.index);
                 if reboot.record != before || reboot.needs_write {
                     self.write_record(reboot).await?;
@@ -50,33 +50,33 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 if let Some(inhibitor) = self.describe_inhibitors().await?
                     && self.no_shutdown_pending().await
                 {
-                    return self.yield_lock(reboot, inhibitor, self.settings.check_interval).await;
+                    return self.postpone_reboot(reboot, inhibitor, self.settings.check_interval).await;
                 }
             }
             // Store the method before the quorum check, because older versions derive the shutdown order from each
             // record's last write.
-            let method = match self.select_method(reboot).await? {
+            let method = match self.select_reboot_method(reboot).await? {
                 Ok(method) => method,
-                Err(reason) => return self.yield_lock(reboot, reason.into(), BLOCKED_RETRY_DELAY).await,
+                Err(reason) => return self.postpone_reboot(reboot, reason.into(), BLOCKED_RETRY_DELAY).await,
             };
             let members = self.probe_members().await?;
             // Two machines must not both shut down on the assumption that the other stays up. Each writes its record
             // before checking, so the second machine sees the first and waits.
             let came_first =
-                |_: &MachineId, other: &RebootRecord, index| shuts_down_first(other, index, reboot);
+                |_: &MachineId, other: &RebootRecord, index| has_shutdown_priority(other, index, reboot);
             if let Err(blocker) = self.check_quorum(&members, came_first).await? {
-                self.set_waiting(reboot, &blocker).await?;
+                self.set_wait_reason(reboot, &blocker).await?;
                 tokio::time::sleep(self.settings.check_interval).await;
                 continue;
             }
-            if reboot.record.fleetlock {
-                self.set_ready_waiting(reboot, "waiting for the FleetLock client to reboot the machine")
+            if reboot.record.via_fleetlock {
+                self.mark_ready_to_reboot(reboot, "waiting for the FleetLock client to reboot the machine")
                     .await?;
                 continue;
             }
-            self.verify_id_claim().await?;
+            self.verify_machine_id_owner().await?;
             // Check once more: probing the members takes time, and a shutdown cannot be undone.
-            if let Some(event) = self.abort_event(reboot, RebootRecordScope::AllMachines).await? {
+            if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::AllMachines).await? {
                 return Ok(event);
             }
             tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
@@ -88,13 +88,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     // before the lock is taken again.
                     let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
                     let delay = if is_inhibited { self.settings.check_interval } else { BLOCKED_RETRY_DELAY };
-                    return self.yield_lock(reboot, refusal, delay).await;
+                    return self.postpone_reboot(reboot, refusal, delay).await;
                 }
             }
             reboot.is_shutdown_requested = true;
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
-            self.set_waiting(
+            self.set_wait_reason(
                 reboot,
                 &format!("shutdown was requested {minutes} min ago, but the machine is still running"),
             )
@@ -115,7 +115,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let (request, index) = self.records.read_request(&self.id).await?;
             if self.no_shutdown_pending().await {
                 if request.map(|(_, index)| index) != reboot.record.request_index {
-                    (reboot.record.ready, reboot.record.waits_for) = (false, None);
+                    (reboot.record.checks_passed, reboot.record.blocked_by) = (false, None);
                     return Ok(None);
                 }
                 if Instant::now() >= until {
@@ -134,7 +134,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Chooses the reboot method and stores it in the record before the shutdown.
-    async fn select_method(
+    async fn select_reboot_method(
         &self,
         reboot: &mut ActiveReboot,
     ) -> Result<Result<RebootMethod, &'static str>, RebootError> {
@@ -150,11 +150,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Ok(chosen) => chosen,
                 Err(why) => return Ok(Err(why)),
             };
-        if reboot.record.method != Some(method) || reboot.record.userspace.is_none() || reboot.needs_write {
+        if reboot.record.method != Some(method)
+            || reboot.record.userspace_started_at.is_none()
+            || reboot.needs_write
+        {
             tracing::info!(%method, reason = why, "selected the reboot method");
             reboot.record.method = Some(method);
             // Recorded for every method: a command or a FleetLock client may soft-reboot too, which keeps the boot id.
-            reboot.record.userspace = Some(self.host.userspace_start_us().await?);
+            reboot.record.userspace_started_at = Some(self.host.userspace_start_us().await?);
             self.write_record(reboot).await?;
         }
         Ok(Ok(method))
@@ -171,16 +174,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 }
 
-/// Returns whether another machine has priority to shut down before this one. `other` is its reboot record, and
-/// `other_index` is that record's modified index.
-fn shuts_down_first(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
+/// Returns whether another machine may shut down before this one. `other` is that machine's reboot record, and
+/// `other_index` is the store index at which the record was last written.
+fn has_shutdown_priority(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
     let is_earlier = match (other.leaving_index, own.record.leaving_index) {
         (Some(other), Some(own)) => other < own,
         // If a machine runs an older version, compare the modified indexes as that version does. Both machines must
         // agree on the order.
         _ => other_index < own.index,
     };
-    other.phase == RebootPhase::Leaving && (is_earlier || other.fleetlock && other.ready)
+    other.phase == RebootPhase::Leaving && (is_earlier || other.via_fleetlock && other.checks_passed)
 }
 
 #[cfg(test)]
@@ -204,8 +207,8 @@ mod tests {
             (leaving(None, 7), leaving(Some(5), 9)),
             (leaving(Some(5), 6), leaving(None, 7)),
         ] {
-            assert!(shuts_down_first(&first.record, first.index, &second));
-            assert!(!shuts_down_first(&second.record, second.index, &first));
+            assert!(has_shutdown_priority(&first.record, first.index, &second));
+            assert!(!has_shutdown_priority(&second.record, second.index, &first));
         }
     }
 }

@@ -20,30 +20,30 @@ use crate::reboot::trigger_policy::{TriggerDecision, decide_on_trigger};
 use crate::systemd::transient::TransientOutcome;
 
 /// Maximum number of bytes that are read from a sentinel file such as `/run/reboot-required`.
-const MAX_CONTENT_BYTES: u64 = 64 * 1024;
+const MAX_SENTINEL_FILE_BYTES: u64 = 64 * 1024;
 /// Maximum number of characters from a sentinel file that are quoted in the reason for a reboot.
 const MAX_REASON_CHARS: usize = 120;
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
-/// Suffix of the file next to the sentinel in which Debian lists the packages that need the reboot.
-const PACKAGES_SUFFIX: &str = ".pkgs";
+/// Suffix of Debian's `/run/reboot-required.pkgs`, the file that lists the packages that need a reboot.
+const PACKAGE_LIST_FILE_SUFFIX: &str = ".pkgs";
 
 /// Fallback if the path of the current executable is unknown.
 const DEFAULT_EXECUTABLE: &str = "/usr/bin/muster";
-/// Interval between checks for processes that use replaced files.
-const OUTDATED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between checks for processes that still run executables or libraries that an update has replaced.
+const OUTDATED_PROCESS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A local condition that calls for a reboot.
 pub(super) struct RebootTrigger {
     pub fingerprint: TriggerFingerprint,
     /// Description, used as the reboot reason.
-    pub name: String,
+    pub description: String,
     /// The part of the system that must restart.
     pub scope: RebootScope,
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Returns all local conditions that currently call for a reboot, including those that are already handled or
-    /// rate-limited.
+    /// Returns all local conditions that currently ask for a reboot, such as a sentinel file. The list is unfiltered: it
+    /// includes conditions that already caused a reboot or that the rate limit postpones.
     pub(super) async fn current_triggers(&self) -> Vec<RebootTrigger> {
         if self.settings.strategy == RebootStrategy::Off {
             return Vec::new();
@@ -53,22 +53,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
         triggers
     }
 
-    /// Returns why the machine needs a reboot, if `strategy` is `off` and an operator must therefore request it.
+    /// Returns why this machine needs a reboot while automatic reboots are off. Returns `None` if no reboot is needed or
+    /// automatic reboots are on.
     pub(super) async fn manual_reboot_reason(&self) -> Option<String> {
         if self.settings.strategy != RebootStrategy::Off {
             return None;
         }
-        self.file_and_command_triggers().await.into_iter().next().map(|trigger| trigger.name)
+        self.file_and_command_triggers().await.into_iter().next().map(|trigger| trigger.description)
     }
 
     /// Returns the sentinel files and the trigger command that currently ask for a reboot.
     async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
         let (mut triggers, mut seen) = (Vec::new(), BTreeSet::new());
-        for path in &self.settings.sentinels {
+        for path in &self.settings.sentinel_files {
             // Sentinel paths often resolve to the same file.
             let canonical = tokio::fs::canonicalize(path).await.unwrap_or_else(|_| path.clone());
             if seen.insert(canonical)
-                && let Some(trigger) = file_trigger(path).await
+                && let Some(trigger) = sentinel_file_trigger(path).await
             {
                 triggers.push(trigger);
             }
@@ -84,14 +85,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
         triggers
     }
 
-    /// Whether any process uses a replaced file.
+    /// Returns whether any process still uses an executable or library that an update has replaced.
     async fn has_outdated_processes(&self) -> bool {
         let program = std::env::current_exe().map(|path| path.to_string_lossy().into_owned());
         let program = program.unwrap_or_else(|_| DEFAULT_EXECUTABLE.into());
         // Muster's own executable may have been replaced.
         let argv = [program.trim_end_matches(" (deleted)").into(), "reboot".into(), "outdated".into()];
         // If the check fails, assume that a reboot is needed.
-        self.cached_exit_status("outdated", &argv, OUTDATED_CHECK_INTERVAL).await != Some(0)
+        self.cached_exit_status("outdated", &argv, OUTDATED_PROCESS_CHECK_INTERVAL).await != Some(0)
     }
 
     /// Returns the exit status of a check command, cached for `interval`. Returns `None` if it did not exit normally.
@@ -126,12 +127,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let up_since = self.host.up_since().await.ok()?;
         let due = schedule.next(up_since).filter(|due| *due <= wall_time())?;
         let fingerprint = TriggerFingerprint {
-            content: unitfile::hash(&schedule.calendar),
-            modified: i64::try_from(due.as_nanosecond()).unwrap_or(i64::MAX),
+            content_hash: unitfile::hash(&schedule.calendar),
+            mtime_nanos: i64::try_from(due.as_nanosecond()).unwrap_or(i64::MAX),
         };
         Some(RebootTrigger {
             fingerprint,
-            name: format!("scheduled reboot ({})", schedule.calendar),
+            description: format!("scheduled reboot ({})", schedule.calendar),
             scope: RebootScope::All,
         })
     }
@@ -143,11 +144,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // Stored fingerprints hash this text, so it must not change.
         let name = format!("triggered by {}", argv.join(" "));
         let hashed_text = format!("{} says so", argv.join(" "));
-        let fingerprint = TriggerFingerprint { content: unitfile::hash(&hashed_text), modified: 0 };
-        is_triggered.then_some(RebootTrigger { fingerprint, name, scope: RebootScope::All })
+        let fingerprint = TriggerFingerprint { content_hash: unitfile::hash(&hashed_text), mtime_nanos: 0 };
+        is_triggered.then_some(RebootTrigger { fingerprint, description: name, scope: RebootScope::All })
     }
 
-    /// Returns the first trigger that should cause a reboot. Skips triggers that are already handled or rate-limited.
+    /// Returns the first local trigger that should cause a reboot now. Skips triggers that already caused the last
+    /// reboot, and triggers that the reboot rate limit postpones.
     pub(super) async fn active_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
         let triggers = self.current_triggers().await;
         if triggers.is_empty() {
@@ -177,7 +179,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         ))
     }
 
-    /// Waits for a trigger that should cause a reboot. While waiting, records why any other triggers are ignored.
+    /// Waits until a local trigger, such as a sentinel file, should cause a reboot. If a trigger is present but ignored,
+    /// writes the reason to the store.
     pub(super) async fn wait_for_trigger(&self) -> Result<(), RebootError> {
         if self.settings.strategy == RebootStrategy::Off {
             return std::future::pending().await;
@@ -186,7 +189,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         loop {
             let (triggers, mut ignore_reason) = (self.current_triggers().await, None);
             for trigger in &triggers {
-                let name = &trigger.name;
+                let name = &trigger.description;
                 let why = match self.evaluate_trigger(last.as_ref(), trigger)? {
                     TriggerDecision::Reboot => return Ok(()),
                     TriggerDecision::AlreadyHandled => {
@@ -212,13 +215,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     triggers.iter().any(|trigger| trigger.fingerprint == **surviving)
                 };
                 let surviving: Vec<TriggerFingerprint> =
-                    handled.left.iter().filter(is_active).cloned().collect();
-                if (&handled.left, &handled.says) != (&surviving, &ignore_reason) {
+                    handled.still_active.iter().filter(is_active).cloned().collect();
+                if (&handled.still_active, &handled.ignore_reason) != (&surviving, &ignore_reason) {
                     if let Some(ignore_reason) = &ignore_reason {
                         tracing::warn!(reason = %ignore_reason, "ignoring a reboot trigger");
                     }
-                    (handled.left, handled.says) = (surviving, ignore_reason);
-                    self.verify_id_claim().await?;
+                    (handled.still_active, handled.ignore_reason) = (surviving, ignore_reason);
+                    self.verify_machine_id_owner().await?;
                     self.records.put_handled_triggers(&self.id, handled).await?;
                 }
             }
@@ -226,7 +229,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Waits until all triggers are gone. Never returns if no trigger is active when called.
+    /// Waits until all local reboot triggers, such as sentinel files, have disappeared. Waits forever if no trigger is
+    /// active at the time of the call.
     pub(super) async fn wait_until_triggers_gone(&self) {
         match self.active_trigger().await {
             Ok(Some(_)) => {}
@@ -237,10 +241,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Records this reboot and the triggers that are unchanged since the shutdown, so that they do not cause another
-    /// reboot. A trigger that is new or has changed still causes one.
+    /// Stores the time of this reboot and the triggers that survived it, such as a sentinel file that still exists.
+    /// These triggers are then ignored until they change, which prevents a reboot loop.
     pub(super) async fn record_handled_triggers(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
-        if reboot.record.signs.is_empty() {
+        if reboot.record.triggers.is_empty() {
             return Ok(());
         }
         let before = self.records.handled_triggers(&self.id).await?;
@@ -249,39 +253,41 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let handled = HandledTriggers {
             boot_id: self.host.boot_id()?,
             since: now,
-            left: fingerprints.filter(|fingerprint| reboot.record.signs.contains(fingerprint)).collect(),
-            says: None,
-            times: before.iter().flat_map(recent_reboots).chain([now]).collect(),
+            still_active: fingerprints
+                .filter(|fingerprint| reboot.record.triggers.contains(fingerprint))
+                .collect(),
+            ignore_reason: None,
+            recent_reboot_times: before.iter().flat_map(recent_reboots).chain([now]).collect(),
         };
         self.records.put_handled_triggers(&self.id, &handled).await
     }
 }
 
-/// Returns the times of triggered reboots in the last 24 hours.
+/// Returns the times of this machine's automatic reboots in the last 24 hours.
 fn recent_reboots(last: &HandledTriggers) -> impl Iterator<Item = RecordTime> {
     let now = wall_time();
-    last.times.iter().copied().filter(move |time| time.seconds_until(now) < SECONDS_PER_DAY)
+    last.recent_reboot_times.iter().copied().filter(move |time| time.seconds_until(now) < SECONDS_PER_DAY)
 }
 
-/// Reads up to `MAX_CONTENT_BYTES` of a file.
-async fn read_prefix(path: &Path) -> String {
+/// Reads up to `MAX_SENTINEL_FILE_BYTES` of a file.
+async fn read_start_of_file(path: &Path) -> String {
     let mut content = Vec::new();
     // Ignore read errors: the file's existence is enough to trigger a reboot.
     if let Ok(file) = tokio::fs::File::open(path).await {
-        let _ = file.take(MAX_CONTENT_BYTES).read_to_end(&mut content).await;
+        let _ = file.take(MAX_SENTINEL_FILE_BYTES).read_to_end(&mut content).await;
     }
     String::from_utf8_lossy(&content).into_owned()
 }
 
 /// Returns the trigger for a sentinel file, if it exists.
-async fn file_trigger(path: &Path) -> Option<RebootTrigger> {
+async fn sentinel_file_trigger(path: &Path) -> Option<RebootTrigger> {
     let metadata = tokio::fs::metadata(path).await.ok()?;
     let (mut content, mut packages) = (String::new(), String::new());
     if metadata.is_file() {
-        content = read_prefix(path).await;
+        content = read_start_of_file(path).await;
         let mut packages_path = path.as_os_str().to_os_string();
-        packages_path.push(PACKAGES_SUFFIX);
-        packages = read_prefix(&PathBuf::from(packages_path)).await;
+        packages_path.push(PACKAGE_LIST_FILE_SUFFIX);
+        packages = read_start_of_file(&PathBuf::from(packages_path)).await;
     }
     let path = path.display();
     let description = if packages.trim().is_empty() { &content } else { &packages };
@@ -297,8 +303,8 @@ async fn file_trigger(path: &Path) -> Option<RebootTrigger> {
     let name =
         if excerpt.is_empty() { format!("{path} exists") } else { format!("{path} exists ({excerpt})") };
     let fingerprint = TriggerFingerprint {
-        content: unitfile::hash(&format!("{path}\n{content}")),
-        modified: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
+        content_hash: unitfile::hash(&format!("{path}\n{content}")),
+        mtime_nanos: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
     };
-    Some(RebootTrigger { fingerprint, name, scope: method::parse_scope(description) })
+    Some(RebootTrigger { fingerprint, description: name, scope: method::parse_reboot_scope(description) })
 }

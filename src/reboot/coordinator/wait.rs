@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::{RebootRecordScope, rollout_blocker};
+use super::checks::{RebootRecordScope, find_stuck_machine};
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
@@ -20,54 +20,53 @@ use crate::reboot::method::{self, RebootScope};
 use crate::reboot::queue::{QueueKey, RebootQueueState};
 use crate::reboot::semaphore::SemaphoreError;
 
-/// Longest wait on a watch before rereading the state, as a safety net.
+/// Maximum time to wait for a watch event. The reboot state is then read from the store again, in case a change was
+/// missed.
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(60);
 /// Maximum time to wait for a watch event while reboots are paused or the reboot window is closed. The state is then
 /// read again.
-const MAX_SUSPENDED_WAIT: Duration = Duration::from_secs(10 * 60);
-/// Interval for polling conditions that produce no watch events: the reboot window, and lock holders that have gone
-/// offline. Only machines near the front of the queue check the holders this often.
+const MAX_WATCH_WAIT_WHILE_PAUSED: Duration = Duration::from_secs(10 * 60);
+/// Interval for polling two conditions that cannot be watched: whether the reboot window is open, and whether a holder
+/// of the reboot lock has gone offline.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of polls of the reboot lock between two checks for offline lock holders. It applies to machines that are not
-/// near the front of the queue.
-const POLLS_PER_HOLDER_CHECK: u32 = 10;
-/// Maximum number of records that are read one by one to find a machine that waits ahead in the reboot queue. If all of
-/// those machines have left the queue, the whole queue is read again.
+/// A machine far back in the reboot queue checks for offline lock holders only once in this many polls of the lock.
+const POLLS_BETWEEN_OFFLINE_CHECKS: u32 = 10;
+/// Maximum number of single-record reads when searching for a machine that waits ahead in the reboot queue. After this
+/// many misses, the whole queue is reloaded.
 const MAX_PREDECESSOR_READS: usize = 32;
 /// Status text that a machine stores while it waits in the reboot queue. The text names no other machine, so it needs no
 /// update when the queue advances.
-const QUEUED_REASON: &str = "queued behind machines that have waited longer";
+const QUEUED_STATUS_TEXT: &str = "queued behind machines that have waited longer";
 
-/// A machine that is ahead of this machine in the reboot queue. This machine watches its record to notice when the queue
-/// advances.
+/// A machine further ahead in the reboot queue. Its reboot record is watched to detect when the queue advances.
 struct QueuePredecessor {
     key: QueueKey,
     state: RebootQueueState,
 }
 
 /// Why the reboot is blocked, and the delay until the next check.
-type RetryReason = (String, Duration);
+type BlockReasonAndDelay = (String, Duration);
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for a request or trigger and creates the reboot record.
     pub(super) async fn wait_for_request(&self, boot_id: &str) -> Result<ActiveReboot, RebootError> {
         let (request, request_index) = self.next_request().await?;
-        self.verify_id_claim().await?;
+        self.verify_machine_id_owner().await?;
         // Republish this machine's info, because the reboot forecast needs to know whether it currently runs an agent.
-        self.publish_info(None).await?;
+        self.publish_rebootd_info(None).await?;
         let since = request.since.unwrap_or_else(|| RecordTime::new(wall_time()));
         let record = RebootRecord {
             request_index,
             hostname: Some(self.host.hostname()),
             // Recorded now in case the machine reboots before the next check.
-            system_before: self
+            system_state_before: self
                 .host
                 .system_state()
                 .await
                 .ok()
-                .filter(|state| !health::is_transitional(state)),
-            now: request.now,
-            fleetlock: request.fleetlock,
+                .filter(|state| !health::is_starting_or_stopping(state)),
+            ignore_windows: request.ignore_windows,
+            via_fleetlock: request.via_fleetlock,
             ..RebootRecord::new(since, boot_id.to_string(), request.reason)
         };
         self.advance_phase(ActiveReboot::new(record, 0), RebootEvent::Requested).await
@@ -82,7 +81,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Ok((request, Some(index)));
             }
             if let Some(trigger) = self.active_trigger().await? {
-                return Ok((RebootRequest { reason: trigger.name, ..RebootRequest::default() }, None));
+                return Ok((RebootRequest { reason: trigger.description, ..RebootRequest::default() }, None));
             }
             let key = self.records.group().request_key(&self.id);
             tokio::select! {
@@ -102,19 +101,20 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if request.is_none() && self.active_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
-            reboot.record.now = request.is_some_and(|(request, _)| request.now);
-            let (reason, delay) = match self.check_allowed(reboot).await? {
+            reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
+            let (reason, delay) = match self.check_pause_and_window(reboot).await? {
                 Ok(()) => return Ok(RebootEvent::WindowOpened),
                 Err(closed) => closed,
             };
-            self.set_waiting(reboot, &reason).await?;
-            self.track_lost_holders().await?;
+            self.set_wait_reason(reboot, &reason).await?;
+            self.check_offline_lock_holders().await?;
             if self.needs_lock() && !reboot.queue.is_loaded() {
                 // Read the queue now. Otherwise all machines would read it at the same moment, when the window opens.
-                self.list_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Suspended]).await?;
+                self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Suspended])
+                    .await?;
             }
-            let max_wait = self.settings.lost_after.map_or(MAX_SUSPENDED_WAIT, |lost_after| {
-                (lost_after / POLLS_PER_HOLDER_CHECK).clamp(MAX_WATCH_WAIT, MAX_SUSPENDED_WAIT)
+            let max_wait = self.settings.lost_after.map_or(MAX_WATCH_WAIT_WHILE_PAUSED, |lost_after| {
+                (lost_after / POLLS_BETWEEN_OFFLINE_CHECKS).clamp(MAX_WATCH_WAIT, MAX_WATCH_WAIT_WHILE_PAUSED)
             });
             tokio::select! {
                 () = self.wait_for_request_change(index) => {}
@@ -125,7 +125,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Polls the local clock, which may jump, until the window opens or closes.
+    /// Waits until the reboot window opens or closes. It polls instead of sleeping, because the wall clock may jump.
     async fn wait_for_window_change(&self) {
         let was_open = self.check_window().is_ok();
         while self.check_window().is_ok() == was_open {
@@ -145,34 +145,34 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits until the lock is held, the window closes or the reboot is withdrawn.
     pub(super) async fn wait_for_lock(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
         if let Some((until, _)) = reboot.backoff.take() {
-            self.back_off(until).await;
+            self.sleep_unless_cancelled(until).await;
         }
-        reboot.queue.reset_reservation();
+        reboot.queue.reset_free_slot_timer();
         // Applying a percentage limit reads all machines of the group, so skip it while this machine is known to be far
         // back in the queue.
         let mut is_percentage_applied = false;
         loop {
             if !is_percentage_applied && reboot.queue.is_near_front() {
-                self.lock.apply_percentage(&self.records).await?;
+                self.lock.apply_percentage_limit(&self.records).await?;
                 is_percentage_applied = true;
             }
             let (request, index) = self.records.read_request(&self.id).await?;
             if request.is_none() && self.active_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
-            reboot.record.now = request.is_some_and(|(request, _)| request.now);
-            if self.check_allowed(reboot).await?.is_err() {
+            reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
+            if self.check_pause_and_window(reboot).await?.is_err() {
                 self.abandon_lock(reboot).await?;
                 return Ok(RebootEvent::Closed);
             }
             if self.needs_lock() && self.wait_in_queue(reboot, index).await? {
                 continue;
             }
-            if let Err((blocker, delay)) = self.check_before_lock(reboot).await? {
-                reboot.queue.reset_reservation();
+            if let Err((blocker, delay)) = self.check_preconditions(reboot).await? {
+                reboot.queue.reset_free_slot_timer();
                 self.abandon_lock(reboot).await?;
-                self.set_waiting(reboot, &blocker).await?;
-                self.back_off(Instant::now() + delay.max(reboot.queue.poll_interval())).await;
+                self.set_wait_reason(reboot, &blocker).await?;
+                self.sleep_unless_cancelled(Instant::now() + delay.max(reboot.queue.poll_interval())).await;
                 continue;
             }
             let Some(snapshot) = self.confirm_next_in_queue(reboot).await? else { continue };
@@ -185,7 +185,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 reboot.record.took_lock = true;
                 self.write_record(reboot).await?;
             } else {
-                self.verify_id_claim().await?;
+                self.verify_machine_id_owner().await?;
             }
             match self.lock.acquire(&self.id).await {
                 Ok(_) => return Ok(RebootEvent::Granted),
@@ -196,7 +196,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Reads the lock and updates the queue position from it.
+    /// Reads the reboot lock and updates this machine's estimated position in the reboot queue.
     async fn observe_lock(&self, reboot: &mut ActiveReboot) -> Result<LockSnapshot, RebootError> {
         let snapshot = self.lock.read().await?;
         let lock_index = snapshot.modified_index.unwrap_or(0);
@@ -204,7 +204,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(snapshot)
     }
 
-    async fn list_queue(
+    async fn load_reboot_queue(
         &self,
         reboot: &mut ActiveReboot,
         states: &[RebootQueueState],
@@ -227,8 +227,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let records = self.records.list_reboots().await?;
         reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), &[RebootQueueState::Queued]);
         let snapshot = self.observe_lock(reboot).await?;
-        if let Some((machine, _)) = rollout_blocker(&records, &snapshot.semaphore, &self.id) {
-            // Remember the unhealthy machine, so that the next `check_before_lock` reports it.
+        if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.id) {
+            // Remember the unhealthy machine, so that the next `check_preconditions` reports it.
             reboot.stuck_machine = Some(machine);
             return Ok(None);
         }
@@ -257,19 +257,21 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 state @ (RebootQueueState::Queued | RebootQueueState::Blocked) => {
                     return Ok(Some(QueuePredecessor { key, state }));
                 }
-                RebootQueueState::Rebooting => reboot.queue.advance_past(key, self.started_at.elapsed()),
+                RebootQueueState::Rebooting => {
+                    reboot.queue.record_lock_taken_by(key, self.started_at.elapsed())
+                }
                 RebootQueueState::Suspended | RebootQueueState::Left => reboot.queue.remove(&key),
             }
         }
-        self.list_queue(reboot, &[RebootQueueState::Queued]).await?;
+        self.load_reboot_queue(reboot, &[RebootQueueState::Queued]).await?;
         Ok(reboot.queue.predecessor().map(|key| QueuePredecessor { key, state: RebootQueueState::Queued }))
     }
 
-    /// Waits in the reboot queue until something may have changed after store index `index`, and then returns true.
-    /// Returns false without waiting if this machine should try to take the lock now.
+    /// Returns false at once if this machine should try to take the reboot lock now. Otherwise waits until the reboot
+    /// queue may have changed, and returns true. Watches start after the store index `index`.
     async fn wait_in_queue(&self, reboot: &mut ActiveReboot, index: u64) -> Result<bool, RebootError> {
         if !reboot.queue.is_loaded() {
-            self.list_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Blocked]).await?;
+            self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Blocked]).await?;
         }
         let mut snapshot = self.observe_lock(reboot).await?;
         let predecessor = self.find_predecessor(reboot).await?;
@@ -298,8 +300,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
         });
         for poll in 0_u32.. {
-            let checks_holders = !reboot.queue.has_free_slot() && poll.is_multiple_of(POLLS_PER_HOLDER_CHECK);
-            if checks_holders && self.release_lost_holder(&snapshot.semaphore).await? {
+            let checks_holders =
+                !reboot.queue.has_free_slot() && poll.is_multiple_of(POLLS_BETWEEN_OFFLINE_CHECKS);
+            if checks_holders && self.evict_offline_lock_holder(&snapshot.semaphore).await? {
                 break;
             }
             self.report_queued(reboot, &snapshot).await?;
@@ -317,26 +320,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(true)
     }
 
-    /// Records that this machine waits only for the reboot lock. Only machines near the front of the queue name the lock
-    /// holders in their status text. For the other machines, `RebootGroupStatus` computes that text on demand.
+    /// Records in the store that this machine is queued for the reboot lock. If the machine is near the front of the
+    /// queue, its status text also names the current lock holders.
     async fn report_queued(
         &self,
         reboot: &mut ActiveReboot,
         snapshot: &LockSnapshot,
     ) -> Result<(), RebootError> {
-        let proof_at = reboot.queue.keepalive_due_at(reboot.index);
-        reboot.needs_write |= proof_at.is_some_and(|at| at <= self.started_at.elapsed());
+        let keepalive_at = reboot.queue.keepalive_due_at(reboot.index);
+        reboot.needs_write |= keepalive_at.is_some_and(|at| at <= self.started_at.elapsed());
         match snapshot.semaphore.clone().acquire(&self.id) {
             Err(full) if reboot.queue.is_near_front() => {
-                self.set_ready_waiting(reboot, &full.to_string()).await
+                self.mark_ready_to_reboot(reboot, &full.to_string()).await
             }
             // A slot is free, and another machine will normally take it soon. Do not write a status for that short time.
-            Ok(_) if reboot.record.ready && !reboot.needs_write => Ok(()),
-            _ => self.set_ready_waiting(reboot, QUEUED_REASON).await,
+            Ok(_) if reboot.record.checks_passed && !reboot.needs_write => Ok(()),
+            _ => self.mark_ready_to_reboot(reboot, QUEUED_STATUS_TEXT).await,
         }
     }
 
-    /// Waits until the predecessor's queue state changes after `index`. Never returns without a predecessor.
+    /// Waits until `predecessor`, a machine ahead in the reboot queue, changes its state after store index `index`.
+    /// Waits forever if `predecessor` is `None`.
     async fn wait_for_predecessor(&self, predecessor: Option<&QueuePredecessor>, index: u64) {
         let Some(QueuePredecessor { key: (_, id), state }) = predecessor else {
             return std::future::pending().await;
@@ -345,23 +349,25 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let has_changed = |value: &str| {
             !serde_json::from_str(value).is_ok_and(|record| RebootQueueState::from_record(&record) == *state)
         };
-        self.wait_for_value(watch, has_changed).await;
+        self.wait_for_matching_value(watch, has_changed).await;
     }
 
-    /// Checks for offline lock holders if the reboot lock is full. It is called while the reboot window is closed, so
-    /// that the time for which a holder has been offline is still measured.
-    async fn track_lost_holders(&self) -> Result<(), RebootError> {
+    /// If the reboot lock is full, measures how long its holders have been offline, and evicts one that has exceeded the
+    /// `lost_after` setting. Called while this machine waits for its reboot window.
+    async fn check_offline_lock_holders(&self) -> Result<(), RebootError> {
         if self.needs_lock() && self.settings.lost_after.is_some() {
             let semaphore = self.lock.read().await?.semaphore;
             if semaphore.clone().acquire(&self.id).is_err() {
-                self.release_lost_holder(&semaphore).await?;
+                self.evict_offline_lock_holder(&semaphore).await?;
             }
         }
         Ok(())
     }
 
-    /// Releases the reboot lock if this coordinator acquired it, and clears `took_lock`. This is also needed in the
-    /// waiting phases, because the lock is acquired before the next phase is stored.
+    /// Releases the reboot lock if this coordinator acquired it, and clears `took_lock` in the reboot record.
+    ///
+    /// Even a reboot that is recorded as waiting may hold the lock. This happens if rebootd fails between taking the
+    /// lock and storing the next phase.
     pub(super) async fn abandon_lock(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         self.release_lock(reboot).await?;
         reboot.record.took_lock = false;
@@ -372,17 +378,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.settings.strategy != RebootStrategy::Reboot
     }
 
-    /// Checks the conditions for acquiring the lock. Notes the system state and the local store member in the record.
-    async fn check_before_lock(
+    /// Checks the preconditions of a reboot before the reboot lock is taken. Also saves systemd's system state and the
+    /// id of the local store member in the reboot record, for the health check after the reboot.
+    async fn check_preconditions(
         &self,
         reboot: &mut ActiveReboot,
-    ) -> Result<Result<(), RetryReason>, RebootError> {
+    ) -> Result<Result<(), BlockReasonAndDelay>, RebootError> {
         let retry_delay = self.settings.check_interval;
         let state = match self.host.system_state().await {
             Ok(state) => state,
             Err(error) => return Ok(Err((error.to_string(), retry_delay))),
         };
-        if health::is_transitional(&state) {
+        if health::is_starting_or_stopping(&state) {
             return Ok(Err((format!("the system state is {state}"), retry_delay)));
         }
         if let Some(inhibitor) = self.describe_inhibitors().await? {
@@ -396,19 +403,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
         ) {
             return Ok(Err((reason.into(), retry_delay)));
         }
-        if let Some(stopped) = self.check_rollout(reboot, RebootRecordScope::Holders).await? {
+        if let Some(stopped) = self.describe_stuck_machine(reboot, RebootRecordScope::Holders).await? {
             return Ok(Err((stopped, retry_delay)));
         }
-        if let Some(command) = self.blocking_run().await? {
+        if let Some(command) = self.describe_blocking_command().await? {
             return Ok(Err((command, retry_delay)));
         }
-        reboot.record.system_before = Some(state);
+        reboot.record.system_state_before = Some(state);
         let members = self.probe_members().await?;
-        reboot.record.member = members.iter().find(|member| member.is_local).map(|member| member.id.clone());
+        reboot.record.store_member_id =
+            members.iter().find(|member| member.is_local).map(|member| member.id.clone());
         if let Err(reason) = self.check_quorum(&members, |_, _, _| true).await? {
             return Ok(Err((reason, retry_delay)));
         }
-        Ok(self.check_blockers(&reboot.record.reason).await.map_err(|reason| (reason, BLOCKED_RETRY_DELAY)))
+        Ok(self
+            .check_configured_blockers(&reboot.record.reason)
+            .await
+            .map_err(|reason| (reason, BLOCKED_RETRY_DELAY)))
     }
 
     /// Waits until the reboot lock may have changed. `index` is the store index at which the lock was last read.
@@ -422,7 +433,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         } else {
             MAX_WATCH_WAIT
         };
-        let deadlines = queue.may_acquire_at().into_iter().chain(queue.keepalive_due_at(reboot.index));
+        let deadlines = queue.earliest_acquire_time().into_iter().chain(queue.keepalive_due_at(reboot.index));
         let wake_at = deadlines.fold(self.started_at.elapsed() + max_wait, Duration::min);
         tokio::select! {
             () = self.wait_for_change(self.client.watch(self.lock.key(), false, Some(index))), if is_watching => {}

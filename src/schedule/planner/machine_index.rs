@@ -10,7 +10,8 @@ use crate::schedule::constraints::{self, UnmetConstraint};
 
 #[derive(Default)]
 pub struct MachineIndex<'a> {
-    /// Sorted ids. A machine's number is its position here and in `states`.
+    /// Machine ids in sorted order. The planner identifies a machine by its index in this list. `states` has the same
+    /// order.
     pub ids: Vec<&'a MachineId>,
     pub states: Vec<&'a MachineState>,
     pub all: MachineSet,
@@ -18,14 +19,14 @@ pub struct MachineIndex<'a> {
     pub schedulable: MachineSet,
     /// Machines that accept no new units, by reason.
     pub unschedulable: BTreeMap<UnmetConstraint, MachineSet>,
-    by_metadata: BTreeMap<&'a str, MetadataValues<'a>>,
-    by_host_label: BTreeMap<String, Vec<usize>>,
+    by_metadata: BTreeMap<&'a str, MachinesByMetadataValue<'a>>,
+    by_short_hostname: BTreeMap<String, Vec<usize>>,
 }
 
 /// For one metadata key, the machines that have the key, grouped by its value.
 #[derive(Default)]
-struct MetadataValues<'a> {
-    any: MachineSet,
+struct MachinesByMetadataValue<'a> {
+    with_key: MachineSet,
     by_value: BTreeMap<&'a str, MachineSet>,
 }
 
@@ -42,10 +43,10 @@ impl<'a> MachineIndex<'a> {
             }
             for (key, value) in &machine.metadata {
                 let values = index.by_metadata.entry(key).or_default();
-                values.any.insert(number);
+                values.with_key.insert(number);
                 values.by_value.entry(value).or_default().insert(number);
             }
-            index.by_host_label.entry(host_label(&machine.hostname)).or_default().push(number);
+            index.by_short_hostname.entry(short_hostname(&machine.hostname)).or_default().push(number);
         }
         index
     }
@@ -55,7 +56,7 @@ impl<'a> MachineIndex<'a> {
     }
 
     /// Returns the registered machines among `ids`.
-    pub fn set_of<'b>(&self, ids: impl IntoIterator<Item = &'b MachineId>) -> MachineSet {
+    pub fn set_from_ids<'b>(&self, ids: impl IntoIterator<Item = &'b MachineId>) -> MachineSet {
         ids.into_iter().filter_map(|id| self.index_of(id)).collect()
     }
 
@@ -63,7 +64,7 @@ impl<'a> MachineIndex<'a> {
     pub fn matching_name(&self, name: &str) -> MachineSet {
         let start = self.ids.partition_point(|id| id.as_str() < name);
         let by_id = (start..self.ids.len()).take_while(|number| self.ids[*number].as_str().starts_with(name));
-        let by_host = self.by_host_label.get(&host_label(name)).into_iter().flatten().copied();
+        let by_host = self.by_short_hostname.get(&short_hostname(name)).into_iter().flatten().copied();
         let matches = |number: &usize| {
             lookup::match_rank(self.ids[*number], Some(&self.states[*number].hostname), name).is_some()
         };
@@ -81,18 +82,18 @@ impl<'a> MachineIndex<'a> {
 
     /// Returns the machines that have the same value as `machine` for the metadata key `key`. If `machine` lacks the
     /// key, returns all machines that lack it.
-    pub fn spread_group(&self, key: &str, machine: usize) -> MachineSet {
+    pub fn with_same_metadata_value(&self, key: &str, machine: usize) -> MachineSet {
         match (self.states[machine].metadata.get(key), self.by_metadata.get(key)) {
             (Some(value), _) => self.with_metadata(key, [value]),
-            (None, Some(values)) => self.all.difference(&values.any),
+            (None, Some(values)) => self.all.difference(&values.with_key),
             (None, None) => self.all.clone(),
         }
     }
 }
 
-/// Returns the first label of a host name in lower case, such as `m1` for `M1.example.org`. All forms of a name that
-/// [`lookup::match_rank`] accepts have the same first label.
-fn host_label(name: &str) -> String {
+/// Returns the first label of a host name in lower case, such as `m1` for `M1.example.org`. It serves as a lookup key
+/// that is the same for the short and the fully qualified name.
+fn short_hostname(name: &str) -> String {
     name.split(['.', '/']).next().unwrap_or_default().to_ascii_lowercase()
 }
 

@@ -4,8 +4,10 @@ const WORD_BITS: usize = u64::BITS as usize;
 
 static NO_MACHINES: MachineSet = MachineSet(Vec::new());
 
-/// A set of machines, stored as a bit set of their indexes. Bits beyond the end of the vector count as zero. Use the
-/// derived comparisons only for cache keys, because equal sets compare as different if their vectors differ in length.
+/// A set of machines, stored as a bit set of their indexes. Bits beyond the end of the vector count as zero.
+///
+/// The derived `Eq` and `Ord` compare the raw vectors, so trailing zeros can make equal sets look different. Use them
+/// only for cache keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MachineSet(Vec<u64>);
 
@@ -93,7 +95,7 @@ impl MachineCounts {
     }
 
     /// Returns the machines whose counter exceeds `count`.
-    pub fn above(&self, count: usize) -> &MachineSet {
+    pub fn machines_above(&self, count: usize) -> &MachineSet {
         self.0.get(count).unwrap_or(&NO_MACHINES)
     }
 
@@ -113,10 +115,10 @@ impl MachineCounts {
         }
     }
 
-    /// Reduces `machines` to those with the lowest counter, and returns that counter.
+    /// Keeps only the machines with the lowest count in `machines`, and returns that count.
     pub fn retain_lowest(&self, machines: &mut MachineSet) -> usize {
         let lowest = self.0.partition_point(|level| machines.is_subset(level));
-        machines.remove_all(self.above(lowest));
+        machines.remove_all(self.machines_above(lowest));
         lowest
     }
 }

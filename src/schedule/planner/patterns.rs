@@ -10,8 +10,8 @@ use crate::model::options::UnitPatterns;
 /// Characters that may have a special meaning in a pattern.
 const METACHARACTERS: [char; 6] = ['*', '?', '[', ']', '\\', '/'];
 
-/// The `Conflicts=` or `Replaces=` patterns that one unit declares, and the patterns that match its name. Patterns are
-/// identified by index.
+/// The `Conflicts=` or `Replaces=` patterns that concern one unit, as lists of pattern indexes. One list has the
+/// patterns in the unit's own file. The other has the patterns that match the unit's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnitPatternIds {
     pub declared: Vec<usize>,
@@ -23,11 +23,11 @@ pub struct UnitPatternIds {
 /// which units match it, and on which machines those units are placed.
 pub struct PatternIndex {
     /// For each unit index, the patterns that the unit declares or matches.
-    pub links: Vec<UnitPatternIds>,
+    pub patterns_by_unit: Vec<UnitPatternIds>,
     /// For each pattern, the number of units on each machine that declare the pattern.
-    declaring: Vec<MachineCounts>,
+    declaring_unit_counts: Vec<MachineCounts>,
     /// For each pattern, the number of units on each machine whose name matches the pattern.
-    matched: Vec<MachineCounts>,
+    matching_unit_counts: Vec<MachineCounts>,
 }
 
 impl PatternIndex {
@@ -40,9 +40,9 @@ impl PatternIndex {
         let reverse = |text: &str| text.chars().rev().collect::<String>();
         let forwards = LazyCell::new(|| SortedNames::new(names, str::to_string));
         let backwards = LazyCell::new(|| SortedNames::new(names, reverse));
-        let mut links = vec![UnitPatternIds::default(); names.len()];
+        let mut patterns_by_unit = vec![UnitPatternIds::default(); names.len()];
         for (number, (text, units)) in declared_by.iter().enumerate() {
-            units.iter().for_each(|unit| links[*unit].declared.push(number));
+            units.iter().for_each(|unit| patterns_by_unit[*unit].declared.push(number));
             // Only names with the pattern's literal prefix and suffix can match. Search the shorter list.
             let by_prefix = forwards.starting_with(text.split(METACHARACTERS).next().unwrap_or_default());
             let by_suffix =
@@ -50,44 +50,44 @@ impl PatternIndex {
             let pattern = UnitPatterns::new(std::slice::from_ref(*text));
             for (_, unit) in std::cmp::min_by_key(by_prefix, by_suffix, |names| names.len()) {
                 if pattern.matches(names[*unit]) {
-                    links[*unit].matching.push(number);
+                    patterns_by_unit[*unit].matching.push(number);
                 }
             }
         }
         let counts = vec![MachineCounts::default(); declared_by.len()];
-        Self { links, declaring: counts.clone(), matched: counts }
+        Self { patterns_by_unit, declaring_unit_counts: counts.clone(), matching_unit_counts: counts }
     }
 
-    /// Returns whether a pattern of `unit` matches `other`.
+    /// Returns whether `unit` declares a name pattern that matches the unit `other`.
     pub fn has_pattern_matching(&self, unit: usize, other: usize) -> bool {
-        self.links[unit]
+        self.patterns_by_unit[unit]
             .declared
             .iter()
-            .any(|pattern| self.links[other].matching.binary_search(pattern).is_ok())
+            .any(|pattern| self.patterns_by_unit[other].matching.binary_search(pattern).is_ok())
     }
 
-    /// Updates the counts after `unit` was added to or removed from a machine. The set `machine` must contain exactly
-    /// that machine.
+    /// Updates the per-machine pattern counts after `unit` was added to or removed from a machine. `machine` is a set
+    /// with that machine as its only element.
     pub fn update(&mut self, unit: usize, machine: &MachineSet, change: CountChange) {
-        let UnitPatternIds { declared, matching } = &self.links[unit];
-        declared.iter().for_each(|pattern| self.declaring[*pattern].update(machine, change));
-        matching.iter().for_each(|pattern| self.matched[*pattern].update(machine, change));
+        let UnitPatternIds { declared, matching } = &self.patterns_by_unit[unit];
+        declared.iter().for_each(|pattern| self.declaring_unit_counts[*pattern].update(machine, change));
+        matching.iter().for_each(|pattern| self.matching_unit_counts[*pattern].update(machine, change));
     }
 
     /// Returns the machines on which some placed unit declares a pattern that matches `unit`.
     pub fn machines_with_pattern_for(&self, unit: usize) -> MachineSet {
-        occupied_machines(&self.declaring, &self.links[unit].matching)
+        machines_with_nonzero_count(&self.declaring_unit_counts, &self.patterns_by_unit[unit].matching)
     }
 
     /// Returns the machines on which some placed unit matches a pattern that `unit` declares.
     pub fn machines_with_match_for(&self, unit: usize) -> MachineSet {
-        occupied_machines(&self.matched, &self.links[unit].declared)
+        machines_with_nonzero_count(&self.matching_unit_counts, &self.patterns_by_unit[unit].declared)
     }
 }
 
-fn occupied_machines(counts: &[MachineCounts], patterns: &[usize]) -> MachineSet {
+fn machines_with_nonzero_count(counts: &[MachineCounts], patterns: &[usize]) -> MachineSet {
     let mut machines = MachineSet::default();
-    patterns.iter().for_each(|pattern| machines.insert_all(counts[*pattern].above(0)));
+    patterns.iter().for_each(|pattern| machines.insert_all(counts[*pattern].machines_above(0)));
     machines
 }
 

@@ -7,21 +7,23 @@ use super::state::Planner;
 
 pub struct MachineChoice {
     pub machine: usize,
-    /// The unit is not running on this machine yet.
-    pub moves: bool,
-    /// For each `Spread=` key, the number of the template's instances in this machine's group. For example, with
-    /// `Spread=rack` it counts the instances in the same rack.
+    /// Whether the chosen machine is not already running the unit.
+    pub is_new_machine: bool,
+    /// Number of instances of the unit's template that share a metadata value with the chosen machine, for each
+    /// `Spread=` key. For example, with `Spread=rack` it is the number of instances in the same rack.
     pub spread_counts: Vec<usize>,
     /// Number of units on the machine, adjusted by the weights of the unit's `Prefer=` and `Avoid=` rules.
     pub load: i64,
 }
 
 impl Planner<'_> {
-    /// Returns the machines on which the unit has failed or was refused since the last user request for it.
+    /// Returns the machines on which the unit has failed, or which refused to load it. Only failures since the last user
+    /// request for the unit, such as a restart, count.
     pub fn failed_machines(&self, unit: usize) -> MachineSet {
         let name = self.units[unit].name;
-        let listed = self.cluster.schedule.get(name).into_iter().flat_map(|record| &record.failures.on);
-        self.machines.set_of(listed.filter(|id| self.cluster.has_failed_on(name, id)))
+        let listed =
+            self.cluster.placements.get(name).into_iter().flat_map(|record| &record.failures.machines);
+        self.machines.set_from_ids(listed.filter(|id| self.cluster.has_failed_on(name, id)))
     }
 
     /// Chooses the best machine for a unit from `candidates`. In order of priority, prefers a machine that:
@@ -38,40 +40,41 @@ impl Planner<'_> {
         failed: &MachineSet,
     ) -> Option<MachineChoice> {
         let planned = &self.units[unit];
-        let running = self.machines.set_of(self.cluster.running.get(planned.name).into_iter().flatten());
+        let running =
+            self.machines.set_from_ids(self.cluster.running.get(planned.name).into_iter().flatten());
         let prefer = |preferred: MachineSet, all| if preferred.is_empty() { all } else { preferred };
         let candidates = prefer(candidates.intersection(&running), candidates);
         let mut candidates = prefer(candidates.difference(failed), candidates);
         let narrow = |key: &String| {
             self.spread_counts(unit, key).map_or(0, |counts| counts.retain_lowest(&mut candidates))
         };
-        let spread_counts = planned.record.options.taste.spread.iter().map(narrow).collect();
+        let spread_counts = planned.record.options.affinity.spread_keys.iter().map(narrow).collect();
         let least_loaded = |(penalty, mut machines): (i64, MachineSet)| {
             Some((self.loads.retain_lowest(&mut machines) as i64 + penalty, machines.first()?))
         };
         let (load, machine) =
             self.group_by_penalty(unit, candidates).into_iter().filter_map(least_loaded).min()?;
-        Some(MachineChoice { machine, moves: !running.contains(machine), spread_counts, load })
+        Some(MachineChoice { machine, is_new_machine: !running.contains(machine), spread_counts, load })
     }
 
     /// Returns the least loaded machine in `targets` to which `unit` can move from its current machine `from`. The new
     /// machine must be at least as good as `from` under the unit's `Spread=`, `Prefer=` and `Avoid=` options.
     pub fn rebalance_target(&mut self, unit: usize, from: usize, targets: &MachineSet) -> Option<usize> {
         self.remove_unit(unit);
-        let affinity = &self.units[unit].record.options.taste;
+        let affinity = &self.units[unit].record.options.affinity;
         // `tied` has the machines that equal `from` in all criteria so far.
         let mut tied = self.eligible_machines(unit).intersection(targets);
         tied.remove_all(&self.failed_machines(unit));
         let mut acceptable = MachineSet::default();
-        for counts in affinity.spread.iter().filter_map(|key| self.spread_counts(unit, key)) {
+        for counts in affinity.spread_keys.iter().filter_map(|key| self.spread_counts(unit, key)) {
             let current = counts.get(from);
-            tied.remove_all(counts.above(current));
+            tied.remove_all(counts.machines_above(current));
             if let Some(lower) = current.checked_sub(1) {
-                acceptable.insert_all(&tied.difference(counts.above(lower)));
+                acceptable.insert_all(&tied.difference(counts.machines_above(lower)));
                 tied.remove_all(&acceptable);
             }
         }
-        let penalty = affinity.penalty(&self.machines.states[from].metadata);
+        let penalty = affinity.load_penalty(&self.machines.states[from].metadata);
         for (_, machines) in self.group_by_penalty(unit, tied).range(..=penalty) {
             acceptable.insert_all(machines);
         }
@@ -87,7 +90,7 @@ impl Planner<'_> {
     /// Groups machines by the penalty that the unit's `Prefer=` and `Avoid=` rules give them.
     fn group_by_penalty(&self, unit: usize, machines: MachineSet) -> BTreeMap<i64, MachineSet> {
         let mut groups = BTreeMap::from([(0, machines)]);
-        for rule in &self.units[unit].record.options.taste.wishes {
+        for rule in &self.units[unit].record.options.affinity.rules {
             let matching = self.machines.with_metadata(&rule.key, [&rule.value]);
             for (penalty, group) in std::mem::take(&mut groups) {
                 let parts = [

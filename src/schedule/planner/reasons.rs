@@ -9,8 +9,8 @@ use super::rules::{PlacementKind, PlacementRule, RuleOutcome};
 use super::state::Planner;
 use crate::schedule::explain::UnmetConstraintSummary;
 
-/// The `Conflicts=` and `Replaces=` patterns that a unit declares or matches. They are part of the cache key, because
-/// they determine which other units an explanation mentions.
+/// Part of the key under which the explanation for an unplaced unit is cached. It holds the `Conflicts=` and `Replaces=`
+/// patterns that concern the unit, because they determine which blocking units the explanation names.
 type PatternCacheKey<'a> = [&'a UnitPatternIds; 2];
 
 /// Cache of the messages that explain why units cannot be placed. It borrows the planner, so that placements cannot
@@ -31,28 +31,27 @@ impl<'a> UnplacedReasonCache<'a> {
 
     pub fn unplaced_reason(&mut self, unit: usize) -> &str {
         let (planner, index) = (self.planner, &self.planner.machines);
-        let links = [&planner.conflicts.links[unit], &planner.replaces.links[unit]];
+        let patterns = [&planner.conflicts.patterns_by_unit[unit], &planner.replaces.patterns_by_unit[unit]];
         let outcome = planner.apply_rules(unit, &index.all, PlacementKind::New);
-        self.reasons.entry((links, outcome)).or_insert_with_key(|(_, outcome)| {
-            let mut obstacles = UnmetConstraintSummary::default();
+        self.reasons.entry((patterns, outcome)).or_insert_with_key(|(_, outcome)| {
+            let mut summary = UnmetConstraintSummary::default();
             let state = |machine: usize| index.states[machine];
             for (rule, machines) in &outcome.excluded {
                 let mut refusals = machines.iter().filter_map(|machine| {
                     Some((state(machine), planner.unmet_constraint(unit, *rule, machine)?))
                 });
                 if matches!(rule, PlacementRule::Conflicts | PlacementRule::Replaces) {
-                    let cached = self.blocking_units.entry((links, *rule, machines.clone()));
-                    obstacles
-                        .merge(cached.or_insert_with(|| UnmetConstraintSummary::from_machines(refusals)));
+                    let cached = self.blocking_units.entry((patterns, *rule, machines.clone()));
+                    summary.merge(cached.or_insert_with(|| UnmetConstraintSummary::from_machines(refusals)));
                 } else if let Some((_, unmet)) = refusals.next() {
-                    obstacles.add(unmet, machines.iter().map(state), machines.len());
+                    summary.add(unmet, machines.iter().map(state), machines.len());
                 }
             }
             for (unmet, closed) in &index.unschedulable {
                 let machines = closed.intersection(&outcome.allowed);
-                obstacles.add(unmet.clone(), machines.iter().map(state), machines.len());
+                summary.add(unmet.clone(), machines.iter().map(state), machines.len());
             }
-            obstacles.into_reason()
+            summary.into_reason()
         })
     }
 }

@@ -48,8 +48,8 @@ impl<'a> RuleOutcome<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlacementKind {
     New,
-    /// The unit is already placed, and the planner checks whether it may stay. Global units have not been added to the
-    /// plan at this point.
+    /// The planner is checking whether a unit may stay on its current machine. This check runs before global units are
+    /// placed.
     Existing,
 }
 
@@ -66,7 +66,7 @@ impl<'a> Planner<'a> {
         let cluster = self.cluster;
         let (mut placed, mut unplaced) = (Vec::new(), UnplacedUnits::new());
         for (unit, planned) in self.units.iter().enumerate().filter(|(_, unit)| !unit.record.options.global) {
-            let record = cluster.schedule.get(planned.name);
+            let record = cluster.placements.get(planned.name);
             match record.and_then(|record| Some((record.generation, unit, record.machine.as_ref()?))) {
                 Some(placement) => placed.push(placement),
                 None => drop(unplaced.insert(unit, None)),
@@ -82,7 +82,7 @@ impl<'a> Planner<'a> {
         for (_, unit, id) in placed {
             let name = self.units[unit].name;
             let may_move = |_: &String| !cluster.is_finished(name) || colocated.contains(name);
-            if let Some(cause) = self.reason_to_leave(unit, id).filter(may_move) {
+            if let Some(cause) = self.eviction_cause(unit, id).filter(may_move) {
                 unplaced.insert(unit, Some(cause));
             } else if let Some(machine) = self.units[unit].machines.first() {
                 self.add_unit_to_machine(unit, machine);
@@ -92,7 +92,7 @@ impl<'a> Planner<'a> {
         unplaced
     }
 
-    fn reason_to_leave(&self, unit: usize, id: &MachineId) -> Option<String> {
+    fn eviction_cause(&self, unit: usize, id: &MachineId) -> Option<String> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
         let Some(number) = planned.machines.first() else {
             return self.cluster.may_declare_dead.then(|| format!("machine {} is absent", id.short()));
@@ -159,8 +159,8 @@ impl<'a> Planner<'a> {
         outcome
     }
 
-    /// Filters `machines` by all placement rules of `unit`. Does not check whether machines are cordoned or drained. The
-    /// unit must not be counted on any machine yet, or it could conflict with itself.
+    /// Filters `machines` by all placement rules of `unit`. Does not check whether machines are cordoned or drained.
+    /// Call this before the unit is added to a machine in the plan; otherwise the unit could conflict with itself.
     pub(super) fn apply_rules(
         &self,
         unit: usize,
@@ -169,13 +169,15 @@ impl<'a> Planner<'a> {
     ) -> RuleOutcome<'a> {
         let options = &self.units[unit].record.options;
         let mut outcome = self.apply_common_rules(unit, machines);
-        match (options.taste.max_per_machine, self.instance_counts(unit)) {
+        match (options.affinity.max_per_machine, self.instance_counts(unit)) {
             (Some(0), _) => outcome.exclude(PlacementRule::MaxPerMachine(0), machines),
             (Some(limit), Some(instances)) => {
                 // For an existing placement, count only instances that have `MaxPerMachine=`. Other instances must not
                 // cause an eviction.
-                let counts = if kind == PlacementKind::New { &instances.all } else { &instances.limited };
-                outcome.exclude(PlacementRule::MaxPerMachine(limit), counts.above(limit as usize - 1));
+                let counts =
+                    if kind == PlacementKind::New { &instances.all } else { &instances.with_max_per_machine };
+                outcome
+                    .exclude(PlacementRule::MaxPerMachine(limit), counts.machines_above(limit as usize - 1));
             }
             _ => {}
         }
@@ -197,14 +199,14 @@ impl<'a> Planner<'a> {
         outcome
     }
 
-    /// Returns the first unit on the machine whose `Replaces=` matches `unit`. Two units that name each other in
-    /// `Replaces=` are ignored.
+    /// Returns the first unit on `machine` that would evict `unit` through `Replaces=`. If two units name each other in
+    /// `Replaces=`, neither evicts the other.
     fn replacing_unit(&self, unit: usize, machine: usize) -> Option<usize> {
         let replaces = |other: &usize| {
             self.replaces.has_pattern_matching(*other, unit)
                 && !self.replaces.has_pattern_matching(unit, *other)
         };
-        self.replacing[machine].iter().copied().find(replaces)
+        self.units_with_replaces[machine].iter().copied().find(replaces)
     }
 
     pub fn are_in_conflict(&self, unit: usize, other: usize) -> bool {
@@ -222,7 +224,7 @@ impl<'a> Planner<'a> {
         EVALUATIONS.set(EVALUATIONS.get() + 1);
         Some(match rule {
             PlacementRule::MachineId(name) => UnmetConstraint::OtherMachine { wanted: name.into() },
-            PlacementRule::Metadata(key, values) => constraints::missing_metadata(key, values),
+            PlacementRule::Metadata(key, values) => constraints::missing_metadata_reason(key, values),
             PlacementRule::Conflicts => {
                 let other = self.units_by_machine[machine]
                     .iter()

@@ -21,7 +21,7 @@ pub struct Planner<'a> {
     /// The units on each machine.
     pub(super) units_by_machine: Vec<BTreeSet<usize>>,
     /// The units with `Replaces=` on each machine.
-    pub(super) replacing: Vec<BTreeSet<usize>>,
+    pub(super) units_with_replaces: Vec<BTreeSet<usize>>,
     pub(super) conflicts: PatternIndex,
     pub(super) replaces: PatternIndex,
     templates: Vec<InstanceCounts<'a>>,
@@ -34,18 +34,18 @@ pub struct PlannedUnit<'a> {
     pub placed_on: Option<&'a MachineId>,
     /// The online machines on which the unit is placed. Only a global unit can have more than one.
     pub machines: MachineSet,
-    /// Position in `Planner::templates`, if the unit is an instance.
-    template: Option<usize>,
+    /// Index of the unit's template in `Planner::templates`, or `None` if the unit is not an instance of a template.
+    template_index: Option<usize>,
 }
 
 /// Number of instances of one template on each machine. Global instances are not counted.
 #[derive(Default)]
 pub(super) struct InstanceCounts<'a> {
     pub all: MachineCounts,
-    /// Number of instances on each machine that set `MaxPerMachine=`.
-    pub limited: MachineCounts,
-    /// For each `Spread=` key, the number of instances in each machine's group. For example, with `Spread=rack` a
-    /// machine's counter covers its whole rack.
+    /// Like `all`, but counts only the instances that have a `MaxPerMachine=` option.
+    pub with_max_per_machine: MachineCounts,
+    /// Instance counts for each `Spread=` key. For example, with `Spread=rack` the count for a machine is the number of
+    /// instances in that machine's rack.
     pub spread: BTreeMap<&'a str, MachineCounts>,
 }
 
@@ -53,13 +53,13 @@ impl<'a> Planner<'a> {
     /// Creates a planner in which no unit is placed.
     pub fn new(cluster: &'a ClusterState) -> Self {
         let (mut units, mut templates, mut template_numbers) = (Vec::new(), Vec::new(), BTreeMap::new());
-        for (name, record) in cluster.wanted_units() {
+        for (name, record) in cluster.units_to_schedule() {
             let template = name.instance().map(|_| {
                 let number = *template_numbers.entry((name.prefix(), name.suffix())).or_insert_with(|| {
                     templates.push(InstanceCounts::default());
                     templates.len() - 1
                 });
-                for key in &record.options.taste.spread {
+                for key in &record.options.affinity.spread_keys {
                     templates[number].spread.entry(key.as_str()).or_default();
                 }
                 number
@@ -69,7 +69,7 @@ impl<'a> Planner<'a> {
                 record,
                 placed_on: None,
                 machines: MachineSet::default(),
-                template,
+                template_index: template,
             });
         }
         let names: Vec<&UnitName> = units.iter().map(|unit| unit.name).collect();
@@ -78,7 +78,7 @@ impl<'a> Planner<'a> {
             machines: MachineIndex::new(&cluster.machines),
             loads: MachineCounts::default(),
             units_by_machine: vec![BTreeSet::new(); cluster.machines.len()],
-            replacing: vec![BTreeSet::new(); cluster.machines.len()],
+            units_with_replaces: vec![BTreeSet::new(); cluster.machines.len()],
             conflicts: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.conflicts)),
             replaces: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.replaces)),
             units,
@@ -100,7 +100,7 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn instance_counts(&self, unit: usize) -> Option<&InstanceCounts<'a>> {
-        self.units[unit].template.map(|template| &self.templates[template])
+        self.units[unit].template_index.map(|template| &self.templates[template])
     }
 
     /// Places a non-global unit that is currently unplaced.
@@ -111,15 +111,15 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Records that `unit` is placed on machine `id`, so that `MachineOf=` and `Replaces=` rules see it. The unit counts
-    /// toward `Conflicts=` and the machine's load only after [`Self::add_unit_to_machine`].
+    /// Records that `unit` is placed on machine `id`. This affects only the `MachineOf=` and `Replaces=` rules. Call
+    /// [`Self::add_unit_to_machine`] afterwards to update the machine's load and the `Conflicts=` rules.
     pub(super) fn record_placement(&mut self, unit: usize, id: &'a MachineId) {
         let planned = &mut self.units[unit];
         planned.placed_on = Some(id);
         let Some(machine) = self.machines.index_of(id) else { return };
         planned.machines.insert(machine);
         if !planned.record.options.replaces.is_empty() {
-            self.replacing[machine].insert(unit);
+            self.units_with_replaces[machine].insert(unit);
             self.replaces.update(unit, &planned.machines, CountChange::Increment);
         }
     }
@@ -134,7 +134,7 @@ impl<'a> Planner<'a> {
         self.units[unit].placed_on = None;
         let machines = std::mem::take(&mut self.units[unit].machines);
         let Some(machine) = machines.first() else { return };
-        if self.replacing[machine].remove(&unit) {
+        if self.units_with_replaces[machine].remove(&unit) {
             self.replaces.update(unit, &machines, CountChange::Decrement);
         }
         if self.units_by_machine[machine].remove(&unit) {
@@ -147,14 +147,14 @@ impl<'a> Planner<'a> {
         self.loads.update(&single, change);
         self.conflicts.update(unit, &single, change);
         let options = &self.units[unit].record.options;
-        let Some(template) = self.units[unit].template.filter(|_| !options.global) else { return };
+        let Some(template) = self.units[unit].template_index.filter(|_| !options.global) else { return };
         let instances = &mut self.templates[template];
         instances.all.update(&single, change);
-        if options.taste.max_per_machine.is_some() {
-            instances.limited.update(&single, change);
+        if options.affinity.max_per_machine.is_some() {
+            instances.with_max_per_machine.update(&single, change);
         }
         for (key, counts) in &mut instances.spread {
-            counts.update(&self.machines.spread_group(key, machine), change);
+            counts.update(&self.machines.with_same_metadata_value(key, machine), change);
         }
     }
 }

@@ -39,7 +39,7 @@ fn running_cluster() -> ClusterState {
         let (unit, record) = placement_record(action, &cluster, 1, "");
         let record = record.unwrap();
         cluster.running.insert(unit.clone(), record.machine.iter().cloned().collect());
-        cluster.schedule.insert(unit, record);
+        cluster.placements.insert(unit, record);
     }
     cluster
 }
@@ -66,7 +66,7 @@ fn rebalancing_an_even_cluster_only_validates_the_placements() {
 fn simulated_rebalancing_takes_one_evaluation_per_move() {
     let mut cluster = running_cluster();
     add_machines(&mut cluster, MACHINES..MACHINES + 25);
-    assert_eq!(within_evaluations(UNITS + 100, || balance::all_moves(&cluster)).len(), 100);
+    assert_eq!(within_evaluations(UNITS + 100, || balance::plan_all_moves(&cluster)).len(), 100);
 }
 
 #[test]

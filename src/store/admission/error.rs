@@ -19,7 +19,8 @@ pub enum AdmissionError {
     UnknownToken,
     #[error(transparent)]
     TokenUnusable(#[from] TokenRejection),
-    /// The clocks differ too much for certificate validity periods to work.
+    /// The clock of the joining machine differs too much from this node's clock. A new certificate might not be valid on
+    /// both.
     #[error(
         "clock skew is too large: this machine's time is {theirs}, the cluster's is {ours}; run `timedatectl set-ntp \
          true`"
@@ -61,7 +62,8 @@ pub enum AdmissionError {
     },
     #[error("the client certificate was not signed by the cluster CA; renew it with the CA that issued it")]
     ForeignCa,
-    /// The certificate has a valid CA signature, but the cluster has no record of issuing it or has since replaced it.
+    /// The client certificate has a valid CA signature but is not accepted. Either the cluster has no record of issuing
+    /// it, or a newer certificate has replaced it.
     #[error(
         "the client certificate was not issued by this cluster, or was replaced: it may be a copy, or signed with a \
          copy of the CA key. If this machine has no other certificate, run `muster leave --force`, then `muster join` \

@@ -14,7 +14,7 @@ const RUNTIME_KEY_FILE_NAME: &str = "authority.key";
 pub(super) struct CertificateSigner {
     pub authority: CertificateAuthority,
     /// All trusted CA certificates, in PEM.
-    pub trusted: String,
+    pub trusted_ca_pem: String,
 }
 
 impl Store {
@@ -24,12 +24,12 @@ impl Store {
         let keys =
             PrivateKey::all_from_pem(&self.authority_keys().await?).map_err(AdmissionError::Authority)?;
         let authority = CertificateAuthority::from_pem(&trusted, &keys).map_err(AdmissionError::Authority)?;
-        Ok(CertificateSigner { authority, trusted })
+        Ok(CertificateSigner { authority, trusted_ca_pem: trusted })
     }
 
     /// Returns the CA's private key in PEM, or two keys during a rotation. The key gives full access to the cluster.
     pub async fn authority_keys(&self) -> Result<String, AdmissionError> {
-        read_pem(resolve_key_file(&self.authority.key_file)).await
+        read_pem(ca_key_path(&self.ca_files.key_file)).await
     }
 
     /// Returns the trusted CA certificates in PEM, the signing CA first. The read is linearizable.
@@ -38,18 +38,19 @@ impl Store {
         self.local_ca_certificates().await
     }
 
-    /// Like [`Store::trusted_certificates`], but reads the local state.
+    /// Returns the trusted CA certificates in PEM. Reads this node's local state, which may be stale.
     async fn local_ca_certificates(&self) -> Result<String, AdmissionError> {
         match self.read_record::<AuthorityRecord>(CA_RECORD_KEY)? {
             Some(record) => Ok(record.value.certificates),
             // The CA is not recorded yet, or is external.
-            None => read_pem(self.authority.cert_file.clone()).await,
+            None => read_pem(self.ca_files.cert_file.clone()).await,
         }
     }
 }
 
-/// Returns the key file in the runtime directory if it exists, otherwise `configured`.
-fn resolve_key_file(configured: &Path) -> PathBuf {
+/// Returns the path of the CA key file. A decrypted copy in the service's runtime directory takes precedence over the
+/// `configured` path.
+fn ca_key_path(configured: &Path) -> PathBuf {
     let runtime_key = std::env::var_os("RUNTIME_DIRECTORY")
         .map(|directory| Path::new(&directory).join(RUNTIME_KEY_FILE_NAME));
     runtime_key.filter(|path| path.exists()).unwrap_or_else(|| configured.into())

@@ -26,11 +26,12 @@ use crate::trust::token::JoinSecret;
 /// Delays the response to a wrong token, to slow down guessing. Other requests are not delayed.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
-/// Largest accepted clock difference between a joining machine and this node. It is half of the time by which
-/// certificates are backdated.
+/// Largest accepted clock difference between a joining machine and this node. New certificates are backdated by twice
+/// this amount, so they are valid at once on both clocks.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
-/// Placeholder for the kernel boot id of a joining machine. It never equals a real boot id.
+/// Placeholder for the kernel boot id of a joining machine, used in the check for duplicate machine ids. It never equals
+/// a real boot id.
 const NO_BOOT_ID: &str = "";
 
 struct JoinSigningRequests {
@@ -56,22 +57,22 @@ impl Store {
         let signer = self.load_signer().await?;
         let now = wall_time();
         let signing_requests =
-            JoinSigningRequests::read(&request.requests).map_err(AdmissionError::Request)?;
+            JoinSigningRequests::from_pem(&request.requests).map_err(AdmissionError::Request)?;
         check_clock_skew(request.time, now)?;
         let key_hash = signing_requests.machine.key_id();
         if !token.value.has_admitted(&request.machine, &key_hash) {
-            self.require_unused_id(&request.machine)?;
+            self.require_unused_machine_id(&request.machine)?;
         }
-        let (admission, token) = self.use_token(&key, request, key_hash, now).await?;
+        let (admission, token) = self.record_token_use(&key, request, key_hash, now).await?;
         if self.read_record::<RevocationRecord>(&certificate::revocation_key(&admission))?.is_some() {
             return Err(AdmissionError::Revoked);
         }
-        let members = self.assign_store_node(request, &admission, token.part).await?;
+        let members = self.assign_store_role(request, &admission, token.role).await?;
         let has_store = members.is_some();
         let response =
             self.sign_certificates(&signer, request, &signing_requests, &admission, members, now)?;
         self.record_admission(request, &signing_requests, &admission, has_store, now).await?;
-        self.ensure_users(&request.machine, has_store).await?;
+        self.ensure_machine_users(&request.machine, has_store).await?;
         tracing::info!(
             machine = %request.machine, hostname = request.hostname, %admission, store = has_store,
             "a machine has joined"
@@ -85,7 +86,7 @@ impl Store {
     }
 
     /// Records one use of a token by compare-and-swap, so that concurrent joins cannot exceed its limit.
-    async fn use_token(
+    async fn record_token_use(
         &self,
         key: &str,
         request: &JoinRequest,
@@ -95,16 +96,17 @@ impl Store {
         let token_use = TokenUse {
             machine: request.machine.clone(),
             hostname: request.hostname.clone(),
-            key: key_hash,
+            public_key_hash: key_hash,
             admission: new_admission_id().map_err(AdmissionError::Authority)?,
-            at: RecordTime::new(now),
+            used_at: RecordTime::new(now),
         };
         for _ in 0..MAX_CAS_ATTEMPTS {
             let Some(mut record) = self.read_record::<JoinToken>(key)? else {
                 return Err(AdmissionError::UnknownToken);
             };
-            let is_expired = record.seconds_left().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
-            let admission = record.value.admit(token_use.clone(), is_expired)?;
+            let is_expired =
+                record.remaining_ttl_seconds().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
+            let admission = record.value.admit_machine(token_use.clone(), is_expired)?;
             // `admit` returns the previously recorded id if this machine has already used the token. Such a retry needs
             // no write.
             let is_retry = admission != token_use.admission;
@@ -116,9 +118,11 @@ impl Store {
         Err(AdmissionError::Contended)
     }
 
-    /// Fails if a registered machine already has this machine id. A matching boot id is not accepted as proof that it is
-    /// the same machine, because any machine can read and copy boot ids. Only the key pair proves a machine's identity.
-    fn require_unused_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
+    /// Fails if a machine with this id is already registered in the cluster.
+    ///
+    /// There is no exception for a joining machine that has the same boot id as the registered machine, because boot ids
+    /// are easy to copy.
+    fn require_unused_machine_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
         let info: Option<StoredRecord<MachineInfo>> = self.read_record(&model::machine_info_key(id))?;
         // Treat the machine record as having a TTL, because the TTL is set on its parent directory.
         match presence_owner(info.map(|record| record.value), true, NO_BOOT_ID) {
@@ -131,7 +135,7 @@ impl Store {
 
     /// Decides whether a joining machine will run a store node. Returns the number of other store nodes if it will, and
     /// `None` otherwise. The decision is recorded by compare-and-swap, so concurrent joins are safe.
-    async fn assign_store_node(
+    async fn assign_store_role(
         &self,
         request: &JoinRequest,
         admission: &AdmissionId,
@@ -139,12 +143,12 @@ impl Store {
     ) -> Result<Option<usize>, AdmissionError> {
         let entry = StoreNodeEntry { admission: admission.clone(), peer_url: request.peer_url.clone() };
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let revoked = self.records_below::<RevocationRecord>(certificate::REVOCATIONS_DIR);
+            let revoked = self.read_records_recursively::<RevocationRecord>(certificate::REVOCATIONS_DIR);
             let revoked =
                 revoked.iter().filter_map(|(key, _)| certificate::parse_admission_key(key)).collect();
             let stored = self.read_record::<StoreNodes>(STORE_NODES_KEY)?;
             let mut nodes = stored.as_ref().map(|record| record.value.clone()).unwrap_or_default();
-            let others = nodes.assign_node(role, &request.machine, entry.clone(), &revoked);
+            let others = nodes.add_joining_machine(role, &request.machine, entry.clone(), &revoked);
             let others = others
                 .map_err(|StoreNodeExists| AdmissionError::StoreNodeExists { id: request.machine.clone() })?;
             let written = match stored {
@@ -191,11 +195,11 @@ impl Store {
                     sign(&signing_requests.store, &node)?,
                     sign(&signing_requests.root, &CertificateSubject::Root)?,
                 );
-                Some(StoreCertificates { store, root, members })
+                Some(StoreCertificates { store, root, member_count: members })
             }
         };
         let endpoints = self.members().into_iter().flat_map(|member| member.client_urls).collect();
-        let authority = signer.trusted.clone();
+        let authority = signer.trusted_ca_pem.clone();
         Ok(JoinResponse { admission: admission.clone(), machine, store, authority, endpoints })
     }
 
@@ -215,17 +219,20 @@ impl Store {
             issued.push((model::builtin_roles::ROOT.into(), &signing_requests.root));
         }
         let record = AdmissionRecord {
-            names: issued.iter().map(|(name, _)| name.clone()).collect(),
+            common_names: issued.iter().map(|(name, _)| name.clone()).collect(),
             keys: Some(IssuedKeys {
-                cluster: self.cluster_id_hex(),
-                of: issued.into_iter().map(|(name, request)| (name, vec![request.key_id()])).collect(),
+                cluster_id: self.cluster_id_hex(),
+                by_common_name: issued
+                    .into_iter()
+                    .map(|(name, request)| (name, vec![request.key_id()]))
+                    .collect(),
             }),
             machine: Some(id.clone()),
             hostname: join_request.hostname.clone(),
             since: RecordTime::new(now),
-            until: RecordTime::new(now + CERTIFICATE_LIFETIME),
+            expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
             // The machine's agent reports which CAs it uses once it has started.
-            holds: HolderCaState::default(),
+            ca_state: HolderCaState::default(),
         };
         self.write_record(&certificate::admission_record_key(admission), &record, ADMISSION_TTL_SECONDS)
             .await?;
@@ -234,7 +241,7 @@ impl Store {
 }
 
 impl JoinSigningRequests {
-    fn read(requests: &CertificateRequests) -> Result<Self, crate::trust::authority::AuthorityError> {
+    fn from_pem(requests: &CertificateRequests) -> Result<Self, crate::trust::authority::AuthorityError> {
         Ok(Self {
             machine: SigningRequest::from_pem(&requests.machine)?,
             store: SigningRequest::from_pem(&requests.store)?,

@@ -10,18 +10,18 @@ use crate::store::{Consistency, Store, StoreError};
 
 pub(super) const MAX_CAS_ATTEMPTS: usize = 32;
 
-/// A decoded record with its index and TTL at the time of the read.
+/// A JSON record read from the keyspace, with the metadata needed to update it by compare-and-swap.
 pub(super) struct StoredRecord<T> {
     pub value: T,
     /// Store index of the last modification.
-    pub modified: u64,
+    pub modified_index: u64,
     /// TTL that was left at the time of the read; `None` if the record is permanent.
     pub remaining_ttl: Option<Ttl>,
 }
 
 impl<T> StoredRecord<T> {
     /// Returns the remaining TTL, rounded down.
-    pub fn seconds_left(&self) -> Option<u64> {
+    pub fn remaining_ttl_seconds(&self) -> Option<u64> {
         self.remaining_ttl
             .map(|remaining_ttl| u64::try_from(remaining_ttl.nanos / NANOS_PER_SECOND).unwrap_or_default())
     }
@@ -42,11 +42,12 @@ impl Store {
         let Ok(node) = found else { return Ok(None) };
         let remaining_ttl =
             node.deadline.as_ref().map(|deadline| Ttl { nanos: (deadline.clock - clock).max(0) });
-        decode_record(&node).map(|value| Some(StoredRecord { value, modified: node.modified, remaining_ttl }))
+        decode_record(&node)
+            .map(|value| Some(StoredRecord { value, modified_index: node.modified, remaining_ttl }))
     }
 
     /// Returns all records below `directory`, recursively, with their keys. Skips records that cannot be parsed.
-    pub(super) fn records_below<T: DeserializeOwned>(&self, directory: &str) -> Vec<(String, T)> {
+    pub(super) fn read_records_recursively<T: DeserializeOwned>(&self, directory: &str) -> Vec<(String, T)> {
         let nodes: Vec<_> = {
             let replica = self.node().state().read();
             replica
@@ -122,7 +123,7 @@ impl Store {
             ttl: record.remaining_ttl,
             refresh: false,
         };
-        let compare = CompareCondition { value: None, index: Some(record.modified) };
+        let compare = CompareCondition { value: None, index: Some(record.modified_index) };
         match self.propose(Command::CompareAndSwap { key: parse_record_key(key), compare, content }).await {
             Ok(_) => Ok(true),
             Err(StoreError::Refused(CommandError {

@@ -28,7 +28,7 @@ impl Store {
         if self.read_record::<RevocationRecord>(&certificate::revocation_key(&admission))?.is_some() {
             return Err(AdmissionError::Revoked);
         }
-        self.require_user(name)?;
+        self.require_existing_user(name)?;
         let signer = self.load_signer().await?;
         let request = SigningRequest::from_pem(&renewal.request).map_err(AdmissionError::Request)?;
         let (hostname, addresses) = (renewal.hostname.clone(), request.addresses().to_vec());
@@ -38,12 +38,12 @@ impl Store {
         // Record the key before issuing the certificate, because only recorded keys are accepted.
         let (signed_by, cluster) = (signer.authority.fingerprint().to_string(), self.cluster_id_hex());
         let update = |holder: &mut AdmissionRecord| {
-            holder.until = RecordTime::new(now + CERTIFICATE_LIFETIME);
+            holder.expires_at = RecordTime::new(now + CERTIFICATE_LIFETIME);
             holder.record_issued_key(&cluster, name, &presented.key_id, &request.key_id());
             // Record the signing CA only for users. A machine holds several certificates and reports their issuers
             // itself.
             if holder.machine.is_none() {
-                holder.holds.signed_by = Some(vec![signed_by.clone()]);
+                holder.ca_state.signed_by = Some(vec![signed_by.clone()]);
             }
         };
         self.ensure_admission_record(name, &admission, &renewal.hostname).await?;
@@ -56,7 +56,7 @@ impl Store {
         let signed = signer.authority.sign(&request, &subject, &admission, now);
         let certificate = signed.map_err(AdmissionError::Authority)?;
         tracing::info!(name, %admission, "certificate renewed");
-        Ok(RenewResponse { certificate, authority: signer.trusted })
+        Ok(RenewResponse { certificate, authority: signer.trusted_ca_pem })
     }
 
     /// Records a machine's report of which CAs it trusts and which signed its certificates. `presented` identifies the
@@ -69,29 +69,29 @@ impl Store {
         self.wait_for_consistency(Consistency::Linearizable).await?;
         let (name, admission) = self.verify_issued_by_cluster(presented)?;
         require_unexpired(presented)?;
-        self.require_user(name)?;
+        self.require_existing_user(name)?;
         self.ensure_admission_record(name, &admission, "").await?;
         let cluster = self.cluster_id_hex();
         let update = |holder: &mut AdmissionRecord| {
-            holder.holds.merge(reported);
+            holder.ca_state.merge(reported);
             holder.record_used_key(&cluster, name, &presented.key_id);
         };
         self.update_record(&certificate::admission_record_key(&admission), None, update).await
     }
 
-    /// Revokes the client certificate `presented`, together with all other certificates issued to the machine since it
-    /// joined. Called when a machine leaves the cluster.
+    /// Revokes all certificates of a machine that is leaving the cluster. The client certificate `presented` identifies
+    /// the machine.
     pub async fn revoke_own_certificates(&self, presented: &Certificate) -> Result<(), AdmissionError> {
         self.wait_for_consistency(Consistency::Linearizable).await?;
         let (name, admission) = self.verify_issued_by_cluster(presented)?;
         require_unexpired(presented)?;
         let holder = self.read_record::<AdmissionRecord>(&certificate::admission_record_key(&admission))?;
         let (names, hostname) = match holder {
-            Some(record) => (record.value.names, record.value.hostname),
+            Some(record) => (record.value.common_names, record.value.hostname),
             None => (vec![name.to_string()], String::new()),
         };
         let revocation = RevocationRecord {
-            names,
+            common_names: names,
             hostname,
             reason: "it has left".into(),
             since: RecordTime::new(wall_time()),
@@ -103,7 +103,7 @@ impl Store {
     }
 
     /// Fails if auth is enabled and the user does not exist, so that deleted users cannot renew.
-    fn require_user(&self, name: &str) -> Result<(), AdmissionError> {
+    fn require_existing_user(&self, name: &str) -> Result<(), AdmissionError> {
         let auth = self.auth();
         let auth = auth.borrow();
         if auth.is_enabled() && auth.user(name.as_bytes()).is_none() {
@@ -112,8 +112,8 @@ impl Store {
         Ok(())
     }
 
-    /// Recreates the record of a certificate holder if it is missing, for example after a long cluster outage. This
-    /// keeps the list of holders complete.
+    /// Creates the record that tracks the certificates of a machine or user, if that record is missing. The record has a
+    /// TTL, so it can expire during a long cluster outage.
     async fn ensure_admission_record(
         &self,
         name: &str,
@@ -126,13 +126,13 @@ impl Store {
         }
         let now = wall_time();
         let holder = AdmissionRecord {
-            names: vec![name.into()],
+            common_names: vec![name.into()],
             keys: None,
             machine: builtin_roles::parse_machine_or_store_user(name),
             hostname: hostname.into(),
             since: RecordTime::new(now),
-            until: RecordTime::new(now + CERTIFICATE_LIFETIME),
-            holds: HolderCaState::default(),
+            expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
+            ca_state: HolderCaState::default(),
         };
         Ok(self.write_record(&key, &holder, ADMISSION_TTL_SECONDS).await?)
     }
@@ -150,14 +150,15 @@ impl Store {
         format!("{:x}", self.node().identity().cluster)
     }
 
-    /// Verifies that this cluster issued `presented`. Returns its common name and the id that it shares with its
-    /// renewals.
+    /// Verifies that this cluster issued the client certificate `presented`. Returns the certificate's common name and
+    /// the id of its owner's [`AdmissionRecord`].
     ///
-    /// The certificate's public key must be among the keys recorded for its holder. If no keys are recorded, the
-    /// certificate is accepted, except during a CA rotation, when the old CA key may have leaked.
+    /// That record lists the public keys that were certified for the owner, and the certificate's key must be among
+    /// them. If there is no such list, the CA signature alone is normally enough. During a CA rotation it is not enough,
+    /// because the old CA key may have leaked.
     ///
     /// # Errors
-    /// `ForeignCa` if another CA signed the certificate; `NotIssuedHere` if its public key is not on record.
+    /// `ForeignCa` if another CA signed the certificate. `NotIssuedHere` if its public key is not listed.
     fn verify_issued_by_cluster<'a>(
         &self,
         presented: &'a Certificate,
@@ -174,7 +175,7 @@ impl Store {
         let holder = self.read_record::<AdmissionRecord>(&certificate::admission_record_key(&admission))?;
         let is_issued = holder
             .and_then(|record| record.value.has_issued(&self.cluster_id_hex(), name, &presented.key_id));
-        let is_rotating = trusted.is_some_and(|trusted| trusted.change.is_some());
+        let is_rotating = trusted.is_some_and(|trusted| trusted.rotation.is_some());
         if is_issued.unwrap_or(!is_rotating) {
             Ok((name, admission))
         } else {
@@ -183,7 +184,8 @@ impl Store {
     }
 }
 
-/// Rejects an expired certificate, which the listener accepts only for renewal.
+/// Fails if the client certificate has expired. This check is needed because the TLS listener accepts expired
+/// certificates, so that clients can renew them.
 fn require_unexpired(presented: &Certificate) -> Result<(), AdmissionError> {
     if presented.is_expired(wall_time().as_second()) {
         Err(AdmissionError::CertificateExpired)

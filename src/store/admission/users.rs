@@ -7,17 +7,22 @@ use crate::keyspace::auth::{AuthCommand, AuthError, Permissions, StoredRole};
 use crate::model::builtin_roles;
 use crate::store::{Store, StoreError};
 
-/// Length of a machine user's random password, which is discarded after hashing.
+/// Number of random bytes in the password of a machine's user account. The password is hashed and then discarded,
+/// because machines authenticate by certificate.
 const PASSWORD_BYTES: usize = 32;
 
 impl Store {
     /// Creates the machine's role and user if they are missing. If `has_store`, also creates a user with the root role
     /// for its store node.
-    pub(super) async fn ensure_users(&self, id: &MachineId, has_store: bool) -> Result<(), AdmissionError> {
+    pub(super) async fn ensure_machine_users(
+        &self,
+        id: &MachineId,
+        has_store: bool,
+    ) -> Result<(), AdmissionError> {
         let builtin_roles::BuiltinRole { name, permissions: rights } = builtin_roles::machine_role(id);
         let permissions = Permissions { read: Some(rights.read), write: Some(rights.write) };
         let role = StoredRole { permissions, grant: None, revoke: None };
-        self.propose_auth(AuthCommand::CreateRole { name, role }).await?;
+        self.create_user_or_role(AuthCommand::CreateRole { name, role }).await?;
         self.ensure_user(builtin_roles::machine_user_name(id), builtin_roles::roles_of_machine(id).into())
             .await?;
         if has_store {
@@ -34,11 +39,11 @@ impl Store {
         crate::random::fill(&mut bytes).map_err(|error| AdmissionError::User(error.to_string()))?;
         let password = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let hash = Some(self.passwords().hash(password).await?);
-        self.propose_auth(AuthCommand::CreateUser { name, hash, roles }).await
+        self.create_user_or_role(AuthCommand::CreateUser { name, hash, roles }).await
     }
 
     /// Proposes an auth command and treats "already exists" as success.
-    async fn propose_auth(&self, command: AuthCommand) -> Result<(), AdmissionError> {
+    async fn create_user_or_role(&self, command: AuthCommand) -> Result<(), AdmissionError> {
         let applied = self.propose(Command::Auth(Box::new(command))).await?;
         match applied.auth.map(|result| *result) {
             None | Some(Ok(_)) => Ok(()),

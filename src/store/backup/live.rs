@@ -15,11 +15,12 @@ use crate::raft::drop_in_background;
 use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 use crate::store::{Consistency, ProposalResult, Store, StoreError};
 
-/// Maximum number of backups that one node streams at a time. Each backup keeps the data overwritten since its start in
-/// memory.
+/// Maximum number of backups that one node streams at a time. The limit bounds memory use, because each backup holds a
+/// snapshot of the keyspace.
 const MAX_CONCURRENT_BACKUPS: usize = 4;
 
-/// Time that a reader may stall, or lag behind the minimum rate, before the backup is aborted.
+/// Maximum time that a client may stall while it downloads a backup. The backup is also aborted if the client falls this
+/// far behind the minimum transfer rate.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of encoded chunks that wait for the reader. Each chunk is about 1 MiB.
@@ -29,12 +30,12 @@ const MAX_QUEUED_CHUNKS: usize = 2;
 pub struct LiveBackup {
     info: BackupInfo,
     index: u64,
-    /// Version for which the records are encoded.
+    /// Format version in which the backup is encoded.
     version: Version,
     /// The data to back up. It is an `Option` only so that `drop` can move it to another thread.
     snapshot: Option<KeyspaceSnapshot>,
-    /// Cluster clock at the time of the snapshot.
-    clock: i64,
+    /// Value of the cluster's TTL clock when the snapshot was taken, in nanoseconds.
+    cluster_clock_nanos: i64,
     /// Runtime that encodes the backup.
     runtime: Handle,
     _slot: OwnedSemaphorePermit,
@@ -45,7 +46,7 @@ pub struct BackupStream {
     ended: bool,
 }
 
-/// Bytes of the backup, and whether they are the last.
+/// One chunk of an encoded backup, and a flag that is `true` for the final chunk.
 type BackupChunk = (Bytes, bool);
 
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +92,7 @@ pub enum LiveBackupError {
     Store(#[from] StoreError),
 }
 
-pub(in crate::store) fn backup_permits() -> Arc<Semaphore> {
+pub(in crate::store) fn new_backup_semaphore() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS))
 }
 
@@ -116,7 +117,9 @@ impl LiveBackup {
         let mut stall_timeout = StallTimeout::new(READER_STALL_TIMEOUT);
         let (mut writer, first) = BackupEncoder::begin(&self.info, self.version)?;
         send_chunk(sender, (first, false), &mut stall_timeout).await?;
-        for record in self.snapshot.iter().flat_map(|snapshot| snapshot.backup_records(self.clock)) {
+        for record in
+            self.snapshot.iter().flat_map(|snapshot| snapshot.backup_records(self.cluster_clock_nanos))
+        {
             if let Some(chunk) = writer.push(&record)? {
                 send_chunk(sender, (chunk, false), &mut stall_timeout).await?;
             }
@@ -149,12 +152,12 @@ impl Store {
         let identity = self.node.identity();
         let (snapshot, clock) = {
             let replica = self.node.state().read();
-            (replica.keyspace.snapshot_keys(), self.node.read_clock())
+            (replica.keyspace.snapshot_for_backup(), self.node.read_clock())
         };
         let info = BackupInfo {
-            cluster: identity.cluster,
-            member: identity.member,
-            wall: wall_nanos(),
+            cluster_id: identity.cluster,
+            member_id: identity.member,
+            created_unix_nanos: wall_nanos(),
             version: env!("CARGO_PKG_VERSION").into(),
         };
         let (index, version) = (snapshot.index(), snapshot.version());
@@ -163,18 +166,18 @@ impl Store {
             index,
             version,
             snapshot: Some(snapshot),
-            clock,
+            cluster_clock_nanos: clock,
             runtime: self.runtimes.responses.clone(),
             _slot: slot,
         })
     }
 
-    /// Replicates one idempotent restore step and returns the store index. For a commit, returns the index at which the
-    /// restore took effect.
+    /// Replicates one step of restoring a backup (begin, chunk, commit or abort). Returns the store index after the
+    /// step. A repeated commit returns the same index as the original commit.
     ///
     /// # Errors
-    /// `Refused` if the step was rejected. After `TimedOut`, retry the step.
-    pub async fn restore(&self, step: RestoreStep) -> Result<u64, StoreError> {
+    /// `Refused` if the step was rejected. After `TimedOut` it is safe to retry, because all steps are idempotent.
+    pub async fn propose_restore_step(&self, step: RestoreStep) -> Result<u64, StoreError> {
         let committed = match step {
             RestoreStep::Commit { id, .. } => Some(id),
             RestoreStep::Begin { .. } | RestoreStep::Chunk { .. } | RestoreStep::Abort { .. } => None,

@@ -13,8 +13,8 @@ use crate::store::members::list::{cluster_id, member_id};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Time that a joining node waits until some member responds and lists the node as a member. Lagging members may take a
-/// while to learn of the new node.
+/// Maximum time that a joining node waits for an existing member to confirm its membership. A lagging member may need
+/// some time to learn that the node was added.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +46,8 @@ pub enum JoinError {
     Refused(String),
 }
 
-/// Returns the configuration of an initial member. Ids derive from settings that all initial members share.
+/// Returns the configuration with which this node bootstraps a new cluster. The member ids and the cluster id are
+/// derived from shared settings, so all initial members compute the same ids.
 pub fn initial_member_config(settings: &StoreSettings, dialer: &Dialer) -> BootstrapConfig {
     let mut members = BTreeMap::new();
     for (name, peer_urls) in &settings.initial_cluster {
@@ -57,7 +58,7 @@ pub fn initial_member_config(settings: &StoreSettings, dialer: &Dialer) -> Boots
         let peer = Peer { name, peer_urls: peer_urls.clone() };
         members.insert(member_id(peer_urls, &settings.cluster_token), peer);
     }
-    let member = member_id(&settings.advertise_peer, &settings.cluster_token);
+    let member = member_id(&settings.advertise_peer_urls, &settings.cluster_token);
     let identity = MemberIdentity { member, cluster: cluster_id(members.keys()) };
     member_config(settings, dialer, identity, members, true)
 }
@@ -67,12 +68,12 @@ pub async fn joining_member_config(
     settings: &StoreSettings,
     dialer: &Dialer,
 ) -> Result<BootstrapConfig, JoinError> {
-    let own_urls = &settings.advertise_peer;
-    let others: Vec<Vec<String>> = match &settings.join {
-        Some(urls) => ensure_member(settings, urls).await?,
+    let own_urls = &settings.advertise_peer_urls;
+    let others: Vec<Vec<String>> = match &settings.join_urls {
+        Some(urls) => ensure_added_to_cluster(settings, urls).await?,
         None => settings.initial_cluster.values().filter(|urls| *urls != own_urls).cloned().collect(),
     };
-    let ClusterInfo { cluster, member, members } = request_identity(dialer, &others, own_urls).await?;
+    let ClusterInfo { cluster, member, members } = request_member_identity(dialer, &others, own_urls).await?;
     let Some(member) = member else { return Err(JoinError::NotAMember { mine: own_urls.join(",") }) };
     tracing::info!(
         member = format!("{member:x}"),
@@ -94,27 +95,28 @@ pub fn member_config(
 ) -> BootstrapConfig {
     BootstrapConfig {
         identity,
-        peer_urls: settings.advertise_peer.clone(),
+        peer_urls: settings.advertise_peer_urls.clone(),
         members,
         may_bootstrap,
-        requires_all: may_bootstrap && settings.wait_for_all_members,
-        heartbeat: settings.heartbeat_interval,
-        election: settings.election_timeout,
+        requires_all_members: may_bootstrap && settings.wait_for_all_members,
+        heartbeat_interval: settings.heartbeat_interval,
+        election_timeout: settings.election_timeout,
         dialer: dialer.clone(),
     }
 }
 
-/// Polls the members in turn until one knows this node, for up to [`JOIN_TIMEOUT`].
-async fn request_identity(
+/// Asks the existing members for the cluster id and this node's member id. Retries for up to [`JOIN_TIMEOUT`] until a
+/// member recognizes this node's peer URLs.
+async fn request_member_identity(
     dialer: &Dialer,
-    others: &[Vec<String>],
+    other_members_urls: &[Vec<String>],
     own_urls: &[String],
 ) -> Result<ClusterInfo, JoinError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut last_response = None;
     let mut problem = "there is no other member in initial_cluster".to_string();
     loop {
-        for urls in others {
+        for urls in other_members_urls {
             match crate::raft::fetch_cluster_info(dialer, urls, own_urls).await {
                 Ok(info) if info.member.is_some() => return Ok(info),
                 Ok(info) => last_response = Some(info),
@@ -124,9 +126,9 @@ async fn request_identity(
                 Err(error) => problem = error.to_string(),
             }
         }
-        if others.is_empty() || Instant::now() >= deadline {
-            let asked = others.concat().join(", ");
-            return last_response.ok_or(JoinError::NoResponse { asked, problem });
+        if other_members_urls.is_empty() || Instant::now() >= deadline {
+            let tried_urls = other_members_urls.concat().join(", ");
+            return last_response.ok_or(JoinError::NoResponse { asked: tried_urls, problem });
         }
         match &last_response {
             Some(_) => tracing::info!("this node is not in the member list yet; retrying"),
@@ -138,16 +140,19 @@ async fn request_identity(
 
 /// Adds this node to the cluster at the client URLs `endpoints`, unless it is a member already. Retries indefinitely while the
 /// cluster is unavailable. Returns the other members' peer URLs.
-async fn ensure_member(settings: &StoreSettings, endpoints: &[Url]) -> Result<Vec<Vec<String>>, JoinError> {
+async fn ensure_added_to_cluster(
+    settings: &StoreSettings,
+    endpoints: &[Url],
+) -> Result<Vec<Vec<String>>, JoinError> {
     let refused = |error: &dyn std::fmt::Display| JoinError::Refused(error.to_string());
     let defaults = ClientSettings::try_from(ClientFragment::default()).map_err(|e| refused(&e))?;
     let credentials = settings.join_credentials.clone();
     let tls = settings.join_tls.clone();
     let client_settings = ClientSettings { endpoints: endpoints.to_vec(), credentials, tls, ..defaults };
     let client = Client::new(&client_settings).map_err(|e| refused(&e))?;
-    let own_urls = &settings.advertise_peer;
+    let own_urls = &settings.advertise_peer_urls;
     loop {
-        let problem = match try_ensure_member(&client, settings).await {
+        let problem = match list_peers_or_add_self(&client, settings).await {
             Ok(Some(others)) => return Ok(others),
             Ok(None) => continue,
             Err(error @ (ClientError::Unavailable { .. } | ClientError::UnknownOutcome { .. })) => {
@@ -162,11 +167,11 @@ async fn ensure_member(settings: &StoreSettings, endpoints: &[Url]) -> Result<Ve
 }
 
 /// Returns the other members' peer URLs if this node is a member. Otherwise adds it and returns `None`.
-async fn try_ensure_member(
+async fn list_peers_or_add_self(
     client: &Client,
     settings: &StoreSettings,
 ) -> Result<Option<Vec<Vec<String>>>, ClientError> {
-    let own_urls = &settings.advertise_peer;
+    let own_urls = &settings.advertise_peer_urls;
     let Some(member_statuses) = client.member_statuses().await? else {
         // Stop before adding the node, because etcd would count it towards its quorum.
         let message = "the server at the --join URL is not Muster".into();

@@ -31,8 +31,8 @@ pub enum OfflineBackupError {
 /// Member id and cluster id of a data directory created from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoredDataDir {
-    pub member: u64,
-    pub cluster: u64,
+    pub member_id: u64,
+    pub cluster_id: u64,
     /// Store index at which the new cluster starts.
     pub index: u64,
 }
@@ -70,7 +70,12 @@ pub fn backup_data_dir<E: From<OfflineBackupError>>(
 ) -> Result<(), E> {
     let unreadable = |cause| OfflineBackupError::ReadDataDir { folder: data_dir.into(), cause };
     let (MemberIdentity { member, cluster }, snapshot) = raft::read_keyspace(data_dir).map_err(unreadable)?;
-    let info = BackupInfo { cluster, member, wall: wall_nanos(), version: env!("CARGO_PKG_VERSION").into() };
+    let info = BackupInfo {
+        cluster_id: cluster,
+        member_id: member,
+        created_unix_nanos: wall_nanos(),
+        version: env!("CARGO_PKG_VERSION").into(),
+    };
     let (mut writer, first) =
         BackupEncoder::begin(&info, snapshot.version()).map_err(OfflineBackupError::from)?;
     on_chunk(&first)?;
@@ -82,11 +87,11 @@ pub fn backup_data_dir<E: From<OfflineBackupError>>(
     on_chunk(&writer.finish().map_err(OfflineBackupError::from)?)
 }
 
-/// Creates the data directory for one initial member of a new cluster from a backup. `summary` comes from an earlier
-/// read of the same file.
+/// Creates the data directory for one initial member of a new cluster from a backup. `summary` must come from an earlier
+/// read of the same backup.
 ///
-/// All members must use the same backup, because their ids are derived from its checksum. They therefore reject members
-/// of the original cluster and members restored from other backups.
+/// The member ids and the cluster id are derived from the backup's checksum. As a result, only members restored from the
+/// same backup accept each other as peers.
 pub fn restore_data_dir(
     settings: &StoreSettings,
     summary: &BackupSummary,
@@ -113,5 +118,5 @@ pub fn restore_data_dir(
     let index = keyspace.index();
     raft::create_data_dir(&settings.data_dir, &identity, members, &keyspace)
         .map_err(|cause| OfflineBackupError::CreateDataDir { folder: settings.data_dir.clone(), cause })?;
-    Ok(RestoredDataDir { member, cluster: identity.cluster, index })
+    Ok(RestoredDataDir { member_id: member, cluster_id: identity.cluster, index })
 }

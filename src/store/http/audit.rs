@@ -37,7 +37,7 @@ impl<'a> PendingAuditEntry<'a> {
         };
         let entry = AuditEntry {
             user,
-            from: head.origin.address,
+            client_address: head.connection.address,
             method: head.method.to_string(),
             action,
             key: String::from_utf8_lossy(head.path).into_owned(),
@@ -48,10 +48,10 @@ impl<'a> PendingAuditEntry<'a> {
         Ok(Some(Self { audit, line: Some(Box::new((entry, permit))) }))
     }
 
-    /// Starts the entry for a key write; `None` if it will not be logged.
+    /// Creates the audit entry for a key write. Returns `None` if the write will not be logged.
     ///
     /// # Errors
-    /// etcd error 300 if a human user's write cannot be logged.
+    /// etcd error 300 if a human user made the write and the audit queue stays full.
     pub async fn for_key_write(
         api: &'a HandlerContext,
         head: RequestHead<'_>,
@@ -135,27 +135,27 @@ pub async fn run_audited(
     head: RequestHead<'_>,
     handler: impl Future<Output = Response>,
 ) -> Response {
-    run_audited_as(api, head, claimed_user(head), handler).await
+    run_audited_for_user(api, head, claimed_user(head), handler).await
 }
 
-/// Like [`run_audited`], for handlers that authenticate only by certificate or token. Any client can call these handlers, so
-/// their entries must not take the audit queue space that is reserved for human users.
-pub async fn run_audited_public(
+/// Runs and audits a handler that needs no user credentials, such as the join endpoint. Any client can call such a
+/// handler, so its audit entries are rate-limited and may be dropped.
+pub async fn run_audited_public_endpoint(
     api: &HandlerContext,
     head: RequestHead<'_>,
     handler: impl Future<Output = Response>,
 ) -> Response {
-    let presented = head.origin.certificate.as_ref().and_then(|presented| presented.common_name.clone());
-    run_audited_as(api, head, (presented, false), handler).await
+    let presented = head.connection.certificate.as_ref().and_then(|presented| presented.common_name.clone());
+    run_audited_for_user(api, head, (presented, false), handler).await
 }
 
-async fn run_audited_as(
+async fn run_audited_for_user(
     api: &HandlerContext,
     head: RequestHead<'_>,
     requester: (Option<String>, bool),
     handler: impl Future<Output = Response>,
 ) -> Response {
-    let action = action_name(head.path);
+    let action = audit_action_for_path(head.path);
     let is_read = matches!(*head.method, Method::GET | Method::HEAD | Method::OPTIONS);
     // Every machine sends this request periodically, so it is audited only if TTL refreshes are audited too.
     let is_routine = head.path == b"/muster/v1/certificates";
@@ -194,7 +194,7 @@ fn is_auth_enabled(store: &Store) -> bool {
 }
 
 /// Returns the audit action for a URL path.
-fn action_name(path: &[u8]) -> &'static str {
+fn audit_action_for_path(path: &[u8]) -> &'static str {
     let subjects: [(&[u8], &str); 10] = [
         (b"/muster/v1/authority/key", "authority's key"),
         (b"/v2/auth/users", "user"),
@@ -231,10 +231,10 @@ mod tests {
 
     #[test]
     fn paths_map_to_action_names() {
-        assert_eq!(action_name(b"/v2/auth/users/ann"), "user");
-        assert_eq!(action_name(b"/muster/v1/restore/7/commit"), "restore");
-        assert_eq!(action_name(b"/muster/v1/join"), "page");
-        assert_eq!(action_name(b"/muster/v1/authority/key"), "authority's key");
-        assert_eq!(action_name(b"/muster/v1/authority"), "page");
+        assert_eq!(audit_action_for_path(b"/v2/auth/users/ann"), "user");
+        assert_eq!(audit_action_for_path(b"/muster/v1/restore/7/commit"), "restore");
+        assert_eq!(audit_action_for_path(b"/muster/v1/join"), "page");
+        assert_eq!(audit_action_for_path(b"/muster/v1/authority/key"), "authority's key");
+        assert_eq!(audit_action_for_path(b"/muster/v1/authority"), "page");
     }
 }

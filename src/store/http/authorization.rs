@@ -21,7 +21,8 @@ use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
 use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
 use crate::store::{Consistency, Store};
 
-/// Time to wait for the latest users and roles before denying a request.
+/// Maximum time that this node spends catching up with the leader before it denies a request. Catching up may reveal a
+/// new user or role that allows the request.
 const AUTH_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Base64 decoder for Basic credentials. Ignores trailing bits, like Go's decoder.
@@ -33,9 +34,9 @@ pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result
     authorize_root(api, head, RequiredAccess::Root).await
 }
 
-/// Requires the root role, for endpoints that etcd does not have or does not protect. Unlike [`require_root`], it does
-/// not count its user and role lookups in the store statistics.
-pub async fn require_operator(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
+/// Requires the root role for an endpoint that only Muster restricts. Behaves like [`require_root`], except that the
+/// user lookup is not counted as a read in `/v2/stats/store`.
+pub async fn require_root_without_stats(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Operator).await
 }
 
@@ -84,7 +85,8 @@ impl ProvisionalAuthorization {
     /// Authorizes the write with its actual parameters. Fails with etcd error 110.
     pub async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
         let Self(mut authorization) = self;
-        if let RequiredAccess::Key { recursive: required_recursive, .. } = &mut authorization.required {
+        if let RequiredAccess::Key { recursive: required_recursive, .. } = &mut authorization.required_access
+        {
             *required_recursive = recursive;
         }
         authorization.authorize().await.map_err(KeysApiError::from)
@@ -108,11 +110,11 @@ enum RequiredAccess {
     },
     /// An operation that etcd restricts to root.
     Root,
-    /// An operation that only Muster restricts to root.
+    /// An operation that requires the root role in Muster, but is missing or unrestricted in etcd.
     Operator,
 }
 
-/// Credentials as presented; a password is not yet verified.
+/// Credentials that a client sent with a request. A password in them has not been verified yet.
 enum RequestCredentials {
     Guest,
     Malformed,
@@ -124,7 +126,7 @@ enum RequestCredentials {
 
 struct Requester {
     credentials: RequestCredentials,
-    /// User whose permissions apply instead of the caller's. Requires the root role.
+    /// User that the client wants to act as. Only a client with the root role may act as another user.
     on_behalf_of: Option<String>,
 }
 
@@ -132,20 +134,21 @@ struct Requester {
 pub struct Authorization {
     store: Arc<Store>,
     auth: watch::Receiver<Arc<AuthState>>,
-    required: RequiredAccess,
+    required_access: RequiredAccess,
     requester: Box<Requester>,
     /// Whether the client certificate has expired. If so, all access is denied, because such a certificate is good only
     /// for its own renewal.
     certificate_expired: bool,
-    /// Hash against which the password was verified.
+    /// Stored password hash that the client's password matched. Remembering it avoids verifying the password again on
+    /// each access check.
     verified_hash: Option<PasswordHash>,
     auth_enabled: bool,
 }
 
 impl Authorization {
     fn new(store: &Arc<Store>, head: RequestHead<'_>, required: RequiredAccess) -> Self {
-        let credentials = parse_credentials(head.headers, head.origin);
-        let certificate = head.origin.certificate.as_ref();
+        let credentials = parse_credentials(head.headers, head.connection);
+        let certificate = head.connection.certificate.as_ref();
         let certificate_expired =
             certificate.is_some_and(|certificate| certificate.is_expired(clock::wall_time().as_second()));
         let (store, auth) = (store.clone(), store.auth());
@@ -153,7 +156,7 @@ impl Authorization {
         Self {
             store,
             auth,
-            required,
+            required_access: required,
             requester,
             certificate_expired,
             verified_hash: None,
@@ -165,7 +168,7 @@ impl Authorization {
     /// another node is accepted.
     async fn authorize(mut self) -> Result<Self, AccessDenied> {
         let (allowed, lookups) = self.check_access().await;
-        if !matches!(self.required, RequiredAccess::Operator) {
+        if !matches!(self.required_access, RequiredAccess::Operator) {
             self.store.count_gets(lookups);
         }
         if allowed {
@@ -207,7 +210,8 @@ impl Authorization {
         if self.check_access().await.0 { Ok(()) } else { Err(AccessDenied) }
     }
 
-    /// Checks access against the local state. Also returns the lookups for the store statistics.
+    /// Returns whether the locally known users and roles allow the request. Also returns the number of user and role
+    /// lookups, which `/v2/stats/store` counts as reads.
     async fn check_access(&mut self) -> (bool, OperationCount) {
         let auth = self.auth.borrow_and_update().clone();
         let mut lookups = OperationCount::default();
@@ -251,7 +255,7 @@ impl Authorization {
             }
             _ => return false,
         };
-        match (&self.required, principal) {
+        match (&self.required_access, principal) {
             (RequiredAccess::Root | RequiredAccess::Operator, Principal::Guest) => false,
             (RequiredAccess::Root | RequiredAccess::Operator, Principal::User(name)) => auth.is_root(name),
             (RequiredAccess::Key { path, recursive, write }, principal) => {
@@ -266,7 +270,7 @@ pub fn unverified_user_name(head: RequestHead<'_>) -> Option<String> {
     if let Some(name) = on_behalf_of(head.headers) {
         return Some(name);
     }
-    match parse_credentials(head.headers, head.origin) {
+    match parse_credentials(head.headers, head.connection) {
         RequestCredentials::Basic(name, _) => Some(String::from_utf8_lossy(&name).into_owned()),
         RequestCredentials::Certificate(name) => Some(name),
         RequestCredentials::Guest | RequestCredentials::Malformed => None,
@@ -303,7 +307,7 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             uses_tls: false,
             certificate: None,
-            last_refresh: Default::default(),
+            last_ttl_refresh: Default::default(),
         }
     }
 

@@ -23,7 +23,8 @@ use crate::store::stall_timeout::StallTimeout;
 /// Largest accepted request body. Equals Go's size limit for forms.
 pub const MAX_BODY_BYTES: usize = 10 << 20;
 
-/// Limit on the unread body bytes that are discarded to keep the connection alive, as in Go's server.
+/// Maximum number of unread request body bytes that the server discards in order to reuse a connection. If more remain,
+/// the connection is closed, as in Go's server.
 const MAX_DRAINED_BYTES: usize = 256 << 10;
 
 /// Time that a client may stall, or lag behind the minimum rate, while it sends a body.
@@ -66,7 +67,8 @@ where
     })
 }
 
-/// A complete body with its memory permit. Keep the whole struct for as long as the bytes are in use.
+/// A fully read request body with its memory reservation. Dropping the struct releases the reservation, so keep it while
+/// the bytes are in use.
 #[derive(Debug, Default)]
 pub struct BufferedBody {
     pub bytes: Vec<u8>,
@@ -83,9 +85,9 @@ pub enum BodyError {
 }
 
 impl BodyError {
-    /// Returns the HTTP status for this error, for endpoints where etcd defines none. Timeouts and overload also get a
-    /// message.
-    pub fn status(&self) -> (StatusCode, Option<&'static str>) {
+    /// Returns the HTTP status for this error. Also returns an error message for `TimedOut` and `Busy`; for the other
+    /// errors the caller chooses the message.
+    pub fn status_and_message(&self) -> (StatusCode, Option<&'static str>) {
         match self {
             Self::TooLarge | Self::Truncated => (StatusCode::BAD_REQUEST, None),
             Self::TimedOut => (StatusCode::REQUEST_TIMEOUT, Some("timed out reading the request body")),
@@ -169,12 +171,12 @@ fn into_body_result(
 }
 
 /// Reads a body of up to `limit` bytes without reserving memory, so `limit` must be small.
-pub async fn read_small(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, BodyError> {
+pub async fn read_small_body(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, BodyError> {
     into_body_result(read_or_drain(body, limit, None, NO_ACCESS_CHECK).await).map(|buffered| buffered.bytes)
 }
 
-/// Reads a body. If it is rejected, discards up to [`MAX_BODY_BYTES`] more, because a client does not read the response
-/// while it is still sending.
+/// Reads a request body. If the body is rejected partway, reads and discards up to [`MAX_BODY_BYTES`] of the rest. This
+/// lets the client finish sending and then read the error response.
 async fn read_or_drain<'a, D>(
     body: impl BodyStream,
     limit: usize,
@@ -194,11 +196,11 @@ async fn read_or_drain<'a, D>(
     result
 }
 
-/// Reads a request body into memory. Memory is reserved only as data arrives, so a client cannot block others by
-/// announcing a large body and not sending it.
+/// Reads a request body into memory. Memory is reserved in steps as data arrives, so a large `Content-Length` alone
+/// reserves nothing.
 ///
-/// If memory is short, the first reservation waits, but later reservations fail immediately. Two requests that waited
-/// while holding memory could deadlock.
+/// Only the first step waits for free memory. Later steps fail with `Busy` instead, because requests that wait while
+/// they hold memory could deadlock each other.
 async fn read_to_buffer<'a, D>(
     body: &mut (impl BodyStream + Unpin),
     limit: usize,
@@ -246,7 +248,7 @@ async fn read_to_buffer<'a, D>(
 /// A request body that tracks its read state and fails if the client is too slow.
 pub struct TimedBody<'a, S> {
     stream: Pin<&'a mut S>,
-    begun: bool,
+    has_started_reading: bool,
     ended: bool,
     stall_timer: StallTimer,
 }
@@ -299,7 +301,7 @@ fn is_timeout(error: &(dyn Error + 'static)) -> bool {
 
 impl<'a, S> TimedBody<'a, S> {
     pub fn new(stream: Pin<&'a mut S>) -> Self {
-        Self { stream, begun: false, ended: false, stall_timer: StallTimer::new() }
+        Self { stream, has_started_reading: false, ended: false, stall_timer: StallTimer::new() }
     }
 }
 
@@ -310,7 +312,7 @@ impl<S: BodyStream> Stream for TimedBody<'_, S> {
         if self.ended {
             return Poll::Ready(None);
         }
-        self.begun = true;
+        self.has_started_reading = true;
         if let Poll::Ready(next) = self.stream.as_mut().poll_next(context) {
             self.ended = matches!(next, None | Some(Err(_)));
             let received = next.as_ref().and_then(|data| data.as_ref().ok()).map_or(0, Buf::remaining);
@@ -345,7 +347,7 @@ impl<S: BodyStream> TimedBody<'_, S> {
     /// for `100 Continue`.
     pub async fn drain(&mut self, headers: &HeaderMap) -> ConnectionReuse {
         let empty = headers.get(CONTENT_LENGTH).is_some_and(|length| length == "0");
-        let expects_continue = !self.begun && !empty && headers.contains_key(EXPECT);
+        let expects_continue = !self.has_started_reading && !empty && headers.contains_key(EXPECT);
         let mut remaining = MAX_DRAINED_BYTES;
         while !expects_continue && remaining > 0 {
             match self.next().await {
@@ -358,13 +360,14 @@ impl<S: BodyStream> TimedBody<'_, S> {
     }
 }
 
-/// A cloneable body. A warp handler owns one clone, and the router drains the unread rest through another.
+/// A request body that the router shares with a warp handler. After the handler returns, the router uses its own clone
+/// to discard any unread bytes.
 #[derive(Clone)]
 pub struct SharedBody(Arc<Mutex<SharedBodyState>>);
 
 struct SharedBodyState {
     body: Incoming,
-    begun: bool,
+    has_started_reading: bool,
     ended: bool,
     stall_timer: StallTimer,
 }
@@ -373,20 +376,25 @@ impl SharedBody {
     pub fn new(body: Incoming) -> Self {
         Self(Arc::new(Mutex::new(SharedBodyState {
             body,
-            begun: false,
+            has_started_reading: false,
             ended: false,
             stall_timer: StallTimer::new(),
         })))
     }
 
-    /// See [`TimedBody::drain`].
+    /// Discards the unread rest of the body and returns whether the connection can be reused. See [`TimedBody::drain`].
     pub async fn drain(self, headers: &HeaderMap) -> ConnectionReuse {
         let (begun, ended) = {
             let state = self.0.lock().expect("request body lock poisoned");
-            (state.begun, state.ended)
+            (state.has_started_reading, state.ended)
         };
         let mut rest = pin!(data_stream(self));
-        let mut rest = TimedBody { stream: rest.as_mut(), begun, ended, stall_timer: StallTimer::new() };
+        let mut rest = TimedBody {
+            stream: rest.as_mut(),
+            has_started_reading: begun,
+            ended,
+            stall_timer: StallTimer::new(),
+        };
         rest.drain(headers).await
     }
 }
@@ -403,7 +411,7 @@ impl Body for SharedBody {
         if state.ended {
             return Poll::Ready(None);
         }
-        state.begun = true;
+        state.has_started_reading = true;
         if let Poll::Ready(next) = Pin::new(&mut state.body).poll_frame(context) {
             state.ended = matches!(next, None | Some(Err(_)));
             let data = next.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());

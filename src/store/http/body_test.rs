@@ -74,12 +74,13 @@ async fn exhausted_budget_fails_partial_bodies_and_queues_new_ones() {
 async fn timeout_and_truncation_give_distinct_errors() {
     let mut body = std::pin::pin!(stalled_body(100));
     let watch = StallTimer { budget: StallTimeout::new(Duration::ZERO), timer: None };
-    let impatient = TimedBody { stream: body.as_mut(), begun: false, ended: false, stall_timer: watch };
+    let impatient =
+        TimedBody { stream: body.as_mut(), has_started_reading: false, ended: false, stall_timer: watch };
     let late = read(impatient, &HeaderMap::new(), &limits()).await.unwrap_err();
-    assert_eq!((late.status().0, &late), (StatusCode::REQUEST_TIMEOUT, &BodyError::TimedOut));
+    assert_eq!((late.status_and_message().0, &late), (StatusCode::REQUEST_TIMEOUT, &BodyError::TimedOut));
     let cut = stream::iter([Err::<Bytes, _>(std::io::Error::other("gone"))]);
     let mut cut = std::pin::pin!(cut);
     let cut = read(TimedBody::new(cut.as_mut()), &HeaderMap::new(), &limits()).await.unwrap_err();
-    assert_eq!((cut.status().0, &cut), (StatusCode::BAD_REQUEST, &BodyError::Truncated));
-    assert_eq!(BodyError::Busy.status().0, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!((cut.status_and_message().0, &cut), (StatusCode::BAD_REQUEST, &BodyError::Truncated));
+    assert_eq!(BodyError::Busy.status_and_message().0, StatusCode::SERVICE_UNAVAILABLE);
 }

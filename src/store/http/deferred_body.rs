@@ -8,7 +8,7 @@ use crate::store::{LargeResponse, Subscription};
 
 /// A body that is written directly to the socket after hyper has sent the headers.
 pub enum DeferredBody {
-    /// Watch events, sent while the authorization stays valid and until the idle timeout, if any.
+    /// A stream of watch events. It ends early if the client loses access or the optional idle timeout expires.
     Watch(Subscription, Authorization, Option<Duration>),
     /// A body that is rendered while it is sent.
     Large(Box<LargeResponse>),

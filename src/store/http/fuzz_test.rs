@@ -26,7 +26,7 @@ static ORIGIN: LazyLock<Arc<ClientConnectionInfo>> = LazyLock::new(|| {
         address: SocketAddr::from((Ipv4Addr::LOCALHOST, 2379)),
         certificate: None,
         uses_tls: false,
-        last_refresh: Default::default(),
+        last_ttl_refresh: Default::default(),
     })
 });
 
@@ -50,7 +50,7 @@ pub fn request(input: &[u8]) {
             return;
         }
     };
-    let head = RequestHead { method: &method, path: &path, query, headers: &headers, origin: &ORIGIN };
+    let head = RequestHead { method: &method, path: &path, query, headers: &headers, connection: &ORIGIN };
     authorization::unverified_user_name(head);
     if let Some(below) = head.strip_prefix(b"/v2/keys") {
         if let Err(error) = parse_key_request(below, body) {
@@ -61,7 +61,7 @@ pub fn request(input: &[u8]) {
     } else if let Some(below) = head.strip_prefix(b"/v2/members") {
         let rest = below.path.strip_prefix(b"/").unwrap_or_default();
         let _ = (members::parse_member_id(rest).is_ok(), members::check_content_type(&headers).is_ok());
-        let _ = members::parse_input(body);
+        let _ = members::parse_member_request(body);
         let is_json = serde_json::from_slice::<IgnoredAny>(body).is_ok();
         assert_eq!(json::parse(body).is_ok(), is_json, "{}", String::from_utf8_lossy(body));
     } else if head.strip_prefix(b"/v2/auth").is_some() {
@@ -88,13 +88,14 @@ fn parse_key_request(head: RequestHead<'_>, body: &[u8]) -> Result<(), KeysApiEr
     Ok(())
 }
 
-/// Returns the bytes that hyper receives if the input arrives `step` bytes at a time. Assumes empty bodies.
+/// Passes `input` through [`RequestTargetRewriter`] in chunks of `step` bytes and returns the output. Assumes that the
+/// requests have no bodies.
 fn rewrite_targets(input: &[u8], step: usize) -> Vec<u8> {
     let (mut targets, mut out) = (RequestTargetRewriter::default(), Vec::new());
     for mut part in input.chunks(step) {
         while !part.is_empty() {
             let taken = targets.rewrite(part, || Some(Some(0)));
-            let (now, later) = part.split_at(taken.length);
+            let (now, later) = part.split_at(taken.consumed_bytes);
             out.extend(taken.replacement.as_deref().unwrap_or(now));
             part = later;
         }

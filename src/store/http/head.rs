@@ -14,7 +14,7 @@ pub struct RequestHead<'a> {
     /// Query string, still percent-encoded.
     pub query: &'a str,
     pub headers: &'a HeaderMap,
-    pub origin: &'a Arc<ClientConnectionInfo>,
+    pub connection: &'a Arc<ClientConnectionInfo>,
 }
 
 impl RequestHead<'_> {
@@ -36,10 +36,15 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             uses_tls: false,
             certificate: None,
-            last_refresh: Default::default(),
+            last_ttl_refresh: Default::default(),
         });
-        let head =
-            |path| RequestHead { method: &Method::GET, path, query: "", headers: &headers, origin: &origin };
+        let head = |path| RequestHead {
+            method: &Method::GET,
+            path,
+            query: "",
+            headers: &headers,
+            connection: &origin,
+        };
         let below = |path| head(path).strip_prefix(b"/v2/keys").map(|head| head.path);
         assert_eq!(below(b"/v2/keys"), Some(&b""[..]));
         assert_eq!(below(b"/v2/keys/a"), Some(&b"/a"[..]));

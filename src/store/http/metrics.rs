@@ -57,20 +57,20 @@ impl RouteLabel {
 #[derive(Debug)]
 pub struct HttpMetrics {
     requests: IntCounterVec,
-    grid: [CountersByMethodAndStatus; ROUTE_LABELS.len()],
+    cached_request_counters: [CountersByMethodAndStatus; ROUTE_LABELS.len()],
     durations: [Histogram; ROUTE_LABELS.len()],
     /// Connections that were refused because there were too many.
-    pub refused: IntCounter,
+    pub connections_refused: IntCounter,
     /// Connections that failed the TLS handshake or used the wrong scheme.
     pub handshakes_failed: IntCounter,
-    /// Remaining certificate validity, by listener.
-    pub certificate_seconds: IntGaugeVec,
-    /// Connections closed because the head of a request took too long.
-    pub head_timeouts: IntCounter,
+    /// Seconds until the TLS certificate of each listener expires.
+    pub certificate_seconds_left: IntGaugeVec,
+    /// Number of connections closed because the request headers did not arrive in time.
+    pub request_header_timeouts: IntCounter,
     /// Connections closed because the client read a large response too slowly.
-    pub slow_readers: IntCounter,
+    pub slow_reader_disconnects: IntCounter,
     /// Requests rejected because of overload.
-    pub busy: IntCounter,
+    pub overload_rejections: IntCounter,
 }
 
 impl HttpMetrics {
@@ -88,9 +88,11 @@ impl HttpMetrics {
         let durations = register_metric(r, HistogramVec::new(opts, &["route"])?)?;
         Ok(Self {
             requests,
-            grid: array::from_fn(|_| array::from_fn(|_| array::from_fn(|_| OnceLock::new()))),
+            cached_request_counters: array::from_fn(|_| {
+                array::from_fn(|_| array::from_fn(|_| OnceLock::new()))
+            }),
             durations: ROUTE_LABELS.map(|route| durations.with_label_values(&[route])),
-            refused: new_counter(
+            connections_refused: new_counter(
                 r,
                 "muster_http_connections_refused_total",
                 "Connections refused at the connection limit.",
@@ -100,7 +102,7 @@ impl HttpMetrics {
                 "muster_tls_handshakes_failed_total",
                 "Failed TLS handshakes, including connections on which only one side used TLS.",
             )?,
-            certificate_seconds: register_metric(
+            certificate_seconds_left: register_metric(
                 r,
                 IntGaugeVec::new(
                     Opts::new(
@@ -110,17 +112,17 @@ impl HttpMetrics {
                     &["listener"],
                 )?,
             )?,
-            head_timeouts: new_counter(
+            request_header_timeouts: new_counter(
                 r,
                 "muster_http_head_timeouts_total",
                 "Connections closed because reading the request headers timed out.",
             )?,
-            slow_readers: new_counter(
+            slow_reader_disconnects: new_counter(
                 r,
                 "muster_http_slow_readers_total",
                 "Connections closed because the client read a large response too slowly.",
             )?,
-            busy: new_counter(
+            overload_rejections: new_counter(
                 r,
                 "muster_http_busy_total",
                 "Requests refused because too many large requests were in progress.",
@@ -134,7 +136,7 @@ impl HttpMetrics {
         let class = usize::from(status.as_u16() / 100).clamp(1, STATUS_CLASS_LABELS.len()) - 1;
         let labels =
             || [ROUTE_LABELS[route as usize], METHOD_LABELS[method_index], STATUS_CLASS_LABELS[class]];
-        self.grid[route as usize][method_index][class]
+        self.cached_request_counters[route as usize][method_index][class]
             .get_or_init(|| self.requests.with_label_values(&labels()))
             .inc();
         if route != RouteLabel::Watch {

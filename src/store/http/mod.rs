@@ -56,10 +56,10 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// TLS handshake timeout for a client that will only receive a "too many connections" response.
-const REFUSAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+const REFUSED_CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Logs each accept error once a minute, keyed by errno.
-static ACCEPT_ERROR_THROTTLE: LogThrottle<Option<i32>> = LogThrottle::new();
+static ACCEPT_ERROR_LOG_THROTTLE: LogThrottle<Option<i32>> = LogThrottle::new();
 
 /// Accepts clients on `listener` until `stop`. Connection tasks are tracked in `connections` and finish their current
 /// request after `stop`.
@@ -96,7 +96,7 @@ pub async fn serve(
                         ));
                     }
                     Some(ClientConnectionPermit::Refusal(permit)) => {
-                        store.metrics().http.refused.inc();
+                        store.metrics().http.connections_refused.inc();
                         connections.spawn(refuse_connection(
                             stream,
                             peer,
@@ -110,7 +110,7 @@ pub async fn serve(
             }
             Err(error) => {
                 // Most likely out of file descriptors. Back off; existing connections are unaffected.
-                if let Some(before) = ACCEPT_ERROR_THROTTLE.should_log(&error.raw_os_error()) {
+                if let Some(before) = ACCEPT_ERROR_LOG_THROTTLE.should_log(&error.raw_os_error()) {
                     tracing::warn!(%error, before, "cannot accept a client connection");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -131,7 +131,8 @@ async fn refuse_connection(
     if tls.is_none() {
         return trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS).await;
     }
-    let opened = tokio::time::timeout(REFUSAL_HANDSHAKE_TIMEOUT, open(stream, peer, tls.as_ref(), &store));
+    let opened =
+        tokio::time::timeout(REFUSED_CLIENT_HANDSHAKE_TIMEOUT, open(stream, peer, tls.as_ref(), &store));
     if let Ok(Some((stream, _))) = opened.await {
         trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS).await;
     }

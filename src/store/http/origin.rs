@@ -10,9 +10,10 @@ use crate::trust::Certificate;
 pub struct ClientConnectionInfo {
     pub address: SocketAddr,
     pub uses_tls: bool,
-    /// Client certificate, if the listener maps certificates to users.
+    /// TLS certificate of the client. Set only if the listener is configured to use a certificate's common name as the
+    /// user name.
     pub certificate: Option<Arc<Certificate>>,
-    pub last_refresh: LastTtlRefreshTime,
+    pub last_ttl_refresh: LastTtlRefreshTime,
 }
 
 /// Time at which the connection's latest TTL refresh was answered.
@@ -24,8 +25,10 @@ impl LastTtlRefreshTime {
         *self.0.lock().expect("last refresh lock poisoned") = Some(Instant::now());
     }
 
-    /// Returns the time since this connection's last TTL refresh. Returns zero if there was none, so that the first
-    /// refresh is never delayed: a busy client may open a new connection for each refresh.
+    /// Returns the time since the last TTL refresh on this connection, or zero if there was none.
+    ///
+    /// The store delays a refresh for batching by at most this time. The first refresh on a connection is therefore
+    /// never delayed, which helps clients that reconnect for every request.
     pub fn elapsed(&self) -> Duration {
         self.0.lock().expect("last refresh lock poisoned").map_or(Duration::ZERO, |at| at.elapsed())
     }
@@ -48,7 +51,7 @@ mod tests {
             address: address.parse().unwrap(),
             uses_tls: secure,
             certificate: None,
-            last_refresh: Default::default(),
+            last_ttl_refresh: Default::default(),
         };
         for (address, secure, private) in [
             ("127.0.0.1:1", false, true),

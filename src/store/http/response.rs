@@ -18,7 +18,7 @@ const BUSY_MESSAGE: &str = "etcdserver: too many requests";
 const HEADER_CAPACITY: usize = 12;
 
 // Static, so that they are not validated again for each response.
-static JSON: HeaderValue = HeaderValue::from_static("application/json");
+static JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 static CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 static ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 static RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
@@ -39,7 +39,8 @@ pub struct KeysApiError {
 enum KeysErrorCause {
     /// Plain text of the cause, usually a key.
     Text(Vec<u8>),
-    /// A failed comparison, whose text contains whole values.
+    /// The condition of a compare-and-swap or compare-and-delete failed. The error text can be large, because it quotes
+    /// the expected and the actual value.
     Mismatch(Box<CompareMismatch>),
 }
 
@@ -86,7 +87,8 @@ impl KeysApiError {
         }
     }
 
-    /// Returns the response body. For a failed comparison, whose body can be large, also returns the key.
+    /// Returns the JSON body of this error, to be rendered on demand. The second result is the affected key. It is set
+    /// only for a failed comparison, whose body may be large enough to need streaming.
     pub fn lazy_json(&self) -> (LazyJson, Option<&Key>) {
         let mut body = LazyJson::default();
         body.push(
@@ -112,7 +114,8 @@ impl KeysApiError {
         (body, key)
     }
 
-    /// Returns the status and a body that omits the compared values.
+    /// Returns the HTTP status and JSON body of this error. For a failed comparison the `cause` field is left empty,
+    /// because it would quote values of any size.
     pub fn status_and_short_body(&self) -> (StatusCode, serde_json::Value) {
         let (status, message) = self.status_and_message();
         let cause = match &self.cause {
@@ -156,11 +159,11 @@ impl From<StoreError> for KeysApiError {
 #[derive(Clone, Copy, Debug)]
 pub struct IndexHeaders {
     /// `X-Etcd-Index`.
-    pub etcd: u64,
+    pub etcd_index: u64,
     /// `X-Raft-Index`.
-    pub raft: u64,
+    pub raft_index: u64,
     /// `X-Raft-Term`.
-    pub term: u64,
+    pub raft_term: u64,
 }
 
 pub fn json(status: StatusCode, body: Bytes) -> Response {
@@ -195,11 +198,11 @@ pub fn keys_response(status: StatusCode, body: Bytes, cluster: u64, indexes: Ind
 }
 
 pub fn set_keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHeaders) {
-    headers.insert(CONTENT_TYPE, JSON.clone());
+    headers.insert(CONTENT_TYPE, JSON_CONTENT_TYPE.clone());
     set_cluster_header(headers, cluster);
-    headers.insert(ETCD_INDEX.clone(), indexes.etcd.into());
-    headers.insert(RAFT_INDEX.clone(), indexes.raft.into());
-    headers.insert(RAFT_TERM.clone(), indexes.term.into());
+    headers.insert(ETCD_INDEX.clone(), indexes.etcd_index.into());
+    headers.insert(RAFT_INDEX.clone(), indexes.raft_index.into());
+    headers.insert(RAFT_TERM.clone(), indexes.raft_term.into());
 }
 
 /// Sets `X-Etcd-Cluster-Id`, in hex without leading zeros.
@@ -210,7 +213,7 @@ pub fn set_cluster_header(headers: &mut HeaderMap, cluster: u64) {
 }
 
 /// Builds a plain text response like Go's `http.Error`.
-pub fn text_error(status: StatusCode, text: &'static str) -> Response {
+pub fn plain_text_error_response(status: StatusCode, text: &'static str) -> Response {
     let mut response =
         with_content_type(status, "text/plain; charset=utf-8", Bytes::from_static(text.as_bytes()));
     response
@@ -220,11 +223,11 @@ pub fn text_error(status: StatusCode, text: &'static str) -> Response {
 }
 
 pub fn not_found() -> Response {
-    text_error(StatusCode::NOT_FOUND, "404 page not found\n")
+    plain_text_error_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
 pub fn method_not_allowed(allowed: &'static str) -> Response {
-    let mut response = text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    let mut response = plain_text_error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
     response
 }

@@ -76,7 +76,7 @@ impl Router {
                     path: &path,
                     query,
                     headers: &parts.headers,
-                    origin,
+                    connection: origin,
                 };
                 match head.strip_prefix(KEYS_PREFIX) {
                     Some(head) => self.handle_keys(head, body).await,
@@ -145,8 +145,10 @@ pub(super) fn canonical_uri(uri: &Uri, path: &[u8]) -> Option<Uri> {
     uri.query().map_or(path.clone(), |query| format!("{path}?{query}")).parse().ok()
 }
 
-/// Returns whether requests with this method can have a body that a handler reads. Other bodies are discarded before the
-/// handler runs, so that a response never holds shared memory while a slow client is still sending.
+/// Returns whether a handler may read the body of a request with this method.
+///
+/// For other methods, the router discards the body before it calls the handler. Otherwise a finished response would hold
+/// memory while a slow client is still sending.
 fn may_read_body(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::DELETE)
 }

@@ -45,7 +45,7 @@ pub fn routes(
         .unify()
         .or(v3_gateway_routes())
         .unify();
-    let all_routes = no_trailing_slash().and(exact_routes).or(subtrees).unify();
+    let all_routes = reject_trailing_slash().and(exact_routes).or(subtrees).unify();
     all_routes.or(warp::any().map(not_found)).unify()
 }
 
@@ -55,7 +55,7 @@ fn auth_routes(api: &Arc<HandlerContext>) -> RouteFilter {
         let Some(rest) = head.strip_prefix(b"/v2/auth") else { return not_found() };
         audit::run_audited(api, head, auth::handle(api, rest, body)).await
     };
-    warp::path!("v2" / "auth" / ..).and(routed_request(api)).and(warp::body::stream()).then(handler).boxed()
+    warp::path!("v2" / "auth" / ..).and(extract_request(api)).and(warp::body::stream()).then(handler).boxed()
 }
 
 fn member_routes(api: &Arc<HandlerContext>) -> RouteFilter {
@@ -63,13 +63,14 @@ fn member_routes(api: &Arc<HandlerContext>) -> RouteFilter {
         audit::run_audited(&request.api, request.head(), handle_members(&request, body)).await
     };
     warp::path!("v2" / "members" / ..)
-        .and(routed_request(api))
+        .and(extract_request(api))
         .and(warp::body::stream())
         .then(handler)
         .boxed()
 }
 
-/// Requires root for membership changes. As in etcd, this precedes all other checks.
+/// Handles `/v2/members` requests. Membership changes require the root role. As in etcd, the role is checked before the
+/// request is validated.
 async fn handle_members(request: &RoutedRequest, body: impl BodyStream) -> Response {
     let Some(head) = request.head().strip_prefix(b"/v2/members") else { return not_found() };
     let is_write = matches!(*head.method, Method::POST | Method::PUT | Method::DELETE);
@@ -91,25 +92,25 @@ fn machines_route(api: &Arc<HandlerContext>) -> RouteFilter {
     let handler = with_context(api)
         .then(|api: Arc<HandlerContext>| async move { info::serve_machines(&api.store).await });
     let read = warp::get().or(warp::head()).unify().and(handler);
-    warp::path!("v2" / "machines").and(read.or(reject_method("GET,HEAD")).unify()).boxed()
+    warp::path!("v2" / "machines").and(read.or(method_not_allowed_filter("GET,HEAD")).unify()).boxed()
 }
 
 fn stats_routes(api: &Arc<HandlerContext>) -> RouteFilter {
-    let node = with_context(api).map(|api: Arc<HandlerContext>| info::self_stats(&api.store));
-    let store = with_context(api).map(|api: Arc<HandlerContext>| statistics::store_stats(&api.store));
-    let leader = with_context(api).map(|api: Arc<HandlerContext>| info::leader_stats(&api.store));
+    let node = with_context(api).map(|api: Arc<HandlerContext>| info::serve_node_stats(&api.store));
+    let store = with_context(api).map(|api: Arc<HandlerContext>| statistics::serve_store_stats(&api.store));
+    let leader = with_context(api).map(|api: Arc<HandlerContext>| info::serve_leader_stats(&api.store));
     let subroutes = warp::path!("self")
-        .and(get_only(node))
-        .or(warp::path!("store").and(get_only(store)))
+        .and(allow_only_get(node))
+        .or(warp::path!("store").and(allow_only_get(store)))
         .unify()
-        .or(warp::path!("leader").and(get_only(leader)))
+        .or(warp::path!("leader").and(allow_only_get(leader)))
         .unify();
     warp::path("v2").and(warp::path("stats")).and(subroutes).boxed()
 }
 
 /// Routes `/version`, `/health`, `/debug/vars` and `/metrics`.
 fn monitoring_routes(api: &Arc<HandlerContext>) -> RouteFilter {
-    let version = warp::path!("version").and(get_only(warp::any().map(info::serve_version)));
+    let version = warp::path!("version").and(allow_only_get(warp::any().map(info::serve_version)));
     let health =
         with_context(api).then(async |api: Arc<HandlerContext>| info::serve_health(&api.store).await);
     let variables = with_context(api).map(|api: Arc<HandlerContext>| admin::serve_debug_vars(&api.store));
@@ -117,9 +118,9 @@ fn monitoring_routes(api: &Arc<HandlerContext>) -> RouteFilter {
     let metrics =
         with_context(api).then(async |api: Arc<HandlerContext>| admin::serve_metrics(&api.store).await);
     version
-        .or(warp::path!("health").and(get_only(health)))
+        .or(warp::path!("health").and(allow_only_get(health)))
         .unify()
-        .or(warp::path!("debug" / "vars").and(get_only(variables)))
+        .or(warp::path!("debug" / "vars").and(allow_only_get(variables)))
         .unify()
         .or(warp::path!("metrics").and(metrics))
         .unify()
@@ -129,40 +130,40 @@ fn monitoring_routes(api: &Arc<HandlerContext>) -> RouteFilter {
 fn log_level_route(api: &Arc<HandlerContext>) -> RouteFilter {
     let set = async |request: RoutedRequest, body| {
         let handler = async {
-            match authorization::require_operator(&request.api, request.head()).await {
+            match authorization::require_root_without_stats(&request.api, request.head()).await {
                 Ok(()) => admin::set_log_level(body).await,
                 Err(denied) => denied,
             }
         };
         audit::run_audited(&request.api, request.head(), handler).await
     };
-    let handler = warp::put().and(routed_request(api)).and(warp::body::stream()).then(set);
-    warp::path!("config" / "local" / "log").and(handler.or(reject_method("PUT")).unify()).boxed()
+    let handler = warp::put().and(extract_request(api)).and(warp::body::stream()).then(set);
+    warp::path!("config" / "local" / "log").and(handler.or(method_not_allowed_filter("PUT")).unify()).boxed()
 }
 
 fn discovery_url_route(api: &Arc<HandlerContext>) -> RouteFilter {
     let handler =
         async |request: RoutedRequest| discovery::create_discovery_url(&request.api, request.head()).await;
-    warp::path!("new").and(routed_request(api)).then(handler).boxed()
+    warp::path!("new").and(extract_request(api)).then(handler).boxed()
 }
 
 /// Routes bulk writes separately from the rest of `/muster/v1`, because each write is authorized and audited on its own.
 fn bulk_write_route(api: &Arc<HandlerContext>) -> RouteFilter {
     let handler =
         async |request: RoutedRequest, body| bulk_writes::handle(&request.api, request.head(), body).await;
-    let handler = warp::post().and(routed_request(api)).and(warp::body::stream()).then(handler);
-    warp::path!("muster" / "v1" / "writes").and(handler.or(reject_method("POST")).unify()).boxed()
+    let handler = warp::post().and(extract_request(api)).and(warp::body::stream()).then(handler);
+    warp::path!("muster" / "v1" / "writes").and(handler.or(method_not_allowed_filter("POST")).unify()).boxed()
 }
 
 /// Routes the endpoints below `/muster/v1`, which etcd does not have.
 fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
     let handler =
-        warp::path("muster").and(warp::path("v1")).and(routed_request(api)).and(warp::body::stream());
+        warp::path("muster").and(warp::path("v1")).and(extract_request(api)).and(warp::body::stream());
     let handler = handler.then(async |request: RoutedRequest, body| {
         let (api, head) = (&request.api, request.head());
         let handler = handle_extension_api(&request, body);
-        match head.strip_prefix(b"/muster/v1").is_some_and(|head| admission::is_public(head.path)) {
-            true => audit::run_audited_public(api, head, handler).await,
+        match head.strip_prefix(b"/muster/v1").is_some_and(|head| admission::is_public_endpoint(head.path)) {
+            true => audit::run_audited_public_endpoint(api, head, handler).await,
             false => audit::run_audited(api, head, handler).await,
         }
     });
@@ -172,14 +173,14 @@ fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
 async fn handle_extension_api(request: &RoutedRequest, body: impl BodyStream) -> Response {
     let (api, head) = (&request.api, request.head());
     let Some(head) = head.strip_prefix(b"/muster/v1") else { return not_found() };
-    if admission::handles_path(head.path) {
+    if admission::is_certificate_endpoint(head.path) {
         return admission::handle(api, head, body).await;
     }
     if head.path == b"/rights" {
         return rights::handle(api, head).await;
     }
     if *head.method != Method::GET
-        && let Err(denied) = authorization::require_operator(api, head).await
+        && let Err(denied) = authorization::require_root_without_stats(api, head).await
     {
         return denied;
     }
@@ -197,17 +198,17 @@ struct RoutedRequest {
     path: Vec<u8>,
     query: String,
     headers: HeaderMap,
-    origin: Arc<ClientConnectionInfo>,
+    connection: Arc<ClientConnectionInfo>,
 }
 
 impl RoutedRequest {
     fn head(&self) -> RequestHead<'_> {
-        let Self { method, path, query, headers, origin, .. } = self;
-        RequestHead { method, path, query, headers, origin }
+        let Self { method, path, query, headers, connection: origin, .. } = self;
+        RequestHead { method, path, query, headers, connection: origin }
     }
 }
 
-fn routed_request(
+fn extract_request(
     api: &Arc<HandlerContext>,
 ) -> impl Filter<Extract = (RoutedRequest,), Error = Rejection> + Clone + Send + Sync + 'static {
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
@@ -215,7 +216,7 @@ fn routed_request(
     let parts = parts.and(warp::header::headers_cloned()).and(warp::ext::get());
     parts.and_then(|api, method, path: FullPath, query, headers, origin| {
         let path = percent_decode(path.as_str().as_bytes()).ok_or_else(warp::reject);
-        ready(path.map(|path| RoutedRequest { api, method, path, query, headers, origin }))
+        ready(path.map(|path| RoutedRequest { api, method, path, query, headers, connection: origin }))
     })
 }
 
@@ -227,21 +228,21 @@ fn with_context(
 }
 
 /// Serves GET with `handler` and other methods with 405.
-fn get_only<P>(handler: P) -> RouteFilter
+fn allow_only_get<P>(handler: P) -> RouteFilter
 where
     P: Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static,
 {
-    warp::get().and(handler).or(reject_method("GET")).unify().boxed()
+    warp::get().and(handler).or(method_not_allowed_filter("GET")).unify().boxed()
 }
 
-fn reject_method(
+fn method_not_allowed_filter(
     allowed: &'static str,
 ) -> impl Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static {
     warp::any().map(move || method_not_allowed(allowed))
 }
 
 /// Rejects a trailing slash, which warp ignores but Go's `ServeMux` does not.
-fn no_trailing_slash() -> impl Filter<Extract = (), Error = Rejection> + Clone + Send + Sync + 'static {
+fn reject_trailing_slash() -> impl Filter<Extract = (), Error = Rejection> + Clone + Send + Sync + 'static {
     let check =
         |path: FullPath| ready(if path.as_str().ends_with('/') { Err(warp::reject()) } else { Ok(()) });
     warp::path::full().and_then(check).untuple_one()
@@ -277,7 +278,7 @@ mod tests {
 
     async fn answer(method: &str, path: &str) -> (StatusCode, Option<String>) {
         let handler = warp::any().map(|| Response::new("page".into()));
-        let all_routes = no_trailing_slash().and(warp::path!("a" / "b").and(get_only(handler)));
+        let all_routes = reject_trailing_slash().and(warp::path!("a" / "b").and(allow_only_get(handler)));
         let pages = all_routes.or(warp::any().map(not_found)).unify();
         let request = Request::builder().method(method).uri(path).body(NoBody).unwrap();
         let response = TowerToHyperService::new(warp::service(pages)).call(request).await.unwrap();

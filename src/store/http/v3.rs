@@ -64,7 +64,11 @@ pub fn reject_gateway_request(peer: SocketAddr) -> Response {
 }
 
 /// Fails all calls on an HTTP/2 connection. `received` holds the bytes already read, starting with the preface.
-pub async fn reject_grpc(mut stream: impl AsyncRead + AsyncWrite + Unpin, received: &[u8], peer: SocketAddr) {
+pub async fn reject_grpc_connection(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    received: &[u8],
+    peer: SocketAddr,
+) {
     log_v3_client(peer, "gRPC (HTTP/2)");
     let (input, output) = tokio::io::split(&mut stream);
     match tokio::time::timeout(CONNECTION_TIMEOUT, reject_grpc_calls(received.chain(input), output)).await {
@@ -113,7 +117,7 @@ async fn reject_grpc_calls(
                     HEADERS,
                     END_STREAM | END_HEADERS,
                     u32::from_be_bytes(stream_id),
-                    &unimplemented_headers(),
+                    &grpc_unimplemented_headers(),
                 )
             }
             _ => continue,
@@ -124,7 +128,7 @@ async fn reject_grpc_calls(
 
 /// Returns the HPACK header block of a gRPC `UNIMPLEMENTED` response. Each field is a literal without indexing (RFC
 /// 7541, section 6.2.2).
-fn unimplemented_headers() -> Vec<u8> {
+fn grpc_unimplemented_headers() -> Vec<u8> {
     const { assert!(V3_UNSUPPORTED_MESSAGE.len() < 127, "the length must fit into one byte") };
     let fields = [
         (":status", "200"),
@@ -162,8 +166,8 @@ mod tests {
             encode_frame(HEADERS, END_HEADERS, 1, b"\x5f\x10application/grpc"),
             encode_frame(HEADERS, END_HEADERS, 3, b"\xbe"),
         ];
-        let replies =
-            [1, 3].map(|id| encode_frame(HEADERS, END_STREAM | END_HEADERS, id, &unimplemented_headers()));
+        let replies = [1, 3]
+            .map(|id| encode_frame(HEADERS, END_STREAM | END_HEADERS, id, &grpc_unimplemented_headers()));
         assert!(exchange(&calls).await.1.ends_with(&replies.concat()));
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use super::list::added_member_id;
+use super::list::generate_member_id;
 use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
 use crate::clock::wall_nanos;
 use crate::keyspace::{Command, KeyError, MemberError};
@@ -14,10 +14,10 @@ use crate::store::batcher::WRITE_TIMEOUT;
 use crate::store::{Consistency, Store, StoreError};
 
 /// Maximum number of attempts for a membership change that conflicts with other changes.
-const MAX_ATTEMPTS: usize = 8;
+const MAX_MEMBERSHIP_CHANGE_ATTEMPTS: usize = 8;
 
 /// Time to wait for the leader's report of replication progress.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+const REPLICATION_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -44,8 +44,8 @@ impl Store {
     /// # Errors
     /// `Refused` if another member has one of the URLs.
     pub async fn add_member(&self, peer_urls: Vec<String>, replica: bool) -> Result<MemberInfo, StoreError> {
-        for _ in 0..MAX_ATTEMPTS {
-            let id = added_member_id(&peer_urls, wall_nanos());
+        for _ in 0..MAX_MEMBERSHIP_CHANGE_ATTEMPTS {
+            let id = generate_member_id(&peer_urls, wall_nanos());
             match self.propose(Command::AddMember { id, peer_urls: peer_urls.clone(), replica }).await {
                 // The generated id belongs to a current or removed member. Retry: ids are derived from the time, so the
                 // next id will differ.
@@ -80,13 +80,14 @@ impl Store {
 
     /// Removes a member permanently and waits until it has left the Raft configuration.
     ///
-    /// With `force`, the removal is accepted even if the remaining running voters lack a quorum. In that case the call
-    /// returns immediately, and the member keeps voting until the others can form a quorum.
+    /// The removal normally fails if too few running voters would remain for a quorum. With `force`, such a removal is
+    /// recorded and the call returns at once. The member then keeps voting until the other voters can form a quorum
+    /// without it.
     ///
     /// # Errors
     /// `Refused` if the member does not exist or is the last voter. `FailedPrecondition` if the quorum would be lost.
     pub async fn remove_member(&self, id: u64, force: bool) -> Result<(), StoreError> {
-        for _ in 0..MAX_ATTEMPTS {
+        for _ in 0..MAX_MEMBERSHIP_CHANGE_ATTEMPTS {
             self.wait_for_consistency(Consistency::Linearizable).await?;
             let list_version = self.node.state().read().keyspace.member_list().version();
             let quorum_loss = self.check_quorum_after_removal(id).await?;
@@ -111,7 +112,7 @@ impl Store {
     async fn check_quorum_after_removal(&self, id: u64) -> Result<Option<String>, StoreError> {
         let progress = self
             .node
-            .member_progress(Instant::now() + self.node.timeouts().add_latency(PROGRESS_TIMEOUT))
+            .member_progress(Instant::now() + self.node.timeouts().add_latency(REPLICATION_STATUS_TIMEOUT))
             .await?;
         let mut voters = progress.voters();
         {
@@ -161,7 +162,7 @@ impl Store {
     /// Returns the status of every member and the cluster version. If no leader responds in time, roles come from the
     /// local state.
     pub async fn member_statuses(&self) -> MemberStatuses {
-        let deadline = Instant::now() + self.node.timeouts().add_latency(PROGRESS_TIMEOUT);
+        let deadline = Instant::now() + self.node.timeouts().add_latency(REPLICATION_STATUS_TIMEOUT);
         // Read the list linearizably if there is a quorum, because joining nodes rely on it.
         let (leader_report, _) =
             tokio::join!(self.node.member_progress(deadline), self.node.read_barrier(deadline));
@@ -174,15 +175,15 @@ impl Store {
             let id = u64::from_str_radix(id, 16).ok()?;
             leader_report.as_ref()?.member(id).cloned()
         };
-        let replica_voters = self.node.voters();
-        let replica_version = |id: u64| {
+        let local_voters = self.node.voters();
+        let version_of = |id: u64| {
             let replica = self.node.state().read();
             replica.keyspace.members().get(id).map(|attributes| attributes.version.to_string())
         };
         let status = |member: MemberInfo| {
             let peer: Option<MemberProgress> = progress_of(&member.id);
             let id = u64::from_str_radix(&member.id, 16).unwrap_or_default();
-            let is_voter = peer.as_ref().map_or_else(|| replica_voters.contains(&id), |peer| peer.voter);
+            let is_voter = peer.as_ref().map_or_else(|| local_voters.contains(&id), |peer| peer.voter);
             let role = match (member.is_learner, is_voter) {
                 (_, true) => ReportedMemberRole::Voter,
                 (true, false) => ReportedMemberRole::Replica,
@@ -190,9 +191,9 @@ impl Store {
             };
             let lag = leader_report
                 .as_ref()
-                .and_then(|progress| Some(progress.last.saturating_sub(peer.as_ref()?.matched?)));
+                .and_then(|progress| Some(progress.last_log_index.saturating_sub(peer.as_ref()?.matched?)));
             let running = leader_report.as_ref().map(|_| peer.as_ref().is_some_and(|peer| peer.running));
-            let version = replica_version(id);
+            let version = version_of(id);
             let ping = self.node.ping_result(id);
             let reachability = ping.map(|result| match result {
                 Ok(_) => Reachability::Reachable,
@@ -205,7 +206,11 @@ impl Store {
         };
         let members = self.members().into_iter().map(status).collect();
         let version = Some(self.node.state().cluster_version().current().to_string());
-        MemberStatuses { members, version, election_timeout_ms: Some(millis(self.node.timeouts().election)) }
+        MemberStatuses {
+            members,
+            version,
+            election_timeout_ms: Some(millis(self.node.timeouts().election_timeout)),
+        }
     }
 }
 

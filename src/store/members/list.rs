@@ -22,9 +22,9 @@ pub fn cluster_id<'a>(members: impl IntoIterator<Item = &'a u64>) -> u64 {
     id_from_hash(ids.iter().fold(Sha1::new(), |hash, id| hash.chain_update(id.to_be_bytes())))
 }
 
-/// Derives the id of a member added at run time from its URLs and the time. Unlike etcd it uses nanoseconds, so that
-/// additions within one second differ.
-pub fn added_member_id(peer_urls: &[String], wall_nanos: i64) -> u64 {
+/// Derives the id of a member that is added to a running cluster, from its peer URLs and the current time. The time is
+/// in nanoseconds, so two attempts within one second get different ids. etcd uses seconds.
+pub fn generate_member_id(peer_urls: &[String], wall_nanos: i64) -> u64 {
     member_id(peer_urls, &wall_nanos.to_string()).max(1)
 }
 
@@ -39,7 +39,7 @@ pub fn all_have_client_urls(members: &[MemberInfo]) -> bool {
 }
 
 /// Returns the members from the local state, sorted by id.
-pub fn local_members(node: &RaftNode) -> Vec<MemberInfo> {
+pub fn locally_known_members(node: &RaftNode) -> Vec<MemberInfo> {
     let replica = node.state().read();
     let view = |(id, entry): (&u64, &MemberEntry)| {
         let attributes = replica.keyspace.members().get(*id);

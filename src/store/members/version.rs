@@ -9,13 +9,13 @@ use crate::format::max_supported_version;
 use crate::keyspace::Command;
 use crate::store::Store;
 
-/// Delay before each check. Checks repeat only while a higher version is pending.
-const CHECK_DELAY: Duration = Duration::from_millis(500);
+/// Delay before each check of whether the cluster version can be raised.
+const VERSION_CHECK_DELAY: Duration = Duration::from_millis(500);
 
 /// Proposes a higher cluster version whenever the members allow one, until `stop` is cancelled.
-pub async fn run(store: Arc<Store>, stop: CancellationToken) {
-    let mut cluster = store.node().state().signals().watch_cluster();
-    while stop.run_until_cancelled(tokio::time::sleep(CHECK_DELAY)).await.is_some() {
+pub async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken) {
+    let mut cluster = store.node().state().signals().watch_cluster_changes();
+    while stop.run_until_cancelled(tokio::time::sleep(VERSION_CHECK_DELAY)).await.is_some() {
         #[cfg(debug_assertions)]
         if !propose_upgrade_test_command(&store).await {
             continue;
@@ -37,8 +37,8 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
     }
 }
 
-/// Proposes the dummy command with which upgrade tests simulate a newer Muster, once the cluster has reached that
-/// version. Returns `false` if the proposal failed.
+/// For upgrade tests only: proposes a dummy command that belongs to a simulated future Muster version. Does nothing
+/// until the cluster has been upgraded to that version. Returns `false` if the proposal failed.
 #[cfg(debug_assertions)]
 async fn propose_upgrade_test_command(store: &Store) -> bool {
     let id = store.node().identity().member;
@@ -46,7 +46,7 @@ async fn propose_upgrade_test_command(store: &Store) -> bool {
         let replica = store.node().state().read();
         replica.keyspace.members().get(id).is_none_or(|attributes| attributes.remark.is_some())
     };
-    if let Some(text) = crate::format::simulated_attribute("said")
+    if let Some(text) = crate::format::upgrade_test_field_value("said")
         && !has_remark
         && store.node().state().cluster_version().current() >= crate::format::NEXT
         && let Err(error) = store.propose(Command::Remark { id, text }).await

@@ -15,8 +15,8 @@ pub struct StoreMetrics {
     pub http: HttpMetrics,
     /// Gauges that are updated at scrape time.
     pub gauges: StoreGauges,
-    /// Checks of this node's health.
-    pub health: OutcomeCounters,
+    /// Numbers of successful and failed `/health` checks.
+    pub health_checks: OutcomeCounters,
     pub proposals_pending: IntGauge,
     /// Writes that failed for lack of a leader or quorum, or because of overload.
     pub proposals_failed: IntCounter,
@@ -25,11 +25,11 @@ pub struct StoreMetrics {
     /// Non-recursive reads.
     pub gets: OutcomeCounters,
     pub recursive_gets: OutcomeCounters,
-    pub expires: IntCounter,
+    pub expired_keys: IntCounter,
     pub watch_requests: IntCounter,
     /// Watches that were not accepted because there were too many.
     pub watches_refused: IntCounter,
-    /// Events delivered to watchers directly, not from the history.
+    /// Number of events delivered to watchers as they happened. Events replayed from the history are not counted.
     pub events_sent: IntCounter,
     /// Number of times the queue of undelivered watch events overflowed. Watchers then read the missed events from the
     /// history.
@@ -37,7 +37,7 @@ pub struct StoreMetrics {
     /// Watches closed because the client stopped reading.
     pub watches_stalled: IntCounter,
     /// Number of watches that were closed because events they still needed had been dropped from the history.
-    pub watches_cleared: IntCounter,
+    pub watches_closed_by_history_loss: IntCounter,
     writes: [OutcomeCounters; WRITE_ACTIONS.len()],
 }
 
@@ -93,7 +93,7 @@ impl StoreMetrics {
         Ok(Arc::new(Self {
             http: HttpMetrics::new(r)?,
             gauges: StoreGauges::new(r)?,
-            health: OutcomeCounters {
+            health_checks: OutcomeCounters {
                 success: new_counter(r, "etcd_server_health_success", "Successful health checks.")?,
                 failure: new_counter(r, "etcd_server_health_failures", "Failed health checks.")?,
             },
@@ -114,7 +114,7 @@ impl StoreMetrics {
             )?,
             gets: for_action(&reads, "get"),
             recursive_gets: for_action(&reads, "getRecursive"),
-            expires: new_counter(r, "etcd_debugging_store_expires_total", "Number of expired keys.")?,
+            expired_keys: new_counter(r, "etcd_debugging_store_expires_total", "Number of expired keys.")?,
             watch_requests: new_counter(r, "etcd_debugging_store_watch_requests_total", "Watch requests.")?,
             watches_refused: new_counter(
                 r,
@@ -128,7 +128,7 @@ impl StoreMetrics {
                 "Overflows of the watch event queue, after which watchers resume from the history.",
             )?,
             watches_stalled: closed_watches.with_label_values(&["stalled"]),
-            watches_cleared: closed_watches.with_label_values(&["cleared"]),
+            watches_closed_by_history_loss: closed_watches.with_label_values(&["cleared"]),
             writes: WRITE_ACTIONS.map(|kind| for_action(&writes, kind)),
         }))
     }
@@ -145,7 +145,7 @@ impl StoreMetrics {
             }
         }
         let expired = changes.iter().filter(|change| change.event.action == EventAction::Expire).count();
-        self.expires.inc_by(expired as u64);
+        self.expired_keys.inc_by(expired as u64);
     }
 }
 

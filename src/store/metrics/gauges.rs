@@ -15,9 +15,9 @@ pub struct StoreGauges {
     committed: IntGauge,
     applied: IntGauge,
     term: IntGauge,
-    last_log: IntGauge,
-    snapshot: IntGauge,
-    matched: IntGaugeVec,
+    last_log_index: IntGauge,
+    snapshot_index: IntGauge,
+    match_index: IntGaugeVec,
     log_size: IntGauge,
     snapshot_size: IntGauge,
     watchers: IntGauge,
@@ -31,7 +31,7 @@ pub struct StoreGauges {
     index: IntGauge,
     connections: IntGauge,
     connections_limit: IntGauge,
-    large_bodies: IntGauge,
+    reserved_body_bytes: IntGauge,
     large_responses: IntGauge,
 }
 
@@ -59,9 +59,13 @@ impl StoreGauges {
             )?,
             applied: new_gauge(r, "etcd_server_proposals_applied_total", "The last index applied.")?,
             term: new_gauge(r, "muster_raft_term", "Current Raft term.")?,
-            last_log: new_gauge(r, "muster_raft_last_log_index", "The last index of the log.")?,
-            snapshot: new_gauge(r, "muster_raft_snapshot_index", "The last index in the newest snapshot.")?,
-            matched: register_metric(r, IntGaugeVec::new(matched, &["To"])?)?,
+            last_log_index: new_gauge(r, "muster_raft_last_log_index", "The last index of the log.")?,
+            snapshot_index: new_gauge(
+                r,
+                "muster_raft_snapshot_index",
+                "The last index in the newest snapshot.",
+            )?,
+            match_index: register_metric(r, IntGaugeVec::new(matched, &["To"])?)?,
             log_size: new_gauge(r, "muster_disk_log_size_bytes", "Bytes of the log on disk.")?,
             snapshot_size: new_gauge(r, "muster_disk_snapshot_size_bytes", "Bytes of the newest snapshot.")?,
             watchers: new_gauge(r, "etcd_debugging_store_watchers", "Active watches on this node.")?,
@@ -95,7 +99,7 @@ impl StoreGauges {
                 "muster_http_connections_limit",
                 "Maximum number of client connections.",
             )?,
-            large_bodies: new_gauge(
+            reserved_body_bytes: new_gauge(
                 r,
                 "muster_http_large_bodies_bytes",
                 "Memory reserved for large request bodies, in bytes.",
@@ -110,21 +114,21 @@ impl StoreGauges {
 
     /// Updates the gauges and returns all metrics in Prometheus's text format. Blocks on disk I/O.
     pub fn scrape(&self, store: &Store) -> Result<Vec<u8>, String> {
-        self.update_raft(store).map_err(|error| error.to_string())?;
-        self.update_keyspace(store);
+        self.update_raft_gauges(store).map_err(|error| error.to_string())?;
+        self.update_keyspace_gauges(store);
         self.process.update().map_err(|error| error.to_string())?;
-        let (open, limit) = store.limits().connections();
+        let (open, limit) = store.limits().connection_count_and_limit();
         set_gauge(&self.connections, open as u64);
         set_gauge(&self.connections_limit, limit as u64);
-        set_gauge(&self.large_bodies, store.limits().reserved_body_bytes() as u64);
-        set_gauge(&self.large_responses, store.limits().large_responses() as u64);
+        set_gauge(&self.reserved_body_bytes, store.limits().reserved_body_bytes() as u64);
+        set_gauge(&self.large_responses, store.limits().large_response_count() as u64);
         let mut text = Vec::new();
         let families = store.node().metrics().registry().gather();
         TextEncoder::new().encode(&families, &mut text).map_err(|error| error.to_string())?;
         Ok(text)
     }
 
-    fn update_raft(&self, store: &Store) -> std::io::Result<()> {
+    fn update_raft_gauges(&self, store: &Store) -> std::io::Result<()> {
         let status = store.node().status();
         set_gauge(&self.has_leader, u64::from(store.node().healthy_leader().is_some()));
         set_gauge(&self.is_leader, u64::from(status.is_leader));
@@ -132,18 +136,18 @@ impl StoreGauges {
         set_gauge(&self.committed, status.committed);
         set_gauge(&self.applied, status.applied);
         set_gauge(&self.term, status.term);
-        set_gauge(&self.last_log, status.last_log);
-        set_gauge(&self.snapshot, status.snapshot);
-        self.matched.reset();
-        for (id, index) in &status.matched {
-            set_gauge(&self.matched.with_label_values(&[&format!("{id:x}")]), *index);
+        set_gauge(&self.last_log_index, status.last_log_index);
+        set_gauge(&self.snapshot_index, status.snapshot_index);
+        self.match_index.reset();
+        for (id, index) in &status.match_indexes {
+            set_gauge(&self.match_index.with_label_values(&[&format!("{id:x}")]), *index);
         }
         set_gauge(&self.log_size, store.node().log_size());
         set_gauge(&self.snapshot_size, store.node().snapshot_size()?);
         Ok(())
     }
 
-    fn update_keyspace(&self, store: &Store) {
+    fn update_keyspace_gauges(&self, store: &Store) {
         set_gauge(&self.watchers, store.watcher_count());
         let replica = store.node().state().read();
         let keyspace = &replica.keyspace;

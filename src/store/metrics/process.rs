@@ -16,9 +16,9 @@ pub struct ProcessMetrics {
     open_files: IntGauge,
     max_files: IntGauge,
     address_space: IntGauge,
-    resident: IntGauge,
+    resident_bytes: IntGauge,
     threads: IntGauge,
-    started: IntGauge,
+    start_time_seconds: IntGauge,
 }
 
 impl ProcessMetrics {
@@ -29,9 +29,9 @@ impl ProcessMetrics {
             open_files: new_gauge(r, "process_open_fds", "Number of open file descriptors.")?,
             max_files: new_gauge(r, "process_max_fds", "Maximum number of open file descriptors.")?,
             address_space: new_gauge(r, "process_virtual_memory_bytes", "Virtual memory size in bytes.")?,
-            resident: new_gauge(r, "process_resident_memory_bytes", "Resident memory size in bytes.")?,
+            resident_bytes: new_gauge(r, "process_resident_memory_bytes", "Resident memory size in bytes.")?,
             threads: new_gauge(r, "process_threads", "Number of OS threads in the process.")?,
-            started: new_gauge(
+            start_time_seconds: new_gauge(
                 r,
                 "process_start_time_seconds",
                 "Start time of the process since unix epoch in seconds.",
@@ -46,7 +46,7 @@ impl ProcessMetrics {
         let tick = sysconf_value(SysconfVar::CLK_TCK)?;
         let page = sysconf_value(SysconfVar::PAGE_SIZE)?;
         #[expect(clippy::cast_precision_loss, reason = "CPU time in ticks stays far below 2^52")]
-        let seconds = stat.ticks as f64 / tick as f64;
+        let seconds = stat.cpu_ticks as f64 / tick as f64;
         {
             // Lock, so that concurrent scrapes do not both add the same CPU time.
             let cpu = self.cpu.lock().expect("CPU counter lock poisoned");
@@ -56,9 +56,12 @@ impl ProcessMetrics {
         set_gauge(&self.open_files, fs::read_dir("/proc/self/fd")?.count() as u64);
         set_gauge(&self.max_files, max_files);
         set_gauge(&self.address_space, stat.address_space);
-        set_gauge(&self.resident, stat.resident_pages * page);
+        set_gauge(&self.resident_bytes, stat.resident_pages * page);
         set_gauge(&self.threads, stat.threads);
-        set_gauge(&self.started, boot_time(&fs::read_to_string("/proc/stat")?)? + stat.started / tick);
+        set_gauge(
+            &self.start_time_seconds,
+            boot_time(&fs::read_to_string("/proc/stat")?)? + stat.start_time_ticks / tick,
+        );
         Ok(())
     }
 }
@@ -71,10 +74,10 @@ fn set_gauge(gauge: &IntGauge, value: u64) {
 #[derive(Debug, PartialEq, Eq)]
 struct ProcStat {
     /// Time in user mode and in the kernel, in clock ticks.
-    ticks: u64,
+    cpu_ticks: u64,
     threads: u64,
     /// Process start time, in clock ticks since boot.
-    started: u64,
+    start_time_ticks: u64,
     /// Virtual memory size in bytes.
     address_space: u64,
     resident_pages: u64,
@@ -87,9 +90,9 @@ impl ProcStat {
         let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
         let field = |number: usize| fields.get(number - 3)?.parse().ok();
         Some(Self {
-            ticks: field(14)? + field(15)?,
+            cpu_ticks: field(14)? + field(15)?,
             threads: field(20)?,
-            started: field(22)?,
+            start_time_ticks: field(22)?,
             address_space: field(23)?,
             resident_pages: field(24)?,
         })
@@ -115,8 +118,13 @@ mod tests {
     fn stat_fields_start_after_the_last_parenthesis() {
         let text =
             "7 (a) (b c) S 1 7 7 0 -1 4194560 100 0 0 0 31 11 0 0 20 0 5 0 4711 8192000 321 1844 1 1\n";
-        let stat =
-            ProcStat { ticks: 42, threads: 5, started: 4711, address_space: 8_192_000, resident_pages: 321 };
+        let stat = ProcStat {
+            cpu_ticks: 42,
+            threads: 5,
+            start_time_ticks: 4711,
+            address_space: 8_192_000,
+            resident_pages: 321,
+        };
         assert_eq!(ProcStat::parse(text), Some(stat));
         for broken in
             ["", "7 (a", "7 (a) S 1 7 7", "7 (a) S 1 7 7 0 -1 4194560 100 0 0 0 x 11 0 0 20 0 5 0 1 2 3"]
@@ -137,9 +145,12 @@ mod tests {
         process.update().unwrap();
         let before = process.cpu.lock().unwrap().get();
         assert!(process.open_files.get() >= 3 && process.open_files.get() <= process.max_files.get());
-        assert!(process.resident.get() > 1 << 20 && process.resident.get() < process.address_space.get());
+        assert!(
+            process.resident_bytes.get() > 1 << 20
+                && process.resident_bytes.get() < process.address_space.get()
+        );
         assert!(process.threads.get() >= 1);
-        assert!(process.started.get() > 1_600_000_000);
+        assert!(process.start_time_seconds.get() > 1_600_000_000);
         process.update().unwrap();
         assert!(process.cpu.lock().unwrap().get() >= before);
     }

@@ -20,13 +20,13 @@ pub const MAX_QUEUED_BYTES: usize = 16 << 20;
 pub struct QueuedEvent {
     /// Store index of the event.
     pub index: u64,
-    pub line: EventJson,
+    pub json: EventJson,
 }
 
 /// An event as a line of JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventJson {
-    /// Encoded once and shared by all receiving watchers.
+    /// JSON text that was encoded once and is shared by all watchers that receive the event.
     Encoded(Bytes),
     /// A large event from the history. It is encoded while it is sent, to avoid one copy per watcher.
     Lazy(Arc<KeyspaceEvent>),
@@ -46,9 +46,10 @@ impl EventJson {
 pub enum WatchEndReason {
     /// A one-shot watch has received its event.
     Done,
-    /// Events after this index must be read from the history, because a queue overflowed or a snapshot was installed.
+    /// Live delivery was interrupted by a queue overflow or a Raft snapshot. The watcher must read the events after this
+    /// store index from the event history.
     ContinueFromHistory(u64),
-    /// A restore replaced the keyspace.
+    /// The watch was closed because a backup was restored over the keyspace.
     Closed,
 }
 
@@ -60,7 +61,7 @@ pub struct EventQueue(Mutex<EventQueueState>);
 struct EventQueueState {
     queue: VecDeque<QueuedEvent>,
     bytes: usize,
-    end: Option<WatchEndReason>,
+    end_reason: Option<WatchEndReason>,
     waker: Option<Waker>,
 }
 
@@ -75,26 +76,26 @@ impl EventQueue {
     /// Returns the task to wake and whether the queue is still open.
     pub fn push(&self, event: &QueuedEvent, is_last: bool) -> (Option<Waker>, bool) {
         let mut state = self.state();
-        if state.end.is_some() {
+        if state.end_reason.is_some() {
             return (None, false);
         }
         let full =
-            state.queue.len() >= MAX_QUEUED_EVENTS || state.bytes + event.line.size() > MAX_QUEUED_BYTES;
+            state.queue.len() >= MAX_QUEUED_EVENTS || state.bytes + event.json.size() > MAX_QUEUED_BYTES;
         match state.queue.back().filter(|_| full) {
-            Some(newest) => state.end = Some(WatchEndReason::ContinueFromHistory(newest.index)),
+            Some(newest) => state.end_reason = Some(WatchEndReason::ContinueFromHistory(newest.index)),
             None => {
-                state.bytes += event.line.size();
+                state.bytes += event.json.size();
                 state.queue.push_back(event.clone());
-                state.end = is_last.then_some(WatchEndReason::Done);
+                state.end_reason = is_last.then_some(WatchEndReason::Done);
             }
         }
-        (state.waker.take(), state.end.is_none())
+        (state.waker.take(), state.end_reason.is_none())
     }
 
-    /// Ends the queue and returns the task to wake.
+    /// Closes the queue with the reason `end`. Returns the waker of the task that waits on the queue, if there is one.
     pub fn end(&self, end: WatchEndReason) -> Option<Waker> {
         let mut state = self.state();
-        state.end.get_or_insert(end);
+        state.end_reason.get_or_insert(end);
         state.waker.take()
     }
 
@@ -103,13 +104,13 @@ impl EventQueue {
         poll_fn(|cx| {
             let mut state = self.state();
             if let Some(event) = state.queue.pop_front() {
-                state.bytes -= event.line.size();
+                state.bytes -= event.json.size();
                 if state.queue.is_empty() {
                     state.queue = VecDeque::new();
                 }
                 return Poll::Ready(Ok(event));
             }
-            if let Some(end) = state.end {
+            if let Some(end) = state.end_reason {
                 return Poll::Ready(Err(end));
             }
             if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
@@ -123,7 +124,7 @@ impl EventQueue {
     /// Whether [`Self::next`] would wait.
     pub fn is_idle(&self) -> bool {
         let state = self.state();
-        state.queue.is_empty() && state.end.is_none()
+        state.queue.is_empty() && state.end_reason.is_none()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     fn queued_event(index: u64, bytes: usize) -> QueuedEvent {
-        QueuedEvent { index, line: EventJson::Encoded(vec![b'x'; bytes].into()) }
+        QueuedEvent { index, json: EventJson::Encoded(vec![b'x'; bytes].into()) }
     }
 
     #[tokio::test]

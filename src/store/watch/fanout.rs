@@ -8,14 +8,16 @@ use super::hub::WatcherHub;
 use crate::keyspace::AppliedChange;
 use crate::store::metrics::counters::StoreMetrics;
 
-/// Approximate limit on queued events. An empty queue accepts a batch of any size.
+/// Approximate limit on the total size of the events waiting for delivery to watchers. An empty queue accepts a batch of
+/// any size.
 const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
-/// If there are no watchers, event batches up to this size are dropped on the calling thread. Larger batches are slow to
-/// free, so they are dropped on the fan-out thread.
+/// Largest event batch that the calling thread frees itself when there are no watchers. Freeing a larger batch is slow,
+/// so that work is left to the event delivery thread.
 const MAX_INLINE_DROP_BYTES: u64 = 64 << 10;
 
-/// Handle to the fan-out thread. Accepts events in apply order and never waits for watchers.
+/// Handle to the thread that delivers events to watchers. Events must be sent in the order in which they were applied.
+/// Sending never waits for a watcher.
 #[derive(Debug)]
 pub struct WatchEventFanout {
     hub: Arc<WatcherHub>,
@@ -26,14 +28,13 @@ pub struct WatchEventFanout {
 #[derive(Debug)]
 pub struct EventBatch {
     pub changes: Vec<AppliedChange>,
-    /// Position among the events at which a backup restore replaced the keyspace; `None` if the batch contains no
-    /// restore.
-    pub replaced_after: Option<usize>,
+    /// If this log entry restored a backup, the number of its events that happened before the restore. Otherwise `None`.
+    pub events_before_restore: Option<usize>,
 }
 
 impl EventBatch {
     fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.replaced_after.is_none()
+        self.changes.is_empty() && self.events_before_restore.is_none()
     }
 
     fn approx_bytes(&self) -> u64 {
@@ -42,8 +43,10 @@ impl EventBatch {
 
     /// Delivers the events in order and returns the number of deliveries.
     fn publish(&self, hub: &WatcherHub) -> u64 {
-        let Some(replaced_after) = self.replaced_after else { return hub.publish(&self.changes) };
-        let (before, after) = self.changes.split_at(replaced_after);
+        let Some(events_before_restore) = self.events_before_restore else {
+            return hub.publish(&self.changes);
+        };
+        let (before, after) = self.changes.split_at(events_before_restore);
         let deliveries = hub.publish(before);
         hub.close_all();
         deliveries + hub.publish(after)
@@ -55,9 +58,10 @@ enum FanoutItem {
     /// Events and their approximate size in bytes.
     Batch(EventBatch, u64),
     /// A snapshot with this store index was installed.
-    Replaced(u64),
-    /// Events were skipped because the queue was full. `replaced` is set if they included a restore.
-    Gap { replaced: bool },
+    SnapshotInstalled(u64),
+    /// Marks a point at which events were dropped because the queue was full. `includes_restore` is set if a backup
+    /// restore was among the dropped events.
+    Gap { includes_restore: bool },
 }
 
 #[derive(Debug, Default)]
@@ -70,20 +74,21 @@ struct FanoutQueue {
 struct FanoutState {
     items: VecDeque<FanoutItem>,
     bytes: u64,
-    ended: bool,
+    is_closed: bool,
     /// The fan-out thread has panicked.
-    failed: bool,
+    thread_panicked: bool,
 }
 
 impl FanoutState {
-    /// Queues a batch, or records a gap if the queue is full.
+    /// Queues a batch of events. If the queue is full, drops the batch and queues a marker for the missing events
+    /// instead.
     fn add(&mut self, batch: EventBatch, batch_bytes: u64) {
         // Stop the node, or watchers would silently keep stale data.
-        assert!(!self.failed, "the watch fan-out thread panicked");
-        if let Some(FanoutItem::Gap { replaced }) = self.items.back_mut() {
-            *replaced |= batch.replaced_after.is_some();
+        assert!(!self.thread_panicked, "the watch fan-out thread panicked");
+        if let Some(FanoutItem::Gap { includes_restore }) = self.items.back_mut() {
+            *includes_restore |= batch.events_before_restore.is_some();
         } else if self.bytes > 0 && self.bytes + batch_bytes > MAX_QUEUED_BYTES {
-            self.items.push_back(FanoutItem::Gap { replaced: batch.replaced_after.is_some() });
+            self.items.push_back(FanoutItem::Gap { includes_restore: batch.events_before_restore.is_some() });
         } else {
             self.bytes += batch_bytes;
             self.items.push_back(FanoutItem::Batch(batch, batch_bytes));
@@ -106,7 +111,7 @@ impl FanoutQueue {
                 }
                 return Some(item);
             }
-            if state.ended {
+            if state.is_closed {
                 return None;
             }
             state = self.not_empty.wait(state).expect("fan-out lock poisoned");
@@ -133,7 +138,7 @@ impl WatchEventFanout {
         let batch_bytes = batch.approx_bytes();
         if self.hub.watcher_count() == 0
             && batch_bytes <= MAX_INLINE_DROP_BYTES
-            && batch.replaced_after.is_none()
+            && batch.events_before_restore.is_none()
         {
             batch.publish(&self.hub);
             return;
@@ -142,9 +147,10 @@ impl WatchEventFanout {
         self.queue.not_empty.notify_one();
     }
 
-    /// Reports an installed snapshot at store index `index`. Watchers continue from its history.
+    /// Tells the watchers that this node has installed a Raft snapshot at store index `index`. They then read the events
+    /// that they missed from the event history.
     pub fn notify_snapshot_installed(&self, index: u64) {
-        self.queue.state().items.push_back(FanoutItem::Replaced(index));
+        self.queue.state().items.push_back(FanoutItem::SnapshotInstalled(index));
         self.queue.not_empty.notify_one();
     }
 }
@@ -158,7 +164,7 @@ impl Drop for FanoutPanicGuard<'_> {
         if std::thread::panicking()
             && let Ok(mut state) = self.0.state.lock()
         {
-            state.failed = true;
+            state.thread_panicked = true;
         }
     }
 }
@@ -167,7 +173,7 @@ impl Drop for WatchEventFanout {
     fn drop(&mut self) {
         // If the lock is poisoned the node is stopping; avoid a double panic.
         let Ok(mut state) = self.queue.state.lock() else { return };
-        state.ended = true;
+        state.is_closed = true;
         drop(state);
         self.queue.not_empty.notify_one();
     }
@@ -177,11 +183,11 @@ fn run(hub: &WatcherHub, metrics: &StoreMetrics, queue: &FanoutQueue) {
     while let Some(item) = queue.next() {
         match item {
             FanoutItem::Batch(batch, _) => metrics.events_sent.inc_by(batch.publish(hub)),
-            FanoutItem::Replaced(index) => hub.resume_after_snapshot(index),
-            FanoutItem::Gap { replaced } => {
+            FanoutItem::SnapshotInstalled(index) => hub.resume_after_snapshot(index),
+            FanoutItem::Gap { includes_restore } => {
                 metrics.fanout_overflows.inc();
                 tracing::info!("watch event queue overflowed; watchers continue from the history");
-                if replaced { hub.close_all() } else { hub.resume_after_overflow() }
+                if includes_restore { hub.close_all() } else { hub.resume_after_overflow() }
             }
         }
     }
@@ -213,8 +219,12 @@ mod tests {
         }
 
         fn watch(&self) -> Subscription {
-            let interest =
-                WatchRequest { path: b"/d".into(), recursive: true, mode: WatchMode::Stream, since: None };
+            let interest = WatchRequest {
+                path: b"/d".into(),
+                recursive: true,
+                mode: WatchMode::Stream,
+                start_index: None,
+            };
             let subscribed = self.hub.subscribe(interest, || &self.keyspace, |k| (k.history(), k.index()));
             subscribed.unwrap()
         }
@@ -224,16 +234,16 @@ mod tests {
             let command = Command::Set { key: Key::parse(b"/d/x").unwrap(), dir: false, content };
             let mut changes = Vec::new();
             self.keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
-            let batch = EventBatch { changes, replaced_after: None };
+            let batch = EventBatch { changes, events_before_restore: None };
             let batch_bytes = batch.approx_bytes();
             (batch, batch_bytes)
         }
 
         /// Delivers all queued items on the current thread.
         fn drain(&self) {
-            self.queue.state().ended = true;
+            self.queue.state().is_closed = true;
             run(&self.hub, &self.metrics, &self.queue);
-            self.queue.state().ended = false;
+            self.queue.state().is_closed = false;
         }
     }
 
@@ -278,7 +288,7 @@ mod tests {
         let mut watch = f.watch();
         for replaced_after in [None, None, Some(1)] {
             let (batch, batch_bytes) = f.write(vec![b'x'; 40 << 20]);
-            f.queue.state().add(EventBatch { replaced_after, ..batch }, batch_bytes);
+            f.queue.state().add(EventBatch { events_before_restore: replaced_after, ..batch }, batch_bytes);
         }
         f.drain();
         assert!(watch.next().await.is_ok());

@@ -8,8 +8,9 @@ use std::task::Waker;
 use super::event_queue::{EventJson, EventQueue, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
 use crate::keyspace::{AppliedChange, CommandError, History, KeyspaceEvent};
 
-/// Maximum total size of the values that one watcher reads from the event history at a time. The limit is small because
-/// each watcher encodes its own copy. An event that exceeds the limit is queued alone and encoded while it is sent.
+/// Maximum total size of the events that one watcher fetches from the event history at a time. The limit is small
+/// because each watcher encodes its own copy of these events. A single event above the limit is still delivered, by
+/// encoding it piece by piece.
 const MAX_HISTORY_CHUNK_BYTES: usize = 64 << 10;
 
 /// Determines when a watch ends.
@@ -17,7 +18,7 @@ const MAX_HISTORY_CHUNK_BYTES: usize = 64 << 10;
 pub enum WatchMode {
     /// Ends after one event.
     One,
-    /// Ends after the first event and any that are already queued.
+    /// The watch waits for at least one event, delivers all available events, and then ends.
     Burst,
     /// Stays open indefinitely.
     Stream,
@@ -29,12 +30,12 @@ pub struct WatchRequest {
     pub recursive: bool,
     pub mode: WatchMode,
     /// First index to watch; `None` or 0 means the next change.
-    pub since: Option<u64>,
+    pub start_index: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum SubscribeError {
-    /// The requested events have left the history.
+    /// The requested events are too old and have been dropped from the event history.
     Cleared(CommandError),
     /// The watch limit is reached. Holds the current number of watches.
     Full(u64),
@@ -56,8 +57,8 @@ pub struct Subscription {
     path: Arc<[u8]>,
     recursive: bool,
     mode: WatchMode,
-    /// Lowest index not yet delivered.
-    next: u64,
+    /// Store index from which this watch still needs events.
+    next_index: u64,
     stage: SubscriptionStage,
     /// Whether this watch counts toward the node's limit on open watches. It is `false` if the watch was answered
     /// immediately from the event history.
@@ -67,25 +68,26 @@ pub struct Subscription {
 /// Source of a watch's next event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SubscriptionStage {
-    /// Reads from the history.
+    /// The watch is catching up by reading past events from the event history.
     Behind,
-    /// Receives new events, registered under this watcher id.
+    /// The watch receives new events as they happen. Holds the watcher's id in the [`WatcherHub`].
     Live(u64),
-    /// Needs no more events.
+    /// The watch wants only one event, and that event is already queued.
     Done,
 }
 
 impl Subscription {
-    /// Waits for the next event. Must not be called while [`Self::is_behind`].
+    /// Waits for the next event. Must not be called while [`Self::is_behind`] is true.
     ///
     /// # Errors
-    /// The reason why the queue ended. After `ContinueFromHistory` the watch is behind and can continue.
+    /// Returns the reason why event delivery stopped. After `ContinueFromHistory`, call [`WatcherHub::advance`] to
+    /// resume the watch.
     pub async fn next(&mut self) -> Result<QueuedEvent, WatchEndReason> {
         let received = self.queue.next().await;
         match &received {
-            Ok(received) => self.next = self.next.max(received.index + 1),
+            Ok(received) => self.next_index = self.next_index.max(received.index + 1),
             Err(WatchEndReason::ContinueFromHistory(received)) => {
-                self.next = self.next.max(received + 1);
+                self.next_index = self.next_index.max(received + 1);
                 self.queue = Arc::default();
                 self.stage = SubscriptionStage::Behind;
             }
@@ -99,12 +101,12 @@ impl Subscription {
         self.stage == SubscriptionStage::Behind && self.queue.is_empty()
     }
 
-    /// Returns whether this node skipped the watch's next event by installing a Raft snapshot instead of applying the
-    /// log.
-    pub fn skipped_by_snapshot(&self) -> bool {
+    /// Returns whether the next store index that this watch needs is one that the node never applied. This happens when
+    /// the node catches up from a Raft snapshot instead of the log.
+    pub fn next_index_skipped_by_snapshot(&self) -> bool {
         let [after, until] =
             [&self.hub.snapshot_gap_start, &self.hub.snapshot_gap_end].map(|at| at.load(Ordering::Relaxed));
-        self.next > after && self.next <= until
+        self.next_index > after && self.next_index <= until
     }
 
     /// Returns the store index up to which this watch has received all its events. Returns `None` if events are still
@@ -114,10 +116,10 @@ impl Subscription {
         // in the queue yet.
         let _state = self.hub.state();
         let is_idle = matches!(self.stage, SubscriptionStage::Live(_)) && self.queue.is_idle();
-        is_idle.then(|| self.hub.published_index.load(Ordering::Relaxed).max(self.next - 1))
+        is_idle.then(|| self.hub.published_index.load(Ordering::Relaxed).max(self.next_index - 1))
     }
 
-    /// Whether the event just taken completes the watch.
+    /// Returns whether the watch should end after the event that [`Self::next`] returned last.
     pub fn is_complete(&self) -> bool {
         match self.mode {
             WatchMode::One => true,
@@ -134,7 +136,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         if self.counts_toward_limit {
-            self.hub.watches.fetch_sub(1, Ordering::Relaxed);
+            self.hub.open_watch_count.fetch_sub(1, Ordering::Relaxed);
         }
         let SubscriptionStage::Live(id) = self.stage else { return };
         // If the lock is poisoned the node is stopping; avoid a double panic.
@@ -142,7 +144,7 @@ impl Drop for Subscription {
         let Some(watchers) = state.watchers.get_mut(&self.path) else { return };
         // The hub may have removed the watcher after its last event.
         if watchers.remove(&id).is_some() {
-            self.hub.count.fetch_sub(1, Ordering::Relaxed);
+            self.hub.live_watcher_count.fetch_sub(1, Ordering::Relaxed);
         }
         if watchers.is_empty() {
             state.watchers.remove(&self.path);
@@ -150,23 +152,23 @@ impl Drop for Subscription {
     }
 }
 
-/// All watchers of this node.
+/// Registry of all watchers on this node.
 ///
-/// Lock order: the hub's lock before the state machine's. Registration takes both in this order; publishers must not
-/// hold the state machine's lock.
+/// Code that needs both this registry's lock and the state machine's lock must take the registry's lock first. Events
+/// must therefore never be published while the state machine is locked.
 #[derive(Debug)]
 pub struct WatcherHub {
     state: Mutex<HubState>,
-    /// Number of registered watchers; modified only under the lock.
-    count: AtomicU64,
+    /// Number of watchers that receive live events. Modified only while the `state` mutex is held.
+    live_watcher_count: AtomicU64,
     /// Number of open watches, including those still reading the history.
-    watches: AtomicU64,
+    open_watch_count: AtomicU64,
     /// Maximum number of open watches.
-    limit: u64,
-    /// Store index of the last published event.
+    max_watches: u64,
+    /// Store index of the last event that was dispatched to the watchers.
     published_index: AtomicU64,
-    /// Start (exclusive) of the range of store indexes that this node skipped when it last installed a Raft snapshot.
-    /// `snapshot_gap_end` is the inclusive end.
+    /// Store index of the last event before this node most recently installed a Raft snapshot. The node skipped the
+    /// events after this index, up to and including `snapshot_gap_end`.
     snapshot_gap_start: AtomicU64,
     snapshot_gap_end: AtomicU64,
 }
@@ -182,30 +184,32 @@ struct HubState {
 struct Watcher {
     recursive: bool,
     stream: bool,
-    since: u64,
+    start_index: u64,
     queue: Arc<EventQueue>,
 }
 
-/// Delivery of one event. It is encoded once, when the first matching watcher is found.
+/// State for delivering one event to all matching watchers. The event is encoded only once, when the first match is
+/// found.
 struct EventDelivery<'a> {
     event: &'a KeyspaceEvent,
     encoded: Option<QueuedEvent>,
-    /// Tasks to wake after the lock is released.
-    wake: &'a mut Vec<Waker>,
+    /// Wakers of the watchers that received the event. They are woken after the [`WatcherHub`] is unlocked.
+    wakers: &'a mut Vec<Waker>,
     /// Number of watchers notified.
-    notified: u64,
-    /// Number of watchers unregistered.
-    removed: u64,
+    notified_count: u64,
+    /// Number of watchers that were unregistered during this delivery, because they had finished or their queue was
+    /// full.
+    removed_count: u64,
 }
 
 impl<'a> EventDelivery<'a> {
-    fn new(event: &'a KeyspaceEvent, wake: &'a mut Vec<Waker>) -> Self {
-        Self { event, encoded: None, wake, notified: 0, removed: 0 }
+    fn new(event: &'a KeyspaceEvent, wakers: &'a mut Vec<Waker>) -> Self {
+        Self { event, encoded: None, wakers, notified_count: 0, removed_count: 0 }
     }
 }
 
 fn encode_event(event: &KeyspaceEvent) -> QueuedEvent {
-    QueuedEvent { index: event.index, line: EventJson::Encoded(event.to_json_line().into()) }
+    QueuedEvent { index: event.index, json: EventJson::Encoded(event.to_json_line().into()) }
 }
 
 impl HubState {
@@ -219,16 +223,16 @@ impl HubState {
         let Some(watchers) = self.watchers.get_mut(path) else { return };
         let before = watchers.len();
         watchers.retain(|_, watcher| {
-            if delivery.event.index < watcher.since || !predicate(watcher) {
+            if delivery.event.index < watcher.start_index || !predicate(watcher) {
                 return true;
             }
             let queued = delivery.encoded.get_or_insert_with(|| encode_event(delivery.event));
             let (waker, is_open) = watcher.queue.push(queued, !watcher.stream);
-            delivery.wake.extend(waker);
-            delivery.notified += 1;
+            delivery.wakers.extend(waker);
+            delivery.notified_count += 1;
             is_open
         });
-        delivery.removed += (before - watchers.len()) as u64;
+        delivery.removed_count += (before - watchers.len()) as u64;
         if watchers.is_empty() {
             self.watchers.remove(path);
         }
@@ -248,7 +252,7 @@ impl HubState {
                 }
             }
         }
-        for removed_key in &change.removed {
+        for removed_key in &change.removed_descendants {
             self.notify(removed_key.as_bytes(), delivery, |_| true);
         }
     }
@@ -259,9 +263,9 @@ impl WatcherHub {
     pub fn new(limit: u64) -> Self {
         Self {
             state: Mutex::default(),
-            count: AtomicU64::new(0),
-            watches: AtomicU64::new(0),
-            limit,
+            live_watcher_count: AtomicU64::new(0),
+            open_watch_count: AtomicU64::new(0),
+            max_watches: limit,
             published_index: AtomicU64::new(0),
             snapshot_gap_start: AtomicU64::new(0),
             snapshot_gap_end: AtomicU64::new(0),
@@ -273,7 +277,7 @@ impl WatcherHub {
     }
 
     pub fn watcher_count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
+        self.live_watcher_count.load(Ordering::Relaxed)
     }
 
     /// Starts a watch. The watch counts toward the limit on open watches until it is dropped, unless it is answered
@@ -287,7 +291,7 @@ impl WatcherHub {
         read: impl Fn() -> R,
         view: impl Fn(&R) -> (&History, u64),
     ) -> Result<Subscription, SubscribeError> {
-        let WatchRequest { path, recursive, mode, since } = request;
+        let WatchRequest { path, recursive, mode, start_index } = request;
         let index = view(&read()).1;
         let mut subscription = Subscription {
             index,
@@ -296,14 +300,14 @@ impl WatcherHub {
             path: path.into(),
             recursive,
             mode,
-            next: since.filter(|since| *since > 0).unwrap_or(index + 1),
+            next_index: start_index.filter(|start_index| *start_index > 0).unwrap_or(index + 1),
             stage: SubscriptionStage::Behind,
             counts_toward_limit: false,
         };
         self.advance(&mut subscription, read, view)?;
         if subscription.stage != SubscriptionStage::Done {
-            let increment = |count| Some(count + 1).filter(|count| *count <= self.limit);
-            self.watches
+            let increment = |count| Some(count + 1).filter(|count| *count <= self.max_watches);
+            self.open_watch_count
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
                 .map_err(SubscribeError::Full)?;
             subscription.counts_toward_limit = true;
@@ -311,8 +315,8 @@ impl WatcherHub {
         Ok(subscription)
     }
 
-    /// Queues a lagging subscription's next events from the history, or registers it for new events once it has caught
-    /// up. Fails if its events have left the history.
+    /// Helps a watch catch up by queuing its next events from the event history. If there are no more past events,
+    /// registers the watch for live events. Fails if the history has already dropped events that the watch needs.
     pub fn advance<R>(
         &self,
         subscription: &mut Subscription,
@@ -329,7 +333,7 @@ impl WatcherHub {
             // delivery.
             let replica = read();
             let (history, index) = view(&replica);
-            let Subscription { path, recursive, next, .. } = &*subscription;
+            let Subscription { path, recursive, next_index: next, .. } = &*subscription;
             if *next > index {
                 break (state, replica);
             }
@@ -337,17 +341,17 @@ impl WatcherHub {
             // queues it without holding the locks.
             let found = history.next_event(path, *recursive, *next, index);
             if found.map_err(|error| CommandError { error, index })?.is_none() {
-                subscription.next = index + 1;
+                subscription.next_index = index + 1;
                 break (state, replica);
             }
         };
         state.last_watcher_id += 1;
         let id = state.last_watcher_id;
-        let Subscription { recursive, mode, next: since, .. } = *subscription;
+        let Subscription { recursive, mode, next_index: start_index, .. } = *subscription;
         let stream = mode != WatchMode::One;
-        let watcher = Watcher { recursive, stream, since, queue: subscription.queue.clone() };
+        let watcher = Watcher { recursive, stream, start_index, queue: subscription.queue.clone() };
         state.watchers.entry(subscription.path.clone()).or_default().insert(id, watcher);
-        self.count.fetch_add(1, Ordering::Relaxed);
+        self.live_watcher_count.fetch_add(1, Ordering::Relaxed);
         subscription.stage = SubscriptionStage::Live(id);
         Ok(())
     }
@@ -362,17 +366,17 @@ impl WatcherHub {
         let (history, index) = {
             let replica = read();
             let (history, index) = view(&replica);
-            if subscription.next > index {
+            if subscription.next_index > index {
                 return Ok(());
             }
-            (history.clone_since(subscription.next), index)
+            (history.clone_since(subscription.next_index), index)
         };
         let (mut events, mut bytes) = (0, 0);
-        while subscription.stage == SubscriptionStage::Behind && subscription.next <= index {
-            let Subscription { path, recursive, next, .. } = &*subscription;
+        while subscription.stage == SubscriptionStage::Behind && subscription.next_index <= index {
+            let Subscription { path, recursive, next_index: next, .. } = &*subscription;
             let found = history.next_event(path, *recursive, *next, index);
             let Some(event) = found.map_err(|error| CommandError { error, index })? else {
-                subscription.next = index + 1;
+                subscription.next_index = index + 1;
                 return Ok(());
             };
             events += 1;
@@ -381,13 +385,13 @@ impl WatcherHub {
                 return Ok(());
             }
             let queued = match event.value_bytes() > MAX_HISTORY_CHUNK_BYTES {
-                true => QueuedEvent { index: event.index, line: EventJson::Lazy(event.clone()) },
+                true => QueuedEvent { index: event.index, json: EventJson::Lazy(event.clone()) },
                 false => encode_event(&event),
             };
             let is_last = subscription.mode == WatchMode::One;
             let (_, is_open) = subscription.queue.push(&queued, is_last);
             assert_ne!(is_open, is_last, "the event queue must hold one pass over the history");
-            subscription.next = event.index + 1;
+            subscription.next_index = event.index + 1;
             if is_last {
                 subscription.stage = SubscriptionStage::Done;
             }
@@ -404,31 +408,33 @@ impl WatcherHub {
             self.published_index.fetch_max(last.event.index, Ordering::Relaxed);
             return 0;
         }
-        let mut wake = Vec::new();
+        let mut wakers = Vec::new();
         let mut deliveries = 0;
         let mut state = self.state();
         for change in changes {
             let event = &*change.event;
             self.published_index.fetch_max(event.index, Ordering::Relaxed);
-            if event.silent {
+            if event.is_ttl_refresh {
                 continue;
             }
-            let mut delivery = EventDelivery::new(event, &mut wake);
+            let mut delivery = EventDelivery::new(event, &mut wakers);
             state.publish(change, &mut delivery);
-            deliveries += delivery.notified;
-            self.count.fetch_sub(delivery.removed, Ordering::Relaxed);
+            deliveries += delivery.notified_count;
+            self.live_watcher_count.fetch_sub(delivery.removed_count, Ordering::Relaxed);
         }
         drop(state);
-        wake.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
         deliveries
     }
 
-    /// Ends all watches after a restore. Clients that resume get a "history cleared" error and must read again.
+    /// Ends all watches after a backup has been restored. A client that resumes its watch gets a "history cleared" error
+    /// and must read its keys again.
     pub fn close_all(&self) {
         self.end_all_watches(WatchEndReason::Closed, self.state());
     }
 
-    /// Makes all watchers continue from the history after events were skipped.
+    /// Makes all watchers catch up from the event history. Called after the delivery queue has overflowed and dropped
+    /// events.
     pub fn resume_after_overflow(&self) {
         let state = self.state();
         self.end_all_watches(
@@ -437,7 +443,8 @@ impl WatcherHub {
         );
     }
 
-    /// Makes all watchers continue from the history of a snapshot installed at `index`.
+    /// Makes all watchers catch up from the event history. Called after this node has installed a Raft snapshot at store
+    /// index `index`.
     pub fn resume_after_snapshot(&self, index: u64) {
         let state = self.state();
         let last_published = self.published_index.fetch_max(index, Ordering::Relaxed);
@@ -448,13 +455,13 @@ impl WatcherHub {
 
     /// Unregisters all watchers and ends their queues with `end`.
     fn end_all_watches(&self, end: WatchEndReason, mut state: MutexGuard<'_, HubState>) {
-        let mut wake = Vec::new();
+        let mut wakers = Vec::new();
         for watcher in state.watchers.drain().flat_map(|(_, watchers)| watchers.into_values()) {
-            wake.extend(watcher.queue.end(end));
+            wakers.extend(watcher.queue.end(end));
         }
-        self.count.store(0, Ordering::Relaxed);
+        self.live_watcher_count.store(0, Ordering::Relaxed);
         drop(state);
-        wake.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -497,7 +504,7 @@ mod tests {
 
         fn watch(&self, path: &str, recursive: bool, stream: bool, since: Option<u64>) -> Subscription {
             let mode = if stream { WatchMode::Stream } else { WatchMode::One };
-            let request = WatchRequest { path: path.into(), recursive, mode, since };
+            let request = WatchRequest { path: path.into(), recursive, mode, start_index: since };
             let keyspace = &self.keyspace;
             self.hub.subscribe(request, || keyspace, |k| (k.history(), k.index())).unwrap()
         }
@@ -631,10 +638,10 @@ mod tests {
             while let Some(queued) = stream.next().now_or_never() {
                 let queued = queued.unwrap();
                 deliveries.push(queued.index);
-                bytes += queued.line.size();
+                bytes += queued.json.size();
                 events += 1;
-                let is_small = queued.line.size() < MAX_HISTORY_CHUNK_BYTES + 1000;
-                assert!(is_small || matches!(queued.line, EventJson::Lazy(_)), "it is in memory once");
+                let is_small = queued.json.size() < MAX_HISTORY_CHUNK_BYTES + 1000;
+                assert!(is_small || matches!(queued.json, EventJson::Lazy(_)), "it is in memory once");
             }
             if events == 0 {
                 break;
@@ -657,8 +664,12 @@ mod tests {
         let behind = f.watch("/a", false, true, Some(1));
         let mut once = f.watch("/a", false, false, None);
         f.set("/a");
-        let request =
-            WatchRequest { path: b"/a".to_vec(), recursive: false, mode: WatchMode::Stream, since: Some(1) };
+        let request = WatchRequest {
+            path: b"/a".to_vec(),
+            recursive: false,
+            mode: WatchMode::Stream,
+            start_index: Some(1),
+        };
         let again = || f.hub.subscribe(request.clone(), || &f.keyspace, |k| (k.history(), k.index()));
         assert_eq!(f.hub.watcher_count(), 0, "nobody waits");
         assert_eq!(again().unwrap_err(), SubscribeError::Full(2));
@@ -670,7 +681,7 @@ mod tests {
         assert_eq!(indexes(&mut once), [2]);
         drop(once);
         assert!(again().is_ok());
-        let cleared = WatchRequest { since: Some(1), ..request.clone() };
+        let cleared = WatchRequest { start_index: Some(1), ..request.clone() };
         let empty = History::new(5_u64.into());
         assert!(matches!(
             f.hub.subscribe(cleared, || &empty, |empty| (empty, 900)),
@@ -678,7 +689,7 @@ mod tests {
         ));
         assert!(again().is_ok(), "a rejected watch holds no slot");
         drop(behind);
-        assert_eq!(f.hub.watches.load(Ordering::Relaxed), 0);
+        assert_eq!(f.hub.open_watch_count.load(Ordering::Relaxed), 0);
     }
 
     #[test]
@@ -686,7 +697,7 @@ mod tests {
         let f = Fixture::new();
         let watches: Vec<Subscription> = (0..100).map(|_| f.watch("/a", false, false, None)).collect();
         let request =
-            WatchRequest { path: b"/a".to_vec(), recursive: false, mode: WatchMode::One, since: None };
+            WatchRequest { path: b"/a".to_vec(), recursive: false, mode: WatchMode::One, start_index: None };
         let again = || f.hub.subscribe(request.clone(), || &f.keyspace, |k| (k.history(), k.index()));
         assert_eq!(again().unwrap_err(), SubscribeError::Full(100));
         drop(watches);
@@ -748,7 +759,7 @@ mod tests {
             f.set("/a");
         }
         assert_eq!(indexes(&mut good), [2, 3, 4]);
-        assert!(!slow.skipped_by_snapshot() && !good.skipped_by_snapshot());
+        assert!(!slow.next_index_skipped_by_snapshot() && !good.next_index_skipped_by_snapshot());
         // The node misses more events than the history holds.
         let key = Key::parse(b"/a").unwrap();
         let set = Command::Set { key, dir: false, content: WriteContent::default() };
@@ -757,9 +768,9 @@ mod tests {
         }
         f.hub.resume_after_snapshot(f.keyspace.index());
         assert_eq!(take(&mut good), Some(Err(WatchEndReason::ContinueFromHistory(4))));
-        assert!(good.skipped_by_snapshot());
+        assert!(good.next_index_skipped_by_snapshot());
         assert_eq!(take(&mut slow), Some(Ok(2)));
-        assert!(!slow.skipped_by_snapshot(), "the watcher still has queued events");
+        assert!(!slow.next_index_skipped_by_snapshot(), "the watcher still has queued events");
     }
 
     #[test]

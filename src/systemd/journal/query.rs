@@ -12,8 +12,8 @@ use super::wakeup::{self, JournalWaker};
 use crate::ids::UnitName;
 use crate::systemd::boot_id;
 
-/// Size above which a journal entry is skipped. Lines of service output have at most 48 KiB (`LineMax=` in
-/// journald.conf(5)).
+/// Journal entries larger than this are skipped. Normal service output stays well below this size, because journald
+/// splits lines at 48 KiB (`LineMax=` in journald.conf(5)).
 const MAX_ENTRY_BYTES: u64 = 1 << 20;
 
 /// Fields included in JSON entries.
@@ -44,7 +44,7 @@ pub enum JournalReadMode {
     Once,
     /// Existing and new entries, as JSON.
     Follow,
-    /// A format for journalctl's `--output=`, and whether to follow.
+    /// Entries in the given journalctl `--output=` format. If the flag is true, new entries are streamed too.
     Formatted(String, bool),
 }
 
@@ -67,7 +67,7 @@ pub struct JournalEntries {
     partial_entry: Vec<u8>,
     last_cursor: Option<String>,
     /// Cursor of an entry to omit, because the caller received it in an earlier query.
-    skip: Option<String>,
+    cursor_to_skip: Option<String>,
     _waker: Option<Arc<JournalWaker>>,
 }
 
@@ -97,8 +97,8 @@ impl JournalQuery {
         }
         // Use `--cursor` and skip that entry here. Before systemd 254, `--after-cursor` drops the first matching entry
         // even if the cursor belongs to another unit's entry.
-        let skip = self.after.clone().filter(|_| output_mode == "json" && self.lines.is_none());
-        let option = if skip.is_some() { "--cursor" } else { "--after-cursor" };
+        let cursor_to_skip = self.after.clone().filter(|_| output_mode == "json" && self.lines.is_none());
+        let option = if cursor_to_skip.is_some() { "--cursor" } else { "--after-cursor" };
         command.args(self.after.as_ref().map(|cursor| format!("{option}={cursor}")));
         let mut waker = None;
         if follows {
@@ -107,7 +107,7 @@ impl JournalQuery {
                 command.arg("--no-tail");
             }
             let machine_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
-            match wakeup::prepare_follow(machine_id.trim()) {
+            match wakeup::prepare_follow_directory(machine_id.trim()) {
                 Ok((directory, shared_waker)) => {
                     command.arg(format!("--directory={}", directory.display()));
                     waker = Some(shared_waker);
@@ -126,7 +126,7 @@ impl JournalQuery {
             lines,
             partial_entry: Vec::new(),
             last_cursor: None,
-            skip,
+            cursor_to_skip,
             _waker: waker,
         })
     }
@@ -179,7 +179,7 @@ impl JournalEntries {
             }
             let line = std::mem::take(&mut self.partial_entry);
             if let Ok(EntryCursor { cursor }) = serde_json::from_slice(&line) {
-                if self.skip.as_ref() == Some(&cursor) {
+                if self.cursor_to_skip.as_ref() == Some(&cursor) {
                     continue;
                 }
                 self.last_cursor = Some(cursor);
@@ -189,7 +189,7 @@ impl JournalEntries {
     }
 
     /// Returns whether another complete entry is buffered.
-    pub fn has_more(&self) -> bool {
+    pub fn has_buffered_entry(&self) -> bool {
         self.lines.buffer().contains(&b'\n')
     }
 

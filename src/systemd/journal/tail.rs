@@ -32,7 +32,7 @@ pub async fn last_lines(unit: &UnitName) -> Vec<String> {
 }
 
 /// Syncs the journal and returns the last lines from the unit's processes, without systemd's own messages.
-pub async fn last_output(unit: &UnitName) -> Vec<String> {
+pub async fn last_process_output(unit: &UnitName) -> Vec<String> {
     sync_journal().await;
     read_tail(&[&format!("_SYSTEMD_UNIT={unit}")]).await
 }
@@ -50,19 +50,18 @@ async fn read_unit_tail(unit: &UnitName) -> Vec<String> {
     read_tail(&["--unit", unit.as_str()]).await
 }
 
-/// Returns the last journal lines of the current boot. The parameter `such` holds the journalctl arguments that filter
-/// them.
-async fn read_tail(such: &[&str]) -> Vec<String> {
+/// Returns the last journal lines of the current boot that match the journalctl arguments `filter_args`.
+async fn read_tail(filter_args: &[&str]) -> Vec<String> {
     // Pass the boot id explicitly: in a container, a sandboxed service sees a different one than systemd.
     let boot = boot_id().unwrap_or_default().replace('-', "");
     let boot = format!("--boot={boot}");
     let mut journal = Command::new("journalctl");
-    journal.args([&boot, "--quiet", "--no-pager", "--output=cat", "--lines", TAIL_LINES]).args(such);
+    journal.args([&boot, "--quiet", "--no-pager", "--output=cat", "--lines", TAIL_LINES]).args(filter_args);
     let read = journal.stdin(Stdio::null()).kill_on_drop(true).output();
     match tokio::time::timeout(JOURNALCTL_TIMEOUT, read).await {
         Ok(Ok(output)) => sanitize_lines(&String::from_utf8_lossy(&output.stdout)),
         Ok(Err(error)) => {
-            tracing::debug!(filter = ?such, %error, "cannot read a unit's last journal lines");
+            tracing::debug!(filter = ?filter_args, %error, "cannot read a unit's last journal lines");
             Vec::new()
         }
         Err(_) => Vec::new(),

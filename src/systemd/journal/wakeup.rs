@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use tokio_util::task::AbortOnDropHandle;
 
-/// Directory that `journalctl --follow` is told to read. The agent can write to it.
+/// Directory with symlinks to the journals, from which `journalctl --follow` reads. The agent touches a file in it to
+/// make journalctl check for new entries.
 const FOLLOW_DIR: &str = "/run/muster/journal";
 
 /// The persistent and the volatile journal. Each has a subdirectory named after the machine id.
@@ -34,7 +35,7 @@ pub(super) struct JournalWaker {
 /// # Errors
 /// The directory cannot be created, or no journal exists. journalctl can then still follow the journal directly, at a
 /// higher latency.
-pub(super) fn prepare_follow(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
+pub(super) fn prepare_follow_directory(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
     static BELL: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
     let directory = Path::new(FOLLOW_DIR);
     let mut shared = BELL.lock().expect("journal waker lock poisoned");

@@ -11,7 +11,7 @@ use rcgen::{
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::trusted_authorities::{COMMON_NAME_PREFIX, find_key};
+use super::trusted_authorities::{CA_COMMON_NAME_PREFIX, find_private_key};
 use super::{AuthorityError, CertificateSubject, PrivateKey, SigningRequest};
 use crate::ids::AdmissionId;
 use crate::trust::fingerprint::Fingerprint;
@@ -39,10 +39,10 @@ impl CertificateAuthority {
     /// Creates a CA that is valid for ten years from `now`.
     pub fn create(now: Timestamp) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
-        let mut params = base_params(now, CA_LIFETIME)?;
+        let mut params = base_certificate_params(now, CA_LIFETIME)?;
         // A random suffix distinguishes the old and the new CA during a rotation.
         let number: [u8; 4] = random_bytes()?;
-        let name = format!("{COMMON_NAME_PREFIX}{:08x}", u32::from_be_bytes(number));
+        let name = format!("{CA_COMMON_NAME_PREFIX}{:08x}", u32::from_be_bytes(number));
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -50,11 +50,12 @@ impl CertificateAuthority {
         Self::from_pem(&certificate.pem(), &[key])
     }
 
-    /// Loads the signing CA, which is the first in `certificates` (PEM). Its private key must be in `keys`.
+    /// Loads a CA from the first certificate in the PEM text `certificates`. `keys` must contain the matching private
+    /// key.
     pub fn from_pem(certificates: &str, keys: &[PrivateKey]) -> Result<Self, AuthorityError> {
         let first = pem::parse_certificates(certificates).and_then(|all| all.into_iter().next());
         let certificate = first.ok_or(AuthorityError::Certificate)?;
-        let key = find_key(&certificate, keys)?
+        let key = find_private_key(&certificate, keys)?
             .ok_or(AuthorityError::NoKey(Fingerprint::from_der(&certificate)))?;
         let (_, parsed) = X509Certificate::from_der(&certificate).map_err(|_| AuthorityError::Certificate)?;
         let to_timestamp = |time: x509_parser::time::ASN1Time| {
@@ -104,7 +105,7 @@ impl CertificateAuthority {
         }
         // A certificate must not outlive its CA.
         let remaining = Duration::try_from(now.duration_until(until)).unwrap_or_default();
-        let mut params = base_params(now, CERTIFICATE_LIFETIME.min(remaining))?;
+        let mut params = base_certificate_params(now, CERTIFICATE_LIFETIME.min(remaining))?;
         params.distinguished_name.push(DnType::CommonName, subject.common_name()?);
         params.distinguished_name.push(DnType::OrganizationalUnitName, admission_id.to_string());
         params.subject_alt_names = subject.alternative_names()?;
@@ -124,13 +125,14 @@ impl fmt::Debug for CertificateAuthority {
     }
 }
 
-/// Generates the random id for a machine's or user's first certificate. Renewed certificates keep this id.
+/// Generates a random admission id. This id is shared by a machine's or user's first certificate and all its renewals,
+/// so that they can be revoked together.
 pub fn new_admission_id() -> Result<AdmissionId, AuthorityError> {
     random_bytes().map(|bytes| AdmissionId::new(u64::from_be_bytes(bytes)))
 }
 
 /// Returns certificate parameters with a validity period and a random serial number.
-fn base_params(now: Timestamp, lifetime: Duration) -> Result<CertificateParams, AuthorityError> {
+fn base_certificate_params(now: Timestamp, lifetime: Duration) -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::default();
     let since_1970 = Duration::from_secs(now.as_second().try_into().unwrap_or_default());
     params.not_before = date_time_ymd(1970, 1, 1) + since_1970.saturating_sub(CLOCK_SKEW_ALLOWANCE);

@@ -26,7 +26,8 @@ impl PrivateKey {
             .map_err(AuthorityError::Key)
     }
 
-    /// Parses all keys in `pem`, which may be empty. During a CA rotation there are two.
+    /// Parses all private keys in the text `pem`. An empty text gives an empty list. The CA's key file holds two keys
+    /// during a CA rotation.
     pub fn all_from_pem(pem: &str) -> Result<Vec<Self>, AuthorityError> {
         pem.split_inclusive(PEM_END).filter(|part| part.contains(PEM_BEGIN)).map(Self::from_pem).collect()
     }

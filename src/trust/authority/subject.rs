@@ -7,7 +7,8 @@ use rcgen::SanType;
 use super::AuthorityError;
 use crate::ids::MachineId;
 
-/// DNS name in every store node's certificate, independent of its addresses.
+/// Fixed DNS name that every store node's certificate contains. Clients can verify this name regardless of the node's IP
+/// address.
 pub const STORE_DNS_NAME: &str = "store.muster.internal";
 
 /// Maximum non-loopback addresses in a node's certificate. Further addresses are omitted.
@@ -24,7 +25,8 @@ pub fn machine_dns_name(id: &MachineId) -> String {
     format!("{id}.machine.muster.internal")
 }
 
-/// Holder of a certificate. Its common name is the user name for the store's access control.
+/// The identity for which a certificate is issued. It determines the certificate's common name, which the store uses as
+/// the user name for access control.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateSubject {
     /// The agent and the other client daemons of a machine. The common name is `machine:ID`.
@@ -37,7 +39,7 @@ pub enum CertificateSubject {
         /// The node's IP addresses. Loopback is always added.
         addresses: Vec<IpAddr>,
     },
-    /// The store's `root` user. This certificate is used for commands that the Unix root user runs on a store member.
+    /// The store's `root` user. Muster commands use this identity when they run as Unix root on a store member.
     Root,
     User(String),
 }
@@ -66,7 +68,8 @@ impl CertificateSubject {
         Ok(Self::User(name.into()))
     }
 
-    /// Parses the common name of an existing certificate. `hostname` and `addresses` apply only to store nodes.
+    /// Reconstructs the subject from `name`, the common name of an existing certificate. `hostname` and `addresses` are
+    /// used only if the subject is a store node.
     pub fn from_common_name(
         name: &str,
         hostname: String,

@@ -111,7 +111,7 @@ fn first_ca_in_the_bundle_signs_with_its_matching_key() {
         let both = format!("{}{}", first.pem(), second.pem());
         let read = CertificateAuthority::from_pem(&both, &keys).unwrap();
         assert_eq!((read.fingerprint(), read.pem()), (first.fingerprint(), first.pem()));
-        let known = match_keys(&both, &keys[..1]).unwrap();
+        let known = pair_cas_with_keys(&both, &keys[..1]).unwrap();
         assert_eq!(known.iter().filter(|(_, key)| key.is_some()).count(), 1);
         let leaf = issue_certificate(first, &CertificateSubject::Root, &[]);
         assert_eq!(issuer_fingerprint(&leaf, &both), Some(first.fingerprint()));

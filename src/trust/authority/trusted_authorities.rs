@@ -8,7 +8,7 @@ use crate::trust::fingerprint::Fingerprint;
 use crate::trust::{Certificate, pem};
 
 /// Prefix of the common name of every CA that Muster creates. A random number follows.
-pub(super) const COMMON_NAME_PREFIX: &str = "Muster authority ";
+pub(super) const CA_COMMON_NAME_PREFIX: &str = "Muster authority ";
 
 /// Common names of the CAs that the cluster trusts. The first CA signs new certificates. The list is empty if
 /// certificates are managed externally.
@@ -29,19 +29,21 @@ impl TrustedAuthorities {
         self.0.is_empty()
     }
 
-    /// Returns whether the issuer of `certificate` is one of the cluster's CAs, rather than another CA that the listener
-    /// trusts. Always returns `true` if the cluster has no CA of its own.
+    /// Returns whether the issuer name in `certificate` matches one of the cluster's built-in CAs. If the cluster has no
+    /// built-in CA, returns `true` for every certificate.
     pub fn may_have_issued(&self, certificate: &Certificate) -> bool {
         self.0.is_empty() || certificate.issuer.as_ref().is_some_and(|issuer| self.0.contains(issuer))
     }
 
-    /// Whether `certificate` is from a Muster CA other than the current signing CA.
+    /// Returns whether `certificate` was issued by a CA that Muster created, but not by the CA that currently signs new
+    /// certificates.
     pub fn is_from_previous_ca(&self, certificate: &Certificate) -> bool {
         muster_issuer_name(certificate)
             .is_some_and(|issuer| self.0.first().is_some_and(|first| first != issuer))
     }
 
-    /// Whether `certificate` is from a Muster CA that the cluster does not trust. Always false if the list is empty.
+    /// Returns whether `certificate` was issued by a CA that Muster created but that this cluster does not trust. Always
+    /// returns `false` if the cluster has no built-in CA.
     pub fn is_from_removed_ca(&self, certificate: &Certificate) -> bool {
         muster_issuer_name(certificate)
             .is_some_and(|issuer| !self.0.is_empty() && !self.0.iter().any(|known| known == issuer))
@@ -51,16 +53,16 @@ impl TrustedAuthorities {
 /// Whether the first certificate in `text` (PEM) is a CA created by Muster.
 pub fn is_cluster_ca(text: &str) -> bool {
     Certificate::from_pem(text)
-        .is_ok_and(|first| first.common_name.is_some_and(|name| name.starts_with(COMMON_NAME_PREFIX)))
+        .is_ok_and(|first| first.common_name.is_some_and(|name| name.starts_with(CA_COMMON_NAME_PREFIX)))
 }
 
 /// Returns the issuer's common name if it is a CA created by Muster.
 fn muster_issuer_name(certificate: &Certificate) -> Option<&String> {
-    certificate.issuer.as_ref().filter(|issuer| issuer.starts_with(COMMON_NAME_PREFIX))
+    certificate.issuer.as_ref().filter(|issuer| issuer.starts_with(CA_COMMON_NAME_PREFIX))
 }
 
 /// Returns the private key in `keys` that matches `certificate`.
-pub(super) fn find_key<'a>(
+pub(super) fn find_private_key<'a>(
     certificate: &CertificateDer<'_>,
     keys: &'a [PrivateKey],
 ) -> Result<Option<&'a PrivateKey>, AuthorityError> {
@@ -73,13 +75,13 @@ pub(super) fn find_key<'a>(
 ///
 /// # Errors
 /// A certificate is malformed, or there is none.
-pub fn match_keys<'a>(
+pub fn pair_cas_with_keys<'a>(
     certificates: &str,
     keys: &'a [PrivateKey],
 ) -> Result<Vec<(Fingerprint, Option<&'a PrivateKey>)>, AuthorityError> {
     let all = pem::parse_certificates(certificates).filter(|all| !all.is_empty());
     let all = all.ok_or(AuthorityError::Certificate)?;
-    all.iter().map(|der| Ok((Fingerprint::from_der(der), find_key(der, keys)?))).collect()
+    all.iter().map(|der| Ok((Fingerprint::from_der(der), find_private_key(der, keys)?))).collect()
 }
 
 /// Returns the fingerprint of the CA in `authorities` that signed the first certificate in `text`. Both are PEM.

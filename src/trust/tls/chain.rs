@@ -31,8 +31,11 @@ impl KeyPurpose {
     }
 }
 
-/// Whether some chain from `leaf` through `intermediates` to one of `authorities` meets all CA constraints. The caller
-/// must already have verified that a signed chain exists. If `authorities` is empty, the constraints are not checked.
+/// Returns whether there is a certificate chain from `leaf` to one of `authorities` in which every CA meets its X.509
+/// constraints (key usage and path length). The chain may use `intermediates`.
+///
+/// This check does not replace normal chain verification, which the caller must do first. If `authorities` is empty, the
+/// constraints are not checked.
 pub fn has_valid_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -45,14 +48,19 @@ pub fn has_valid_chain(
         return false;
     }
     let is_unconstrained = |certificate: &X509Certificate<'_>| {
-        may_sign(certificate, intermediates.len()) && purpose.is_allowed_by(certificate)
+        may_act_as_ca(certificate, intermediates.len()) && purpose.is_allowed_by(certificate)
     };
     if authorities.is_empty() || intermediates.iter().chain(&authorities).all(is_unconstrained) {
         return true;
     }
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
-    ChainSearch { intermediates, authorities, purpose, checks_left: Cell::new(MAX_SIGNATURE_CHECKS) }
-        .reaches_ca(&leaf, &mut Vec::new())
+    ChainSearch {
+        intermediates,
+        authorities,
+        purpose,
+        signature_checks_left: Cell::new(MAX_SIGNATURE_CHECKS),
+    }
+    .chains_to_trusted_ca(&leaf, &mut Vec::new())
 }
 
 fn parse_certificates<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
@@ -63,7 +71,7 @@ fn parse_certificates<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<
 }
 
 /// Whether `authority` may act as a CA. `depth` is the number of intermediates between it and the leaf.
-fn may_sign(authority: &X509Certificate<'_>, depth: usize) -> bool {
+fn may_act_as_ca(authority: &X509Certificate<'_>, depth: usize) -> bool {
     let (Ok(constraints), Ok(usage)) = (authority.basic_constraints(), authority.key_usage()) else {
         return false;
     };
@@ -86,20 +94,20 @@ struct ChainSearch<'a> {
     intermediates: Vec<X509Certificate<'a>>,
     authorities: Vec<X509Certificate<'a>>,
     purpose: KeyPurpose,
-    checks_left: Cell<usize>,
+    signature_checks_left: Cell<usize>,
 }
 
 impl ChainSearch<'_> {
     /// Whether a valid chain leads from `certificate` to a trusted CA. `path` holds the indexes of the intermediates already
     /// used.
-    fn reaches_ca(&self, certificate: &X509Certificate<'_>, path: &mut Vec<usize>) -> bool {
+    fn chains_to_trusted_ca(&self, certificate: &X509Certificate<'_>, path: &mut Vec<usize>) -> bool {
         if self.authorities.iter().any(|authority| self.has_signed(authority, certificate, path.len())) {
             return true;
         }
         for (index, next) in self.intermediates.iter().enumerate() {
             if !path.contains(&index) && self.has_signed(next, certificate, path.len()) {
                 path.push(index);
-                if self.reaches_ca(next, path) {
+                if self.chains_to_trusted_ca(next, path) {
                     return true;
                 }
                 path.pop();
@@ -115,10 +123,12 @@ impl ChainSearch<'_> {
         depth: usize,
     ) -> bool {
         let may_issue = authority.subject().as_raw() == certificate.issuer().as_raw()
-            && may_sign(authority, depth)
+            && may_act_as_ca(authority, depth)
             && self.purpose.is_allowed_by(authority);
-        let Some(left) = self.checks_left.get().checked_sub(1).filter(|_| may_issue) else { return false };
-        self.checks_left.set(left);
+        let Some(left) = self.signature_checks_left.get().checked_sub(1).filter(|_| may_issue) else {
+            return false;
+        };
+        self.signature_checks_left.set(left);
         certificate.verify_signature(Some(authority.public_key())).is_ok()
     }
 }

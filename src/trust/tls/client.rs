@@ -36,8 +36,9 @@ struct ClientCertificates {
     tls: ClientTls,
     provider: Arc<CryptoProvider>,
     current: Mutex<Option<LoadedClientFiles>>,
-    /// Lock that serializes reloads. It is separate from `current`, so handshakes do not wait for file reads.
-    reloading: Mutex<()>,
+    /// Lock that allows only one reload of the TLS files at a time. Handshakes read the cached files under a different
+    /// lock, so they do not wait for file I/O.
+    reload_lock: Mutex<()>,
 }
 
 #[derive(Clone, Debug)]
@@ -46,18 +47,18 @@ struct LoadedClientFiles {
     material: TlsMaterial,
     /// Earliest expiry of a trusted CA, in Unix seconds.
     earliest_expiry: Option<i64>,
-    stamps: FileMetadataSnapshot,
+    file_metadata: FileMetadataSnapshot,
 }
 
 impl TlsClient {
     /// Loads the configured files. System CAs are loaded only when a connection needs them.
     pub fn new(tls: &ClientTls) -> Result<Self, TrustError> {
-        let provider = provider::with_suites(&tls.cipher_suites)?;
+        let provider = provider::with_cipher_suites(&tls.cipher_suites)?;
         let files = Arc::new(ClientCertificates {
             tls: tls.clone(),
             provider: provider.clone(),
             current: Mutex::new(None),
-            reloading: Mutex::new(()),
+            reload_lock: Mutex::new(()),
         });
         if tls.trusted_ca_file.is_some() || tls.skip_verification {
             files.reload_if_changed()?;
@@ -116,25 +117,25 @@ impl ClientCertificates {
         self.current.lock().expect("certificates lock poisoned").clone()
     }
 
-    /// Returns the cached TLS files. If they were never loaded successfully, tries to load them now, so that the
-    /// handshake error names the cause.
+    /// Returns the cached TLS files, or tries to load them if none are cached. A load error is returned to the caller,
+    /// so that a failed handshake can report the real cause.
     fn get_or_load(&self) -> Result<LoadedClientFiles, TrustError> {
         self.cached_files().map_or_else(|| self.reload_if_changed(), Ok)
     }
 
     fn reload_if_changed(&self) -> Result<LoadedClientFiles, TrustError> {
-        let _reloading = self.reloading.lock().expect("certificate reload lock poisoned");
-        let stamps = FileMetadataSnapshot::from_paths(self.watched_files());
+        let _reloading = self.reload_lock.lock().expect("certificate reload lock poisoned");
+        let file_metadata = FileMetadataSnapshot::from_paths(self.watched_files());
         let now = clock::wall_time().as_second();
         let current = self.cached_files();
         if let Some(cached) = &current
-            && cached.stamps == stamps
+            && cached.file_metadata == file_metadata
             && cached.earliest_expiry.is_none_or(|earliest_expiry| earliest_expiry >= now)
         {
             return Ok(cached.clone());
         }
         let previous = current.as_ref().map(|cached| &cached.material);
-        let (loaded, errors) = self.load(stamps, now, previous)?;
+        let (loaded, errors) = self.load(file_metadata, now, previous)?;
         for error in &errors {
             tracing::warn!(%error, "cannot reload a TLS client file; keeping its previous contents");
         }
@@ -146,7 +147,7 @@ impl ClientCertificates {
     /// added to the returned list.
     fn load(
         &self,
-        stamps: FileMetadataSnapshot,
+        file_metadata: FileMetadataSnapshot,
         now: i64,
         previous: Option<&TlsMaterial>,
     ) -> Result<(LoadedClientFiles, Vec<TrustError>), TrustError> {
@@ -160,11 +161,11 @@ impl ClientCertificates {
         let verifier = Arc::new(verify::server_verifier(&self.tls, &self.provider, &material)?);
         // Ignore a past expiry, which would trigger a reload on every handshake.
         let earliest_expiry = material
-            .trusted
+            .trusted_roots
             .as_ref()
             .and_then(|trusted| trusted.earliest_expiry)
             .filter(|earliest_expiry| *earliest_expiry >= now);
-        Ok((LoadedClientFiles { verifier, material, earliest_expiry, stamps }, errors))
+        Ok((LoadedClientFiles { verifier, material, earliest_expiry, file_metadata }, errors))
     }
 
     fn watched_files(&self) -> impl Iterator<Item = &PathBuf> {

@@ -7,7 +7,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Idle time after which draining the peer's data stops.
+/// Maximum wait for more data from the peer while a connection is being closed. Such data is read and discarded, to
+/// avoid a TCP reset.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Sends `message`, which may be empty, and closes the connection.

@@ -11,8 +11,9 @@ pub fn describe_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
     find_rustls_error(error).map(error_text)
 }
 
-/// Whether the server refused a missing or invalid client certificate. With TLS 1.3 the alert can arrive after a request
-/// was sent, but the server has not read that request.
+/// Returns whether `error` means that the server rejected the client certificate as missing or invalid. If so, the
+/// server has not processed the request. This holds even with TLS 1.3, where the rejection can arrive after the request
+/// was sent.
 pub fn is_client_certificate_rejected(error: &(dyn Error + 'static)) -> bool {
     use AlertDescription::*;
     matches!(

@@ -33,7 +33,7 @@ impl FileMetadataSnapshot {
     }
 }
 
-fn read_limited(path: &Path) -> Result<Vec<u8>, TrustError> {
+fn read_file_with_size_limit(path: &Path) -> Result<Vec<u8>, TrustError> {
     let length = fs::metadata(path).map_err(TrustError::read_error(path))?.len();
     if length > MAX_FILE_BYTES {
         return Err(TrustError::invalid_file(path, format!("is larger than {} MiB", MAX_FILE_BYTES >> 20)));
@@ -43,7 +43,7 @@ fn read_limited(path: &Path) -> Result<Vec<u8>, TrustError> {
 
 /// Loads a PEM file, which must hold at least one certificate.
 pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    let text = read_limited(path)?;
+    let text = read_file_with_size_limit(path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match all {
         Ok(all) if all.is_empty() => Err(TrustError::invalid_file(path, "contains no PEM certificate")),
@@ -65,7 +65,7 @@ pub fn load_key_pair(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustErr
     let leaf = leaf.map_err(|error| unusable(&error))?.map(|(_, leaf)| leaf.public_key().raw.to_vec());
     // During a renewal the file holds both the current and the next key.
     let mut has_key = false;
-    for key in PrivateKeyDer::pem_slice_iter(&read_limited(&files.key)?) {
+    for key in PrivateKeyDer::pem_slice_iter(&read_file_with_size_limit(&files.key)?) {
         // Discard the parser's message, which could quote the key.
         let key = key.map_err(|_| missing_key_error(&files.key))?;
         let key = provider().key_provider.load_private_key(key).map_err(|error| unusable(&error))?;
@@ -89,7 +89,7 @@ fn missing_key_error(path: &Path) -> TrustError {
 
 /// Loads CRLs in the formats that etcd accepts: PEM, or a single list in DER. Fails if there is none.
 pub fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
-    let bytes = read_limited(path)?;
+    let bytes = read_file_with_size_limit(path)?;
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
     match lists {
         Ok(lists) if !lists.is_empty() => Ok(lists),
@@ -101,14 +101,16 @@ pub fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static
 #[derive(Clone, Debug)]
 pub struct TrustedRoots {
     pub roots: Arc<RootCertStore>,
-    /// The unexpired certificates of the CA file; empty with system CAs.
+    /// The unexpired certificates from the trusted CA file. The list is empty if the system's CAs are used instead.
     pub certificates: Vec<CertificateDer<'static>>,
     /// Earliest expiry among `certificates`, in Unix seconds.
     pub earliest_expiry: Option<i64>,
 }
 
-/// Loads the CAs in `path`, or the system CAs if `path` is `None`. CAs in the file that have expired at `now` (Unix
-/// seconds) are skipped, as in etcd; webpki would accept them.
+/// Loads the CA certificates in `path`, or the system CAs if `path` is `None`.
+///
+/// Certificates in the file that have expired at `now` (Unix seconds) are skipped, as in etcd. This is done here because
+/// webpki does not check the expiry of root CAs.
 ///
 /// # Errors
 /// The file is unreadable or invalid, or no CA remains.

@@ -51,7 +51,7 @@ fn test_verifier() -> Arc<dyn ClientCertVerifier> {
         auth: ClientCertAuth::Required,
         common_name_is_user: true,
         crl_file: None,
-        allowed: None,
+        allowed_name: None,
         skip_address_check: true,
         cipher_suites: Vec::new(),
         min_version: MinTlsVersion::Tls12,

@@ -16,7 +16,7 @@ pub struct HandshakeLimiter(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 #[derive(Debug)]
 pub struct HandshakePermit {
     limiter: HandshakeLimiter,
-    from: IpAddr,
+    client_ip: IpAddr,
 }
 
 impl HandshakeLimiter {
@@ -28,7 +28,7 @@ impl HandshakeLimiter {
             return None;
         }
         open.insert(from, address_count + 1);
-        Some(HandshakePermit { limiter: self.clone(), from })
+        Some(HandshakePermit { limiter: self.clone(), client_ip: from })
     }
 }
 
@@ -36,10 +36,10 @@ impl Drop for HandshakePermit {
     fn drop(&mut self) {
         // Skip a poisoned lock: panicking during an unwind would abort the process.
         let Ok(mut open) = self.limiter.0.lock() else { return };
-        if let Some(count) = open.get_mut(&self.from) {
+        if let Some(count) = open.get_mut(&self.client_ip) {
             *count -= 1;
             if *count == 0 {
-                open.remove(&self.from);
+                open.remove(&self.client_ip);
             }
         }
     }

@@ -27,7 +27,7 @@ pub struct TlsMaterial {
     /// This endpoint's own certificate and key.
     pub identity: Option<Arc<CertifiedKey>>,
     /// CAs used to verify peers; `None` if verification is disabled.
-    pub trusted: Option<TrustedRoots>,
+    pub trusted_roots: Option<TrustedRoots>,
     pub revocations: RevocationLists,
 }
 
@@ -45,7 +45,7 @@ impl TlsMaterial {
             fall_back_to_previous(identity, previous.map(|previous| &previous.identity), &mut errors)?;
         let trusted = paths.verifies_peer.then(|| load_roots(paths.trusted_ca_file, now)).transpose();
         let trusted =
-            fall_back_to_previous(trusted, previous.map(|previous| &previous.trusted), &mut errors)?;
+            fall_back_to_previous(trusted, previous.map(|previous| &previous.trusted_roots), &mut errors)?;
         let authorities = trusted.as_ref().map(|trusted| trusted.certificates.as_slice()).unwrap_or_default();
         let crl_file = paths.crl_file.filter(|_| paths.verifies_peer);
         let revocations = crl_file
@@ -54,7 +54,7 @@ impl TlsMaterial {
             .map(Option::unwrap_or_default);
         let revocations =
             fall_back_to_previous(revocations, previous.map(|previous| &previous.revocations), &mut errors)?;
-        Ok((Self { identity, trusted, revocations }, errors))
+        Ok((Self { identity, trusted_roots: trusted, revocations }, errors))
     }
 }
 

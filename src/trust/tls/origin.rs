@@ -4,8 +4,9 @@ use std::net::{IpAddr, ToSocketAddrs};
 
 use crate::trust::Certificate;
 
-/// Whether `from` is an IP address in the certificate, or matches one of its DNS names by forward or reverse lookup. A
-/// certificate with neither matches any address. Blocks on the system resolver.
+/// Returns whether `certificate` is valid for a peer that connects from the IP address `from`. The address must be
+/// listed in the certificate, or match one of its DNS names by forward or reverse lookup. A certificate without any IP
+/// addresses or DNS names matches every address. The DNS lookups block.
 pub fn matches_address(certificate: &Certificate, from: IpAddr) -> bool {
     let Certificate { dns_names, addresses, .. } = certificate;
     if dns_names.is_empty() && addresses.is_empty() || addresses.contains(&from.to_canonical()) {

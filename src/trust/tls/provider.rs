@@ -27,22 +27,22 @@ pub fn provider() -> Arc<CryptoProvider> {
     PROVIDER.get_or_init(quickest_first).clone()
 }
 
-/// Returns a provider limited to the suites in `names`, or with all suites if it is empty. As in etcd, naming only TLS
-/// 1.2 suites leaves the TLS 1.3 suites enabled.
+/// Returns a crypto provider that offers only the cipher suites in `names`. An empty list enables all suites. If the
+/// list contains no TLS 1.3 suite, all TLS 1.3 suites stay enabled, as in etcd.
 ///
 /// # Errors
 /// A name is unknown. CBC suites and suites without forward secrecy are not supported.
-pub fn with_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
+pub fn with_cipher_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
     let all = provider();
     if names.is_empty() {
         return Ok(all);
     }
     let named = names.iter().map(|name| find_cipher_suite(name)).collect::<Result<Vec<_>, _>>()?;
-    let is_13 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
-    let names_13 = named.iter().any(is_13);
+    let is_tls13 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
+    let has_tls13_suite = named.iter().any(is_tls13);
     let mut suites: Vec<SupportedCipherSuite> = named;
-    if !names_13 {
-        suites.extend(all.cipher_suites.iter().filter(|suite| is_13(suite)));
+    if !has_tls13_suite {
+        suites.extend(all.cipher_suites.iter().filter(|suite| is_tls13(suite)));
     }
     suites.dedup();
     Ok(Arc::new(CryptoProvider { cipher_suites: suites, ..(*all).clone() }))
@@ -96,7 +96,7 @@ mod tests {
     fn suite_selection_by_name_keeps_tls_1_3() {
         let named = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-            with_suites(&names).map(|provider| provider.cipher_suites.len())
+            with_cipher_suites(&names).map(|provider| provider.cipher_suites.len())
         };
         assert_eq!(named(&[]).unwrap(), 9);
         assert_eq!(named(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]).unwrap(), 4);

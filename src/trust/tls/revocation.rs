@@ -16,14 +16,15 @@ use crate::trust::TrustError;
 pub struct RevocationLists(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
 
 impl RevocationLists {
-    /// Loads the CRLs in `path`. A CRL's signature is verified only if its issuer is in `authorities`; an intermediate
-    /// CA's list is accepted unverified, as in etcd.
+    /// Loads the certificate revocation lists (CRLs) in `path`. If a CRL's issuer is in `authorities`, its signature is
+    /// verified. CRLs from other issuers, such as intermediate CAs, are accepted without verification, as in etcd.
     pub fn read(path: &Path, authorities: &[CertificateDer<'_>]) -> Result<Self, TrustError> {
         Self::from_der(&files::load_crls(path)?, authorities)
             .map_err(|reason| TrustError::invalid_file(path, reason))
     }
 
-    /// Parses and verifies `lists`. The error text is meant to follow a file name.
+    /// Parses DER-encoded revocation lists, and verifies the signatures of those issued by `authorities`. An error is a
+    /// phrase such as "contains an invalid revocation list", which the caller prefixes with the file name.
     pub(super) fn from_der(
         lists: &[CertificateRevocationListDer<'_>],
         authorities: &[CertificateDer<'_>],

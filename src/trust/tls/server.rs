@@ -26,8 +26,8 @@ pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// ALPN protocols (RFC 7301) of client listeners, in order of preference. `h2` is negotiated only with gRPC clients,
-/// which offer nothing else, so that the server can tell them that the v3 API is unsupported.
+/// ALPN protocols (RFC 7301) that the server offers to API clients, in order of preference. `h2` is included only for
+/// gRPC clients. It lets them connect and receive an error saying that etcd's v3 API is unsupported.
 const ALPN_PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
 
 /// Performs the server handshakes of one listener. Clones share the state.
@@ -48,15 +48,16 @@ struct TlsServerState {
 struct LoadedServerFiles {
     loaded: ServerTlsConfig,
     /// Metadata of the TLS files at the last load attempt, successful or not. Used to detect changes.
-    stamps: FileMetadataSnapshot,
+    file_metadata: FileMetadataSnapshot,
 }
 
 #[derive(Clone, Debug)]
 struct ServerTlsConfig {
     config: Arc<ServerConfig>,
     material: TlsMaterial,
-    lifetime: ValidityPeriod,
-    /// Earliest expiry of a trusted CA or the self-signed certificate, in Unix seconds. Triggers a reload.
+    validity: ValidityPeriod,
+    /// Time at which the TLS files must be reloaded because a certificate expires, in Unix seconds. It is the earliest
+    /// expiry among the trusted CAs and, if one is used, the server's self-signed certificate.
     earliest_expiry: Option<i64>,
 }
 
@@ -73,8 +74,8 @@ impl ValidityPeriod {
         (self.not_after - now).max(0)
     }
 
-    /// Whether less than a fifth of the period remains.
-    pub fn is_expiring(self, now: i64) -> bool {
+    /// Returns whether less than a fifth of the certificate's validity period remains at `now`, in Unix seconds.
+    pub fn expires_soon(self, now: i64) -> bool {
         self.remaining_seconds(now) < (self.not_after - self.not_before) / 5
     }
 }
@@ -82,9 +83,9 @@ impl ValidityPeriod {
 impl TlsServer {
     /// Loads the TLS files. `hosts` is used only for a self-signed certificate.
     pub fn new(tls: ListenerTls, listener: ListenerKind, hosts: Vec<String>) -> Result<Self, TrustError> {
-        let stamps = FileMetadataSnapshot::from_paths(watched_files(&tls));
+        let file_metadata = FileMetadataSnapshot::from_paths(watched_files(&tls));
         let (loaded, _) = load_server_config(&tls, listener, &hosts, None)?;
-        let current = Mutex::new(LoadedServerFiles { loaded, stamps });
+        let current = Mutex::new(LoadedServerFiles { loaded, file_metadata });
         Ok(Self(Arc::new(TlsServerState {
             tls,
             listener,
@@ -95,7 +96,7 @@ impl TlsServer {
     }
 
     pub fn validity_period(&self) -> ValidityPeriod {
-        self.0.current.lock().expect("certificates lock poisoned").loaded.lifetime
+        self.0.current.lock().expect("certificates lock poisoned").loaded.validity
     }
 
     /// Whether a client certificate's common name authenticates a user.
@@ -117,7 +118,8 @@ impl TlsServer {
         }
     }
 
-    /// Performs the handshake with a client at `from`. A refused client gets time to read the alert.
+    /// Performs the TLS handshake with the client at address `from`. If the client is rejected, the connection stays
+    /// open briefly so that the client can read the TLS alert.
     ///
     /// # Errors
     /// The handshake fails or times out, or too many handshakes are running. See [`super::describe_tls_error`].
@@ -168,8 +170,8 @@ impl TlsServer {
         Ok(certificate)
     }
 
-    /// Checks that the client's certificate has not expired, because a resumed session skips that check. On peer
-    /// listeners, also checks that the certificate matches the source address.
+    /// Checks the client's certificate after the handshake. Expiry is checked here because rustls skips that check for
+    /// resumed TLS sessions. For connections from Raft peers, the certificate must also match the source address `from`.
     async fn check_client_certificate(&self, certificate: &Certificate, from: IpAddr) -> io::Result<()> {
         let tls = &self.0.tls;
         let refused = |reason: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
@@ -192,11 +194,11 @@ impl TlsServer {
 impl TlsServerState {
     /// Returns the current configuration, or the last usable one if reloading fails.
     fn reload_if_changed(&self) -> Arc<ServerConfig> {
-        let stamps = FileMetadataSnapshot::from_paths(watched_files(&self.tls));
+        let file_metadata = FileMetadataSnapshot::from_paths(watched_files(&self.tls));
         let now = clock::wall_time().as_second();
         let mut current = self.current.lock().expect("certificates lock poisoned");
         let has_expired = current.loaded.earliest_expiry.is_some_and(|until| until < now);
-        if current.stamps != stamps || has_expired {
+        if current.file_metadata != file_metadata || has_expired {
             let table = self.listener.table();
             let loaded =
                 load_server_config(&self.tls, self.listener, &self.hosts, Some(&current.loaded.material));
@@ -218,7 +220,7 @@ impl TlsServerState {
                         current.loaded.earliest_expiry.filter(|until| *until >= now)
                 }
             }
-            current.stamps = stamps;
+            current.file_metadata = file_metadata;
         }
         current.loaded.config.clone()
     }
@@ -261,9 +263,9 @@ fn load_server_config(
         not_before: leaf.not_before,
         not_after: leaf.not_after,
     });
-    let provider = provider::with_suites(&tls.cipher_suites)?;
+    let provider = provider::with_cipher_suites(&tls.cipher_suites)?;
     let verifier = verify::client_verifier(tls, &provider, &material)?;
-    let mut earliest_expiry = material.trusted.as_ref().and_then(|trusted| trusted.earliest_expiry);
+    let mut earliest_expiry = material.trusted_roots.as_ref().and_then(|trusted| trusted.earliest_expiry);
     if matches!(tls.identity, CertificateSource::SelfSigned { .. }) {
         earliest_expiry = Some(
             earliest_expiry
@@ -279,5 +281,5 @@ fn load_server_config(
     if listener == ListenerKind::Clients {
         config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     }
-    Ok((ServerTlsConfig { config: Arc::new(config), material, lifetime, earliest_expiry }, errors))
+    Ok((ServerTlsConfig { config: Arc::new(config), material, validity: lifetime, earliest_expiry }, errors))
 }

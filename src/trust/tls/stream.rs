@@ -143,7 +143,7 @@ pub enum WriteHalf {
     Tls(tokio::io::WriteHalf<TlsStream<TcpStream>>),
 }
 
-/// Evaluates `$call` on the inner stream of either variant.
+/// Evaluates `$call` with `$stream` bound to the underlying stream, whether it is plain TCP or TLS.
 macro_rules! either {
     ($this:expr, $stream:ident => $call:expr) => {
         match $this.get_mut() {

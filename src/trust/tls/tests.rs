@@ -28,7 +28,7 @@ fn listener(pair: &CertFiles, ca: Option<&PathBuf>) -> ListenerTls {
         auth: if ca.is_some() { ClientCertAuth::Required } else { ClientCertAuth::Off },
         common_name_is_user: true,
         crl_file: None,
-        allowed: None,
+        allowed_name: None,
         skip_address_check: false,
         cipher_suites: Vec::new(),
         min_version: MinTlsVersion::Tls12,
@@ -221,7 +221,7 @@ async fn allowed_names_and_crls_are_enforced() {
         (AllowedCertificateName::Hostname("a.example".into()), true),
         (AllowedCertificateName::Hostname("b.example".into()), false),
     ] {
-        let server = fixture.server(|tls| tls.allowed = Some(allowed.clone()));
+        let server = fixture.server(|tls| tls.allowed_name = Some(allowed.clone()));
         assert_eq!(
             handshake(&server, &fixture.client(Some(&good)), "127.0.0.1").await.0.is_ok(),
             is_good,
@@ -295,7 +295,8 @@ async fn self_signed_certificate_can_be_its_own_trust_anchor() {
     assert!(handshake(&server, &client, "127.0.0.2").await.1.unwrap_err().contains("for another host"));
 }
 
-/// Without these checks, the holder of a CA key could bypass its constraints by creating an intermediate CA.
+/// The X.509 constraints of every CA in a chain must be enforced. Otherwise a restricted CA could bypass its constraints
+/// by creating an intermediate CA.
 #[tokio::test]
 async fn ca_constraints_are_enforced() {
     use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer};
@@ -388,7 +389,7 @@ async fn allowed_name_also_applies_to_outgoing_connections() {
     for (name, is_good) in [("store", true), ("other", false)] {
         let allowed = Some(AllowedCertificateName::CommonName(name.into()));
         let own = ListenerTls {
-            allowed,
+            allowed_name: allowed,
             ..listener(&fixture.trusted_ca.issue("store", &["127.0.0.1"]), Some(&fixture.trusted_ca.file))
         };
         let client = TlsClient::new(&own.client_tls()).unwrap();

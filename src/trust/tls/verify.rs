@@ -27,15 +27,21 @@ pub fn client_verifier(
     provider: &Arc<CryptoProvider>,
     material: &TlsMaterial,
 ) -> Result<Arc<dyn ClientCertVerifier>, TrustError> {
-    let Some(trusted) = &material.trusted else { return Ok(WebPkiClientVerifier::no_client_auth()) };
+    let Some(trusted) = &material.trusted_roots else { return Ok(WebPkiClientVerifier::no_client_auth()) };
     let mut builder = WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider.clone());
     if tls.auth == ClientCertAuth::Optional {
         builder = builder.allow_unauthenticated();
     }
-    let chains = builder.build().map_err(|error| TrustError::Setup(error.to_string()))?;
-    let extra = ExtraCertificateChecks::new(material, KeyPurpose::ClientAuth, tls.allowed.clone());
+    let chain_verifier = builder.build().map_err(|error| TrustError::Setup(error.to_string()))?;
+    let extra_checks =
+        ExtraCertificateChecks::new(material, KeyPurpose::ClientAuth, tls.allowed_name.clone());
     let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(ClientVerifier { chains, extra, grace: tls.renewal_grace, algorithms }))
+    Ok(Arc::new(ClientVerifier {
+        chain_verifier,
+        extra_checks,
+        renewal_grace: tls.renewal_grace,
+        algorithms,
+    }))
 }
 
 pub fn server_verifier(
@@ -48,33 +54,33 @@ pub fn server_verifier(
         ServerName::try_from(name.clone()).map_err(unusable)
     };
     let name = tls.server_name.as_ref().map(name).transpose()?;
-    let chains = material.trusted.as_ref().map(|trusted| {
+    let chain_verifier = material.trusted_roots.as_ref().map(|trusted| {
         WebPkiServerVerifier::builder_with_provider(trusted.roots.clone(), provider.clone()).build()
     });
-    let chains = chains.transpose().map_err(|error| TrustError::Setup(error.to_string()))?;
+    let chain_verifier = chain_verifier.transpose().map_err(|error| TrustError::Setup(error.to_string()))?;
     Ok(ServerVerifier {
-        chains,
-        extra: ExtraCertificateChecks::new(material, KeyPurpose::ServerAuth, tls.allowed.clone()),
-        name,
+        chain_verifier,
+        extra_checks: ExtraCertificateChecks::new(material, KeyPurpose::ServerAuth, tls.allowed_name.clone()),
+        server_name: name,
     })
 }
 
 /// Checks beyond webpki's: CA constraints, CRLs and allowed names.
 #[derive(Debug)]
 struct ExtraCertificateChecks {
-    /// Certificates from the trusted CA file. They are also accepted as a peer's own certificate, because a self-signed
-    /// certificate often serves as both CA and leaf.
+    /// Certificates from the trusted CA file. A peer may also present one of them directly as its own certificate, which
+    /// is common with self-signed certificates.
     certificates: Vec<CertificateDer<'static>>,
     revocations: RevocationLists,
     purpose: KeyPurpose,
-    allowed: Option<AllowedCertificateName>,
+    allowed_name: Option<AllowedCertificateName>,
 }
 
 impl ExtraCertificateChecks {
     fn new(material: &TlsMaterial, purpose: KeyPurpose, allowed: Option<AllowedCertificateName>) -> Self {
-        let certificates = material.trusted.as_ref().map(|trusted| trusted.certificates.clone());
+        let certificates = material.trusted_roots.as_ref().map(|trusted| trusted.certificates.clone());
         let revocations = material.revocations.clone();
-        Self { certificates: certificates.unwrap_or_default(), revocations, purpose, allowed }
+        Self { certificates: certificates.unwrap_or_default(), revocations, purpose, allowed_name: allowed }
     }
 
     fn check_certificate(
@@ -95,7 +101,7 @@ impl ExtraCertificateChecks {
     }
 
     fn has_allowed_name(&self, leaf: &CertificateDer<'_>) -> bool {
-        let Some(allowed) = &self.allowed else { return true };
+        let Some(allowed) = &self.allowed_name else { return true };
         Certificate::from_der(leaf).is_ok_and(|leaf| match allowed {
             AllowedCertificateName::CommonName(name) => leaf.common_name.as_ref() == Some(name),
             AllowedCertificateName::Hostname(name) => match name.parse() {
@@ -113,12 +119,12 @@ impl ExtraCertificateChecks {
         let has_purpose =
             |der| X509Certificate::from_der(der).is_ok_and(|(_, leaf)| self.purpose.is_allowed_by(&leaf));
         let is_known = self.certificates.iter().any(|known| **known == **leaf) && has_purpose(leaf);
-        (is_known || self.is_trusted_v1(leaf)) && Certificate::from_der(leaf).is_ok_and(is_valid)
+        (is_known || self.is_trusted_x509_v1(leaf)) && Certificate::from_der(leaf).is_ok_and(is_valid)
     }
 
     /// Whether `leaf` is an X.509 v1 certificate signed by a trusted CA. OpenSSL creates these by default, and webpki
     /// rejects them.
-    fn is_trusted_v1(&self, leaf: &CertificateDer<'_>) -> bool {
+    fn is_trusted_x509_v1(&self, leaf: &CertificateDer<'_>) -> bool {
         let Some(leaf) = parse_x509_v1(leaf) else { return false };
         let authorities = self.certificates.iter().filter_map(|der| X509Certificate::from_der(der).ok());
         authorities.map(|(_, authority)| authority).any(|authority| {
@@ -140,9 +146,9 @@ fn certificate_error(error: CertificateError) -> Error {
 
 #[derive(Debug)]
 struct ClientVerifier {
-    chains: Arc<dyn ClientCertVerifier>,
-    extra: ExtraCertificateChecks,
-    grace: Duration,
+    chain_verifier: Arc<dyn ClientCertVerifier>,
+    extra_checks: ExtraCertificateChecks,
+    renewal_grace: Duration,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -153,9 +159,9 @@ impl ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.chains.verify_client_cert(leaf, intermediates, now);
+        let verified = self.chain_verifier.verify_client_cert(leaf, intermediates, now);
         let Err(error) = verified else { return verified };
-        if self.extra.is_directly_trusted(leaf, now) {
+        if self.extra_checks.is_directly_trusted(leaf, now) {
             return Ok(ClientCertVerified::assertion());
         }
         let has_expired = matches!(
@@ -166,10 +172,10 @@ impl ClientVerifier {
         let not_after = Certificate::from_der(leaf).ok().and_then(|leaf| u64::try_from(leaf.not_after).ok());
         match not_after {
             Some(not_after)
-                if has_expired && now.as_secs() <= not_after.saturating_add(self.grace.as_secs()) =>
+                if has_expired && now.as_secs() <= not_after.saturating_add(self.renewal_grace.as_secs()) =>
             {
                 let last_valid_time = UnixTime::since_unix_epoch(Duration::from_secs(not_after));
-                self.chains.verify_client_cert(leaf, intermediates, last_valid_time)
+                self.chain_verifier.verify_client_cert(leaf, intermediates, last_valid_time)
             }
             _ => Err(error),
         }
@@ -178,15 +184,15 @@ impl ClientVerifier {
 
 impl ClientCertVerifier for ClientVerifier {
     fn offer_client_auth(&self) -> bool {
-        self.chains.offer_client_auth()
+        self.chain_verifier.offer_client_auth()
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        self.chains.client_auth_mandatory()
+        self.chain_verifier.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chains.root_hint_subjects()
+        self.chain_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -196,7 +202,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.verify_chain(leaf, intermediates, now)?;
-        self.extra.check_certificate(leaf, intermediates)?;
+        self.extra_checks.check_certificate(leaf, intermediates)?;
         Ok(verified)
     }
 
@@ -206,7 +212,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, cert, dss)
+        self.chain_verifier.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -220,21 +226,21 @@ impl ClientCertVerifier for ClientVerifier {
                 let key = SubjectPublicKeyInfoDer::from(cert.public_key().raw);
                 rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms)
             }
-            None => self.chains.verify_tls13_signature(message, cert, dss),
+            None => self.chain_verifier.verify_tls13_signature(message, cert, dss),
         }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        self.chain_verifier.supported_verify_schemes()
     }
 }
 
 #[derive(Debug)]
 pub struct ServerVerifier {
     /// webpki's chain verifier; `None` if verification is disabled.
-    chains: Option<Arc<WebPkiServerVerifier>>,
-    extra: ExtraCertificateChecks,
-    name: Option<ServerName<'static>>,
+    chain_verifier: Option<Arc<WebPkiServerVerifier>>,
+    extra_checks: ExtraCertificateChecks,
+    server_name: Option<ServerName<'static>>,
 }
 
 impl ServerVerifier {
@@ -247,15 +253,15 @@ impl ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(chains) = &self.chains else { return Ok(ServerCertVerified::assertion()) };
-        let name = self.name.as_ref().unwrap_or(host);
-        if let Err(error) = chains.verify_server_cert(leaf, intermediates, name, ocsp, now) {
-            if !self.extra.is_directly_trusted(leaf, now) {
+        let Some(chain_verifier) = &self.chain_verifier else { return Ok(ServerCertVerified::assertion()) };
+        let name = self.server_name.as_ref().unwrap_or(host);
+        if let Err(error) = chain_verifier.verify_server_cert(leaf, intermediates, name, ocsp, now) {
+            if !self.extra_checks.is_directly_trusted(leaf, now) {
                 return Err(error);
             }
             rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         }
-        self.extra.check_certificate(leaf, intermediates)?;
+        self.extra_checks.check_certificate(leaf, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 }

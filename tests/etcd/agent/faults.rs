@@ -227,7 +227,7 @@ fn failed_first_status_query_keeps_units_and_heartbeats() {
             until(key, async || exists(&client, key).await).await;
         }
         machine.stop_agent().await.expect("a clean stop");
-        machine.systemd.refuse_status(Some("reexecuting"));
+        machine.systemd.set_status_query_error(Some("reexecuting"));
         start_with_settings(&mut machine, &etcd.url(), settings);
         until("the registration", async || is_registered(&client, "m1").await).await;
         let reported = state(&client, "m1", "a.service").await.map(|state| state.active);
@@ -237,7 +237,7 @@ fn failed_first_status_query_keeps_units_and_heartbeats() {
                 async || client.get(key, &GetOptions::linearizable()).await.expect(key).node.ttl.is_some();
             until("a TTL on the heartbeat", has_ttl).await;
         }
-        machine.systemd.refuse_status(None);
+        machine.systemd.set_status_query_error(None);
         wait_for_state(&client, "a.service", "active").await;
     });
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::MachineId;
-use crate::model::unitfile::is_continued;
+use crate::model::unitfile::has_line_continuation;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -78,7 +78,7 @@ pub fn parse_options(text: &str) -> Vec<UnitOption> {
             section = name.split(']').next().unwrap_or_default().into();
         } else if let Some((name, value)) = trimmed.split_once('=') {
             let mut value = value.to_string();
-            while is_continued(&value) {
+            while has_line_continuation(&value) {
                 // Like systemd, skip comments between continuation lines.
                 let Some(next) = lines.find(|next| !is_comment(next)) else { break };
                 value.push('\n');
@@ -113,7 +113,7 @@ pub fn format_options(options: &[UnitOption]) -> Result<String, String> {
         }
         let mut lines = value.split('\n');
         let last = lines.next_back().unwrap_or_default();
-        let is_broken = lines.any(|line| !is_continued(line)) || is_continued(last);
+        let is_broken = lines.any(|line| !has_line_continuation(line)) || has_line_continuation(last);
         // Reject values that systemd would read differently: it skips comment lines, and may treat a control character
         // as a line end.
         let is_hidden = value.split('\n').skip(1).any(is_comment)

@@ -23,8 +23,8 @@ struct PatchOperation {
     value: Value,
 }
 
-/// New metadata values for each machine. An empty value hides the value that the machine's configuration sets for that
-/// key.
+/// Metadata changes by machine, as key-value pairs. An empty value removes the key, even if the machine's configuration
+/// file sets it.
 type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, String>>;
 
 /// Validates all operations, then applies them atomically per machine.
@@ -61,8 +61,8 @@ fn parse_patch(body: &[u8]) -> Result<MetadataChanges, AgentApiError> {
         if !["add", "remove", "replace"].contains(&op.as_str()) {
             return Err(AgentApiError::bad_request("invalid op: expect add, remove, or replace"));
         }
-        let (id, key) =
-            parse_path(&path).ok_or_else(|| AgentApiError::bad_request("machine metadata path invalid"))?;
+        let (id, key) = parse_metadata_path(&path)
+            .ok_or_else(|| AgentApiError::bad_request("machine metadata path invalid"))?;
         let value = match &value {
             _ if op == "remove" => "",
             Value::String(text) => text,
@@ -78,7 +78,7 @@ fn parse_patch(body: &[u8]) -> Result<MetadataChanges, AgentApiError> {
 }
 
 /// Parses `/ID/metadata/KEY`.
-fn parse_path(path: &str) -> Option<(MachineId, &str)> {
+fn parse_metadata_path(path: &str) -> Option<(MachineId, &str)> {
     let (id, key) = path.strip_prefix('/')?.split_once("/metadata/")?;
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     (!key.is_empty() && key.bytes().all(is_plain)).then_some(())?;

@@ -51,9 +51,11 @@ async fn route_request(api: &AgentApi, request: &Request<Bytes>) -> Result<Respo
     };
     let decoded = percent_decode(inner);
     match decoded.split_once('/') {
-        None => handle_collection(api, &client, &decoded, method, request).await,
-        Some(("units", name)) if is_item_name(name) => handle_unit(&client, name, method, request).await,
-        Some(("state", name)) if is_item_name(name) => {
+        None => handle_collection_request(api, &client, &decoded, method, request).await,
+        Some(("units", name)) if is_single_path_segment(name) => {
+            handle_unit_request(&client, name, method, request).await
+        }
+        Some(("state", name)) if is_single_path_segment(name) => {
             require_method(method, &[Method::GET])?;
             let found = match name.parse() {
                 Ok(unit) => read::get_unit_state(&client, &unit).await?,
@@ -65,7 +67,7 @@ async fn route_request(api: &AgentApi, request: &Request<Bytes>) -> Result<Respo
     }
 }
 
-fn is_item_name(name: &str) -> bool {
+fn is_single_path_segment(name: &str) -> bool {
     !name.is_empty() && !name.contains('/')
 }
 
@@ -75,7 +77,7 @@ fn percent_decode(path: &str) -> String {
     form_urlencoded::parse(text.as_bytes()).next().map(|(name, _)| name.into_owned()).unwrap_or_default()
 }
 
-async fn handle_collection(
+async fn handle_collection_request(
     api: &AgentApi,
     client: &Client,
     name: &str,
@@ -95,13 +97,15 @@ async fn handle_collection(
     let page = match name {
         "units" => {
             require_method(method, &[Method::GET])?;
-            api.pages.get_page(FleetListKind::Units, token, async || read::list_units(client).await).await?
+            api.list_cache
+                .get_page(FleetListKind::Units, token, async || read::list_units(client).await)
+                .await?
         }
         "state" => {
             require_method(method, &[Method::GET])?;
             let (unit, machine) = (parameter("unitName"), parameter("machineID"));
             let read = async || read::list_unit_states(client, unit.as_deref(), machine.as_deref()).await;
-            api.pages.get_page(FleetListKind::States, token, read).await?
+            api.list_cache.get_page(FleetListKind::States, token, read).await?
         }
         "machines" if method == Method::PATCH => {
             machines::patch_metadata(client, request.body()).await?;
@@ -109,7 +113,7 @@ async fn handle_collection(
         }
         "machines" => {
             require_method(method, &[Method::GET, Method::PATCH])?;
-            api.pages
+            api.list_cache
                 .get_page(FleetListKind::Machines, token, async || read::list_machines(client).await)
                 .await?
         }
@@ -124,7 +128,7 @@ async fn handle_collection(
     Ok(raw_json_response(page))
 }
 
-async fn handle_unit(
+async fn handle_unit_request(
     client: &Client,
     name: &str,
     method: &Method,

@@ -12,10 +12,10 @@ use super::error::AgentApiError;
 
 /// Items per page, as in fleet.
 const PAGE_SIZE: usize = 100;
-/// Time for which a list stays cached for requests of later pages.
-const LIST_TTL: Duration = Duration::from_secs(60);
-/// Limit on the total size of cached lists. If a list was evicted, the next page request reads it again and continues
-/// after the last key returned.
+/// Time for which a paginated result stays cached, so that the client can request its remaining pages.
+const CACHED_LIST_TTL: Duration = Duration::from_secs(60);
+/// Maximum total size of the paginated results in the cache. An evicted result is read from the store again when a
+/// client requests its next page.
 const MAX_CACHED_BYTES: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl FleetListKind {
     }
 }
 
-/// Pairs of sort key and JSON document, in key order.
+/// The items of a list response as (sort key, JSON text) pairs, sorted by key.
 pub type SortedItems = Vec<(String, String)>;
 
 /// Cache of paginated API results, from which requests for later pages are answered.
@@ -49,7 +49,7 @@ pub struct ListCache {
 
 struct CachedList {
     list_id: u64,
-    since: Instant,
+    cached_at: Instant,
     bytes: usize,
     list: Arc<SortedItems>,
 }
@@ -59,21 +59,21 @@ struct PageToken {
     kind: String,
     /// Id of the cached list. It is random, so that a client cannot guess the id of another client's list.
     list_id: u64,
-    /// Sort key of the last item returned.
-    after: String,
+    /// Sort key of the last item on the previous page.
+    last_key: String,
 }
 
 impl PageToken {
     fn encode(&self) -> String {
-        URL_SAFE_NO_PAD.encode(format!("{} {:016x} {}", self.kind, self.list_id, self.after))
+        URL_SAFE_NO_PAD.encode(format!("{} {:016x} {}", self.kind, self.list_id, self.last_key))
     }
 
     fn decode(text: &str) -> Option<Self> {
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()?).ok()?;
         let (kind, rest) = text.split_once(' ')?;
-        let (list_id, after) = rest.split_once(' ')?;
+        let (list_id, last_key) = rest.split_once(' ')?;
         let list_id = u64::from_str_radix(list_id, 16).ok()?;
-        Some(Self { kind: kind.into(), list_id, after: after.into() })
+        Some(Self { kind: kind.into(), list_id, last_key: last_key.into() })
     }
 }
 
@@ -104,7 +104,7 @@ impl ListCache {
                 (random_list_id()?, Arc::new(read().await?))
             }
         };
-        let begin = token.map_or(0, |token| list.partition_point(|(key, _)| *key <= token.after));
+        let begin = token.map_or(0, |token| list.partition_point(|(key, _)| *key <= token.last_key));
         let end = (begin + PAGE_SIZE).min(list.len());
         let mut document = String::from("{");
         if begin < end {
@@ -112,7 +112,8 @@ impl ListCache {
             document.push_str(&format!("\"{}\":[{}]", kind.field_name(), items.join(",")));
         }
         if end < list.len() {
-            let next = PageToken { kind: kind.field_name().into(), list_id, after: list[end - 1].0.clone() };
+            let next =
+                PageToken { kind: kind.field_name().into(), list_id, last_key: list[end - 1].0.clone() };
             document.push_str(&format!(",\"nextPageToken\":\"{}\"", next.encode()));
             self.insert(list_id, list);
         }
@@ -122,19 +123,20 @@ impl ListCache {
 
     fn find(&self, list_id: u64) -> Option<Arc<SortedItems>> {
         let cached = self.lists.lock().expect("list cache lock poisoned");
-        let found =
-            cached.iter().find(|cached| cached.list_id == list_id && cached.since.elapsed() < LIST_TTL)?;
+        let found = cached
+            .iter()
+            .find(|cached| cached.list_id == list_id && cached.cached_at.elapsed() < CACHED_LIST_TTL)?;
         Some(found.list.clone())
     }
 
     fn insert(&self, list_id: u64, list: Arc<SortedItems>) {
         let mut cached = self.lists.lock().expect("list cache lock poisoned");
-        cached.retain(|cached| cached.since.elapsed() < LIST_TTL);
+        cached.retain(|cached| cached.cached_at.elapsed() < CACHED_LIST_TTL);
         if cached.iter().any(|cached| cached.list_id == list_id) {
             return;
         }
         let bytes = list.iter().map(|(key, item)| key.len() + item.len()).sum();
-        cached.push_front(CachedList { list_id, since: Instant::now(), bytes, list });
+        cached.push_front(CachedList { list_id, cached_at: Instant::now(), bytes, list });
         let mut sum = 0;
         cached.retain(|cached| {
             sum += cached.bytes;

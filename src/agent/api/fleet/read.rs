@@ -19,18 +19,19 @@ use crate::model::{
 };
 use crate::registry;
 
-/// Maximum number of unit files that are fetched individually. Above it, the whole directory is read.
-const MAX_SINGLE_READS: usize = 8;
+/// Maximum number of unit files that are fetched with one request each. If more are needed, a single request reads all
+/// unit files in the store.
+const MAX_INDIVIDUAL_FILE_READS: usize = 8;
 
 struct UnitsSnapshot {
     records: BTreeMap<UnitName, UnitRecord>,
-    schedule: BTreeMap<UnitName, PlacementRecord>,
+    placements: BTreeMap<UnitName, PlacementRecord>,
     states: BTreeMap<(UnitName, MachineId), unit::UnitState>,
 }
 
 impl UnitsSnapshot {
     async fn load(client: &Client) -> Result<Self, AgentApiError> {
-        let (units, schedule, machines) = tokio::try_join!(
+        let (units, placements, machines) = tokio::try_join!(
             client.read_tree(UNITS_DIR),
             client.read_tree(PLACEMENTS_DIR),
             client.read_tree(MACHINES_DIR)
@@ -39,13 +40,13 @@ impl UnitsSnapshot {
         replicas::expand_templates(&mut records);
         Ok(Self {
             records,
-            schedule: parse_entries(&schedule, parse_unit_key),
+            placements: parse_entries(&placements, parse_unit_key),
             states: parse_unit_states(&machines),
         })
     }
 
     fn to_fleet_unit(&self, name: &UnitName, record: &UnitRecord, text: &str) -> FleetApiUnit {
-        let placed = self.schedule.get(name).and_then(|placed| placed.machine.clone());
+        let placed = self.placements.get(name).and_then(|placed| placed.machine.clone());
         FleetApiUnit {
             current_state: (!record.options.global).then(|| self.current_state(name, record).to_string()),
             desired_state: Some(record.desired.to_string()),
@@ -55,10 +56,11 @@ impl UnitsSnapshot {
         }
     }
 
-    /// Returns fleet's `currentState` of a unit. A replicated template has the state of its least advanced replica.
+    /// Returns fleet's `currentState` of a unit. For a template with `Replicas=`, returns the lowest state among its
+    /// replicas, in the order `inactive`, `loaded`, `launched`.
     fn current_state(&self, name: &UnitName, record: &UnitRecord) -> DesiredUnitState {
         let state_of = |name: &UnitName, record: &UnitRecord| {
-            let placed = self.schedule.get(name).and_then(|placed| placed.machine.clone());
+            let placed = self.placements.get(name).and_then(|placed| placed.machine.clone());
             current_state(record, placed.and_then(|id| self.states.get(&(name.clone(), id))))
         };
         match replicas::count(name, record) {
@@ -89,7 +91,7 @@ pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetAp
         Some(stored) if !name.is_template() => {
             let mut units = UnitsSnapshot {
                 records: BTreeMap::new(),
-                schedule: BTreeMap::new(),
+                placements: BTreeMap::new(),
                 states: BTreeMap::new(),
             };
             if let Some(placed) = get_json::<PlacementRecord>(client, &model::placement_key(name)).await? {
@@ -98,7 +100,7 @@ pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetAp
                 {
                     units.states.insert((name.clone(), id.clone()), state);
                 }
-                units.schedule.insert(name.clone(), placed);
+                units.placements.insert(name.clone(), placed);
             }
             units.records.insert(name.clone(), stored.record);
             units
@@ -186,8 +188,8 @@ async fn get_json<T: DeserializeOwned>(client: &Client, key: &str) -> Result<Opt
     }
 }
 
-/// Parses the unit states that machines report. Omits a state if the machine rejected the unit because the name is
-/// reserved or belongs to a local unit.
+/// Parses the unit states that machines have published. Skips units that a machine refused to install because of a name
+/// conflict.
 fn parse_unit_states(machines: &DirectoryTree) -> BTreeMap<(UnitName, MachineId), unit::UnitState> {
     let parse_key = |key: &str| match parse_machine_key(key)? {
         (id, MachineKey::Unit(unit)) => Some((unit, id)),
@@ -204,7 +206,7 @@ async fn fetch_unit_files(
     records: &BTreeMap<UnitName, UnitRecord>,
 ) -> Result<BTreeMap<String, String>, AgentApiError> {
     let mut texts = BTreeMap::new();
-    if records.len() > MAX_SINGLE_READS {
+    if records.len() > MAX_INDIVIDUAL_FILE_READS {
         let files = client.read_tree(UNIT_FILES_DIR).await?.files;
         let hash = |key: &str| key.rsplit('/').next().unwrap_or_default().to_string();
         return Ok(files.into_iter().map(|(key, file)| (hash(&key), file.value)).collect());
@@ -219,7 +221,9 @@ async fn fetch_unit_files(
 fn current_state(record: &UnitRecord, state: Option<&unit::UnitState>) -> DesiredUnitState {
     match state {
         None => DesiredUnitState::Inactive,
-        Some(state) if state.request >= record.generation => record.desired.max(DesiredUnitState::Loaded),
+        Some(state) if state.unit_generation >= record.generation => {
+            record.desired.max(DesiredUnitState::Loaded)
+        }
         // The machine has not acted on the latest request yet.
         Some(state) if state.active == "inactive" || record.desired == DesiredUnitState::Launched => {
             DesiredUnitState::Loaded

@@ -90,7 +90,7 @@ pub async fn put_unit(
         true => None,
         false => {
             let text = entity::format_options(&options).map_err(AgentApiError::bad_request)?;
-            Some(registry::parse_unit(&unit, text).map_err(to_fleet_wording)?)
+            Some(registry::parse_unit(&unit, text).map_err(to_fleet_error)?)
         }
     };
     let has_replicas = {
@@ -192,8 +192,8 @@ async fn reserve_budget_slots(
         None => vec![unit.clone()],
     };
     let slot = |unit: &UnitName| BudgetSlot {
-        what: unit.to_string(),
-        by: DisruptionCause::Stop,
+        unit_or_machine: unit.to_string(),
+        cause: DisruptionCause::Stop,
         machine: None,
         since: RecordTime::new(wall_time()),
         reason: "stopped through fleet's API".into(),
@@ -225,7 +225,7 @@ fn parse_desired_state(text: Option<&str>) -> Result<Option<DesiredUnitState>, A
 }
 
 /// Rewords an error about mutually exclusive options to match fleet's message.
-fn to_fleet_wording(error: RegistryError) -> AgentApiError {
+fn to_fleet_error(error: RegistryError) -> AgentApiError {
     let api_error = AgentApiError::from(error);
     let exclusive = api_error.message.split_once("[X-Fleet]: ").and_then(|(_, rest)| {
         let (one, other) = rest.strip_suffix("= cannot be combined")?.split_once("= and ")?;
@@ -262,7 +262,7 @@ mod tests {
         let refused = |lines: &str| {
             let text = format!("[Service]\nExecStart=/bin/true\n[X-Fleet]\n{lines}\n");
             let checked = registry::parse_unit(&"a.service".parse().unwrap(), text);
-            to_fleet_wording(checked.unwrap_err()).message
+            to_fleet_error(checked.unwrap_err()).message
         };
         assert_eq!(refused("Global=true\nMachineID=m1"), "MachineID cannot be used with Global");
         assert_eq!(refused("Global=true\nMachineOf=b.service"), "Global cannot be used with Peers");

@@ -212,12 +212,12 @@ fn recovered_model(start: &OpenedLog) -> Model {
         file.read_exact_at(&mut bytes, place.offset + record::HEADER_BYTES as u64).unwrap();
         bytes
     };
-    let purged = log.purged.clone();
+    let purged = log.last_purged_id.clone();
     // The same check as in `LogStore::open`.
     let start = purged.as_deref().map_or(0, |id| u64::from_le_bytes(id.try_into().unwrap()) + 1);
-    assert!(start >= log.first, "entries {start} to {} are missing", log.first);
+    assert!(start >= log.first_index, "entries {start} to {} are missing", log.first_index);
     Model {
-        first: log.first,
+        first: log.first_index,
         entries: log.entries.iter().map(read).collect(),
         purged,
         vote: log.vote.clone(),
@@ -228,7 +228,7 @@ fn recovered_model(start: &OpenedLog) -> Model {
 struct CrashSimulator<'a> {
     models: &'a [Model],
     rng: Xorshift,
-    /// Largest number of unflushed changes for which every subset is tried.
+    /// If the disk has at most this many unflushed changes, a power loss is simulated for every subset of them.
     exhaustive_limit: u32,
     /// Number of random subsets to try if there are more than `exhaustive_limit` changes.
     samples: usize,
@@ -237,7 +237,8 @@ struct CrashSimulator<'a> {
 }
 
 impl CrashSimulator<'_> {
-    /// Recovers the log from `image`. Returns the index of the matching model and a disk trace of the recovery.
+    /// Reopens the log from the disk contents `image`. Returns the index of the expected state that the log matches, and
+    /// the disk contents after each step of the recovery.
     fn restart(&self, image: &DiskImage, describe: &dyn Fn() -> String) -> (usize, Vec<DiskImage>) {
         self.tried.set(self.tried.get() + 1);
         let disk = SimulatedDisk::with(image.clone());
@@ -315,7 +316,8 @@ impl CrashSimulator<'_> {
         sets.into_iter().map(|set| pick(&|place| set[place])).collect()
     }
 
-    /// Simulates all crashes at one step, then crashes during the following recovery.
+    /// Simulates a process kill and power losses with the disk contents `image`. Also simulates a second crash while the
+    /// log recovers.
     fn crash(&mut self, image: &DiskImage, step: usize, depth: usize) {
         let name = |what: String| move || format!("step {step}, depth {depth}, {what}");
         // Process kill: unflushed data survives, and must be durable once the log has reopened.
@@ -351,7 +353,8 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|error| panic!("{name}: {error}")))
 }
 
-/// Simulates the crashes of one run and returns their number.
+/// Runs one random sequence of log operations and simulates crashes after each disk operation. Returns the number of
+/// simulated crashes.
 fn simulate_crashes(
     seed: u64,
     operations: usize,
@@ -444,7 +447,7 @@ fn missing_unpurged_segment_is_detected() {
         match OpenedLog::new(&disk, true) {
             Err(error) => assert!(error.to_string().contains("missing"), "{error}"),
             // The caller detects the missing first segment from the purge point.
-            Ok(start) => assert!(start.log.first > 0, "{number}"),
+            Ok(start) => assert!(start.log.first_index > 0, "{number}"),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::raft::log::filesystem::Filesystem;
 use crate::raft::log::watermark::FlushWatermark;
 use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
 
-/// Number of bytes after which no more jobs are added to one flush. Remaining jobs wait for the next flush.
+/// Maximum number of bytes to collect for one flush. Once it is reached, further queued writes wait for the next flush.
 const MAX_FLUSH_BYTES: usize = 8 << 20;
 
 #[derive(Clone)]
@@ -25,7 +25,7 @@ pub struct SegmentWrite {
     pub segment: u64,
     pub offset: u64,
     /// Total size of the segment in bytes.
-    pub size: u64,
+    pub segment_bytes: u64,
     pub bytes: Vec<u8>,
 }
 
@@ -33,7 +33,7 @@ pub struct WriteJob {
     pub writes: Vec<SegmentWrite>,
     /// Sequence number of the job's last record.
     pub last_record: u64,
-    /// Index after the job's last entry; 0 if it has no entries.
+    /// Log index that follows the last entry in this write, or 0 if the write contains no entries.
     pub next_entry: u64,
     /// Segments to delete once the job is durable, before `on_durable` runs.
     pub purged_segments: Vec<u64>,
@@ -45,12 +45,12 @@ pub struct FlushThread {
     pub files: SegmentFiles,
     pub preallocator: SegmentPreallocator,
     /// The most recently written segment.
-    pub newest: Option<Segment>,
+    pub current_segment: Option<Segment>,
     /// Fully purged segments awaiting deletion, oldest first.
-    pub obsolete: VecDeque<u64>,
+    pub obsolete_segments: VecDeque<u64>,
     pub disk_limit: Arc<LogDiskLimit>,
     /// Sequence number of the last durable record.
-    pub durable: Arc<AtomicU64>,
+    pub last_durable_record: Arc<AtomicU64>,
     /// Index after the last durable entry.
     pub durable_until: Arc<AtomicU64>,
     pub watermark: FlushWatermark,
@@ -108,7 +108,7 @@ impl FlushThread {
             others.into_iter().for_each(notify);
             for job in purges {
                 if failed.is_none() {
-                    self.obsolete.extend(&job.purged_segments);
+                    self.obsolete_segments.extend(&job.purged_segments);
                     self.remove_obsolete_segments();
                 }
                 notify(job);
@@ -118,7 +118,7 @@ impl FlushThread {
 
     fn mark_durable(&self, jobs: &[WriteJob]) {
         for job in jobs {
-            self.durable.fetch_max(job.last_record, Ordering::AcqRel);
+            self.last_durable_record.fetch_max(job.last_record, Ordering::AcqRel);
             self.durable_until.fetch_max(job.next_entry, Ordering::AcqRel);
         }
     }
@@ -127,21 +127,33 @@ impl FlushThread {
         let writes = || jobs.iter().flat_map(|job| &job.writes);
         // Create new segments first: a `SegmentEnd` record guarantees that the next segment exists.
         for write in writes().filter(|write| write.offset == 0) {
-            segment::create(&mut self.preallocator, &self.files, write.segment, write.size, &write.bytes)?;
-            self.disk_limit.add(write.size);
+            segment::create(
+                &mut self.preallocator,
+                &self.files,
+                write.segment,
+                write.segment_bytes,
+                &write.bytes,
+            )?;
+            self.disk_limit.add(write.segment_bytes);
         }
         for write in merge_adjacent(writes().filter(|write| write.offset > 0)) {
             let started_at = Instant::now();
-            let mut newest = match self.newest.take() {
+            let mut newest = match self.current_segment.take() {
                 Some(newest) if newest.number == write.segment => newest,
-                _ => Segment::open(&*self.filesystem, &self.files, write.segment, write.size, write.offset)?,
+                _ => Segment::open(
+                    &*self.filesystem,
+                    &self.files,
+                    write.segment,
+                    write.segment_bytes,
+                    write.offset,
+                )?,
             };
             newest.write(&write.bytes, write.offset)?;
             faults::stall_flushes();
             newest.flush()?;
-            observe_duration(&self.metrics.flush, started_at.elapsed());
-            self.newest = Some(newest);
-            if write.offset > write.size / 2
+            observe_duration(&self.metrics.flush_duration, started_at.elapsed());
+            self.current_segment = Some(newest);
+            if write.offset > write.segment_bytes / 2
                 && let Err(error) = self.preallocator.start_preallocation()
             {
                 tracing::debug!(%error, "cannot preallocate the next log segment; creating it on demand");
@@ -149,16 +161,16 @@ impl FlushThread {
         }
         let appends = jobs.iter().filter(|job| job.next_entry > 0).count();
         if appends > 0 {
-            self.metrics.flush_appends.observe(appends as f64);
+            self.metrics.appends_per_flush.observe(appends as f64);
         }
         let last = jobs.iter().map(|job| job.last_record).max();
         last.map_or(Ok(()), |last| self.watermark.set_flushed(last))
     }
 
-    /// Deletes purged segments. Failures are retried at the next purge or start; [`recover`](super::recover) recognizes
-    /// leftover segments from the purge record.
+    /// Deletes the segment files whose entries are all purged. A failed deletion is retried at the next purge or at the
+    /// next startup.
     fn remove_obsolete_segments(&mut self) {
-        while let Some(number) = self.obsolete.front() {
+        while let Some(number) = self.obsolete_segments.front() {
             match self.filesystem.remove(&file_name(*number)) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -172,7 +184,7 @@ impl FlushThread {
             if let Some(length) = file.and_then(|file| file.length().ok()) {
                 self.disk_limit.subtract(length);
             }
-            self.obsolete.pop_front();
+            self.obsolete_segments.pop_front();
         }
     }
 }
@@ -207,8 +219,12 @@ mod tests {
 
     #[test]
     fn adjacent_writes_are_merged() {
-        let write =
-            |segment, offset, text: &str| SegmentWrite { segment, offset, size: 4096, bytes: text.into() };
+        let write = |segment, offset, text: &str| SegmentWrite {
+            segment,
+            offset,
+            segment_bytes: 4096,
+            bytes: text.into(),
+        };
         let writes =
             [write(1, 8, "ab"), write(1, 10, "cd"), write(1, 13, "e"), write(2, 14, "f"), write(2, 15, "g")];
         let joined: Vec<_> = merge_adjacent(writes.iter()).into_iter().map(Cow::into_owned).collect();

@@ -19,7 +19,8 @@ const TEST_SEGMENT_BYTES: u64 = 1024;
 /// Size in bytes of an atomic disk write.
 const TEST_SECTOR_BYTES: usize = 512;
 
-/// Fuzzes recovery. The first byte selects a valid log that is then corrupted, or forged records with valid checksums.
+/// Fuzzes log recovery. If the first input byte is 0, a valid log is written and then corrupted. Otherwise arbitrary
+/// records with valid checksums are written.
 pub fn log_segment(input: &[u8]) {
     match input.split_first() {
         Some((0, rest)) => recover_corrupted(rest),
@@ -39,7 +40,7 @@ struct Contents {
 
 impl Contents {
     fn of(log: &RecoveredLog) -> Self {
-        let RecoveredLog { first, entries, purged, vote, .. } = log;
+        let RecoveredLog { first_index: first, entries, last_purged_id: purged, vote, .. } = log;
         let entries = entries.iter().copied().collect();
         Self { first: *first, entries, purged: purged.clone(), vote: vote.clone() }
     }
@@ -52,7 +53,8 @@ fn recover_corrupted(input: &[u8]) {
     let damage = pieces.next().unwrap_or_default();
     let (jobs, queue) = mpsc::channel();
     let log = recover(&Disk::default(), &[]).expect("recover an empty log");
-    let state = Mutex::new(WalState { log, jobs, durable: Arc::new(AtomicU64::new(0)), committed: 0 });
+    let state =
+        Mutex::new(WalState { log, jobs, last_durable_record: Arc::new(AtomicU64::new(0)), committed: 0 });
     let (mut disk, mut contents) = (Disk::default(), BTreeMap::new());
     let mut write = |work: &dyn Fn(&mut PendingRecords<'_>)| {
         let mut plan = PendingRecords::new(state.lock().expect("one thread"), TEST_SEGMENT_BYTES);
@@ -66,20 +68,20 @@ fn recover_corrupted(input: &[u8]) {
     for piece in pieces {
         let Some((kind, payload)) = piece.split_first() else { continue };
         write(&|plan| {
-            let (first, next) = (plan.state.log.first, plan.state.log.next_entry());
+            let (first, next) = (plan.state.log.first_index, plan.state.log.next_entry());
             let place = first + u64::from(*kind >> 2) % (next - first + 1);
             match kind % 4 {
                 // Mirrors `Wal::truncate`.
                 0 if place < next && next > 0 => {
                     plan.add_record(RecordKind::Truncate, place, &[]);
                     let log = &mut plan.state.log;
-                    super::recover::truncate(&mut log.entries, log.first, place);
+                    super::recover::truncate(&mut log.entries, log.first_index, place);
                 }
                 1 if place < next && !payload.is_empty() => {
                     plan.add_record(RecordKind::Purge, place, payload);
                     let log = &mut plan.state.log;
-                    log.first = super::recover::purge(&mut log.entries, log.first, place);
-                    log.purged = Some(payload.to_vec());
+                    log.first_index = super::recover::purge(&mut log.entries, log.first_index, place);
+                    log.last_purged_id = Some(payload.to_vec());
                 }
                 2 if !payload.is_empty() => {
                     plan.add_record(RecordKind::Vote, 0, payload);
@@ -142,7 +144,8 @@ fn recover_forged(input: &[u8]) {
         let (durable, payload) = number(rest);
         let begin = encode_segment_start(0, Some(payload), None);
         let payload = if bytes.is_empty() { &begin } else { payload };
-        let info = RecordInfo { kind, index, number: counted, durable, committed: durable };
+        let info =
+            RecordInfo { kind, index, number: counted, last_durable_record: durable, committed: durable };
         record::write(&mut bytes, info, payload);
         counted += 1;
     }
@@ -170,15 +173,15 @@ impl Disk {
 
     fn apply_job(&mut self, job: WriteJob) {
         for piece in job.writes {
-            let size = usize::try_from(piece.size).expect("the length fits");
+            let size = usize::try_from(piece.segment_bytes).expect("the length fits");
             let segment = self.0.entry(piece.segment).or_insert_with(|| vec![0; size]);
             let start = usize::try_from(piece.offset).expect("the length fits");
             segment[start..start + piece.bytes.len()].copy_from_slice(&piece.bytes);
         }
     }
 
-    /// Corrupts the disk. `corruption` starts with a two-byte position and a mode byte: zero a sector, or change up to four
-    /// adjacent bytes, which CRC-32 always detects.
+    /// Corrupts the simulated disk. `corruption` starts with a two-byte position and a mode byte. Depending on the mode,
+    /// one sector is zeroed or up to four adjacent bytes are changed. CRC-32 always detects a change of that length.
     fn corrupt(&mut self, corruption: &[u8]) {
         let [low, high, mode, changes @ ..] = corruption else { return };
         let all = self.0.values().map(Vec::len).sum::<usize>();

@@ -32,7 +32,7 @@ pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// Segment sizes used outside tests.
 pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes { segment: 16 << 20, min_preallocated: 4 << 20 };
 
-/// A member's write-ahead log. Clones share it.
+/// A member's write-ahead log. All clones refer to the same log.
 #[derive(Clone)]
 pub struct Wal(Arc<WalInner>);
 
@@ -51,15 +51,15 @@ pub type SegmentFiles = Arc<Mutex<HashMap<u64, SharedLogFile>>>;
 struct WalState {
     log: RecoveredLog,
     jobs: mpsc::Sender<WriteJob>,
-    durable: Arc<AtomicU64>,
+    last_durable_record: Arc<AtomicU64>,
     committed: u64,
 }
 
 /// Raft state recovered when the log is opened.
 pub struct RecoveredState {
-    /// Payload of the last purge record.
-    pub purged: Option<Vec<u8>>,
-    /// Payload of the last vote record.
+    /// Encoded id of the last purged log entry; `None` if the log was never purged.
+    pub last_purged_id: Option<Vec<u8>>,
+    /// The latest Raft vote, in encoded form.
     pub vote: Option<Vec<u8>>,
     /// Highest recorded commit index.
     pub committed: u64,
@@ -73,11 +73,11 @@ struct OpenedLog {
 }
 
 impl OpenedLog {
-    /// Recovers the log: makes all recovered records durable and removes what a crash left behind. If `must_exist`, the
-    /// member has run before and the log must exist.
+    /// Recovers the log at startup. Flushes all recovered records, and removes incomplete files and writes left by a
+    /// crash. If `must_exist` is set, a missing log is an error.
     ///
     /// # Errors
-    /// The disk fails, or a segment is corrupt or missing, in which case the log is left unchanged.
+    /// The disk fails, or a segment is corrupt or missing. A corrupt or incomplete log is not modified.
     fn new(fs: &dyn Filesystem, must_exist: bool) -> io::Result<Self> {
         let exists = fs.exists(LOG_DIR)?;
         if must_exist && !exists {
@@ -88,10 +88,10 @@ impl OpenedLog {
         // Sync even if the directory existed: an earlier start may have crashed before syncing.
         fs.sync_dir("")?;
         let (listing, log) = load_segments(fs, &watermark, must_exist)?;
-        for name in &listing.unfinished {
+        for name in &listing.partial_files {
             fs.remove(name)?;
         }
-        for number in &log.orphans {
+        for number in &log.orphan_segments {
             fs.remove(&segment::file_name(*number))?;
         }
         let files = SegmentFiles::default();
@@ -102,7 +102,7 @@ impl OpenedLog {
         }
         fs.sync_dir(LOG_DIR)?;
         if let Some(newest) = log.segments.back() {
-            segment::zero_after_end(&files, newest.number, log.end)?;
+            segment::zero_unused_tail(&files, newest.number, log.end)?;
         }
         watermark.set_flushed(log.next_record - 1)?;
         Ok(Self { log, files, watermark })
@@ -123,7 +123,7 @@ fn load_segments(
     if log.next_record <= watermark.last_flushed() {
         return Err(recover::truncated_log_error(fs, &log, watermark));
     }
-    if let Some(path) = &log.torn {
+    if let Some(path) = &log.torn_segment {
         tracing::warn!(file = %path.display(), "discarding an incomplete write at the end of the Raft log");
     }
     Ok((listing, log))
@@ -138,14 +138,14 @@ pub fn read_offline(
     from: u64,
 ) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
     let (_, log) = load_segments(fs, &FlushWatermark::open(fs, false)?, true)?;
-    if from < log.first {
+    if from < log.first_index {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {from} is missing")));
     }
     let files = SegmentFiles::default();
     for segment in &log.segments {
         segment::open(fs, segment.number, &files)?;
     }
-    let locations = (log.first..).zip(log.entries).filter(move |(index, _)| *index >= from);
+    let locations = (log.first_index..).zip(log.entries).filter(move |(index, _)| *index >= from);
     Ok(locations.map(move |(index, location)| read_entry(&files, index, location)))
 }
 
@@ -178,21 +178,24 @@ impl Wal {
     ) -> io::Result<(Self, RecoveredState)> {
         let OpenedLog { mut log, files, watermark } = OpenedLog::new(&*fs, must_exist)?;
         let fresh = log.segments.is_empty();
-        let opened =
-            RecoveredState { purged: log.purged.clone(), vote: log.vote.clone(), committed: log.committed };
-        let disk_limit = Arc::new(LogDiskLimit::new(metrics.log_full.clone()));
+        let opened = RecoveredState {
+            last_purged_id: log.last_purged_id.clone(),
+            vote: log.vote.clone(),
+            committed: log.committed,
+        };
+        let disk_limit = Arc::new(LogDiskLimit::new(metrics.log_full_count.clone()));
         for file in files.lock().expect("open segments lock poisoned").values() {
             disk_limit.add(file.length()?);
         }
-        let durable = Arc::new(AtomicU64::new(log.next_record - 1));
+        let last_durable_record = Arc::new(AtomicU64::new(log.next_record - 1));
         let durable_until = Arc::new(AtomicU64::new(log.next_entry()));
         let flusher = FlushThread {
             filesystem: fs.clone(),
             files: files.clone(),
             preallocator: segment::SegmentPreallocator::new(fs, sizes),
-            newest: None,
-            obsolete: std::mem::take(&mut log.obsolete).into(),
-            durable: durable.clone(),
+            current_segment: None,
+            obsolete_segments: std::mem::take(&mut log.obsolete).into(),
+            last_durable_record: last_durable_record.clone(),
             durable_until: durable_until.clone(),
             disk_limit: disk_limit.clone(),
             watermark,
@@ -200,7 +203,7 @@ impl Wal {
         };
         let jobs = flusher.start()?;
         let committed = log.committed;
-        let state = Mutex::new(WalState { log, jobs, durable, committed });
+        let state = Mutex::new(WalState { log, jobs, last_durable_record, committed });
         let segment_bytes = sizes.segment;
         let wal = Self(Arc::new(WalInner { state, durable_until, files, segment_bytes, disk_limit }));
         if fresh {
@@ -215,7 +218,7 @@ impl Wal {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.start_segment(0);
         pending.send(0, Box::new(move |result| drop(sender.send(result))))?;
-        receiver.recv().map_err(|_| thread_ended_error())?
+        receiver.recv().map_err(|_| flush_thread_exited_error())?
     }
 
     fn state(&self) -> MutexGuard<'_, WalState> {
@@ -225,7 +228,7 @@ impl Wal {
     /// Returns the half-open range of entry indexes.
     pub fn index_range(&self) -> (u64, u64) {
         let state = self.state();
-        (state.log.first, state.log.next_entry())
+        (state.log.first_index, state.log.next_entry())
     }
 
     /// Returns the index after the last durable entry. Only durable entries can be read.
@@ -233,7 +236,7 @@ impl Wal {
         self.0.durable_until.load(Ordering::Acquire)
     }
 
-    /// Raises the commit index that is stored with the next record.
+    /// Raises the commit index to `index`. The new value reaches the disk with the next log record.
     pub fn set_commit_index(&self, index: u64) {
         let mut state = self.state();
         state.committed = state.committed.max(index);
@@ -264,7 +267,7 @@ impl Wal {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.add_record(RecordKind::Truncate, from, &[]);
         let log = &mut pending.state.log;
-        recover::truncate(&mut log.entries, log.first, from);
+        recover::truncate(&mut log.entries, log.first_index, from);
         let durable_until = self.0.durable_until.clone();
         let done: DurableCallback = Box::new(move |result| {
             durable_until.fetch_min(from, Ordering::AcqRel);
@@ -279,8 +282,8 @@ impl Wal {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.add_record(RecordKind::Purge, upto, &id);
         let log = &mut pending.state.log;
-        log.first = recover::purge(&mut log.entries, log.first, upto);
-        log.purged = Some(id);
+        log.first_index = recover::purge(&mut log.entries, log.first_index, upto);
+        log.last_purged_id = Some(id);
         while log.segments.len() > 1
             && log.segments.front().is_some_and(|segment| segment.next_entry <= upto + 1)
         {
@@ -309,7 +312,7 @@ impl Wal {
     fn locations(&self, from: u64, until: u64) -> Vec<(u64, EntryLocation)> {
         let state = self.state();
         let log = &state.log;
-        let skip = from.checked_sub(log.first).and_then(|skip| usize::try_from(skip).ok());
+        let skip = from.checked_sub(log.first_index).and_then(|skip| usize::try_from(skip).ok());
         let Some(skip) = skip else { return Vec::new() };
         (from..until).zip(log.entries.iter().skip(skip).copied()).collect()
     }
@@ -345,7 +348,8 @@ impl Wal {
     pub fn bytes_in_range(&self, indexes: Range<u64>) -> u64 {
         let state = self.state();
         let entries = &state.log.entries;
-        let position = |index: u64| index.saturating_sub(state.log.first).min(entries.len() as u64) as usize;
+        let position =
+            |index: u64| index.saturating_sub(state.log.first_index).min(entries.len() as u64) as usize;
         let (mut start, end) = (position(indexes.start), position(indexes.end));
         let mut bytes = 0;
         while start < end {
@@ -357,24 +361,24 @@ impl Wal {
         bytes
     }
 
-    /// Returns the index up to which the log must be purged so that at most `keep` bytes remain. Only entries up to
-    /// index `upto` are counted. Returns `None` if they already fit.
+    /// Finds where to purge the log so that the entries up to index `upto` take at most `keep` bytes. Returns the index
+    /// of the last entry to purge, or `None` if no purge is needed.
     pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
         let state = self.state();
         let log = &state.log;
-        let count = usize::try_from((upto + 1).saturating_sub(log.first)).unwrap_or(usize::MAX);
+        let count = usize::try_from((upto + 1).saturating_sub(log.first_index)).unwrap_or(usize::MAX);
         let count = count.min(log.entries.len());
         let mut bytes = 0;
         let kept = log.entries.range(..count).rev().take_while(|location| {
             bytes += record::record_bytes(location.length as usize) as u64;
             bytes <= keep
         });
-        let first_kept = log.first + (count - kept.count()) as u64;
-        (first_kept > log.first).then(|| first_kept - 1)
+        let first_kept = log.first_index + (count - kept.count()) as u64;
+        (first_kept > log.first_index).then(|| first_kept - 1)
     }
 }
 
-fn thread_ended_error() -> io::Error {
+fn flush_thread_exited_error() -> io::Error {
     io::Error::other("the log flush thread has exited")
 }
 
@@ -416,16 +420,21 @@ impl<'a> PendingRecords<'a> {
     }
 
     fn encode_record(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
-        let WalState { log, durable, committed, .. } = &mut *self.state;
+        let WalState { log, last_durable_record, committed, .. } = &mut *self.state;
         let segment = log.segments.back().map_or(0, |segment| segment.number);
         if self.writes.last().is_none_or(|piece| piece.segment != segment) {
-            self.writes.push(SegmentWrite { segment, offset: log.end.0, size: log.end.1, bytes: Vec::new() });
+            self.writes.push(SegmentWrite {
+                segment,
+                offset: log.end.0,
+                segment_bytes: log.end.1,
+                bytes: Vec::new(),
+            });
         }
         let info = RecordInfo {
             kind,
             index,
             number: log.next_record,
-            durable: durable.load(Ordering::Acquire),
+            last_durable_record: last_durable_record.load(Ordering::Acquire),
             committed: *committed,
         };
         if let Some(piece) = self.writes.last_mut() {
@@ -444,26 +453,27 @@ impl<'a> PendingRecords<'a> {
             self.encode_record(RecordKind::SegmentEnd, next_entry, &[]);
         }
         let log = &mut self.state.log;
-        let payload = recover::encode_segment_start(0, log.purged.as_deref(), log.vote.as_deref());
+        let payload = recover::encode_segment_start(0, log.last_purged_id.as_deref(), log.vote.as_deref());
         let min_size = record::record_bytes(payload.len()) as u64 + needed + record::record_bytes(0) as u64;
         let size = self.segment_bytes.max(min_size.next_multiple_of(4096));
         log.segments.push_back(SegmentInfo { number, next_entry });
         log.end = (0, size);
-        let payload = recover::encode_segment_start(size, log.purged.as_deref(), log.vote.as_deref());
+        let payload = recover::encode_segment_start(size, log.last_purged_id.as_deref(), log.vote.as_deref());
         self.encode_record(RecordKind::SegmentStart, next_entry, &payload);
     }
 
-    /// Queues the records for the flush thread. `next` is the index after their last entry, or 0 without entries.
-    fn send(self, next: u64, on_durable: DurableCallback) -> io::Result<()> {
+    /// Queues the records for the flush thread. `next_entry` is the log index that follows the last entry among the
+    /// records, or 0 if they contain no entries.
+    fn send(self, next_entry: u64, on_durable: DurableCallback) -> io::Result<()> {
         let Self { state, writes, purged_segments, .. } = self;
         let job = WriteJob {
             writes,
             last_record: state.log.next_record - 1,
-            next_entry: next,
+            next_entry,
             purged_segments,
             on_durable,
         };
-        state.jobs.send(job).map_err(|_| thread_ended_error())
+        state.jobs.send(job).map_err(|_| flush_thread_exited_error())
     }
 }
 

@@ -18,7 +18,8 @@ const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordKind {
-    /// First record of a segment. Carries over the latest purge point and vote.
+    /// First record of a segment. It repeats the latest vote and the id of the last purged entry, so that older segments
+    /// can be deleted.
     SegmentStart,
     /// A log entry at `index`.
     Entry,
@@ -27,7 +28,7 @@ pub enum RecordKind {
     /// Entries up to and including `index` are no longer needed.
     Purge,
     Vote,
-    /// Last record of a segment. Guarantees that the next segment exists.
+    /// Last record of a segment. It is written only after the next segment file has been created.
     SegmentEnd,
 }
 
@@ -58,7 +59,7 @@ pub struct RecordHeader {
     /// Sequence number, counting all records of the log from 1.
     pub number: u64,
     /// Sequence number of the last record that was durable when this one was written.
-    pub durable: u64,
+    pub last_durable_record: u64,
     /// Commit index when the record was written.
     pub committed: u64,
     /// Payload length in bytes.
@@ -81,7 +82,7 @@ impl RecordHeader {
             kind: RecordKind::from_code(u32_at(bytes, 4))?,
             index: u64_at(bytes, 8),
             number: u64_at(bytes, 16),
-            durable: u64_at(bytes, 24),
+            last_durable_record: u64_at(bytes, 24),
             committed: u64_at(bytes, 32),
             length: u32_at(bytes, 40),
             crc: u32_at(bytes, 44),
@@ -108,7 +109,7 @@ pub struct RecordInfo {
     pub kind: RecordKind,
     pub index: u64,
     pub number: u64,
-    pub durable: u64,
+    pub last_durable_record: u64,
     pub committed: u64,
 }
 
@@ -118,7 +119,7 @@ pub fn write(out: &mut Vec<u8>, info: RecordInfo, payload: &[u8]) {
     let length = u32::try_from(payload.len()).expect("entries are bounded");
     out.extend_from_slice(&MAGIC.to_le_bytes());
     out.extend_from_slice(&info.kind.code().to_le_bytes());
-    for number in [info.index, info.number, info.durable, info.committed] {
+    for number in [info.index, info.number, info.last_durable_record, info.committed] {
         out.extend_from_slice(&number.to_le_bytes());
     }
     out.extend_from_slice(&length.to_le_bytes());
@@ -151,7 +152,7 @@ pub enum SegmentTail {
     Clean,
     /// An incomplete write, which was never acknowledged.
     Torn,
-    /// A completely written record is corrupt. The text gives the evidence.
+    /// A record was written completely but is now corrupt. The string explains how this was detected.
     Damaged(&'static str),
 }
 
@@ -200,7 +201,7 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
     let later = || (RECORD_ALIGNMENT_BYTES..rest.len()).step_by(RECORD_ALIGNMENT_BYTES);
     let proves_durable = |at: usize| {
         RecordHeader::parse(&rest[at..])
-            .is_some_and(|header| header.number > number && header.durable >= number)
+            .is_some_and(|header| header.number > number && header.last_durable_record >= number)
     };
     if later().any(proves_durable) {
         return SegmentTail::Damaged("unreadable, although a later record shows that it was flushed");
@@ -219,7 +220,7 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
     };
     match extent {
         Some(extent)
-            if rest[extent - TRAILER_BYTES..extent] == tail && !has_empty_sector(&rest[..extent], at) =>
+            if rest[extent - TRAILER_BYTES..extent] == tail && !has_zeroed_sector(&rest[..extent], at) =>
         {
             SegmentTail::Damaged("it was fully written, but its checksum is wrong")
         }
@@ -229,7 +230,7 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
 
 /// Splits `bytes` at disk sector boundaries and returns whether any piece contains only zeros. Such a piece indicates a
 /// torn write. `at` is the offset of `bytes` in the segment.
-fn has_empty_sector(bytes: &[u8], at: usize) -> bool {
+fn has_zeroed_sector(bytes: &[u8], at: usize) -> bool {
     let (first, rest) = bytes.split_at((SECTOR_BYTES - at % SECTOR_BYTES).min(bytes.len()));
     std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(is_zeroed)
 }
@@ -252,7 +253,7 @@ mod tests {
                 kind: RecordKind::Entry,
                 index: number,
                 number,
-                durable: number - 1,
+                last_durable_record: number - 1,
                 committed: 0,
             };
             write(&mut out, info, payload);
@@ -268,7 +269,7 @@ mod tests {
         assert_eq!(scan.tail, SegmentTail::Clean);
         let payloads: Vec<_> = scan.records.iter().map(|record| payload(&bytes, record)).collect();
         assert_eq!(payloads, [&b"one"[..], b"", b"three"]);
-        assert_eq!(scan.records[2].header.durable, 2);
+        assert_eq!(scan.records[2].header.last_durable_record, 2);
     }
 
     #[test]

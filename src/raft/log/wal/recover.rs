@@ -27,7 +27,8 @@ const FORMAT_VERSION: u16 = 1;
 
 const FORMAT_VERSION_BYTES: usize = 2;
 
-/// Exclusive bound on indexes and sequence numbers, which rules out overflow.
+/// Log indexes and record sequence numbers read from disk must be below this value, so that arithmetic on them cannot
+/// overflow.
 const INDEX_LIMIT: u64 = 1 << 62;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,27 +53,27 @@ pub struct RecoveredLog {
     /// Segments of the log, oldest first.
     pub segments: VecDeque<SegmentInfo>,
     /// Index of the first entry.
-    pub first: u64,
-    /// The entries from `first` on, without gaps.
+    pub first_index: u64,
+    /// Disk location of each log entry, in index order and without gaps.
     pub entries: VecDeque<EntryLocation>,
-    /// Payload of the last purge record.
-    pub purged: Option<Vec<u8>>,
-    /// Payload of the last vote record.
+    /// Encoded id of the last purged log entry; `None` if the log was never purged.
+    pub last_purged_id: Option<Vec<u8>>,
+    /// The latest Raft vote, in encoded form.
     pub vote: Option<Vec<u8>>,
     /// Highest recorded commit index.
     pub committed: u64,
     /// Sequence number of the next record.
     pub next_record: u64,
-    /// Write offset and size of the last segment.
+    /// Offset of the next write in the last segment, and that segment's total size. Both are in bytes.
     pub end: (u64, u64),
     /// Path of the segment that ends in a torn write, if any.
-    pub torn: Option<PathBuf>,
-    /// Segments after the end of the log, left by a crash.
-    pub orphans: Vec<u64>,
+    pub torn_segment: Option<PathBuf>,
+    /// Numbers of segment files that were created just before a crash and never became part of the log.
+    pub orphan_segments: Vec<u64>,
     /// Segments whose entries are all purged.
     pub obsolete: Vec<u64>,
-    /// Entry index at which the first replayed segment starts.
-    replay_start: u64,
+    /// Log index at the start of the oldest segment that recovery has read.
+    replay_start_index: u64,
     purged_upto: Option<u64>,
 }
 
@@ -82,8 +83,8 @@ fn corruption_error(path: &Path, message: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Builds the error for a log that has lost flushed records. The watermark file, which stores the number of the last
-/// flushed record, reveals such a loss.
+/// Builds the error for a log that has lost flushed records. `watermark` supplies the number of the last record that was
+/// flushed.
 pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &FlushWatermark) -> io::Error {
     let newest = log.segments.back().map_or_else(|| LOG_DIR.to_string(), |s| file_name(s.number));
     let newest = fs.path(&newest);
@@ -103,7 +104,7 @@ pub struct SegmentListing {
     /// Segment numbers in ascending order.
     pub segments: Vec<u64>,
     /// Names of leftover `.part` files.
-    pub unfinished: Vec<String>,
+    pub partial_files: Vec<String>,
 }
 
 /// Lists the log directory. Fails if it contains an unexpected file.
@@ -112,7 +113,7 @@ pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
     for file in fs.list(LOG_DIR)? {
         let name = format!("{LOG_DIR}/{file}");
         if file.ends_with(".part") {
-            listing.unfinished.push(name);
+            listing.partial_files.push(name);
         } else if let Some(number) = file.strip_suffix(".log").and_then(|stem| stem.parse().ok()) {
             listing.segments.push(number);
         } else {
@@ -124,9 +125,9 @@ pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
 }
 
 struct RecoveryError {
-    /// Position in the segment list at which replay failed. Recovery can retry only with the segments after this
-    /// position.
-    at: usize,
+    /// Position of the segment at which recovery failed, within the list of segments. A retry starts with the following
+    /// segment.
+    position: usize,
     error: io::Error,
 }
 
@@ -145,8 +146,8 @@ pub fn recover(fs: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog>
                 return Ok(log);
             }
             Ok(_) => break,
-            Err(RecoveryError { at, error }) => {
-                start += at + 1;
+            Err(RecoveryError { position, error }) => {
+                start += position + 1;
                 first_error.get_or_insert(error);
             }
         }
@@ -161,28 +162,28 @@ pub fn recover(fs: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog>
 fn replay_segments(fs: &dyn Filesystem, numbers: &[u64]) -> Result<RecoveredLog, RecoveryError> {
     let mut log = RecoveredLog { next_record: 1, ..RecoveredLog::default() };
     let mut end = None;
-    for (at, number) in numbers.iter().copied().enumerate() {
+    for (position, number) in numbers.iter().copied().enumerate() {
         if let Some(missing) = log.segments.back().map(|s| s.number + 1).filter(|next| *next != number) {
-            return Err(RecoveryError { at: at - 1, error: missing_segment_error(fs, missing) });
+            return Err(RecoveryError { position: position - 1, error: missing_segment_error(fs, missing) });
         }
         let name = file_name(number);
         let replayed =
             filesystem::read(fs, &name).and_then(|bytes| log.replay_segment(&fs.path(&name), number, &bytes));
-        if !replayed.map_err(|error| RecoveryError { at, error })? {
-            end = Some(at);
+        if !replayed.map_err(|error| RecoveryError { position, error })? {
+            end = Some(position);
             break;
         }
     }
     let Some(end) = end else {
-        let at = numbers.len() - 1;
-        return Err(RecoveryError { at, error: missing_segment_error(fs, numbers[at] + 1) });
+        let position = numbers.len() - 1;
+        return Err(RecoveryError { position, error: missing_segment_error(fs, numbers[position] + 1) });
     };
     for number in numbers[end + 1..].iter().copied() {
         let name = file_name(number);
         let bytes = filesystem::read(fs, &name);
         let checked = bytes.and_then(|bytes| log.check_orphan_segment(&fs.path(&name), &bytes));
-        checked.map_err(|error| RecoveryError { at: end, error })?;
-        log.orphans.push(number);
+        checked.map_err(|error| RecoveryError { position: end, error })?;
+        log.orphan_segments.push(number);
     }
     Ok(log)
 }
@@ -208,7 +209,7 @@ impl RecoveredLog {
             ));
         }
         if self.segments.is_empty() {
-            (self.first, self.replay_start) = (header.next_entry, header.next_entry);
+            (self.first_index, self.replay_start_index) = (header.next_entry, header.next_entry);
         }
         self.segments.push_back(SegmentInfo { number, next_entry: 0 });
         let mut continues = false;
@@ -222,20 +223,21 @@ impl RecoveredLog {
         if let Some(segment) = self.segments.back_mut() {
             segment.next_entry = next_entry;
         }
-        self.torn = (scan.tail == SegmentTail::Torn).then(|| path.to_path_buf());
+        self.torn_segment = (scan.tail == SegmentTail::Torn).then(|| path.to_path_buf());
         self.end = (scan.end as u64, header.size);
         Ok(continues)
     }
 
-    /// Checks that it is safe to delete a segment that lies beyond the end of the log. A crash during the switch to a
-    /// new segment can leave such a file.
+    /// Checks that an orphan segment is safe to delete. An orphan is a segment file that was created just before a crash
+    /// and never became part of the log.
     ///
     /// # Errors
-    /// The segment's records prove that the previous segment has lost flushed data.
+    /// The orphan's records show that the previous segment has lost flushed data.
     fn check_orphan_segment(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let header = parse_segment_header(path, bytes)?;
         let scan = record::scan(bytes, header.first_record);
-        let was_durable = scan.records.iter().any(|located| located.header.durable >= self.next_record);
+        let was_durable =
+            scan.records.iter().any(|located| located.header.last_durable_record >= self.next_record);
         match self.segments.back() {
             Some(before) if was_durable => {
                 let before = path.with_file_name(base_name(before.number));
@@ -248,9 +250,10 @@ impl RecoveredLog {
         }
     }
 
-    /// Whether all entries before the first replayed segment are purged.
+    /// Returns whether all entries that precede the recovered segments were purged. If so, older segment files are not
+    /// needed.
     fn is_prefix_purged(&self) -> bool {
-        self.purged_upto.is_some_and(|upto| upto + 1 >= self.replay_start)
+        self.purged_upto.is_some_and(|upto| upto + 1 >= self.replay_start_index)
     }
 
     /// Moves fully purged segments to `obsolete`, always keeping the last segment.
@@ -269,7 +272,7 @@ impl RecoveredLog {
 
     /// Returns the index of the next entry to append.
     pub fn next_entry(&self) -> u64 {
-        self.first + self.entries.len() as u64
+        self.first_index + self.entries.len() as u64
     }
 
     fn apply_record(
@@ -299,17 +302,17 @@ impl RecoveredLog {
                     EntryLocation { segment, offset: located.offset as u64, length: located.header.length };
                 self.entries.push_back(location);
             }
-            RecordKind::Truncate => truncate(&mut self.entries, self.first, index),
+            RecordKind::Truncate => truncate(&mut self.entries, self.first_index, index),
             RecordKind::Purge => {
-                self.purged = Some(payload.to_vec());
+                self.last_purged_id = Some(payload.to_vec());
                 self.purged_upto = self.purged_upto.max(Some(index));
-                self.first = purge(&mut self.entries, self.first, index);
+                self.first_index = purge(&mut self.entries, self.first_index, index);
             }
             RecordKind::Vote => self.vote = Some(payload.to_vec()),
             RecordKind::SegmentStart => {
                 let (purged, vote) = decode_segment_start(payload)
                     .ok_or_else(|| corruption_error(path, "cannot decode the segment header"))?;
-                self.purged = purged.or(self.purged.take());
+                self.last_purged_id = purged.or(self.last_purged_id.take());
                 self.vote = vote.or(self.vote.take());
             }
             RecordKind::SegmentEnd => {}
@@ -347,14 +350,14 @@ fn parse_segment_header(path: &Path, bytes: &[u8]) -> io::Result<SegmentHeader> 
     let Some(head) = head else { return Err(corruption_error(path, "invalid segment header")) };
     let short = || corruption_error(path, "the segment header is truncated");
     let (version, rest) = bytes[record::HEADER_BYTES..].split_first_chunk().ok_or_else(short)?;
-    check_format(u16::from_le_bytes(*version)).map_err(|error| {
+    check_format_version(u16::from_le_bytes(*version)).map_err(|error| {
         io::Error::new(io::ErrorKind::InvalidData, format!("log {}: {error}", path.display()))
     })?;
     let size = u64::from_le_bytes(*rest.first_chunk().ok_or_else(short)?);
     Ok(SegmentHeader { size, first_record: head.number, next_entry: head.index })
 }
 
-fn check_format(version: u16) -> Result<(), FileFormatError> {
+fn check_format_version(version: u16) -> Result<(), FileFormatError> {
     match version.cmp(&FORMAT_VERSION) {
         Ordering::Less => Err(FileFormatError::OldFormat { form: version, read: FORMAT_VERSION }),
         Ordering::Greater => Err(FileFormatError::NewFormat { form: version, read: FORMAT_VERSION }),
@@ -362,7 +365,8 @@ fn check_format(version: u16) -> Result<(), FileFormatError> {
     }
 }
 
-/// Encodes the payload of a `SegmentStart` record: format version, segment size, purge point and vote.
+/// Encodes the payload of a `SegmentStart` record: the format version, the segment size, the id of the last purged
+/// entry, and the vote.
 pub fn encode_segment_start(size: u64, purged: Option<&[u8]>, vote: Option<&[u8]>) -> Vec<u8> {
     let mut out = FORMAT_VERSION.to_le_bytes().to_vec();
     out.extend_from_slice(&size.to_le_bytes());
@@ -401,7 +405,7 @@ mod tests {
             kind: RecordKind::SegmentStart,
             index: 0,
             number: 1,
-            durable: 0,
+            last_durable_record: 0,
             committed: 0,
         };
         let read = |payload: &[u8]| {

@@ -20,11 +20,11 @@ pub fn file_name(number: u64) -> String {
     format!("{LOG_DIR}/{}", base_name(number))
 }
 
-/// Alignment of direct writes that every device accepts.
+/// Alignment in bytes for direct I/O (`O_DIRECT`). Every device accepts this alignment.
 const BLOCK_BYTES: usize = 4096;
 
-/// Alignment of small direct writes on devices that support it. Each flush rewrites the last partly filled sector or
-/// block, so sector alignment writes less data than block alignment.
+/// Alignment in bytes for small direct I/O writes, if the device supports it. Each write is padded to its alignment, so
+/// using sectors instead of 4 KiB blocks writes less data.
 const SECTOR_BYTES: usize = 512;
 
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
@@ -33,7 +33,7 @@ const ZERO_CHUNK_BYTES: usize = 1 << 20;
 pub struct SegmentSizes {
     /// Segment size in bytes. A segment is larger if a single record requires it.
     pub segment: u64,
-    /// Smallest segment size, in bytes, for which segments are preallocated in the background.
+    /// Segments are preallocated in the background only if they have at least this many bytes.
     pub min_preallocated: u64,
 }
 
@@ -53,7 +53,7 @@ struct DirectWriter {
     block_offset: u64,
     /// Whether writes may be aligned to [`SECTOR_BYTES`] instead of whole blocks. It becomes `false` once the device
     /// rejects such a write.
-    accepts_sectors: bool,
+    supports_sector_writes: bool,
 }
 
 impl Segment {
@@ -99,7 +99,7 @@ impl DirectWriter {
         let block_offset = end - within;
         let mut block = vec![0; usize::try_from(within).map_err(io::Error::other)?];
         buffered.read_exact_at(&mut block, block_offset)?;
-        Ok(Some(Self { file, block, block_offset, accepts_sectors: true }))
+        Ok(Some(Self { file, block, block_offset, supports_sector_writes: true }))
     }
 
     /// Appends `bytes`. Fails with `InvalidInput` if `offset` is not the end of the written data.
@@ -114,12 +114,13 @@ impl DirectWriter {
         let aligned = &mut buffer[skip..][..length.next_multiple_of(BLOCK_BYTES)];
         aligned[..self.block.len()].copy_from_slice(&self.block);
         aligned[self.block.len()..length].copy_from_slice(bytes);
-        let unit = if self.accepts_sectors && bytes.len() < BLOCK_BYTES { SECTOR_BYTES } else { BLOCK_BYTES };
+        let unit =
+            if self.supports_sector_writes && bytes.len() < BLOCK_BYTES { SECTOR_BYTES } else { BLOCK_BYTES };
         let start = self.block.len() - self.block.len() % unit;
         let changed = &aligned[start..length.next_multiple_of(unit)];
         match self.file.write_all_at(changed, self.block_offset + start as u64) {
             Err(error) if unit == SECTOR_BYTES && error.kind() == io::ErrorKind::InvalidInput => {
-                self.accepts_sectors = false;
+                self.supports_sector_writes = false;
                 self.file.write_all_at(aligned, self.block_offset)?;
             }
             written => written?,
@@ -143,28 +144,30 @@ impl SegmentPreallocator {
         Self { filesystem: fs, sizes, pending: None }
     }
 
-    /// Starts preallocating a file, unless one is pending or segments are too small to need it.
+    /// Starts creating the next segment file in the background. Does nothing if that has already been started, or if
+    /// segments are too small to need preallocation.
     pub fn start_preallocation(&mut self) -> io::Result<()> {
         if self.pending.is_none() && self.sizes.segment >= self.sizes.min_preallocated {
             let (fs, size) = (self.filesystem.clone(), self.sizes.segment);
-            let work = move || create_zeroed(&*fs, size);
+            let work = move || create_zeroed_temp_file(&*fs, size);
             self.pending = Some(std::thread::Builder::new().name("log-spare".into()).spawn(work)?);
         }
         Ok(())
     }
 
-    /// Returns the name of a zero-filled file of `size` bytes: the preallocated one if it fits, otherwise a new one.
+    /// Returns the name of a zero-filled file of `size` bytes. Uses the preallocated file if it has that size, and
+    /// creates a new file otherwise.
     fn take_file(&mut self, size: u64) -> io::Result<String> {
         match self.pending.take_if(|_| size == self.sizes.segment).map(JoinHandle::join) {
             Some(Ok(Ok(name))) => Ok(name),
             // A preallocation failure may have been temporary.
-            Some(Ok(Err(_)) | Err(_)) | None => create_zeroed(&*self.filesystem, size),
+            Some(Ok(Err(_)) | Err(_)) | None => create_zeroed_temp_file(&*self.filesystem, size),
         }
     }
 }
 
 /// Creates a zero-filled temporary file and returns its name.
-fn create_zeroed(fs: &dyn Filesystem, size: u64) -> io::Result<String> {
+fn create_zeroed_temp_file(fs: &dyn Filesystem, size: u64) -> io::Result<String> {
     let name = format!("{LOG_DIR}/{:016x}.part", crate::raft::random_id()?);
     let result = write_zeroed_file(fs, &name, size);
     if result.is_err() {
@@ -222,7 +225,7 @@ pub fn get_file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> 
 }
 
 /// Zeroes the segment after the last record, so the remains of a torn write cannot be misread later.
-pub fn zero_after_end(files: &SegmentFiles, number: u64, (end, size): (u64, u64)) -> io::Result<()> {
+pub fn zero_unused_tail(files: &SegmentFiles, number: u64, (end, size): (u64, u64)) -> io::Result<()> {
     let file = get_file(files, number)?;
     let mut is_changed = false;
     for_each_nonzero_chunk(&*file, end..size, |offset, chunk| {
@@ -358,7 +361,7 @@ mod tests {
                 file: file.clone(),
                 block: Vec::new(),
                 block_offset: 0,
-                accepts_sectors: true,
+                supports_sector_writes: true,
             };
             let records: Vec<_> = (1..=64).map(|byte| [byte; 128]).collect();
             for (offset, record) in (0..).step_by(128).zip(&records) {

@@ -28,7 +28,7 @@ struct State {
     trace: Option<Vec<DiskImage>>,
     /// Number of upcoming removals that will fail.
     failing_removals: usize,
-    /// Number of flushes that succeed before all fail.
+    /// Number of flushes that will still succeed. Every later flush fails.
     flushes_left: Option<usize>,
     held: bool,
 }
@@ -87,7 +87,7 @@ impl DirectoryChange {
     }
 }
 
-/// An unflushed change that a power loss can undo independently.
+/// A disk change that has not been flushed. A simulated power loss keeps or discards each such change separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UnflushedChange {
     /// A change to a directory entry.
@@ -123,7 +123,8 @@ impl DiskImage {
         units
     }
 
-    /// Returns the image after a power loss that only the unflushed changes in `surviving` survive.
+    /// Returns the disk contents after a power loss. The unflushed changes in `surviving` are kept, and all others are
+    /// lost.
     pub fn after_power_loss(&self, surviving: &[UnflushedChange]) -> Self {
         let mut after = self.clone();
         after.names = self.durable_names.clone();

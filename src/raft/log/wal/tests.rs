@@ -130,7 +130,7 @@ fn purge_deletes_segments_and_persists_the_purge_point() {
     let before = log.files().len();
     log.write_durably(|wal, completion| wal.purge(80, b"id of 80".to_vec(), completion));
     assert!(log.contains_exactly(81, 100));
-    assert_eq!(log.reopen().unwrap().purged.unwrap(), b"id of 80");
+    assert_eq!(log.reopen().unwrap().last_purged_id.unwrap(), b"id of 80");
     assert!(log.contains_exactly(81, 100));
     assert!(log.files().len() < before / 2, "{} of {before} files are left", log.files().len());
     log.write_durably(|wal, completion| wal.purge(500, b"id of 500".to_vec(), completion));
@@ -172,7 +172,13 @@ fn unused_new_segment_is_not_corruption() {
     // Simulate a power loss between creating the new segment and flushing the old one.
     let mut bytes = Vec::new();
     let begin = recover::encode_segment_start(TEST_SEGMENT_BYTES, None, None);
-    let info = RecordInfo { kind: RecordKind::SegmentStart, index: 5, number: 8, durable: 6, committed: 0 };
+    let info = RecordInfo {
+        kind: RecordKind::SegmentStart,
+        index: 5,
+        number: 8,
+        last_durable_record: 6,
+        committed: 0,
+    };
     record::write(&mut bytes, info, &begin);
     bytes.resize(usize::try_from(TEST_SEGMENT_BYTES).unwrap(), 0);
     std::fs::write(log.directory.path().join(segment::file_name(2)), bytes).unwrap();

@@ -19,7 +19,7 @@ pub type InitialCluster = BTreeMap<String, Vec<String>>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
-    /// The registry has no cluster size, or the URL is wrong.
+    /// No cluster size is stored at the discovery URL. The URL is either wrong or not initialized.
     #[error(
         "discovery: {registry} is not initialized: {refusal}; get a discovery URL from a store with GET /new?size=3, \
          or set {registry}/_config/size to the number of members"
@@ -84,7 +84,7 @@ pub enum DiscoveryError {
         key: String,
         value: String,
     },
-    /// The registry rejected a request, or the URL is not a registry.
+    /// The discovery service rejected a request, or the URL does not point to a discovery service.
     #[error("discovery: {0}")]
     Registry(#[from] ClientError),
     /// No SRV records were found.
@@ -97,7 +97,7 @@ pub enum DiscoveryError {
     )]
     NotAmongRecords {
         domain: String,
-        /// The records' URLs.
+        /// Peer URLs found in the SRV records, separated by commas.
         found: String,
         /// This node's peer URLs.
         own: String,
@@ -107,17 +107,20 @@ pub enum DiscoveryError {
     MarkerFile { path: PathBuf, cause: io::Error },
 }
 
-/// Runs discovery and returns the settings with the initial members filled in. If the cluster is already full, they may
-/// instead name a cluster to join. Waits indefinitely for the other members.
+/// Runs discovery and returns a copy of `settings` with the initial members filled in. Waits indefinitely for the other
+/// members.
+///
+/// If the cluster is already full, the returned settings make this node join it as a read replica. If the discovery
+/// fallback is `exit`, a full cluster is an error instead.
 pub async fn resolve_initial_cluster(settings: &StoreSettings) -> Result<StoreSettings, DiscoveryError> {
     let mut resolved = settings.clone();
     let registry = match &settings.bootstrap {
         BootstrapMethod::Static => return Ok(resolved),
         BootstrapMethod::Srv(domain) => {
-            let members = srv::initial_members(domain, &settings.name, &settings.advertise_peer).await?;
+            let members = srv::initial_members(domain, &settings.name, &settings.advertise_peer_urls).await?;
             // Other members know this node by the URL in its SRV record.
             if let Some(urls) = members.get(&settings.name) {
-                resolved.advertise_peer = urls.clone();
+                resolved.advertise_peer_urls = urls.clone();
             }
             resolved.initial_cluster = members;
             return Ok(resolved);
@@ -127,10 +130,10 @@ pub async fn resolve_initial_cluster(settings: &StoreSettings) -> Result<StoreSe
     // As in etcd, the discovery URL serves as the cluster token.
     resolved.cluster_token = registry.url.to_string();
     let member = DiscoveryMember {
-        id: member_id(&settings.advertise_peer, &resolved.cluster_token),
+        id: member_id(&settings.advertise_peer_urls, &resolved.cluster_token),
         name: settings.name.clone(),
-        peer_urls: settings.advertise_peer.clone(),
-        client_urls: settings.advertise_client.clone(),
+        peer_urls: settings.advertise_peer_urls.clone(),
+        client_urls: settings.advertise_client_urls.clone(),
         marker_file: settings.data_dir.join("discovery"),
     };
     let registration = DiscoveryRegistration::new(
@@ -148,7 +151,7 @@ pub async fn resolve_initial_cluster(settings: &StoreSettings) -> Result<StoreSe
             return Err(DiscoveryError::NoClientUrls { registry: resolved.cluster_token });
         }
         DiscoveryResult::Full { client_urls, .. } => {
-            resolved.join = Some(client_urls);
+            resolved.join_urls = Some(client_urls);
             resolved.read_replica = true;
         }
     }

@@ -13,8 +13,8 @@ use crate::config::ClientTls;
 /// Cap on the exponential backoff while the registry is unavailable.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);
 
-/// Time to wait for this node's registration to appear in the registry's history.
-const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to wait until the discovery service shows the registration that this node has just written.
+const REGISTRATION_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Registry subdirectory in which members publish their client URLs. Nodes that find the cluster full join through these
 /// URLs. The directory is hidden, so etcd members ignore it.
@@ -27,8 +27,8 @@ pub struct DiscoveryMember {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
-    /// File in the data directory that records the registration, so that a node restarted during discovery is not taken
-    /// for a duplicate.
+    /// File in which this node notes that it has tried to register for discovery. After a restart, the file lets the
+    /// node recognize the existing registration as its own.
     pub marker_file: PathBuf,
 }
 
@@ -36,7 +36,7 @@ pub struct DiscoveryMember {
 pub enum DiscoveryResult {
     /// This node is one of the initial members.
     InitialMember(InitialCluster),
-    /// The cluster is complete without this node.
+    /// The cluster reached its expected size before this node registered.
     Full {
         size: usize,
         /// Client URLs that the members have published.
@@ -48,7 +48,7 @@ pub struct DiscoveryRegistration {
     registry: RemoteDirectory,
     member: DiscoveryMember,
     /// Number of consecutive failed requests.
-    failures: u32,
+    consecutive_failures: u32,
 }
 
 struct RegisteredMembers {
@@ -57,7 +57,7 @@ struct RegisteredMembers {
     /// Member keys in registration order.
     members: Vec<KeyNode>,
     /// Expected cluster size.
-    size: usize,
+    expected_size: usize,
     /// Store index of the registry at the time of the read.
     index: u64,
 }
@@ -65,11 +65,11 @@ struct RegisteredMembers {
 impl RegisteredMembers {
     /// Returns the first `size` members to register.
     fn initial_members(&self) -> &[KeyNode] {
-        &self.members[..self.size.min(self.members.len())]
+        &self.members[..self.expected_size.min(self.members.len())]
     }
 
     fn is_full(&self) -> bool {
-        self.members.len() >= self.size
+        self.members.len() >= self.expected_size
     }
 
     fn is_initial_member(&self, name: &str) -> bool {
@@ -79,7 +79,7 @@ impl RegisteredMembers {
     /// Updates the members from a watch event.
     fn apply_event(&mut self, action: &str, node: KeyNode) {
         let parent = node.key.rsplit_once('/').map_or("", |(parent, _)| parent);
-        if parent != self.directory || !is_member(&node) {
+        if parent != self.directory || !is_member_key(&node) {
             return;
         }
         self.members.retain(|member| member.key != node.key);
@@ -97,7 +97,7 @@ impl DiscoveryRegistration {
         tls: &ClientTls,
         member: DiscoveryMember,
     ) -> Result<Self, DiscoveryError> {
-        Ok(Self { registry: RemoteDirectory::new(url, proxy, tls)?, member, failures: 0 })
+        Ok(Self { registry: RemoteDirectory::new(url, proxy, tls)?, member, consecutive_failures: 0 })
     }
 
     /// Registers this node and waits indefinitely for all initial members. Retries while the registry is unavailable.
@@ -142,7 +142,7 @@ impl DiscoveryRegistration {
                     return Err(DiscoveryError::NotPrepared { registry, refusal });
                 }
                 Err(error) => {
-                    self.back_off(error).await?;
+                    self.back_off_if_unavailable(error).await?;
                     continue;
                 }
             };
@@ -152,24 +152,26 @@ impl DiscoveryRegistration {
             };
             match self.registry.get("").await {
                 Ok(response) => {
-                    self.failures = 0;
+                    self.consecutive_failures = 0;
                     let mut members = response.node.nodes;
-                    members.retain(is_member);
+                    members.retain(is_member_key);
                     members.sort_by_key(|member| member.created_index);
                     return Ok(RegisteredMembers {
                         directory: response.node.key,
                         members,
-                        size,
+                        expected_size: size,
                         index: response.index,
                     });
                 }
-                Err(error) => self.back_off(error).await?,
+                Err(error) => self.back_off_if_unavailable(error).await?,
             }
         }
     }
 
-    /// Creates this node's key in the discovery directory. An existing key is an error unless this node may have created
-    /// it earlier. That is possible after a failed request, or if the marker file shows an attempt before a restart.
+    /// Registers this node by creating its key in the discovery directory.
+    ///
+    /// If the key already exists on the node's first attempt, fails with `DuplicateId`. On later attempts, the node
+    /// treats an existing key as its own. A marker file records the first attempt, so this also works across restarts.
     async fn register(&mut self) -> Result<(), DiscoveryError> {
         let DiscoveryMember { id, name, peer_urls, client_urls, marker_file } = self.member.clone();
         let registry = self.registry.url().to_string();
@@ -190,7 +192,7 @@ impl DiscoveryRegistration {
             match self.registry.create(&self.own_member_key(), &value).await {
                 Ok(response) => {
                     tracing::info!(member = self.own_member_key(), %registry, "registered for discovery");
-                    return self.wait_until_visible(response.node.created_index).await;
+                    return self.wait_until_registration_visible(response.node.created_index).await;
                 }
                 Err(error) if error.is_already_exists() && !may_be_registered => {
                     // The key belongs to another node. Remove the marker, or the next start would adopt the key.
@@ -204,7 +206,7 @@ impl DiscoveryRegistration {
                     return Ok(());
                 }
                 Err(error) => {
-                    self.back_off(error).await?;
+                    self.back_off_if_unavailable(error).await?;
                     may_be_registered = true;
                 }
             }
@@ -220,13 +222,13 @@ impl DiscoveryRegistration {
     }
 
     /// Waits until the registration is visible, so that the next read includes it.
-    async fn wait_until_visible(&mut self, created: u64) -> Result<(), DiscoveryError> {
+    async fn wait_until_registration_visible(&mut self, created: u64) -> Result<(), DiscoveryError> {
         let key = self.own_member_key();
-        let visible = self.registry.wait(&key, false, created);
-        match tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await {
+        let visible = self.registry.wait_for_change(&key, false, created);
+        match tokio::time::timeout(REGISTRATION_VISIBILITY_TIMEOUT, visible).await {
             // Ignore a timeout or a cleared history, because the caller reads the member list again anyway.
             Err(_) | Ok(Ok(_) | Err(ClientError::HistoryCleared { .. })) => Ok(()),
-            Ok(Err(error)) => self.back_off(error).await,
+            Ok(Err(error)) => self.back_off_if_unavailable(error).await,
         }
     }
 
@@ -237,16 +239,16 @@ impl DiscoveryRegistration {
     ) -> Result<Option<RegisteredMembers>, DiscoveryError> {
         let mut index = registered.index + 1;
         while !registered.is_full() {
-            let missing = registered.size - registered.members.len();
+            let missing = registered.expected_size - registered.members.len();
             tracing::info!(missing, "waiting for other members to register");
-            match self.registry.wait("", true, index).await {
+            match self.registry.wait_for_change("", true, index).await {
                 Ok(event) => {
                     index = event.node.modified_index + 1;
                     registered.apply_event(&event.action, event.node);
                 }
                 Err(ClientError::HistoryCleared { .. }) => return Ok(None),
                 Err(error) => {
-                    self.back_off(error).await?;
+                    self.back_off_if_unavailable(error).await?;
                     return Ok(None);
                 }
             }
@@ -254,13 +256,14 @@ impl DiscoveryRegistration {
         Ok(Some(registered))
     }
 
-    /// Sleeps with exponential backoff if the registry is unavailable. Returns any other error.
-    async fn back_off(&mut self, error: ClientError) -> Result<(), DiscoveryError> {
+    /// Handles a failed discovery request. If `error` means that the service is unavailable, sleeps with exponential
+    /// backoff so that the caller can retry. Otherwise returns the error.
+    async fn back_off_if_unavailable(&mut self, error: ClientError) -> Result<(), DiscoveryError> {
         if !error.is_unavailable() {
             return Err(error.into());
         }
-        self.failures = self.failures.saturating_add(1);
-        let delay = Duration::from_secs(2_u64.saturating_pow(self.failures)).min(MAX_RETRY_DELAY);
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        let delay = Duration::from_secs(2_u64.saturating_pow(self.consecutive_failures)).min(MAX_RETRY_DELAY);
         tracing::warn!(%error, delay_secs = delay.as_secs(), "discovery registry is unavailable; retrying");
         tokio::time::sleep(delay).await;
         Ok(())
@@ -278,7 +281,10 @@ impl DiscoveryRegistration {
         if members.get(&self.member.name) != Some(&self.member.peer_urls) {
             return Err(DiscoveryError::DuplicateId { registry, id: self.own_member_key() });
         }
-        tracing::info!(members = registered.size, "discovery complete: all initial members have registered");
+        tracing::info!(
+            members = registered.expected_size,
+            "discovery complete: all initial members have registered"
+        );
         Ok(DiscoveryResult::InitialMember(members))
     }
 
@@ -292,7 +298,7 @@ impl DiscoveryRegistration {
             match self.registry.get(CLIENT_URLS_DIR).await {
                 Ok(response) => break response.node.nodes,
                 Err(error) if error.is_not_found() => break Vec::new(),
-                Err(error) => self.back_off(error).await?,
+                Err(error) => self.back_off_if_unavailable(error).await?,
             }
         };
         let member_nodes =
@@ -302,8 +308,8 @@ impl DiscoveryRegistration {
             .flat_map(|urls| urls.split(','))
             .filter_map(|url| Url::parse(url).ok())
             .collect();
-        tracing::info!(%registry, size = registered.size, "discovery found the cluster full");
-        Ok(DiscoveryResult::Full { size: registered.size, client_urls })
+        tracing::info!(%registry, size = registered.expected_size, "discovery found the cluster full");
+        Ok(DiscoveryResult::Full { size: registered.expected_size, client_urls })
     }
 }
 
@@ -312,7 +318,7 @@ fn last_component(key: &str) -> &str {
 }
 
 /// Whether a child of the registry directory is a member key: a file that is not hidden.
-fn is_member(node: &KeyNode) -> bool {
+fn is_member_key(node: &KeyNode) -> bool {
     !node.dir && !last_component(&node.key).starts_with('_')
 }
 
@@ -380,7 +386,7 @@ mod tests {
     fn earliest_visible_registrations_are_the_initial_members() {
         let directory = "/t".to_string();
         let mut registered =
-            RegisteredMembers { directory, members: vec![node("/t/b", 5)], size: 2, index: 5 };
+            RegisteredMembers { directory, members: vec![node("/t/b", 5)], expected_size: 2, index: 5 };
         for other in ["/t", "/t/_clients/1", "/t/x/1", "/u/1"] {
             registered.apply_event("create", node(other, 6));
         }

@@ -13,8 +13,8 @@ use crate::config::SrvDiscovery;
 const HTTP_SERVICE: &str = "etcd-server";
 const HTTPS_SERVICE: &str = "etcd-server-ssl";
 
-/// Builds the initial cluster from SRV records. The record that matches this node by URL or address gets `name`. The
-/// others are named `0`, `1`, … in URL order until they publish their own names.
+/// Builds the list of initial members from SRV records. This node finds its own record by URL or IP address and is
+/// listed as `name`. The other members get the temporary names `0`, `1`, … in URL order.
 pub async fn initial_members(
     settings: &SrvDiscovery,
     name: &str,

@@ -15,7 +15,7 @@ const SEMICOLON_ERROR: &str = "invalid semicolon separator in query";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormField(&'static str);
 
-/// Declares a constant for each field, and `ALL`.
+/// Declares a `FormField` constant for each listed field, and the constant `FormField::ALL` that lists them.
 macro_rules! fields {
     ($($field:ident = $name:literal, $words:literal;)*) => {
         impl FormField {
@@ -61,7 +61,8 @@ impl FormField {
     }
 }
 
-/// The first value of each known field, from the body or else the query.
+/// Form fields parsed from a request's body and query string. If a field occurs more than once, the first value wins,
+/// and the body comes before the query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestForm(Vec<(FormField, Vec<u8>)>);
 
@@ -84,7 +85,8 @@ impl RequestForm {
     }
 }
 
-/// Returns whether the request body is a form, and etcd error 210 if the content type is malformed.
+/// Returns a pair: whether the request body is a URL-encoded form, and the result of validating `Content-Type`. A
+/// malformed content type gives etcd error 210.
 pub fn has_form_body(method: &Method, headers: &HeaderMap) -> (bool, Result<(), KeysApiError>) {
     if !matches!(*method, Method::PUT | Method::POST | Method::PATCH) {
         return (false, Ok(()));

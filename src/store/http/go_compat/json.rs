@@ -18,7 +18,7 @@ pub enum GoJsonValue {
 
 impl GoJsonValue {
     /// Returns the type name used in Go's error messages.
-    pub fn kind(&self) -> &'static str {
+    pub fn go_type_name(&self) -> &'static str {
         match self {
             Self::Null => "null",
             Self::Bool(_) => "bool",
@@ -36,7 +36,7 @@ pub fn parse(bytes: &[u8]) -> Result<GoJsonValue, String> {
     let value = parser.parse_value()?;
     match parser.skip_whitespace() {
         None => Ok(value),
-        Some(other) => Err(invalid_character(other, "after top-level value")),
+        Some(other) => Err(invalid_character_error(other, "after top-level value")),
     }
 }
 
@@ -53,7 +53,7 @@ enum UnclosedJsonContainer {
 
 type JsonParseResult<T> = Result<T, String>;
 
-fn invalid_character(byte: u8, context: &str) -> String {
+fn invalid_character_error(byte: u8, context: &str) -> String {
     let escaped = match byte {
         b'\'' => "\\'".to_string(),
         b'"' => "\"".to_string(),
@@ -62,7 +62,7 @@ fn invalid_character(byte: u8, context: &str) -> String {
     format!("invalid character '{escaped}' {context}")
 }
 
-fn unexpected_end() -> String {
+fn unexpected_end_error() -> String {
     "unexpected end of JSON input".into()
 }
 
@@ -98,19 +98,19 @@ impl GoJsonParser<'_> {
                     None => return Ok(value),
                     Some(UnclosedJsonContainer::List(mut items)) => {
                         items.push(value);
-                        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+                        match self.skip_whitespace().ok_or_else(unexpected_end_error)? {
                             b',' => {
                                 self.position += 1;
                                 stack.push(UnclosedJsonContainer::List(items));
                                 break;
                             }
                             b']' => value = GoJsonValue::List(items),
-                            other => return Err(invalid_character(other, "after array element")),
+                            other => return Err(invalid_character_error(other, "after array element")),
                         }
                     }
                     Some(UnclosedJsonContainer::Object(mut members, name)) => {
                         members.push((name, value));
-                        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+                        match self.skip_whitespace().ok_or_else(unexpected_end_error)? {
                             b',' => {
                                 self.position += 1;
                                 let name = self.parse_object_key()?;
@@ -118,7 +118,9 @@ impl GoJsonParser<'_> {
                                 break;
                             }
                             b'}' => value = GoJsonValue::Object(members),
-                            other => return Err(invalid_character(other, "after object key:value pair")),
+                            other => {
+                                return Err(invalid_character_error(other, "after object key:value pair"));
+                            }
                         }
                     }
                 }
@@ -127,7 +129,8 @@ impl GoJsonParser<'_> {
         }
     }
 
-    /// Parses a scalar or an empty container. For any other container, pushes it onto `stack` and returns `None`.
+    /// Starts parsing a JSON value. Returns a scalar, `[]` or `{}` directly. For a non-empty array or object, pushes the
+    /// open container onto `stack` and returns `None`.
     fn begin_value(
         &mut self,
         stack: &mut Vec<UnclosedJsonContainer>,
@@ -135,11 +138,11 @@ impl GoJsonParser<'_> {
         if stack.len() >= MAX_DEPTH {
             return Err("exceeded max depth".into());
         }
-        let first = self.skip_whitespace().ok_or_else(unexpected_end)?;
+        let first = self.skip_whitespace().ok_or_else(unexpected_end_error)?;
         self.position += 1;
         Ok(Some(match first {
             b'{' => {
-                if self.skip_whitespace().ok_or_else(unexpected_end)? == b'}' {
+                if self.skip_whitespace().ok_or_else(unexpected_end_error)? == b'}' {
                     self.position += 1;
                     return Ok(Some(GoJsonValue::Object(Vec::new())));
                 }
@@ -148,7 +151,7 @@ impl GoJsonParser<'_> {
                 return Ok(None);
             }
             b'[' => {
-                if self.skip_whitespace().ok_or_else(unexpected_end)? == b']' {
+                if self.skip_whitespace().ok_or_else(unexpected_end_error)? == b']' {
                     self.position += 1;
                     return Ok(Some(GoJsonValue::List(Vec::new())));
                 }
@@ -160,20 +163,22 @@ impl GoJsonParser<'_> {
             b'f' => self.expect_literal("false").map(|()| GoJsonValue::Bool(false))?,
             b'n' => self.expect_literal("null").map(|()| GoJsonValue::Null)?,
             b'-' | b'0'..=b'9' => self.skip_number(first).map(|()| GoJsonValue::Number)?,
-            other => return Err(invalid_character(other, "looking for beginning of value")),
+            other => return Err(invalid_character_error(other, "looking for beginning of value")),
         }))
     }
 
     /// Parses an object key and the following colon.
     fn parse_object_key(&mut self) -> JsonParseResult<String> {
-        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+        match self.skip_whitespace().ok_or_else(unexpected_end_error)? {
             b'"' => self.position += 1,
-            other => return Err(invalid_character(other, "looking for beginning of object key string")),
+            other => {
+                return Err(invalid_character_error(other, "looking for beginning of object key string"));
+            }
         }
         let name = self.parse_string()?;
-        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+        match self.skip_whitespace().ok_or_else(unexpected_end_error)? {
             b':' => self.position += 1,
-            other => return Err(invalid_character(other, "after object key")),
+            other => return Err(invalid_character_error(other, "after object key")),
         }
         Ok(name)
     }
@@ -182,7 +187,10 @@ impl GoJsonParser<'_> {
         for expected in word.chars().skip(1) {
             let byte = self.next_token_byte();
             if char::from(byte) != expected {
-                return Err(invalid_character(byte, &format!("in literal {word} (expecting '{expected}')")));
+                return Err(invalid_character_error(
+                    byte,
+                    &format!("in literal {word} (expecting '{expected}')"),
+                ));
             }
         }
         Ok(())
@@ -193,7 +201,7 @@ impl GoJsonParser<'_> {
         if first == b'-' {
             first = self.next_token_byte();
             if !first.is_ascii_digit() {
-                return Err(invalid_character(first, "in numeric literal"));
+                return Err(invalid_character_error(first, "in numeric literal"));
             }
         }
         if first != b'0' {
@@ -222,7 +230,7 @@ impl GoJsonParser<'_> {
     fn expect_digits(&mut self, context: &str) -> JsonParseResult<()> {
         match self.next_token_byte() {
             byte if byte.is_ascii_digit() => self.skip_digits(),
-            other => return Err(invalid_character(other, context)),
+            other => return Err(invalid_character_error(other, context)),
         }
         Ok(())
     }
@@ -232,12 +240,12 @@ impl GoJsonParser<'_> {
         let mut output: Vec<u8> = Vec::new();
         let mut surrogate: Option<u16> = None;
         loop {
-            let byte = self.peek().ok_or_else(unexpected_end)?;
+            let byte = self.peek().ok_or_else(unexpected_end_error)?;
             self.position += 1;
             if byte == b'\\' {
                 match self.parse_escape()? {
                     JsonEscape::Byte(byte) => {
-                        push_lone_surrogate(&mut output, surrogate.take());
+                        replace_unpaired_surrogate(&mut output, surrogate.take());
                         output.push(byte);
                     }
                     JsonEscape::Unit(unit) => {
@@ -246,7 +254,7 @@ impl GoJsonParser<'_> {
                         match pair {
                             Some((_, Some(Ok(joined)))) => push_char(&mut output, joined),
                             Some((high, _)) => {
-                                push_lone_surrogate(&mut output, Some(high));
+                                replace_unpaired_surrogate(&mut output, Some(high));
                                 surrogate = push_code_unit(&mut output, unit);
                             }
                             None => surrogate = push_code_unit(&mut output, unit),
@@ -255,10 +263,10 @@ impl GoJsonParser<'_> {
                 }
                 continue;
             }
-            push_lone_surrogate(&mut output, surrogate.take());
+            replace_unpaired_surrogate(&mut output, surrogate.take());
             match byte {
                 b'"' => return Ok(String::from_utf8_lossy(&output).into_owned()),
-                0..0x20 => return Err(invalid_character(byte, "in string literal")),
+                0..0x20 => return Err(invalid_character_error(byte, "in string literal")),
                 byte => output.push(byte),
             }
         }
@@ -277,13 +285,14 @@ impl GoJsonParser<'_> {
                 for _ in 0..4 {
                     let byte = self.next_token_byte();
                     let digit = char::from(byte).to_digit(16);
-                    let digit = digit
-                        .ok_or_else(|| invalid_character(byte, "in \\u hexadecimal character escape"))?;
+                    let digit = digit.ok_or_else(|| {
+                        invalid_character_error(byte, "in \\u hexadecimal character escape")
+                    })?;
                     unit = unit << 4 | digit;
                 }
                 return Ok(JsonEscape::Unit(u16::try_from(unit).unwrap_or(0xfffd)));
             }
-            other => return Err(invalid_character(other, "in string escape code")),
+            other => return Err(invalid_character_error(other, "in string escape code")),
         }))
     }
 }
@@ -299,13 +308,14 @@ fn push_char(output: &mut Vec<u8>, char: char) {
 }
 
 /// Appends U+FFFD if `surrogate` holds an unpaired surrogate.
-fn push_lone_surrogate(output: &mut Vec<u8>, surrogate: Option<u16>) {
+fn replace_unpaired_surrogate(output: &mut Vec<u8>, surrogate: Option<u16>) {
     if surrogate.is_some() {
         push_char(output, char::REPLACEMENT_CHARACTER);
     }
 }
 
-/// Appends a UTF-16 code unit, or returns it if it is a high surrogate.
+/// Appends a UTF-16 code unit to `output` as UTF-8. A high surrogate is returned instead, so that the caller can combine
+/// it with the next code unit.
 fn push_code_unit(output: &mut Vec<u8>, unit: u16) -> Option<u16> {
     if (0xd800..0xdc00).contains(&unit) {
         return Some(unit);
@@ -322,7 +332,7 @@ mod tests {
     fn values_of_every_kind_are_read() {
         let text = |text: &str| GoJsonValue::Text(text.into());
         assert_eq!(parse(b" null "), Ok(GoJsonValue::Null));
-        assert_eq!(parse(b"[true,false,-1.5e+3,0]").map(|v| v.kind()), Ok("array"));
+        assert_eq!(parse(b"[true,false,-1.5e+3,0]").map(|v| v.go_type_name()), Ok("array"));
         assert_eq!(parse(br#""a\u00e4\ud83e\udd80\n\/""#), Ok(text("a\u{e4}\u{1f980}\n/")));
         assert_eq!(parse(br#""\ud83ex\udd80""#), Ok(text("\u{fffd}x\u{fffd}")));
         assert_eq!(

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 const FORM_MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 
-/// Go's error for a duplicate parameter. With this error Go also discards the media type.
-const DUPLICATE_ERROR: &str = "mime: duplicate parameter name";
+/// Go's error message for a `Content-Type` header that repeats a parameter. The body of such a request is not treated as
+/// a form.
+const DUPLICATE_PARAMETER_ERROR: &str = "mime: duplicate parameter name";
 
-/// Returns whether `content_type` denotes a URL-encoded form, and the error that Go would report for it, if any. An
-/// empty content type is not an error. The result can be `true` together with an error about the parameters, because Go
-/// reads the form in that case too.
+/// Returns a pair: whether `content_type` denotes a URL-encoded form, and the result of Go's syntax check. An empty
+/// content type passes the check.
+///
+/// As in Go, a form type with malformed parameters fails the check but still counts as a form.
 pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
     if content_type == FORM_MEDIA_TYPE.as_bytes() {
         return (true, Ok(()));
@@ -24,7 +26,7 @@ pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
     match check_media_type(&media) {
         Ok(()) => {
             let checked = check_parameters(parameters);
-            (media == FORM_MEDIA_TYPE && checked != Err(DUPLICATE_ERROR), checked)
+            (media == FORM_MEDIA_TYPE && checked != Err(DUPLICATE_PARAMETER_ERROR), checked)
         }
         Err(reason) => (false, Err(reason)),
     }
@@ -54,7 +56,7 @@ fn check_parameters(mut rest: &str) -> Result<(), &'static str> {
             return if rest.trim() == ";" { Ok(()) } else { Err("mime: invalid media parameter") };
         };
         if seen.get(&name).is_some_and(|earlier| *earlier != value) {
-            return Err(DUPLICATE_ERROR);
+            return Err(DUPLICATE_PARAMETER_ERROR);
         }
         seen.insert(name, value);
         rest = after;

@@ -82,7 +82,7 @@ fn parse_without_fragment(text: &str) -> Result<UrlParts<'_>, String> {
     let authority = rest.strip_prefix("//");
     if let Some(authority) = authority.filter(|_| !parts.scheme.is_empty() || !rest.starts_with("///")) {
         let (authority, path) = authority.split_at(authority.find('/').unwrap_or(authority.len()));
-        parts.host = authority_host(authority)?;
+        parts.host = parse_host_from_authority(authority)?;
         parts.path = path;
     }
     check_escapes(parts.path, false)?;
@@ -102,7 +102,7 @@ fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     Ok(("", text))
 }
 
-fn authority_host(authority: &str) -> Result<&str, String> {
+fn parse_host_from_authority(authority: &str) -> Result<&str, String> {
     let (user, host) = match authority.rsplit_once('@') {
         Some((user, host)) => (Some(user), host),
         None => (None, authority),
@@ -132,8 +132,9 @@ fn check_host(host: &str) -> Result<(), String> {
     check_escapes(host, true)
 }
 
-/// Validates percent escapes, and also the characters if `text` is a host.
-fn check_escapes(text: &str, host: bool) -> Result<(), String> {
+/// Validates the percent escapes in `text`. If `is_host` is set, also rejects characters that are not allowed in a host
+/// name.
+fn check_escapes(text: &str, is_host: bool) -> Result<(), String> {
     let bytes = text.as_bytes();
     let mut at = 0;
     while let Some(byte) = bytes.get(at) {
@@ -144,10 +145,10 @@ fn check_escapes(text: &str, host: bool) -> Result<(), String> {
         if *byte == b'%' {
             let is_valid_escape = token.len() == 3 && token[1..].iter().all(u8::is_ascii_hexdigit);
             // In a host, only non-ASCII bytes and the `%` of an IPv6 zone may be escaped.
-            if !is_valid_escape || host && token[1] < b'8' && token != b"%25" {
+            if !is_valid_escape || is_host && token[1] < b'8' && token != b"%25" {
                 return Err(format!("invalid URL escape {}", quoted()));
             }
-        } else if host && byte.is_ascii() && !is_host_byte(*byte) {
+        } else if is_host && byte.is_ascii() && !is_host_byte(*byte) {
             return Err(format!("invalid character {} in host name", quoted()));
         }
         at = end;

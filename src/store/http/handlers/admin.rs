@@ -11,10 +11,10 @@ use warp::reply::Response;
 
 use crate::store::http::body;
 use crate::store::http::body::BodyStream;
-use crate::store::http::response::{message_response, text_error, with_content_type};
+use crate::store::http::response::{message_response, plain_text_error_response, with_content_type};
 use crate::store::{Store, log_level};
 
-const MAX_LEVEL_REQUEST_BYTES: usize = 64 << 10;
+const MAX_LOG_LEVEL_BODY_BYTES: usize = 64 << 10;
 
 /// Serves `/metrics` for any method.
 pub async fn serve_metrics(store: &Arc<Store>) -> Response {
@@ -27,7 +27,10 @@ pub async fn serve_metrics(store: &Arc<Store>) -> Response {
         }
         Err(error) => {
             tracing::warn!(error, "cannot collect the store's metrics");
-            text_error(StatusCode::INTERNAL_SERVER_ERROR, "cannot collect metrics; see the store's log\n")
+            plain_text_error_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "cannot collect metrics; see the store's log\n",
+            )
         }
     }
 }
@@ -69,9 +72,9 @@ pub fn serve_debug_vars(store: &Store) -> Response {
             (false, false) => "StateFollower",
         },
         applied: status.applied,
-        progress: status.matched.iter().map(|(id, index)| (hex(*id), *index)).collect(),
+        progress: status.match_indexes.iter().map(|(id, index)| (hex(*id), *index)).collect(),
     };
-    let (size, resident) = process_memory();
+    let (size, resident) = process_memory_bytes();
     let memory = MemStats { alloc: resident, sys: size, heap_alloc: resident, heap_sys: size };
     // Omit the arguments: they may contain a password, and this endpoint is public.
     let command: Vec<String> =
@@ -99,7 +102,7 @@ fn to_json(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Returns the process's virtual and resident size in bytes (proc(5), statm).
-fn process_memory() -> (u64, u64) {
+fn process_memory_bytes() -> (u64, u64) {
     let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten().unwrap_or(4096);
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let mut pages = statm.split(' ').map(|count| count.parse().unwrap_or(0) * page.cast_unsigned());
@@ -114,10 +117,10 @@ pub async fn set_log_level(content: impl BodyStream) -> Response {
         #[serde(default)]
         level: Option<String>,
     }
-    let bytes = match body::read_small(content, MAX_LEVEL_REQUEST_BYTES).await {
+    let bytes = match body::read_small_body(content, MAX_LOG_LEVEL_BODY_BYTES).await {
         Ok(bytes) => bytes,
         Err(broken) => {
-            let (status, words) = broken.status();
+            let (status, words) = broken.status_and_message();
             return message_response(status, words.unwrap_or("Invalid json body").as_bytes());
         }
     };

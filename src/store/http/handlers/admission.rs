@@ -22,21 +22,23 @@ const MAX_REQUEST_BYTES: usize = 32 << 10;
 
 const PEM_CONTENT_TYPE: &str = "application/x-pem-file";
 
-/// Whether a path below `/muster/v1` belongs to this module, whose handlers do their own authorization.
-pub fn handles_path(path: &[u8]) -> bool {
+/// Returns whether `path`, relative to `/muster/v1`, is one of the certificate endpoints. These endpoints do their own
+/// authorization.
+pub fn is_certificate_endpoint(path: &[u8]) -> bool {
     matches!(path, b"/authority" | b"/authority/key" | b"/certificates" | b"/join" | b"/renew" | b"/leave")
 }
 
-/// Whether the endpoint needs no user credentials, at most a token or a certificate.
-pub fn is_public(path: &[u8]) -> bool {
-    handles_path(path) && path != b"/authority/key"
+/// Returns whether `path` is a certificate endpoint that needs no user credentials. Such an endpoint may still require a
+/// join token or a client certificate.
+pub fn is_public_endpoint(path: &[u8]) -> bool {
+    is_certificate_endpoint(path) && path != b"/authority/key"
 }
 
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     let outcome = match (head.path, head.method) {
         (b"/authority", &Method::GET) => serve_ca_certificates(api).await,
         (b"/authority/key", &Method::GET) => serve_ca_key(api, head).await,
-        (b"/certificates", &Method::POST) => report_ca_status(api, head, body).await,
+        (b"/certificates", &Method::POST) => handle_ca_status_report(api, head, body).await,
         (b"/join", &Method::POST) => handle_join(api, head, body).await,
         (b"/renew", &Method::POST) => handle_renew(api, head, body).await,
         (b"/leave", &Method::POST) => handle_leave(api, head).await,
@@ -54,10 +56,12 @@ async fn serve_ca_certificates(api: &HandlerContext) -> AdmissionResult {
     Ok(with_content_type(StatusCode::OK, PEM_CONTENT_TYPE, certificates.into()))
 }
 
-/// Serves the CA's private key. Only store nodes may read it, because it allows any impersonation.
+/// Serves the CA's private key. Only store nodes may read it, because the key can be used to impersonate any user or
+/// machine.
 async fn serve_ca_key(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionResult {
     authorization::require_root(api, head).await.map_err(Box::new)?;
-    let name = api.store.verified_common_name(client_certificate(head)?).await.map_err(error_response)?;
+    let name =
+        api.store.verified_common_name(require_client_certificate(head)?).await.map_err(error_response)?;
     if !name.starts_with(STORE_USER_PREFIX) {
         return Err(Box::new(message_response(
             StatusCode::FORBIDDEN,
@@ -66,11 +70,11 @@ async fn serve_ca_key(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionR
     }
     let key = api.store.authority_keys().await.map_err(error_response)?;
     tracing::info!(name, "CA private key sent to a store node");
-    Ok(with_no_store(with_content_type(StatusCode::OK, PEM_CONTENT_TYPE, key.into())))
+    Ok(with_caching_disabled(with_content_type(StatusCode::OK, PEM_CONTENT_TYPE, key.into())))
 }
 
 async fn handle_join(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> AdmissionResult {
-    if !head.origin.is_tls_or_loopback() {
+    if !head.connection.is_tls_or_loopback() {
         let detail = b"the join token was sent over the network unencrypted; revoke it (muster token revoke) and join through an \
          https address";
         return Err(Box::new(message_response(StatusCode::FORBIDDEN, detail)));
@@ -80,7 +84,7 @@ async fn handle_join(api: &HandlerContext, head: RequestHead<'_>, body: impl Bod
 }
 
 async fn handle_renew(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> AdmissionResult {
-    let certificate = client_certificate(head)?;
+    let certificate = require_client_certificate(head)?;
     let request = read_json_body(body).await?;
     api.store
         .renew_certificate(certificate, &request)
@@ -90,33 +94,33 @@ async fn handle_renew(api: &HandlerContext, head: RequestHead<'_>, body: impl Bo
 }
 
 /// Records a machine's report of the CAs it uses.
-async fn report_ca_status(
+async fn handle_ca_status_report(
     api: &HandlerContext,
     head: RequestHead<'_>,
     body: impl BodyStream,
 ) -> AdmissionResult {
-    let certificate = client_certificate(head)?;
+    let certificate = require_client_certificate(head)?;
     let report = read_json_body(body).await?;
     api.store.record_ca_status(certificate, &report).await.map_err(error_response)?;
     Ok(json(StatusCode::OK, "{}\n".into()))
 }
 
 async fn handle_leave(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionResult {
-    api.store.revoke_own_certificates(client_certificate(head)?).await.map_err(error_response)?;
+    api.store.revoke_own_certificates(require_client_certificate(head)?).await.map_err(error_response)?;
     Ok(json(StatusCode::OK, "{}\n".into()))
 }
 
-fn client_certificate(head: RequestHead<'_>) -> Result<&Certificate, Box<Response>> {
+fn require_client_certificate(head: RequestHead<'_>) -> Result<&Certificate, Box<Response>> {
     let detail = b"this request requires a client certificate signed by the cluster CA";
-    head.origin
+    head.connection
         .certificate
         .as_deref()
         .ok_or_else(|| Box::new(message_response(StatusCode::UNAUTHORIZED, detail)))
 }
 
 async fn read_json_body<T: DeserializeOwned>(body: impl BodyStream) -> Result<T, Box<Response>> {
-    let bytes = body::read_small(body, MAX_REQUEST_BYTES).await.map_err(|body_error| {
-        let (status, detail) = body_error.status();
+    let bytes = body::read_small_body(body, MAX_REQUEST_BYTES).await.map_err(|body_error| {
+        let (status, detail) = body_error.status_and_message();
         Box::new(message_response(
             status,
             detail.unwrap_or("the request is too large or truncated").as_bytes(),
@@ -132,10 +136,10 @@ async fn read_json_body<T: DeserializeOwned>(body: impl BodyStream) -> Result<T,
 
 fn json_response(reply: &impl Serialize) -> Response {
     // Serializing structs of strings and numbers cannot fail.
-    with_no_store(json(StatusCode::OK, serde_json::to_vec(reply).unwrap_or_default().into()))
+    with_caching_disabled(json(StatusCode::OK, serde_json::to_vec(reply).unwrap_or_default().into()))
 }
 
-fn with_no_store(mut response: Response) -> Response {
+fn with_caching_disabled(mut response: Response) -> Response {
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

@@ -31,13 +31,13 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
     let step = match parts.as_slice() {
         ["backup"] if *method == Method::GET => return stream_backup(api).await,
         ["backup"] => return method_not_allowed("GET"),
-        ["restore", id] => parse_begin_or_abort(method, id, query),
-        ["restore", id, "commit"] => parse_commit_step(method, id, query),
-        ["restore", id, number] => read_chunk_step(api, method, id, number, headers, body).await,
+        ["restore", id] => parse_restore_begin_or_abort(method, id, query),
+        ["restore", id, "commit"] => parse_restore_commit(method, id, query),
+        ["restore", id, number] => read_restore_chunk(api, method, id, number, headers, body).await,
         _ => return not_found(),
     };
     match step {
-        Ok(step) => apply_step(api, step).await,
+        Ok(step) => apply_restore_step(api, step).await,
         Err(response) => *response,
     }
 }
@@ -68,7 +68,7 @@ async fn stream_backup(api: &HandlerContext) -> Response {
     response
 }
 
-fn parse_begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
+fn parse_restore_begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
     let id = parse_restore_id(id)?;
     match *method {
         Method::POST => {
@@ -86,7 +86,7 @@ fn parse_begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestore
     }
 }
 
-async fn read_chunk_step(
+async fn read_restore_chunk(
     api: &HandlerContext,
     method: &Method,
     id: &str,
@@ -100,14 +100,14 @@ async fn read_chunk_step(
     }
     let read = body::read_limited(body, MAX_FRAME_BYTES, headers, api.store.limits()).await;
     let records = read.map_err(|error| {
-        let (status, detail) = error.status();
+        let (status, detail) = error.status_and_message();
         Box::new(error_response(status, &detail.unwrap_or("the chunk is too large or truncated")))
     })?;
     let records = records.bytes.into();
     Ok(RestoreStep::Chunk { id, number, records })
 }
 
-fn parse_commit_step(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
+fn parse_restore_commit(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
     let id = parse_restore_id(id)?;
     if *method != Method::POST {
         return Err(Box::new(method_not_allowed("POST")));
@@ -120,8 +120,8 @@ fn parse_commit_step(method: &Method, id: &str, query: &str) -> ParsedRestoreSte
     Ok(RestoreStep::Commit { id, chunks, chain })
 }
 
-async fn apply_step(api: &HandlerContext, step: RestoreStep) -> Response {
-    match api.store.restore(step).await {
+async fn apply_restore_step(api: &HandlerContext, step: RestoreStep) -> Response {
+    match api.store.propose_restore_step(step).await {
         Ok(index) => json(StatusCode::OK, format!("{{\"index\":{index}}}\n").into()),
         Err(error) => store_error_response(&error),
     }
@@ -194,10 +194,10 @@ mod tests {
     #[test]
     fn commit_requires_chunk_count_and_checksum() {
         let chain = "ab".repeat(32);
-        let step = parse_commit_step(&Method::POST, "ff", &format!("chunks=3&chain={chain}")).unwrap();
+        let step = parse_restore_commit(&Method::POST, "ff", &format!("chunks=3&chain={chain}")).unwrap();
         assert_eq!(step, RestoreStep::Commit { id: 255, chunks: 3, chain: [0xab; 32] });
         for query in ["chunks=3", "chain=ab", "chunks=-1&chain=ab", "chunks=%zz"] {
-            assert!(parse_commit_step(&Method::POST, "ff", query).is_err(), "{query}");
+            assert!(parse_restore_commit(&Method::POST, "ff", query).is_err(), "{query}");
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::store::http::response::{KeysApiError, json as page, message_response}
 use crate::store::http::{HandlerContext, audit, authorization, body};
 
 /// Maximum number of writes per request. Equals the number of commands that fit in one log entry.
-const MAX_WRITES: usize = 512;
+const MAX_WRITES_PER_REQUEST: usize = 512;
 
 const MAX_REQUEST_BYTES: usize = 2 << 20;
 
@@ -39,13 +39,14 @@ struct BulkWriteItem {
     form: String,
 }
 
-/// Responds with 200 and the status, store index and body of each write. The bodies match `/v2/keys` but omit values.
+/// Executes a bulk write request. The response has status 200 and lists one result per write: its HTTP status, store
+/// index and response body. Each body has the `/v2/keys` format, without the key's value.
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, stream: impl BodyStream) -> Response {
     let buffered = match body::read_limited(stream, MAX_REQUEST_BYTES, head.headers, api.store.limits()).await
     {
         Ok(buffered) => buffered,
         Err(body_error) => {
-            let (status, detail) = body_error.status();
+            let (status, detail) = body_error.status_and_message();
             return message_response(
                 status,
                 detail.unwrap_or("the request is too large or truncated").as_bytes(),
@@ -53,9 +54,9 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, stream: impl Bo
         }
     };
     let writes = match serde_json::from_slice::<BulkWriteRequest>(&buffered.bytes) {
-        Ok(BulkWriteRequest { writes }) if writes.len() <= MAX_WRITES => writes,
+        Ok(BulkWriteRequest { writes }) if writes.len() <= MAX_WRITES_PER_REQUEST => writes,
         Ok(_) => {
-            let detail = format!("more than {MAX_WRITES} writes in one request");
+            let detail = format!("more than {MAX_WRITES_PER_REQUEST} writes in one request");
             return message_response(StatusCode::BAD_REQUEST, detail.as_bytes());
         }
         Err(error) => return message_response(StatusCode::BAD_REQUEST, error.to_string().as_bytes()),
@@ -70,7 +71,7 @@ async fn execute_write(api: &HandlerContext, head: RequestHead<'_>, write: &Bulk
     let method = match write.method.as_str() {
         "PUT" => Method::PUT,
         "DELETE" => Method::DELETE,
-        _ => return error_result(&KeysApiError::new(209, "invalid method")),
+        _ => return failed_write_json(&KeysApiError::new(209, "invalid method")),
     };
     let head = RequestHead { method: &method, path: write.key.as_bytes(), query: "", ..head };
     let result = async {
@@ -94,12 +95,12 @@ async fn execute_write(api: &HandlerContext, head: RequestHead<'_>, write: &Bulk
             if error.is_denied() {
                 audit::log_denied(api, head).await;
             }
-            error_result(&error)
+            failed_write_json(&error)
         }
     }
 }
 
-fn error_result(error: &KeysApiError) -> Value {
+fn failed_write_json(error: &KeysApiError) -> Value {
     let (status, body) = error.status_and_short_body();
     json!({ "status": status.as_u16(), "index": body["index"], "body": body })
 }

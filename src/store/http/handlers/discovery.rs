@@ -16,17 +16,17 @@ use crate::store::http::go_compat::form::{FormField, RequestForm};
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{method_not_allowed, with_content_type};
 
-/// Parent directory of all registries, as in etcd's documentation.
+/// Key under which the discovery service creates one directory per new cluster. etcd's documentation uses the same path.
 const REGISTRY_DIR: &str = "/_etcd/registry";
 
 const DEFAULT_CLUSTER_SIZE: u64 = 3;
 
-/// Largest cluster size that a registry can be created for. More voters would only slow down writes.
+/// Largest cluster size that a client may request for a new discovery URL. More voters would only slow down writes.
 const MAX_CLUSTER_SIZE: u64 = 50;
 
 /// Serves `/new`.
 pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -> Response {
-    let RequestHead { method, query, headers, origin, .. } = head;
+    let RequestHead { method, query, headers, connection: origin, .. } = head;
     if !matches!(*method, Method::GET | Method::PUT) {
         return method_not_allowed("GET,PUT");
     }
@@ -47,8 +47,14 @@ pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -
     let key = format!("{REGISTRY_DIR}/{token}/_config/size");
     let parameters = format!("prevExist=false&value={size}");
     // Go through the keys handler, so that the caller's permissions apply.
-    let put = RequestHead { method: &Method::PUT, path: key.as_bytes(), query: &parameters, headers, origin };
-    let response = keys::handle(api, put, no_body()).await;
+    let put = RequestHead {
+        method: &Method::PUT,
+        path: key.as_bytes(),
+        query: &parameters,
+        headers,
+        connection: origin,
+    };
+    let response = keys::handle(api, put, empty_body_stream()).await;
     if response.status() != StatusCode::CREATED {
         return response;
     }
@@ -60,7 +66,7 @@ pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -
 
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
-fn no_body() -> impl BodyStream {
+fn empty_body_stream() -> impl BodyStream {
     stream::empty::<Result<Bytes, Infallible>>()
 }
 

@@ -26,13 +26,13 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// `GET /v2/machines`.
 pub async fn serve_machines(store: &Store) -> Response {
     let mut urls: Vec<String> =
-        store.members_for_clients().await.into_iter().flat_map(|member| member.client_urls).collect();
+        store.members_after_catch_up().await.into_iter().flat_map(|member| member.client_urls).collect();
     urls.sort();
     with_content_type(StatusCode::OK, "text/plain; charset=utf-8", urls.join(", ").into())
 }
 
 /// `GET /v2/stats/self`.
-pub fn self_stats(store: &Store) -> Response {
+pub fn serve_node_stats(store: &Store) -> Response {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct StatsResponseBody {
@@ -85,7 +85,7 @@ pub fn self_stats(store: &Store) -> Response {
 }
 
 /// Serves `GET /v2/stats/leader`: follower latencies in milliseconds. Fails on a follower.
-pub fn leader_stats(store: &Store) -> Response {
+pub fn serve_leader_stats(store: &Store) -> Response {
     #[derive(Serialize)]
     struct StatsResponseBody {
         leader: String,
@@ -115,9 +115,18 @@ pub fn leader_stats(store: &Store) -> Response {
         return json(StatusCode::FORBIDDEN, Bytes::from_static(b"{\"message\":\"not current leader\"}"));
     }
     let members = node.members();
-    let followers = node.statistics().followers().into_iter().filter(|(id, _)| members.contains_key(id));
+    let followers =
+        node.statistics().follower_latencies().into_iter().filter(|(id, _)| members.contains_key(id));
     let follower = |(id, latency): (u64, FollowerLatency)| {
-        let FollowerLatency { current, average, minimum, maximum, fail, success, .. } = latency;
+        let FollowerLatency {
+            current,
+            average,
+            minimum,
+            maximum,
+            failure_count: fail,
+            success_count: success,
+            ..
+        } = latency;
         let standard_deviation = latency.standard_deviation();
         let latency = LatencyMillis { current, average, standard_deviation, minimum, maximum };
         (format!("{id:x}"), FollowerStats { latency, counts: FollowerCounts { fail, success } })
@@ -133,8 +142,11 @@ pub fn serve_version() -> Response {
     json(StatusCode::OK, body.into())
 }
 
-/// Serves `GET /health`. A node is healthy if a linearizable read succeeds, it has published its attributes, and no
-/// supervised task has panicked.
+/// Serves `GET /health`. The node is healthy if all of these hold:
+///
+/// - A linearizable read succeeds.
+/// - The node has published its name and client URLs to the cluster.
+/// - None of its background tasks has panicked.
 pub async fn serve_health(store: &Store) -> Response {
     let node = store.node();
     let read = tokio::time::timeout(
@@ -143,7 +155,7 @@ pub async fn serve_health(store: &Store) -> Response {
     );
     let is_healthy =
         matches!(read.await, Ok(Ok(()))) && store.is_published() && !node.state().panic_signal().is_raised();
-    store.metrics().health.count(is_healthy);
+    store.metrics().health_checks.count(is_healthy);
     if !is_healthy {
         let body = Bytes::from_static(b"{\"health\":\"false\"}\n");
         return with_content_type(StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", body);
@@ -157,7 +169,7 @@ pub async fn serve_health(store: &Store) -> Response {
     )
 }
 
-fn to_json(page: &impl Serialize) -> Bytes {
+fn to_json(body: &impl Serialize) -> Bytes {
     // Serializing structs of strings and numbers cannot fail.
-    serde_json::to_vec(page).unwrap_or_default().into()
+    serde_json::to_vec(body).unwrap_or_default().into()
 }

@@ -23,11 +23,11 @@ use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowe
 use crate::store::http::{HandlerContext, audit, authorization, body};
 use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
 
-/// Maximum length of a key. It is twice the length that fits in etcd's request line.
+/// Maximum length of a key, in bytes. This is twice as long as the longest key that fits in an HTTP request to etcd.
 const MAX_KEY_BYTES: usize = 8 << 10;
 
-/// If the values in a write response are smaller than this, the response is encoded in one piece instead of being
-/// streamed.
+/// Size threshold for the values in a write response. Below it, the response is encoded in one piece. Larger responses
+/// may be streamed.
 const SMALL_VALUE_BYTES: usize = 8 << 10;
 
 /// Maximum number of components in a key. Deeper keys do not fit in etcd's request line.
@@ -41,16 +41,16 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
     let cluster = api.store.node().identity().cluster;
     let result = async {
         let limits = api.store.limits();
-        let (form, checked) = has_form_body(method, headers);
-        let mut early = None;
+        let (form, content_type_check) = has_form_body(method, headers);
+        let mut early_authorization = None;
         let body = match form {
             true => {
                 // As in etcd, the request is authorized after the form is parsed. A request with a large body is also
                 // checked before buffering, so that unauthorized clients cannot use up shared memory.
-                let early = &mut early;
+                let early_authorization = &mut early_authorization;
                 let authorize = move || -> BoxFuture<'_, _> {
                     Box::pin(async move {
-                        *early = Some(authorization::authorize_before_body(api, head).await?);
+                        *early_authorization = Some(authorization::authorize_before_body(api, head).await?);
                         Ok(())
                     })
                 };
@@ -58,7 +58,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
             }
             false => None,
         };
-        checked?;
+        content_type_check?;
         let form = RequestForm::parse(body.as_ref().map(|body| body.bytes.as_slice()), query)?;
         let params = KeyRequestParams::parse(&form, method)?;
         drop(form);
@@ -66,8 +66,8 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
         // A canonical path has no `.` or `..` components, so this cannot fail.
         let key = Key::parse(path).ok_or_else(|| KeysApiError::new(209, "invalid key"))?;
         let is_write = !matches!(*method, Method::GET | Method::HEAD);
-        let access = match early {
-            Some(early) => early.complete(params.recursive).await?,
+        let access = match early_authorization {
+            Some(early_authorization) => early_authorization.complete(params.recursive).await?,
             None => authorization::authorize_key(api, head, params.recursive, is_write).await?,
         };
         check_key_size(&key, *method == Method::POST)?;
@@ -102,7 +102,7 @@ async fn error_response(api: &HandlerContext, error: KeysApiError, cluster: u64)
         None => Some(ResponseContent::Small(lazy_json.into_bytes())),
     };
     if error.is_busy() || body.is_none() {
-        api.store.metrics().http.busy.inc();
+        api.store.metrics().http.overload_rejections.inc();
     }
     match body {
         Some(ResponseContent::Small(json)) => error.to_response(cluster, json.into()),
@@ -152,12 +152,15 @@ async fn get_key(
     // Users and roles may have changed again while the read waited for response memory.
     access.recheck_if_changed().await?;
     let found = found?;
-    let indexes = IndexHeaders { etcd: found.index, raft: found.raft_index, term: found.raft_term };
+    let indexes =
+        IndexHeaders { etcd_index: found.index, raft_index: found.raft_index, raft_term: found.raft_term };
     Ok(success_response(StatusCode::OK, found.body, api.store.node().identity().cluster, indexes))
 }
 
-/// Checks that a key is within the limits on length and depth. Both are limited because every ancestor directory stores
-/// its own full path. Set `in_order` for a POST, to check the child key that will be created below `key`.
+/// Checks that a key is within the limits on length and depth. The limits bound memory use, because each parent
+/// directory of a key stores its own full path.
+///
+/// Set `in_order` for a POST request. A POST appends a generated name to `key`, and that name counts toward the limits.
 pub(in crate::store::http) fn check_key_size(key: &Key, in_order: bool) -> Result<(), KeysApiError> {
     let bytes = key.as_bytes();
     let (more_bytes, more_components) = if in_order { (1 + IN_ORDER_KEY_DIGITS, 1) } else { (0, 0) };
@@ -202,10 +205,10 @@ pub(super) async fn propose_write(
     };
     let refresh_delay = command
         .refreshed_key()
-        .map(|key| api.store.max_refresh_delay(key, head.origin.last_refresh.elapsed()));
+        .map(|key| api.store.max_refresh_delay(key, head.connection.last_ttl_refresh.elapsed()));
     let result = api.store.propose_with_max_delay(command, refresh_delay.unwrap_or_default()).await;
     if refresh_delay.is_some() {
-        head.origin.last_refresh.record();
+        head.connection.last_ttl_refresh.record();
     }
     if let Some(audit_entry) = audit_entry {
         audit_entry.log_result(&result);
@@ -222,7 +225,7 @@ async fn write_key(
     params: KeyRequestParams,
     access: &Authorization,
 ) -> Result<Response, KeysApiError> {
-    let omit_nodes = params.no_value;
+    let omit_nodes = params.no_value_on_success;
     let written = propose_write(api, head, build_command(head.method, key, params), access).await?;
     let (status, event) = (written.status(), &written.event);
     let body = if omit_nodes && !event.action.is_removal() {
@@ -234,7 +237,11 @@ async fn write_key(
         // the write was not applied.
         api.store.response_content(event.key(), event.lazy_json()).await.ok_or(StoreError::TimedOut)?
     };
-    let indexes = IndexHeaders { etcd: written.index, raft: written.raft_index, term: written.raft_term };
+    let indexes = IndexHeaders {
+        etcd_index: written.index,
+        raft_index: written.raft_index,
+        raft_term: written.raft_term,
+    };
     Ok(success_response(status, body, api.store.node().identity().cluster, indexes))
 }
 

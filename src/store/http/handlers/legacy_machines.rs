@@ -19,10 +19,11 @@ pub fn handles_key(key: &Key) -> bool {
     key.as_bytes() == LEGACY_MACHINES_DIR || key.is_below(LEGACY_MACHINES_DIR)
 }
 
-/// Handles a request for a generated key.
+/// Serves a read of `/_etcd/machines` or a key below it, using the current member list.
 ///
 /// # Errors
-/// etcd error 107 for a write, 209 for a watch, 100 for an unknown member, and 104 for a key below a member.
+/// etcd error 107 for a write, 209 for a watch, 100 for an unknown member, and 104 if the path continues after a
+/// member's name.
 pub async fn handle(
     api: &HandlerContext,
     method: &Method,
@@ -47,11 +48,11 @@ pub async fn handle(
     };
     let refused = |error| KeysApiError::from(StoreError::Refused(CommandError { error, index }));
     let body = render_machines(&store.members(), key).map_err(refused)?;
-    let indexes = IndexHeaders { etcd: index, raft: raft_index, term: raft_term };
+    let indexes = IndexHeaders { etcd_index: index, raft_index, raft_term };
     Ok(response::keys_response(StatusCode::OK, body.into(), store.node().identity().cluster, indexes))
 }
 
-/// Renders the whole directory or one member.
+/// Renders the JSON response for `key`, which is either the `/_etcd/machines` directory or one member's key in it.
 fn render_machines(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyError> {
     let mut machines: Vec<(String, String)> =
         members.iter().filter(|member| !member.name.is_empty()).map(machine_entry).collect();
@@ -88,7 +89,8 @@ fn render_machines(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyErro
     Ok(out)
 }
 
-/// JSON index fields of the generated nodes. They are constant, because these nodes were never written to the store.
+/// The `modifiedIndex` and `createdIndex` JSON fields of every key in `/_etcd/machines`. They are constant, because
+/// these keys are generated on request and never stored.
 const INDEX_FIELDS_JSON: &[u8] = b",\"modifiedIndex\":1,\"createdIndex\":1";
 
 fn write_file_node(out: &mut Vec<u8>, name: &str, value: &str) {

@@ -14,15 +14,15 @@ use crate::store::http::go_compat::json::GoJsonValue;
 use crate::store::http::go_compat::url;
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{
-    json, message_response, method_not_allowed, not_found, set_cluster_header, text_error,
+    json, message_response, method_not_allowed, not_found, plain_text_error_response, set_cluster_header,
 };
 use crate::store::{MemberInfo, Store, StoreError};
 
 /// Go type of the request body, as quoted in etcd's error messages.
 const GO_REQUEST_TYPE_NAME: &str = "struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }";
 
-/// Maximum size of a request body: twice the limit on all peer URLs together. The parsed JSON can use about thirty times
-/// as much memory as the body.
+/// Maximum body size of a request to add or update a member. The limit is low because parsed JSON can take about thirty
+/// times as much memory as the body.
 const MAX_REQUEST_BYTES: usize = 2 * MAX_PEER_URLS_BYTES;
 
 /// HTTP status and error message.
@@ -34,7 +34,7 @@ type MemberResult = Result<Response, MemberRequestError>;
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::store::http) struct MemberRequestBody {
     peer_urls: Vec<String>,
-    replica: bool,
+    is_read_replica: bool,
 }
 
 /// Handles requests below `/v2/members`.
@@ -45,7 +45,7 @@ pub async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream)
         Method::GET => list_members(store, rest).await,
         Method::POST => add_member(store, headers, body).await,
         Method::PUT | Method::DELETE if rest.is_empty() => {
-            let response = text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            let response = plain_text_error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             return with_cluster_id(store, response);
         }
         Method::PUT => update_member(store, rest, headers, body).await,
@@ -60,7 +60,7 @@ pub async fn handle_extension_api(store: &Store, head: RequestHead<'_>) -> Respo
     let RequestHead { method, path: rest, query, .. } = head;
     let parts: Vec<&[u8]> = rest.split(|byte| *byte == b'/').skip(1).collect();
     let outcome = match (method, parts.as_slice()) {
-        (&Method::GET, [b"members"]) => member_statuses(store).await,
+        (&Method::GET, [b"members"]) => serve_member_statuses(store).await,
         (&Method::GET, [b"version"]) => Ok(version_response(store)),
         (_, [b"members"] | [b"version"]) => return method_not_allowed("GET"),
         (&Method::POST, [b"members", id, b"promote"]) => promote_member(store, id).await,
@@ -79,7 +79,9 @@ async fn list_members(store: &Store, rest: &[u8]) -> MemberResult {
     match rest {
         b"" => Ok(json_line_response(
             StatusCode::OK,
-            &JsonResponseBody { members: require_members(store.members_for_clients().await)? },
+            &JsonResponseBody {
+                members: require_nonempty_member_list(store.members_after_catch_up().await)?,
+            },
         )),
         b"leader" => {
             let leader = store.node().healthy_leader().map(|id| format!("{id:x}"));
@@ -92,9 +94,9 @@ async fn list_members(store: &Store, rest: &[u8]) -> MemberResult {
     }
 }
 
-/// Fails with 503 if the member list is empty, as it is until a new node has applied its first log entry. Given an empty
-/// list, etcdctl would report a healthy cluster.
-fn require_members<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
+/// Fails with status 503 if `members` is empty. The list is empty on a new node that has not applied any log entry yet.
+/// Returning an empty list would make etcdctl report a healthy cluster.
+fn require_nonempty_member_list<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
     if members.is_empty() {
         let reason = "this node is starting and does not know the members yet";
         return Err(MemberRequestError(StatusCode::SERVICE_UNAVAILABLE, reason.into()));
@@ -104,8 +106,8 @@ fn require_members<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
 
 async fn add_member(store: &Store, headers: &HeaderMap, body: impl BodyStream) -> MemberResult {
     let input = read_member_request(store, headers, body).await?;
-    let member = store.add_member(input.peer_urls, input.replica).await;
-    let member = member.map_err(|error| request_error(error, ""))?;
+    let member = store.add_member(input.peer_urls, input.is_read_replica).await;
+    let member = member.map_err(|error| to_member_request_error(error, ""))?;
     Ok(json_line_response(StatusCode::CREATED, &member))
 }
 
@@ -120,8 +122,8 @@ async fn update_member(
     match store.update_member(id, input.peer_urls).await {
         Ok(()) => Ok(no_content()),
         // etcd has no specific error for a removed member here.
-        Err(error) if is_removed(&error) => Err(server_error()),
-        Err(error) => Err(request_error(error, &format!("{id:x}"))),
+        Err(error) if is_member_removed_error(&error) => Err(server_error()),
+        Err(error) => Err(to_member_request_error(error, &format!("{id:x}"))),
     }
 }
 
@@ -134,13 +136,13 @@ async fn remove_member(store: &Store, rest: &[u8], query: &str) -> MemberResult 
         Err(StoreError::FailedPrecondition(reason)) if force.is_some() => {
             Err(MemberRequestError(StatusCode::CONFLICT, reason))
         }
-        Err(error) => Err(request_error(error, &format!("{id:x}"))),
+        Err(error) => Err(to_member_request_error(error, &format!("{id:x}"))),
     }
 }
 
-async fn member_statuses(store: &Store) -> MemberResult {
+async fn serve_member_statuses(store: &Store) -> MemberResult {
     let mut statuses = store.member_statuses().await;
-    statuses.members = require_members(statuses.members)?;
+    statuses.members = require_nonempty_member_list(statuses.members)?;
     Ok(json_line_response(StatusCode::OK, &statuses))
 }
 
@@ -178,7 +180,7 @@ async fn promote_member(store: &Store, id: &[u8]) -> MemberResult {
     let id = parse_member_id(id)?;
     match store.promote_member(id).await {
         Ok(()) => Ok(no_content()),
-        Err(error) => Err(request_error(error, &format!("{id:x}"))),
+        Err(error) => Err(to_member_request_error(error, &format!("{id:x}"))),
     }
 }
 
@@ -188,7 +190,7 @@ async fn move_leader(store: &Store, query: &str) -> MemberResult {
     match store.move_leader(to).await {
         Ok(member) => Ok(json_line_response(StatusCode::OK, &member)),
         Err(StoreError::FailedPrecondition(reason)) => Err(MemberRequestError(StatusCode::CONFLICT, reason)),
-        Err(error) => Err(request_error(error, &format!("{:x}", to.unwrap_or_default()))),
+        Err(error) => Err(to_member_request_error(error, &format!("{:x}", to.unwrap_or_default()))),
     }
 }
 
@@ -215,10 +217,10 @@ async fn read_member_request(
     let bad_request = |detail: String| MemberRequestError(StatusCode::BAD_REQUEST, detail);
     let body = body::read_limited(body, MAX_REQUEST_BYTES, headers, store.limits()).await;
     let body = body.map_err(|error| {
-        let (status, detail) = error.status();
+        let (status, detail) = error.status_and_message();
         MemberRequestError(status, detail.unwrap_or("http: request body too large").into())
     })?;
-    parse_input(&body.bytes).map_err(bad_request)
+    parse_member_request(&body.bytes).map_err(bad_request)
 }
 
 /// Requires `application/json`. As in etcd, the type is trimmed and lower-cased only if it has parameters.
@@ -236,14 +238,14 @@ pub(in crate::store::http) fn check_content_type(headers: &HeaderMap) -> Result<
     Err(MemberRequestError(StatusCode::UNSUPPORTED_MEDIA_TYPE, words))
 }
 
-pub(in crate::store::http) fn parse_input(bytes: &[u8]) -> Result<MemberRequestBody, String> {
+pub(in crate::store::http) fn parse_member_request(bytes: &[u8]) -> Result<MemberRequestBody, String> {
     let members = match crate::store::http::go_compat::json::parse(bytes)? {
         GoJsonValue::Object(members) => members,
         GoJsonValue::Null => Vec::new(),
         other => {
             return Err(format!(
                 "json: cannot unmarshal {} into Go value of type {GO_REQUEST_TYPE_NAME}",
-                other.kind()
+                other.go_type_name()
             ));
         }
     };
@@ -255,12 +257,15 @@ pub(in crate::store::http) fn parse_input(bytes: &[u8]) -> Result<MemberRequestB
             _ => {}
         }
     }
-    Ok(MemberRequestBody { peer_urls: url::parse_peer_urls(&texts)?, replica })
+    Ok(MemberRequestBody { peer_urls: url::parse_peer_urls(&texts)?, is_read_replica: replica })
 }
 
 fn parse_url_list(value: GoJsonValue) -> Result<Vec<String>, String> {
     let mismatch = |value: &GoJsonValue, expected: &str| {
-        format!("json: cannot unmarshal {} into Go struct field .peerURLs of type {expected}", value.kind())
+        format!(
+            "json: cannot unmarshal {} into Go struct field .peerURLs of type {expected}",
+            value.go_type_name()
+        )
     };
     match value {
         GoJsonValue::Null => Ok(Vec::new()),
@@ -276,7 +281,7 @@ fn parse_url_list(value: GoJsonValue) -> Result<Vec<String>, String> {
     }
 }
 
-fn is_removed(error: &StoreError) -> bool {
+fn is_member_removed_error(error: &StoreError) -> bool {
     let StoreError::Refused(refusal) = error else { return false };
     refusal.error == KeyError::Member(MemberError::Removed)
 }
@@ -286,7 +291,7 @@ fn server_error() -> MemberRequestError {
 }
 
 /// Maps a store error about member `id` to etcd's status and message.
-fn request_error(error: StoreError, id: &str) -> MemberRequestError {
+fn to_member_request_error(error: StoreError, id: &str) -> MemberRequestError {
     let StoreError::Refused(refused) = &error else {
         tracing::warn!(%error, "membership request failed or timed out");
         return server_error();
@@ -331,9 +336,9 @@ fn no_content() -> Response {
     response
 }
 
-fn json_line_response(status: StatusCode, page: &impl Serialize) -> Response {
+fn json_line_response(status: StatusCode, body: &impl Serialize) -> Response {
     // Serializing structs of strings and numbers cannot fail.
-    let text = serde_json::to_string(page).unwrap_or_default();
+    let text = serde_json::to_string(body).unwrap_or_default();
     // Escape like Go's encoder. These characters occur only inside strings.
     let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
     json(status, (text + "\n").into())
@@ -345,7 +350,7 @@ mod tests {
 
     #[test]
     fn input_is_parsed_as_in_go() {
-        let urls = |text: &str| parse_input(text.as_bytes()).map(|input| input.peer_urls);
+        let urls = |text: &str| parse_member_request(text.as_bytes()).map(|input| input.peer_urls);
         assert_eq!(urls(r#"{"PEERurls":["http://h:1"],"x":5}"#), Ok(vec!["http://h:1".into()]));
         assert_eq!(
             urls(r#"{"peerURLs":["http://h:1"],"peerURLs":["http://i:1"]}"#),
@@ -365,8 +370,8 @@ mod tests {
             urls("[]"),
             Err("json: cannot unmarshal array into Go value of type struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }".into())
         );
-        let replica = parse_input(br#"{"peerURLs":["http://h:1"],"isLearner":true}"#).unwrap();
-        assert!(replica.replica);
+        let replica = parse_member_request(br#"{"peerURLs":["http://h:1"],"isLearner":true}"#).unwrap();
+        assert!(replica.is_read_replica);
     }
 
     #[test]

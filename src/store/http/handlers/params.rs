@@ -21,10 +21,10 @@ pub struct KeyRequestParams {
     pub prev_value: Option<Vec<u8>>,
     /// Modified index that the key must have; 0 means no condition.
     pub prev_index: u64,
-    /// Keeps the value and notifies no watcher.
+    /// Whether the write only renews the key's TTL. A refresh keeps the value and does not notify watchers.
     pub refresh: bool,
-    /// Omits the nodes from the response.
-    pub no_value: bool,
+    /// Whether to omit `node` and `prevNode` from the response (`noValueOnSuccess`).
+    pub no_value_on_success: bool,
     pub recursive: bool,
     /// Whether the read is linearizable; `None` if unspecified.
     pub quorum: Option<bool>,
@@ -34,7 +34,7 @@ pub struct KeyRequestParams {
     pub wait_index: u64,
     /// Keeps the watch open after the first event.
     pub stream: bool,
-    /// Ends the watch after the first event and any that are already queued.
+    /// Whether the watch returns all available events in one response, instead of only the first event.
     pub burst: bool,
     /// Time without an event after which a long poll ends with an `idle` event.
     pub idle_timeout: Option<Duration>,
@@ -91,7 +91,7 @@ impl KeyRequestParams {
             prev_value,
             prev_index,
             refresh,
-            no_value,
+            no_value_on_success: no_value,
             recursive,
             quorum,
             wait,

@@ -15,7 +15,8 @@ use crate::store::http::head::RequestHead;
 use crate::store::http::response::{json, message_response, method_not_allowed};
 use crate::store::http::{HandlerContext, authorization};
 
-/// Handles the request. The caller needs read access to the unit.
+/// Responds with whether a given user may read and write a given unit. The requesting client must itself have read
+/// access to the unit.
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     if *head.method != Method::GET {
         return method_not_allowed("GET");

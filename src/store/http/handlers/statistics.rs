@@ -7,7 +7,7 @@ use warp::reply::Response;
 use crate::store::Store;
 use crate::store::http::response::json;
 
-/// The counters in etcd's order.
+/// Response body of `/v2/stats/store`. The fields are in the same order as in etcd.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StoreStatsResponse {
@@ -30,9 +30,9 @@ struct StoreStatsResponse {
 }
 
 /// `GET /v2/stats/store`.
-pub fn store_stats(store: &Store) -> Response {
+pub fn serve_store_stats(store: &Store) -> Response {
     let counters = store.counters();
-    let page = StoreStatsResponse {
+    let stats = StoreStatsResponse {
         gets_success: counters.gets.success,
         gets_fail: counters.gets.fail,
         sets_success: counters.sets.success,
@@ -43,13 +43,13 @@ pub fn store_stats(store: &Store) -> Response {
         update_fail: counters.updates.fail,
         create_success: counters.creates.success,
         create_fail: counters.creates.fail,
-        compare_and_swap_success: counters.swaps.success,
-        compare_and_swap_fail: counters.swaps.fail,
+        compare_and_swap_success: counters.compare_and_swaps.success,
+        compare_and_swap_fail: counters.compare_and_swaps.fail,
         compare_and_delete_success: counters.conditional_deletes.success,
         compare_and_delete_fail: counters.conditional_deletes.fail,
         expire_count: counters.expired,
         watchers: store.watcher_count(),
     };
     // Serializing a struct of numbers cannot fail.
-    json(StatusCode::OK, serde_json::to_vec(&page).unwrap_or_default().into())
+    json(StatusCode::OK, serde_json::to_vec(&stats).unwrap_or_default().into())
 }

@@ -24,11 +24,11 @@ pub fn handle(
         path: key.as_bytes().to_vec(),
         recursive: params.recursive,
         mode: params.watch_mode(),
-        since: Some(params.wait_index),
+        start_index: Some(params.wait_index),
     };
     let subscription = api.store.watch(request)?;
     let (term, raft) = api.store.node().term_and_last_index();
-    let indexes = IndexHeaders { etcd: subscription.index, raft, term };
+    let indexes = IndexHeaders { etcd_index: subscription.index, raft_index: raft, raft_term: term };
     let mut response = Response::new(Bytes::new().into());
     response::set_keys_headers(response.headers_mut(), api.store.node().identity().cluster, indexes);
     response.extensions_mut().insert(DeferredBodySlot::new(DeferredBody::Watch(

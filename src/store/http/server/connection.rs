@@ -36,23 +36,25 @@ use crate::trust::{self, Certificate, MaybeTlsStream};
 const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;
 
 /// Writes up to this size are copied into one buffer, which is cheaper than a vectored write.
-const MAX_COALESCED_BYTES: usize = 2 << 10;
+const MAX_COALESCED_WRITE_BYTES: usize = 2 << 10;
 
-/// Time allowed for a request head, from its first byte. Idle connections do not time out.
+/// Maximum time to receive the request line and headers, measured from the first byte of the request. Idle connections
+/// do not time out.
 const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for sending all output that precedes the body of a watch or large response. The timeout is needed because the
-/// waiting body holds memory.
-const DEFERRED_BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to send the headers of a watch or large response, including earlier output that is still buffered.
+/// Without it, a client that stops reading could keep the response body in memory forever.
+const RESPONSE_HEADER_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for a connection to finish its request after its certificate expires or its CA is removed.
+/// Time that a client has to finish its current request once its certificate has expired or the issuing CA is no longer
+/// trusted. The connection is then closed.
 const CERTIFICATE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Throttles the log by IP address, because clients with revoked certificates keep retrying.
-static REVOKED_LOG_THROTTLE: LogThrottle<IpAddr> = LogThrottle::new();
+/// Rate-limits the "certificate revoked" log line per client IP address, because such clients keep reconnecting.
+static REVOKED_CERTIFICATE_LOG_THROTTLE: LogThrottle<IpAddr> = LogThrottle::new();
 
-/// Serves a client until it disconnects, exceeds a limit, or is idle after `stop`. Holds the connection permit `_permit`
-/// until then.
+/// Serves one client connection until the client disconnects or exceeds a limit. After `stop` is cancelled, finishes the
+/// current request and returns. `_permit` counts the connection toward the connection limit.
 pub async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
@@ -74,9 +76,9 @@ pub async fn serve_connection(
     }
     // Anonymous clients have a lower limit, so that they cannot lock out the cluster's machines.
     let is_anonymous = origin.uses_tls && origin.certificate.is_none() && revocations.has_cluster_ca();
-    let anonymous_permit = is_anonymous.then(|| router.store().limits().try_acquire_anonymous());
+    let anonymous_permit = is_anonymous.then(|| router.store().limits().try_acquire_anonymous_connection());
     if let Some(None) = anonymous_permit {
-        router.store().metrics().http.refused.inc();
+        router.store().metrics().http.connections_refused.inc();
         Box::pin(trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS)).await;
         return;
     }
@@ -95,7 +97,7 @@ pub async fn serve_connection(
     };
     tokio::select! {
         () = revoked => {
-            if let Some(before) = REVOKED_LOG_THROTTLE.should_log(&peer.ip()) {
+            if let Some(before) = REVOKED_CERTIFICATE_LOG_THROTTLE.should_log(&peer.ip()) {
                 tracing::info!(%peer, before, "closing a client connection: certificate revoked");
             }
         }
@@ -163,8 +165,10 @@ async fn serve_requests(
     }
 }
 
-/// Serves requests with hyper until the connection ends, or until a watch or large response must be written directly to
-/// the socket. In that case returns the response and the input that was read but not yet parsed.
+/// Serves requests with hyper. Returns `None` when the connection ends.
+///
+/// Returns early if a response body must bypass hyper, which is the case for watches and large responses. The result
+/// then holds that response and any client input that hyper has not parsed yet.
 async fn run_hyper(
     stream: &mut MaybeTlsStream,
     read_ahead: Bytes,
@@ -172,9 +176,9 @@ async fn run_hyper(
     router: &Arc<Router>,
     stop: &CancellationToken,
 ) -> Option<(DeferredResponse, Vec<u8>)> {
-    let progress = Arc::new(HttpExchangeState::default());
-    let socket = HyperSocket::new(stream, read_ahead, progress.clone());
-    let service = RouterService::new(router.clone(), origin.clone(), progress.clone());
+    let exchange_state = Arc::new(HttpExchangeState::default());
+    let socket = HyperSocket::new(stream, read_ahead, exchange_state.clone());
+    let service = RouterService::new(router.clone(), origin.clone(), exchange_state.clone());
     // Some etcd clients expect Go's capitalization of header names.
     let mut connection = http1::Builder::new()
         .title_case_headers(true)
@@ -193,16 +197,16 @@ async fn run_hyper(
         if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
             return Poll::Ready(Some(result));
         }
-        if progress.can_send_deferred() {
+        if exchange_state.can_send_deferred() {
             return Poll::Ready(None);
         }
-        if head.poll(progress.has_partial_head(), REQUEST_HEADER_TIMEOUT, cx).is_ready() {
-            router.store().metrics().http.head_timeouts.inc();
+        if head.poll(exchange_state.has_partial_head(), REQUEST_HEADER_TIMEOUT, cx).is_ready() {
+            router.store().metrics().http.request_header_timeouts.inc();
             tracing::debug!("closing a client connection: request headers timed out");
             return Poll::Ready(Some(Ok(())));
         }
-        if deferred.poll(progress.has_deferred(), DEFERRED_BODY_TIMEOUT, cx).is_ready() {
-            router.store().metrics().http.slow_readers.inc();
+        if deferred.poll(exchange_state.has_deferred(), RESPONSE_HEADER_FLUSH_TIMEOUT, cx).is_ready() {
+            router.store().metrics().http.slow_reader_disconnects.inc();
             tracing::debug!("closing a client connection: response headers not read in time");
             return Poll::Ready(Some(Ok(())));
         }
@@ -221,12 +225,13 @@ async fn run_hyper(
     // Copy, because even an empty slice of hyper's buffer would keep the allocation alive.
     let parts = connection.into_parts();
     let socket = parts.io.into_inner();
-    let rest = [&*parts.read_buf, &*socket.rewritten, &*socket.raw].concat();
+    let rest = [&*parts.read_buf, &*socket.rewritten_input, &*socket.raw_input].concat();
     if is_http2 {
-        stop.run_until_cancelled(Box::pin(v3::reject_grpc(socket.stream, &rest, origin.address))).await;
+        stop.run_until_cancelled(Box::pin(v3::reject_grpc_connection(socket.stream, &rest, origin.address)))
+            .await;
         return None;
     }
-    progress.take_deferred().map(|deferred| (deferred, rest))
+    exchange_state.take_deferred().map(|deferred| (deferred, rest))
 }
 
 /// A timer that runs while a condition holds and resets otherwise.
@@ -249,41 +254,45 @@ impl ConditionTimer {
 struct HyperSocket<'a> {
     stream: &'a mut MaybeTlsStream,
     /// Bytes from the client in which request targets have not been percent-encoded yet.
-    raw: Bytes,
+    raw_input: Bytes,
     /// Bytes from the client, with request targets percent-encoded, that hyper has not read yet.
-    rewritten: Bytes,
+    rewritten_input: Bytes,
     rewriter: RequestTargetRewriter,
-    progress: Arc<HttpExchangeState>,
+    exchange_state: Arc<HttpExchangeState>,
 }
 
 impl<'a> HyperSocket<'a> {
     /// Wraps `stream`. `read_ahead` holds the bytes already read from it.
-    fn new(stream: &'a mut MaybeTlsStream, read_ahead: Bytes, progress: Arc<HttpExchangeState>) -> Self {
+    fn new(
+        stream: &'a mut MaybeTlsStream,
+        read_ahead: Bytes,
+        exchange_state: Arc<HttpExchangeState>,
+    ) -> Self {
         Self {
             stream,
-            raw: read_ahead,
-            rewritten: Bytes::new(),
+            raw_input: read_ahead,
+            rewritten_input: Bytes::new(),
             rewriter: RequestTargetRewriter::default(),
-            progress,
+            exchange_state,
         }
     }
 
     /// Percent-encodes the request targets in `buffer` from offset `start` on. Bytes that cannot be passed to hyper yet
     /// are removed from `buffer` and kept for the next read.
     fn rewrite_input(&mut self, buffer: &mut ReadBuf<'_>, start: usize) {
-        let progress = &self.progress;
+        let exchange_state = &self.exchange_state;
         let bytes = &buffer.filled()[start..];
-        let rewritten = self.rewriter.rewrite(bytes, || progress.take_body_length());
-        if rewritten.length < bytes.len() {
-            self.raw = [&bytes[rewritten.length..], &*self.raw].concat().into();
+        let rewritten = self.rewriter.rewrite(bytes, || exchange_state.take_body_length());
+        if rewritten.consumed_bytes < bytes.len() {
+            self.raw_input = [&bytes[rewritten.consumed_bytes..], &*self.raw_input].concat().into();
         }
         match rewritten.replacement {
             Some(changed) => {
-                self.rewritten = changed.into();
+                self.rewritten_input = changed.into();
                 buffer.set_filled(start);
-                fill_read_buf(&mut self.rewritten, buffer);
+                fill_read_buf(&mut self.rewritten_input, buffer);
             }
-            None => buffer.set_filled(start + rewritten.length),
+            None => buffer.set_filled(start + rewritten.consumed_bytes),
         }
     }
 }
@@ -303,20 +312,20 @@ impl AsyncRead for HyperSocket<'_> {
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
         let this = &mut *self;
-        if this.rewritten.is_empty() {
-            if this.raw.is_empty() {
+        if this.rewritten_input.is_empty() {
+            if this.raw_input.is_empty() {
                 ready!(Pin::new(&mut *this.stream).poll_read(cx, buffer))?;
             } else {
-                fill_read_buf(&mut this.raw, buffer);
+                fill_read_buf(&mut this.raw_input, buffer);
             }
             if buffer.filled().len() > start {
                 this.rewrite_input(buffer, start);
             }
         } else {
-            fill_read_buf(&mut this.rewritten, buffer);
+            fill_read_buf(&mut this.rewritten_input, buffer);
         }
         if buffer.filled().len() > start {
-            this.progress.record_input();
+            this.exchange_state.record_input();
         }
         Poll::Ready(Ok(()))
     }
@@ -333,7 +342,7 @@ impl AsyncWrite for HyperSocket<'_> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length = parts.iter().map(|part| part.len()).sum();
-        let mut small = [0; MAX_COALESCED_BYTES];
+        let mut small = [0; MAX_COALESCED_WRITE_BYTES];
         let Some(gathered) = small.get_mut(..length) else {
             return Pin::new(&mut *self.stream).poll_write_vectored(cx, parts);
         };
@@ -354,7 +363,7 @@ impl AsyncWrite for HyperSocket<'_> {
     /// empty.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut *self.stream).poll_flush(cx))?;
-        self.progress.flushed();
+        self.exchange_state.flushed();
         Poll::Ready(Ok(()))
     }
 

@@ -17,7 +17,7 @@ use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_RECORD};
 /// Time that a client on a TLS port has to send its first byte. Plain connections may stay idle indefinitely.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Throttles the log by client address and reason.
+/// Rate-limits the log lines about failed TLS handshakes, per client address and failure reason.
 static HANDSHAKE_LOG_THROTTLE: LogThrottle<(IpAddr, String)> = LogThrottle::new();
 
 /// Waits for the first byte and performs the TLS handshake if configured. Returns `None` if the connection failed or was
@@ -43,7 +43,7 @@ pub async fn open(
                 address: peer,
                 uses_tls: false,
                 certificate: None,
-                last_refresh: Default::default(),
+                last_ttl_refresh: Default::default(),
             }),
         )),
         (true, Some(tls)) => match accept_tls(tls.clone(), stream, peer.ip(), store).await {
@@ -55,7 +55,7 @@ pub async fn open(
                         address: peer,
                         uses_tls: true,
                         certificate,
-                        last_refresh: Default::default(),
+                        last_ttl_refresh: Default::default(),
                     }),
                 ))
             }
@@ -98,8 +98,8 @@ async fn accept_tls(
 
 fn report_failed_handshake(store: &Store, peer: SocketAddr, why: String) {
     store.metrics().http.handshakes_failed.inc();
-    let kind = (peer.ip(), why);
-    if let Some(before) = HANDSHAKE_LOG_THROTTLE.should_log(&kind) {
-        tracing::warn!(%peer, reason = kind.1, before, "store client refused at the TLS handshake");
+    let throttle_key = (peer.ip(), why);
+    if let Some(before) = HANDSHAKE_LOG_THROTTLE.should_log(&throttle_key) {
+        tracing::warn!(%peer, reason = throttle_key.1, before, "store client refused at the TLS handshake");
     }
 }

@@ -19,7 +19,8 @@ use crate::trust::MaybeTlsStream;
 /// Time that a reader may stall, or lag behind the minimum rate, before it is disconnected.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Minimum time to wait for the socket to become writable, because the reader's progress may be noticed late.
+/// Lower bound on the timeout when waiting for the socket to become writable. It allows for the delay between a client
+/// reading data and the server noticing it.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,8 +43,8 @@ impl From<io::Error> for SendBodyError {
     }
 }
 
-/// Resets the connection if dropped before the body is complete. This frees the kernel buffers, and keeps a client that
-/// reads until EOF from accepting a truncated body.
+/// Guard that resets the TCP connection if a response is abandoned partway. The reset frees the kernel's buffers. It
+/// also shows the client an error, whereas a normal close could look like the end of the body.
 struct ResetOnDrop(Option<MaybeTlsStream>);
 
 impl ResetOnDrop {
@@ -78,7 +79,7 @@ pub async fn send_large_response(
     let mut sender =
         BodySender { stream: &mut *stream, response, stall_timeout, last_memory_check, store: &store };
     if let Err(failure) = sender.send_body(framing).await {
-        log_abort(&failure, peer, &sender.response, &store);
+        log_aborted_response(&failure, peer, &sender.response, &store);
         return None;
     }
     // 0 restores the system default.
@@ -173,7 +174,7 @@ impl BodySender<'_> {
     }
 }
 
-fn log_abort(failure: &SendBodyError, peer: SocketAddr, response: &LargeResponse, store: &Store) {
+fn log_aborted_response(failure: &SendBodyError, peer: SocketAddr, response: &LargeResponse, store: &Store) {
     let why = match failure {
         SendBodyError::Disconnected(error) => {
             tracing::debug!(%peer, %error, "client disconnected during a large response");
@@ -184,7 +185,7 @@ fn log_abort(failure: &SendBodyError, peer: SocketAddr, response: &LargeResponse
         }
         SendBodyError::RetainsTooMuch => "the response keeps too much overwritten data in memory".into(),
     };
-    store.metrics().http.slow_readers.inc();
+    store.metrics().http.slow_reader_disconnects.inc();
     let key = format!("/{}", String::from_utf8_lossy(response.key().as_bytes()).trim_start_matches('/'));
     tracing::warn!(%peer, key, reason = why, "large response aborted; resetting the connection");
 }

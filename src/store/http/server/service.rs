@@ -41,67 +41,69 @@ pub struct DeferredResponse {
 #[derive(Default)]
 pub struct HttpExchangeState {
     /// A request is being answered.
-    busy: AtomicBool,
+    is_handling_request: AtomicBool,
     /// Part of the next request head has arrived.
-    head_open: AtomicBool,
+    is_receiving_headers: AtomicBool,
     /// Whether hyper has buffered the headers of a response whose body will be written directly to the socket.
-    waiting: AtomicBool,
+    headers_buffered: AtomicBool,
     /// Whether hyper has flushed the headers of a response whose body will be written directly to the socket.
-    flushed: AtomicBool,
+    headers_flushed: AtomicBool,
     /// Body length of the most recently parsed request. [`Self::take_body_length`] clears it.
-    body: Mutex<Option<BodyLength>>,
-    deferred: Mutex<Option<DeferredResponse>>,
+    request_body_length: Mutex<Option<BodyLength>>,
+    deferred_response: Mutex<Option<DeferredResponse>>,
 }
 
 impl HttpExchangeState {
     pub fn record_input(&self) {
-        if !self.busy.load(Ordering::Relaxed) {
-            self.head_open.store(true, Ordering::Relaxed);
+        if !self.is_handling_request.load(Ordering::Relaxed) {
+            self.is_receiving_headers.store(true, Ordering::Relaxed);
         }
     }
 
     /// Records that hyper has flushed its output.
     pub fn flushed(&self) {
-        self.flushed.store(self.waiting.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.headers_flushed.store(self.headers_buffered.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     pub fn has_partial_head(&self) -> bool {
-        self.head_open.load(Ordering::Relaxed)
+        self.is_receiving_headers.load(Ordering::Relaxed)
     }
 
-    /// Whether hyper has flushed all output that precedes the deferred body.
+    /// Returns whether hyper has flushed the response headers, so that the body can now be written directly to the
+    /// socket.
     pub fn can_send_deferred(&self) -> bool {
-        self.flushed.load(Ordering::Relaxed)
+        self.headers_flushed.load(Ordering::Relaxed)
     }
 
     pub fn has_deferred(&self) -> bool {
-        self.deferred.lock().expect("deferred response lock poisoned").is_some()
+        self.deferred_response.lock().expect("deferred response lock poisoned").is_some()
     }
 
     pub fn take_deferred(&self) -> Option<DeferredResponse> {
-        self.deferred.lock().expect("deferred response lock poisoned").take()
+        self.deferred_response.lock().expect("deferred response lock poisoned").take()
     }
 
-    /// Returns the body length of the last request, if one was parsed since the previous call.
+    /// Takes the body length of the request that hyper parsed last. Returns `None` if hyper has parsed no request since
+    /// the previous call.
     pub fn take_body_length(&self) -> Option<BodyLength> {
-        self.body.lock().expect("body length lock poisoned").take()
+        self.request_body_length.lock().expect("body length lock poisoned").take()
     }
 
     fn begin_request(&self, body: BodyLength) {
-        *self.body.lock().expect("body length lock poisoned") = Some(body);
-        self.busy.store(true, Ordering::Relaxed);
-        self.head_open.store(false, Ordering::Relaxed);
+        *self.request_body_length.lock().expect("body length lock poisoned") = Some(body);
+        self.is_handling_request.store(true, Ordering::Relaxed);
+        self.is_receiving_headers.store(false, Ordering::Relaxed);
     }
 
     fn set_deferred_response(&self, response: DeferredResponse) {
-        *self.deferred.lock().expect("deferred response lock poisoned") = Some(response);
+        *self.deferred_response.lock().expect("deferred response lock poisoned") = Some(response);
     }
 }
 
 /// Hyper service for one connection.
 pub struct RouterService {
     router: Arc<Router>,
-    origin: Arc<ClientConnectionInfo>,
+    connection: Arc<ClientConnectionInfo>,
     progress: Arc<HttpExchangeState>,
 }
 
@@ -111,7 +113,7 @@ impl RouterService {
         origin: Arc<ClientConnectionInfo>,
         progress: Arc<HttpExchangeState>,
     ) -> Self {
-        Self { router, origin, progress }
+        Self { router, connection: origin, progress }
     }
 }
 
@@ -126,7 +128,8 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
         let framing = BodyFraming::for_request(&request);
         let route = RouteLabel::from_path(request.uri().path());
         let method = request.method().clone();
-        let (router, origin, progress) = (self.router.clone(), self.origin.clone(), self.progress.clone());
+        let (router, origin, progress) =
+            (self.router.clone(), self.connection.clone(), self.progress.clone());
         Box::pin(async move {
             let mut response = router.handle(request, &origin).await;
             let deferred =
@@ -146,9 +149,9 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
                 let framing = framing.with_response_headers(response.headers());
                 progress.set_deferred_response(DeferredResponse { body: deferred, framing });
             }
-            Ok(response.map(|page| match is_deferred {
+            Ok(response.map(|body| match is_deferred {
                 true => StoreResponseBody::Deferred { progress },
-                false => StoreResponseBody::Inline { page, progress },
+                false => StoreResponseBody::Inline { body, progress },
             }))
         })
     }
@@ -157,13 +160,15 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
 pub enum StoreResponseBody {
     /// A body that hyper sends.
     Inline {
-        page: WarpBody,
+        body: WarpBody,
         /// State of the connection, which is marked idle when this body is dropped.
         progress: Arc<HttpExchangeState>,
     },
-    /// Placeholder of unknown length for a body that bypasses hyper.
+    /// Placeholder body for a watch or large response. Hyper sends only the headers, and the real body is then written
+    /// directly to the socket.
     Deferred {
-        /// Shared connection state. Polling this body records there that hyper has buffered the response headers.
+        /// State of the connection. When hyper polls this body, a flag is set in the state to show that the response
+        /// headers are buffered.
         progress: Arc<HttpExchangeState>,
     },
 }
@@ -177,9 +182,9 @@ impl Body for StoreResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, warp::Error>>> {
         match &mut *self {
-            Self::Inline { page, .. } => Pin::new(page).poll_frame(cx),
+            Self::Inline { body, .. } => Pin::new(body).poll_frame(cx),
             Self::Deferred { progress } => {
-                progress.waiting.store(true, Ordering::Relaxed);
+                progress.headers_buffered.store(true, Ordering::Relaxed);
                 Poll::Pending
             }
         }
@@ -187,14 +192,14 @@ impl Body for StoreResponseBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Inline { page, .. } => page.is_end_stream(),
+            Self::Inline { body, .. } => body.is_end_stream(),
             Self::Deferred { .. } => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Inline { page, .. } => page.size_hint(),
+            Self::Inline { body, .. } => body.size_hint(),
             Self::Deferred { .. } => SizeHint::default(),
         }
     }
@@ -203,6 +208,6 @@ impl Body for StoreResponseBody {
 impl Drop for StoreResponseBody {
     fn drop(&mut self) {
         let (Self::Inline { progress, .. } | Self::Deferred { progress }) = self;
-        progress.busy.store(false, Ordering::Relaxed);
+        progress.is_handling_request.store(false, Ordering::Relaxed);
     }
 }

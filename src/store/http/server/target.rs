@@ -22,16 +22,17 @@ enum RewriterState {
     Method,
     Target,
     Version,
-    /// The first byte of a header line, or of the empty one that ends the head.
+    /// At the start of a header line, or of the empty line that ends the headers.
     LineStart,
     /// After a carriage return at the start of a line.
     EmptyLine,
     Line,
-    /// After a head, until hyper reports the body length.
+    /// After the request headers, waiting for hyper to report the body length.
     HeadEnd,
     /// In a body, with this many bytes remaining.
     Body(u64),
-    /// The request boundaries are lost, so input passes through unchanged.
+    /// The start of the next request is unknown, for example after a chunked body. All further input passes through
+    /// unchanged.
     Unknown,
 }
 
@@ -39,8 +40,8 @@ enum RewriterState {
 pub struct RewrittenInput {
     /// Number of input bytes that were processed. The caller must pass the remaining bytes again after hyper has read
     /// the processed ones.
-    pub length: usize,
-    /// Replacement for the consumed bytes, if any needed escaping.
+    pub consumed_bytes: usize,
+    /// Percent-encoded copy of the processed input. `None` if no byte needed encoding.
     pub replacement: Option<Vec<u8>>,
 }
 
@@ -61,13 +62,13 @@ impl RequestTargetRewriter {
             self.0 = RewriterState::Unknown;
         }
         match self.0 {
-            RewriterState::Unknown => RewrittenInput { length: bytes.len(), replacement: None },
+            RewriterState::Unknown => RewrittenInput { consumed_bytes: bytes.len(), replacement: None },
             RewriterState::Body(remaining) => {
                 let length =
                     usize::try_from(remaining).map_or(bytes.len(), |remaining| remaining.min(bytes.len()));
                 let remaining = remaining - length as u64;
                 self.0 = if remaining == 0 { RewriterState::Start } else { RewriterState::Body(remaining) };
-                RewrittenInput { length, replacement: None }
+                RewrittenInput { consumed_bytes: length, replacement: None }
             }
             _ => self.rewrite_head(bytes),
         }
@@ -86,10 +87,10 @@ impl RequestTargetRewriter {
             }
             self.0 = self.0.next_state(*byte);
             if self.0 == RewriterState::HeadEnd {
-                return RewrittenInput { length: at + 1, replacement };
+                return RewrittenInput { consumed_bytes: at + 1, replacement };
             }
         }
-        RewrittenInput { length: bytes.len(), replacement }
+        RewrittenInput { consumed_bytes: bytes.len(), replacement }
     }
 }
 
@@ -110,7 +111,8 @@ impl RewriterState {
     }
 }
 
-/// Whether Go accepts `byte` in a target while hyper rejects or misreads it.
+/// Returns whether `byte` must be percent-encoded in a request URL before hyper sees it. Go's server accepts these
+/// bytes, but hyper rejects or misreads them.
 fn must_be_encoded(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`' | 0x80..)
 }
@@ -130,7 +132,8 @@ mod tests {
         let mut bodies = bodies.iter().copied();
         while !rest.is_empty() {
             let piece = &rest[..size.min(rest.len())];
-            let RewrittenInput { length, replacement } = targets.rewrite(piece, || bodies.next());
+            let RewrittenInput { consumed_bytes: length, replacement } =
+                targets.rewrite(piece, || bodies.next());
             assert!(length > 0, "{rest:?}");
             out.extend(replacement.unwrap_or_else(|| piece[..length].to_vec()));
             rest = &rest[length..];
@@ -166,6 +169,6 @@ mod tests {
     fn ordinary_head_is_not_rewritten() {
         let head = b"GET /v2/keys/a?recursive=true HTTP/1.1\r\nHost: h\r\n\r\n";
         let taken = RequestTargetRewriter::default().rewrite(head, || None);
-        assert_eq!(taken, RewrittenInput { length: head.len(), replacement: None });
+        assert_eq!(taken, RewrittenInput { consumed_bytes: head.len(), replacement: None });
     }
 }

@@ -32,8 +32,8 @@ pub struct WatchResponse {
     pub framing: BodyFraming,
 }
 
-/// Writes events until the watch ends, then waits for the next request. Returns the connection and the input read so
-/// far, or `None` to close it.
+/// Writes events to the client until the watch ends, then waits for the client's next request. Returns the connection
+/// and the bytes already read of that request. Returns `None` if the connection cannot be reused.
 pub async fn stream_events(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
@@ -117,7 +117,7 @@ async fn next_event_or_idle(
         }
         if let Some(index) = subscription.idle_index() {
             let line = format!("{{\"action\":\"idle\",\"node\":{{\"modifiedIndex\":{index}}}}}\n");
-            return Ok(QueuedEvent { index, line: EventJson::Encoded(line.into()) });
+            return Ok(QueuedEvent { index, json: EventJson::Encoded(line.into()) });
         }
     }
     subscription.next().await
@@ -139,7 +139,7 @@ async fn send_event(
     last: bool,
 ) -> io::Result<()> {
     let end: &[u8] = if last { b"\r\n0\r\n\r\n" } else { b"\r\n" };
-    match &queued.line {
+    match &queued.json {
         EventJson::Lazy(event) => send_large_event(stream, framing, event, end).await,
         EventJson::Encoded(text) if framing.chunked => {
             let mut size = [0; 20];
@@ -155,8 +155,8 @@ async fn send_event(
     }
 }
 
-/// Writes an event without buffering its JSON. It must form a single HTTP chunk, so a first encoding pass computes the
-/// length.
+/// Writes a large watch event without holding all of its JSON in memory. The event must be sent as one HTTP chunk, whose
+/// length comes first. It is therefore encoded twice: once to measure it and once to send it.
 async fn send_large_event(
     stream: &mut MaybeTlsStream,
     framing: BodyFraming,
@@ -221,11 +221,11 @@ async fn read_ahead(stream: &mut MaybeTlsStream, pipelined: &mut Vec<u8>) -> boo
 }
 
 fn log_history_cleared(store: &Store, peer: SocketAddr, subscription: &Subscription) {
-    let why = match subscription.skipped_by_snapshot() {
+    let why = match subscription.next_index_skipped_by_snapshot() {
         true => "this node fell behind and caught up from a snapshot",
         false => "the client reads too slowly",
     };
-    store.metrics().watches_cleared.inc();
+    store.metrics().watches_closed_by_history_loss.inc();
     tracing::warn!(%peer, key = %watched_key(subscription), reason = why, "watch closed: its events are no longer in the history");
 }
 

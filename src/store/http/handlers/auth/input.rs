@@ -44,7 +44,7 @@ pub struct RoleRequestBody {
 struct KvPermissions(Permissions);
 
 pub fn body_error_response(error: &BodyError) -> Response {
-    let (status, detail) = error.status();
+    let (status, detail) = error.status_and_message();
     let detail = detail.unwrap_or("Request body truncated or longer than 10485760 bytes");
     message_response(status, detail.as_bytes())
 }

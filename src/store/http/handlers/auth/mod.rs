@@ -61,7 +61,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
     // A trailing slash is ignored, except after `/enable`.
     let segments: Vec<&[u8]> = path.strip_suffix(b"/").unwrap_or(path).split(|byte| *byte == b'/').collect();
     match segments[..] {
-        [_, b"enable"] if path == b"/enable" => handle_enable(api, head).await,
+        [_, b"enable"] if path == b"/enable" => handle_auth_enable(api, head).await,
         [_, kind @ (b"users" | b"roles")] => {
             if *method != Method::GET {
                 return method_not_allowed("GET");
@@ -112,7 +112,7 @@ async fn list_users_or_roles(
 }
 
 /// Serves `/v2/auth/enable`. Any client may read the state; changing it requires root.
-async fn handle_enable(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+async fn handle_auth_enable(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     let enable = match *head.method {
         Method::GET => None,
         Method::PUT => Some(true),
@@ -130,15 +130,15 @@ async fn handle_enable(api: &HandlerContext, head: RequestHead<'_>) -> Response 
             let enabled = {
                 let auth = api.store.auth();
                 let auth = auth.borrow();
-                count_gets(api, [auth.is_initialized()]);
+                count_auth_lookups(api, [auth.is_initialized()]);
                 auth.is_enabled()
             };
             return Ok(json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n").into()));
         };
         // Count two more reads in the store statistics, because etcd reads the enabled flag twice before changing it.
         let initialized = api.store.auth().borrow().is_initialized();
-        count_gets(api, [initialized, initialized]);
-        propose(api, if enable { AuthCommand::Enable } else { AuthCommand::Disable }).await?;
+        count_auth_lookups(api, [initialized, initialized]);
+        propose_auth_command(api, if enable { AuthCommand::Enable } else { AuthCommand::Disable }).await?;
         Ok(json(StatusCode::OK, Bytes::new()))
     };
     with_cluster_id(api, result.await.unwrap_or_else(AuthRequestError::into_response))
@@ -155,7 +155,10 @@ async fn read_barrier(api: &HandlerContext, query: &str) -> Result<(), AuthReque
     })
 }
 
-async fn propose(api: &HandlerContext, command: AuthCommand) -> Result<AuthChange, AuthRequestError> {
+async fn propose_auth_command(
+    api: &HandlerContext,
+    command: AuthCommand,
+) -> Result<AuthChange, AuthRequestError> {
     let applied = api.store.propose(Command::Auth(Box::new(command))).await.map_err(|error| {
         tracing::info!(%error, "auth change failed or timed out");
         AuthRequestError::Server
@@ -177,9 +180,9 @@ async fn hash_password(
     })
 }
 
-/// Counts reads in the store statistics, to match the lookups that etcd would make. Each item of `found` says whether
-/// one lookup succeeded.
-fn count_gets(api: &HandlerContext, found: impl IntoIterator<Item = bool>) {
+/// Adds user and role lookups to the read counters of `/v2/stats/store`, because etcd counts them as key reads. `found`
+/// has one item per lookup, which is `true` if the lookup succeeded.
+fn count_auth_lookups(api: &HandlerContext, found: impl IntoIterator<Item = bool>) {
     let mut gets = OperationCount::default();
     found.into_iter().for_each(|found| gets.count(found));
     api.store.count_gets(gets);

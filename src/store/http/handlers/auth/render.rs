@@ -5,7 +5,7 @@ use tokio_util::bytes::Bytes;
 use crate::keyspace::auth::{Permissions, StoredRole};
 use crate::keyspace::json_string;
 
-/// Renders the response to a user change: the user with role names, and a newline.
+/// Renders a user's name and role names as one line of JSON. This is the response to creating or updating a user.
 pub fn user_json(name: &str, roles: Option<&[String]>) -> Bytes {
     let mut out = b"{\"user\":".to_vec();
     json_string(&mut out, name.as_bytes());
@@ -16,7 +16,7 @@ pub fn user_json(name: &str, roles: Option<&[String]>) -> Bytes {
 }
 
 /// Renders a user with full role objects. Omits `roles` if there are none.
-pub fn user_with_roles(name: &str, roles: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+pub fn user_with_roles_json(name: &str, roles: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let mut out = b"{\"user\":".to_vec();
     json_string(&mut out, name.as_bytes());
     let roles: Vec<_> = roles.into_iter().collect();
@@ -29,7 +29,7 @@ pub fn user_with_roles(name: &str, roles: impl IntoIterator<Item = Vec<u8>>) -> 
     out
 }
 
-/// The list of users; `null` when there are none.
+/// Joins the JSON objects in `users` into a `{"users":[…]}` response. An empty list is rendered as `null`, as in etcd.
 pub fn user_list_json(users: &[Vec<u8>]) -> Bytes {
     if users.is_empty() {
         return Bytes::from_static(b"{\"users\":null}\n");
@@ -37,7 +37,7 @@ pub fn user_list_json(users: &[Vec<u8>]) -> Bytes {
     [b"{\"users\":[", users.join(&b',').as_slice(), b"]}\n"].concat().into()
 }
 
-/// The list of roles, which is never empty.
+/// Joins the JSON objects in `roles` into a `{"roles":[…]}` response.
 pub fn role_list_json(roles: &[Vec<u8>]) -> Bytes {
     [b"{\"roles\":[", roles.join(&b',').as_slice(), b"]}\n"].concat().into()
 }
@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn empty_role_list_is_omitted() {
-        assert_eq!(text(user_with_roles("u", [])), r#"{"user":"u"}"#);
+        assert_eq!(text(user_with_roles_json("u", [])), r#"{"user":"u"}"#);
         let both = [b"{}".to_vec(), b"{}".to_vec()];
-        assert_eq!(text(user_with_roles("u", both)), r#"{"user":"u","roles":[{},{}]}"#);
+        assert_eq!(text(user_with_roles_json("u", both)), r#"{"user":"u","roles":[{},{}]}"#);
     }
 }

@@ -6,7 +6,9 @@ use warp::reply::Response;
 
 use super::input;
 use super::input::RoleRequestBody;
-use super::{AuthEntryRequest, AuthRequestError, count_gets, propose, read_barrier, render};
+use super::{
+    AuthEntryRequest, AuthRequestError, count_auth_lookups, propose_auth_command, read_barrier, render,
+};
 use crate::keyspace::auth::{AuthChange, AuthCommand, Permissions, ROOT, StoredRole};
 use crate::store::http::HandlerContext;
 use crate::store::http::response::json;
@@ -14,11 +16,11 @@ use crate::store::http::response::json;
 /// Renders all roles, including root.
 pub fn list_roles(api: &HandlerContext) -> Bytes {
     let auth = api.store.auth().borrow().clone();
-    count_gets(api, [auth.is_initialized()]);
+    count_auth_lookups(api, [auth.is_initialized()]);
     let mut roles = Vec::new();
     for name in auth.role_names() {
         if let Some(role) = auth.role(name.as_bytes()) {
-            count_gets(api, (name != ROOT).then_some(true));
+            count_auth_lookups(api, (name != ROOT).then_some(true));
             roles.push(render::role_json(name, &role));
         }
     }
@@ -34,7 +36,7 @@ pub async fn handle(
         AuthEntryRequest::Get => get_role(api, name).await,
         AuthEntryRequest::Put(body) => put_role(api, name, &body.bytes).await,
         AuthEntryRequest::Delete => {
-            propose(api, AuthCommand::DeleteRole { name: name.into() }).await?;
+            propose_auth_command(api, AuthCommand::DeleteRole { name: name.into() }).await?;
             Ok(json(StatusCode::OK, Bytes::new()))
         }
     }
@@ -44,7 +46,7 @@ async fn get_role(api: &HandlerContext, name: &[u8]) -> Result<Response, AuthReq
     read_barrier(api, "").await?;
     let auth = api.store.auth().borrow().clone();
     let role = auth.role(name);
-    count_gets(api, (name != ROOT.as_bytes()).then_some(role.is_some()));
+    count_auth_lookups(api, (name != ROOT.as_bytes()).then_some(role.is_some()));
     match (role, std::str::from_utf8(name)) {
         (Some(role), Ok(name)) => Ok(json(StatusCode::OK, render::role_json_line(name, &role))),
         _ => Err(AuthRequestError::Missing([b"auth: Role ", name, b" does not exist."].concat())),
@@ -64,7 +66,7 @@ async fn put_role(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Resp
     } else {
         return Err(AuthRequestError::Request("Role JSON contains both permissions and grant/revoke"));
     };
-    match propose(api, command).await? {
+    match propose_auth_command(api, command).await? {
         AuthChange::Role { name, role, created } => {
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
             Ok(json(status, render::role_json_line(&name, &role)))

@@ -6,7 +6,10 @@ use warp::reply::Response;
 
 use super::input;
 use super::input::UserRequestBody;
-use super::{AuthEntryRequest, AuthRequestError, count_gets, hash_password, propose, read_barrier, render};
+use super::{
+    AuthEntryRequest, AuthRequestError, count_auth_lookups, hash_password, propose_auth_command,
+    read_barrier, render,
+};
 use crate::keyspace::auth::{AuthChange, AuthCommand, AuthState, ROOT, StoredUser};
 use crate::store::http::HandlerContext;
 use crate::store::http::go_compat::form::RequestForm;
@@ -15,12 +18,12 @@ use crate::store::http::response::json;
 /// All users with their roles; roles that do not exist are skipped.
 pub fn list_users(api: &HandlerContext) -> Bytes {
     let auth = api.store.auth().borrow().clone();
-    count_gets(api, [auth.is_initialized()]);
+    count_auth_lookups(api, [auth.is_initialized()]);
     let mut users = Vec::new();
     for (name, user) in auth.users() {
         let (roles, found) = render_user_roles(&auth, name, user);
-        count_gets(api, std::iter::once(true).chain(found));
-        users.push(render::user_with_roles(name, roles.into_iter().flatten()));
+        count_auth_lookups(api, std::iter::once(true).chain(found));
+        users.push(render::user_with_roles_json(name, roles.into_iter().flatten()));
     }
     render::user_list_json(&users)
 }
@@ -35,8 +38,8 @@ pub async fn handle(
         AuthEntryRequest::Get => get_user(api, name, query).await,
         AuthEntryRequest::Put(body) => put_user(api, name, &body.bytes).await,
         AuthEntryRequest::Delete => {
-            count_gets(api, [api.store.auth().borrow().is_initialized()]);
-            propose(api, AuthCommand::DeleteUser { name: name.into() }).await?;
+            count_auth_lookups(api, [api.store.auth().borrow().is_initialized()]);
+            propose_auth_command(api, AuthCommand::DeleteUser { name: name.into() }).await?;
             Ok(json(StatusCode::OK, Bytes::new()))
         }
     }
@@ -46,7 +49,7 @@ async fn get_user(api: &HandlerContext, name: &[u8], query: &str) -> Result<Resp
     read_barrier(api, query).await?;
     let auth = api.store.auth().borrow().clone();
     let user = auth.user(name);
-    count_gets(api, [user.is_some()]);
+    count_auth_lookups(api, [user.is_some()]);
     let Some((name, user)) = user else {
         return Err(AuthRequestError::Missing([b"auth: User ", name, b" does not exist."].concat()));
     };
@@ -54,20 +57,20 @@ async fn get_user(api: &HandlerContext, name: &[u8], query: &str) -> Result<Resp
     RequestForm::parse(None, query).map_err(|_| AuthRequestError::Server)?;
     let (roles, found) = render_user_roles(&auth, name, user);
     let until_missing = found.iter().position(|found| !found).map_or(found.len(), |position| position + 1);
-    count_gets(api, found.into_iter().take(until_missing));
+    count_auth_lookups(api, found.into_iter().take(until_missing));
     let mut rendered = Vec::new();
     for (role, role_name) in roles.into_iter().zip(user.roles(name)) {
         let missing =
             || AuthRequestError::Missing(format!("auth: Role {role_name} does not exist.").into_bytes());
         rendered.push(role.ok_or_else(missing)?);
     }
-    let mut body = render::user_with_roles(name, rendered);
+    let mut body = render::user_with_roles_json(name, rendered);
     body.push(b'\n');
     Ok(json(StatusCode::OK, body.into()))
 }
 
-/// Renders each of a user's roles as JSON, with `None` for a role that does not exist. The second list tells whether
-/// each role lookup succeeded, for the store statistics.
+/// Returns two lists. The first has the JSON of each of the user's roles, or `None` if the role does not exist. The
+/// second has one success flag per role lookup, which the caller adds to the store's read counters.
 fn render_user_roles(auth: &AuthState, name: &str, user: &StoredUser) -> (Vec<Option<Vec<u8>>>, Vec<bool>) {
     let render_role = |role: &str| auth.role(role.as_bytes()).map(|found| render::role_json(role, &found));
     let roles: Vec<_> = user.roles(name).map(render_role).collect();
@@ -93,7 +96,7 @@ async fn put_user(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Resp
         Some(roles) if has_roles => AuthCommand::CreateUser { name: user, hash, roles },
         roles => AuthCommand::PutUser { name: user, hash, roles },
     };
-    match propose(api, command).await? {
+    match propose_auth_command(api, command).await? {
         AuthChange::User { name, roles, created } => {
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
             Ok(json(status, render::user_json(&name, roles.as_deref())))
