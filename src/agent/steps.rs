@@ -175,7 +175,18 @@ pub fn plan_steps(
     if reload {
         files.push(UnitStep::Reload);
     }
-    // systemd refuses to start a socket whose service is running, so a service waits for its socket's pending start.
+    files.extend(jobs.into_iter().filter(|job| !waits_for_socket(job, desired, observed)));
+    files
+}
+
+/// Returns whether `job` starts a service whose socket has a pending start. The service must wait, because systemd
+/// refuses to start a socket whose service is running.
+fn waits_for_socket(
+    job: &UnitStep,
+    desired: &BTreeMap<UnitName, UnitAssignment>,
+    observed: &BTreeMap<UnitName, ObservedUnit>,
+) -> bool {
+    let unobserved = ObservedUnit::default();
     let is_pending = |socket: &UnitName| {
         let actual = observed.get(socket).unwrap_or(&unobserved);
         let is_new = match desired.get(socket) {
@@ -187,14 +198,12 @@ pub fn plan_steps(
         // A socket that cannot start now does not block its service.
         is_new && (actual.has_job || !actual.busy && actual.is_running != Some(true))
     };
-    let waits = |job: &UnitStep| match job {
+    match job {
         UnitStep::Start { unit, .. } if unit.suffix() == "service" => {
             format!("{}.socket", unit.stem()).parse().is_ok_and(|socket| is_pending(&socket))
         }
         _ => false,
-    };
-    files.extend(jobs.iter().filter(|job| !waits(job)).cloned());
-    files
+    }
 }
 
 /// Returns a stop step that cancels the unit's running start job, if the start is no longer wanted.

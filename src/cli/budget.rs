@@ -79,25 +79,8 @@ async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure>
             "invalid budget name \"{name}\": expected letters, digits, - and _"
         )));
     }
-    let mut metadata = BTreeMap::new();
-    for text in &machines {
-        let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
-        let (key, value) =
-            pair.ok_or_else(|| Failure::usage(format!("invalid metadata \"{text}\": expected KEY=VALUE")))?;
-        metadata.insert(key.to_string(), value.to_string());
-    }
-    // The `.service` suffix is optional, as in unit names.
-    let with_suffix =
-        |text: &String| if text.contains('.') { text.clone() } else { format!("{text}.service") };
-    let is_pattern = |text: &&String| {
-        !text.is_empty() && !text.contains('/') && !UnitPatterns::new(std::slice::from_ref(text)).is_empty()
-    };
-    if let Some(invalid) = units.iter().find(|text| !is_pattern(text)) {
-        return Err(Failure::usage(format!(
-            "invalid unit pattern \"{invalid}\": expected a unit name or a pattern such as 'db@*'"
-        )));
-    }
-    let units: Vec<String> = expand_all_braces(&units)?.iter().map(with_suffix).collect();
+    let metadata = parse_metadata_filter(&machines)?;
+    let units = parse_unit_patterns(&units)?;
     let key = budget::record_key(&name);
     loop {
         let found = match client.get(&key, &GetOptions::linearizable()).await {
@@ -153,6 +136,32 @@ async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure>
             Err(error) => return Err(Failure::new(error)),
         }
     }
+}
+
+fn parse_metadata_filter(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+    let mut metadata = BTreeMap::new();
+    for text in pairs {
+        let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
+        let (key, value) =
+            pair.ok_or_else(|| Failure::usage(format!("invalid metadata \"{text}\": expected KEY=VALUE")))?;
+        metadata.insert(key.to_string(), value.to_string());
+    }
+    Ok(metadata)
+}
+
+fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failure> {
+    // The `.service` suffix is optional, as in unit names.
+    let with_suffix =
+        |text: &String| if text.contains('.') { text.clone() } else { format!("{text}.service") };
+    let is_pattern = |text: &&String| {
+        !text.is_empty() && !text.contains('/') && !UnitPatterns::new(std::slice::from_ref(text)).is_empty()
+    };
+    if let Some(invalid) = units.iter().find(|text| !is_pattern(text)) {
+        return Err(Failure::usage(format!(
+            "invalid unit pattern \"{invalid}\": expected a unit name or a pattern such as 'db@*'"
+        )));
+    }
+    Ok(expand_all_braces(units)?.iter().map(with_suffix).collect())
 }
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {

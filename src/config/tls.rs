@@ -202,9 +202,7 @@ impl ListenerTlsFragment {
         let identity = match (self.cert_file, self.key_file, self.auto_tls.unwrap_or_default()) {
             (Some(cert), Some(key), _) => CertificateSource::Files(KeyPairFiles { cert, key }),
             (Some(_), None, _) => return reject("key_file", "is required if cert_file is set"),
-            (None, Some(_), _) => {
-                return reject("cert_file", "is required if key_file is set");
-            }
+            (None, Some(_), _) => return reject("cert_file", "is required if key_file is set"),
             (None, None, true) => CertificateSource::SelfSigned { dir: directory, years },
             (None, None, false) => return Ok(None),
         };
@@ -213,10 +211,8 @@ impl ListenerTlsFragment {
         }
         let allowed = match (self.allowed_cn, self.allowed_hostname) {
             (Some(_), Some(_)) => {
-                return reject(
-                    "allowed_cn",
-                    "cannot be combined with allowed_hostname; set only one of them",
-                );
+                let message = "cannot be combined with allowed_hostname; set only one of them";
+                return reject("allowed_cn", message);
             }
             (Some(name), None) => Some(AllowedCertificateName::CommonName(name)),
             (None, Some(name)) => Some(AllowedCertificateName::Hostname(name)),
@@ -230,18 +226,16 @@ impl ListenerTlsFragment {
         };
         let renewal_grace = self.renewal_grace.map_or(Duration::ZERO, |span| span.0);
         if renewal_grace > Duration::from_secs(MAX_RENEWAL_GRACE_SECONDS) {
-            return reject(
-                "renewal_grace",
-                "must be at most 60 days, because a revocation is kept for only 60 days after the certificate expires",
-            );
+            let message = "must be at most 60 days, because a revocation is kept for only \
+                           60 days after the certificate expires";
+            return reject("renewal_grace", message);
         }
         let common_name_is_user =
             matches!(self.client_cert_auth, Some(ClientCertAuth::Required | ClientCertAuth::Optional));
         if !renewal_grace.is_zero() && !common_name_is_user {
-            return reject(
-                "renewal_grace",
-                "requires client_cert_auth, because a client must present its certificate to renew it",
-            );
+            let message =
+                "requires client_cert_auth, because a client must present its certificate to renew it";
+            return reject("renewal_grace", message);
         }
         let auth = match self.client_cert_auth {
             Some(ClientCertAuth::Off) | None if self.trusted_ca_file.is_some() => ClientCertAuth::Required,

@@ -95,13 +95,8 @@ impl RaftNode {
         let (history, state_metrics) = (settings.history, metrics.clone());
         let open = move || StateMachine::open(snapshot_dir, history, observer, state_metrics);
         let state = tokio::task::spawn_blocking(open).await.map_err(io::Error::other)??;
-        // Entries in neither the log nor the snapshot are lost. Refuse to start with incomplete state.
         let applied = state.read().applied;
-        if log.last_purged_id() > applied {
-            let message = "damaged: entries between the newest snapshot and the start of the log are lost; a snapshot is \
-                 missing in snapshots/";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-        }
+        log.check_no_gap_after(applied)?;
         let statistics = Arc::new(RaftStatistics::new(metrics));
         let own = PeerIdentity {
             cluster: identity.cluster,
@@ -119,10 +114,9 @@ impl RaftNode {
         let raft = Raft::new(identity.member, config, peers.clone(), log.clone(), state.clone())
             .await
             .map_err(io::Error::other)?;
-        if !join_record.initial_members.is_empty()
-            && !raft.is_initialized().await.map_err(io::Error::other)?
-        {
-            raft.initialize(join_record.initial_members.clone()).await.map_err(io::Error::other)?;
+        let members = &join_record.initial_members;
+        if !members.is_empty() && !raft.is_initialized().await.map_err(io::Error::other)? {
+            raft.initialize(members.clone()).await.map_err(io::Error::other)?;
         }
         let (tasks, signal, revocations) =
             (NodeTasks::default(), state.panic_signal().clone(), CertificateRevocations::default());

@@ -81,8 +81,7 @@ impl Scheduler {
         );
         let scheduling = async {
             loop {
-                let Ok(Some(held_lease)) =
-                    lease_watch.wait_for(Option::is_some).await.map(|held_lease| *held_lease)
+                let Ok(Some(held_lease)) = lease_watch.wait_for(Option::is_some).await.map(|held| *held)
                 else {
                     return;
                 };
@@ -261,7 +260,7 @@ impl<'a> ActiveScheduler<'a> {
             if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
-        let mut snapshot = self.budget_snapshot().await;
+        let mut snapshot = self.mirrors.budget_snapshot_with_voters(&self.scheduler.client).await;
         let wants_balance =
             self.scheduler.rebalance_interval.is_some() || self.mirrors.rebalance_request_index().is_some();
         let is_settled = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
@@ -322,24 +321,6 @@ impl<'a> ActiveScheduler<'a> {
         }
         self.last_rebalance = Some(Instant::now());
         (Some(action), None)
-    }
-
-    /// Reads the disruption budgets and the state of all `muster run` commands. Also reads the store's member list if a
-    /// command needs a quorum check.
-    async fn budget_snapshot(&self) -> BudgetSnapshot {
-        let mut snapshot = self.mirrors.budget_snapshot();
-        if snapshot.runs.needs_store_members() {
-            match self.scheduler.client.members().await {
-                Ok(members) => {
-                    let voters = members.into_iter().filter(|member| !member.is_learner);
-                    snapshot.runs.voter_urls = Some(voters.map(|member| member.client_urls).collect());
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "cannot list the store members; runs with --max-away or --budget are delayed")
-                }
-            }
-        }
-        snapshot
     }
 
     /// Writes the steps of `muster run` commands. Returns whether all writes succeeded.
@@ -424,10 +405,8 @@ impl<'a> ActiveScheduler<'a> {
         let records = actions.into_iter().map(|action| placement_record(action, cluster, generation, &since));
         let records: Vec<(UnitName, Option<PlacementRecord>)> = records.collect();
         let write = |(unit, record): &(UnitName, Option<PlacementRecord>)| {
-            (
-                model::placement_key(unit),
-                record.as_ref().and_then(|record| serde_json::to_string(record).ok()),
-            )
+            let value = record.as_ref().and_then(|record| serde_json::to_string(record).ok());
+            (model::placement_key(unit), value)
         };
         let writes = records.iter().map(write).collect();
         let written = self

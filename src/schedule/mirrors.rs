@@ -134,6 +134,24 @@ impl StoreMirrors {
         snapshot
     }
 
+    /// Reads the disruption budgets and the state of all `muster run` commands. Also reads the store's member list if a
+    /// command needs a quorum check.
+    pub async fn budget_snapshot_with_voters(&self, client: &Client) -> BudgetSnapshot {
+        let mut snapshot = self.budget_snapshot();
+        if snapshot.runs.needs_store_members() {
+            match client.members().await {
+                Ok(members) => {
+                    let voters = members.into_iter().filter(|member| !member.is_learner);
+                    snapshot.runs.voter_urls = Some(voters.map(|member| member.client_urls).collect());
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot list the store members; runs with --max-away or --budget are delayed")
+                }
+            }
+        }
+        snapshot
+    }
+
     fn read_budgets(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
         self.budgets.read(|tree| {
             snapshot.indexes.extend(tree.files.iter().map(key_and_modified_index));

@@ -12,6 +12,13 @@ use super::BusError;
 /// Timeout of one D-Bus method call. A systemd job that the call starts may run longer.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+pub(super) const SYSTEMD_BUS_NAME: &str = "org.freedesktop.systemd1";
+pub(super) const MANAGER: BusObject<'static> = BusObject {
+    service: SYSTEMD_BUS_NAME,
+    path: "/org/freedesktop/systemd1",
+    interface: "org.freedesktop.systemd1.Manager",
+};
+
 /// Limit on pending D-Bus calls. It is below the system bus's limit of 128 (`max_replies_per_connection` in
 /// dbus-daemon(1)).
 const MAX_CONCURRENT_CALLS: usize = 64;

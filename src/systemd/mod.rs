@@ -20,6 +20,7 @@ pub mod login1;
 pub mod notify;
 mod path;
 pub mod persistent_run;
+mod signals;
 pub mod sockets;
 pub mod systemctl;
 pub mod systemd1;

@@ -14,8 +14,8 @@ use futures_util::StreamExt;
 use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
-use super::bus::{BusObject, call_on_connection};
-use super::systemd1::{MANAGER, SYSTEMD_BUS_NAME, subscribe};
+use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
+use super::signals::subscribe;
 use super::{Bus, BusError, CHANGE_QUEUE_LEN, JobResult};
 
 #[derive(Clone, Debug)]

@@ -278,7 +278,7 @@ async fn record_first_certificates(
             .iter()
             .filter_map(|installed| installed.certificate.common_name.clone())
             .collect(),
-        // The agent reports `keys` and `holds` once it runs.
+        // The agent reports `keys` and `ca_state` once it runs.
         keys: None,
         machine: Some(host.id.clone()),
         hostname: host.hostname.clone(),

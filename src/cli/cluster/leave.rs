@@ -66,10 +66,7 @@ impl Leave {
         if directory.is_unused()? {
             return remove_partial_join(&directory);
         }
-        let has_key = has(EnrollmentFile::AuthorityKey)? || has(EnrollmentFile::SealedKey)?;
-        if !is_configured && !has_key && !directory.has_certificates()? {
-            return Err(Failure::new(NOT_IN_CLUSTER_MESSAGE));
-        }
+        require_enrollment(&directory, is_configured)?;
         let host = LocalMachine::detect()?;
         let fragment = context.section::<StoreFragment>()?;
         let has_store = has(EnrollmentFile::Store)? || is_configured && fragment.listen_client_urls.is_some();
@@ -110,18 +107,16 @@ impl Leave {
             let as_root = directory.client_settings(preferred.collect(), Some(EnrollmentFile::Root));
             let node = (has_store && !removed).then(|| create_client(&as_root)).transpose()?;
             let member = match &node {
-                Some(store) => self
-                    .ignore_error_if_forced(
-                        find_local_member(store, &store_settings.advertise_peer_urls).await,
-                    )?
-                    .flatten(),
+                Some(store) => {
+                    let found = find_local_member(store, &store_settings.advertise_peer_urls).await;
+                    self.ignore_error_if_forced(found)?.flatten()
+                }
                 None => None,
             };
             let store = machine(&endpoints)?;
             let node = node.as_ref().zip(member);
-            if let Err(failure) =
-                self.drain_and_remove_member(&store, &host.id, !self.keep_units && !removed, node).await
-            {
+            let should_drain = !self.keep_units && !removed;
+            if let Err(failure) = self.drain_and_remove_member(&store, &host.id, should_drain, node).await {
                 cancel_leaving(&store, &host.id).await;
                 return Err(failure);
             }
@@ -205,6 +200,16 @@ impl Leave {
             Ok(done) => Ok(Some(done)),
         }
     }
+}
+
+/// Fails if this machine has no cluster configuration, CA key or certificate.
+fn require_enrollment(directory: &EnrollmentDir, is_configured: bool) -> Result<(), Failure> {
+    let has = |file| directory.has_file(file).map_err(Failure::new);
+    let has_key = has(EnrollmentFile::AuthorityKey)? || has(EnrollmentFile::SealedKey)?;
+    if !is_configured && !has_key && !directory.has_certificates()? {
+        return Err(Failure::new(NOT_IN_CLUSTER_MESSAGE));
+    }
+    Ok(())
 }
 
 /// Returns whether this machine has the certificates and keys that it needs to leave the cluster. A store member also

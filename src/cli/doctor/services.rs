@@ -156,15 +156,7 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
         ));
     }
     if runs_replaced_binary(property("MainPID")) {
-        // Store nodes must restart one at a time.
-        let fix = match check {
-            "muster-store" => {
-                "run `muster member restart`, or wait for muster-store-restart.service, which restarts the members \
-                 one at a time".into()
-            }
-            _ => format!("systemctl restart {check}"),
-        };
-        findings.push(failed("is still running a binary that was replaced on disk", fix));
+        findings.push(failed("is still running a binary that was replaced on disk", restart_advice(check)));
     }
     if findings.is_empty() {
         let state = if active == "inactive" { "not enabled on this machine" } else { active };
@@ -175,6 +167,17 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
         findings.push(Finding::ok(check, format!("{state}{changed}")));
     }
     findings
+}
+
+fn restart_advice(service: &str) -> String {
+    match service {
+        // Store nodes must restart one at a time.
+            "muster-store" => {
+                "run `muster member restart`, or wait for muster-store-restart.service, which restarts the members \
+             one at a time".into()
+            }
+            _ => format!("systemctl restart {service}"),
+}
 }
 
 /// Returns whether the process's executable was deleted or replaced (proc(5)).

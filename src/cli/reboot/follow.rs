@@ -65,7 +65,7 @@ impl RebootTracker {
         self.in_progress = record.is_some();
         self.rebooted |= record.is_some_and(|record| {
             let matches_request = self.request_index == 0 || record.request_index >= Some(self.request_index);
-            // A cancelled reboot also passes through `Releasing`, but its shutdown time (`left`) is not set.
+            // A cancelled reboot also passes through `Releasing`, but its shutdown time (`shutdown_started_at`) is not set.
             let is_back = matches!(record.phase, RebootPhase::Back | RebootPhase::Checking)
                 || record.phase == RebootPhase::Releasing && record.shutdown_started_at.is_some();
             is_back && matches_request

@@ -124,7 +124,7 @@ pub(super) async fn cancel_reboots(
         }
         records.remove_request(id, None).await?;
         let record = records.read_reboot(id).await?.map(|(record, _)| record);
-        // A machine also enters `releasing` after a cancellation. It has rebooted only if its shutdown time (`left`) is
+        // A machine also enters `releasing` after a cancellation. It has rebooted only if its shutdown time (`shutdown_started_at`) is
         // set.
         let phase = record
             .filter(|it| it.phase != RebootPhase::Releasing || it.shutdown_started_at.is_some())

@@ -71,10 +71,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
         let f = legacy::translate_settings(f)?;
         let bootstrap = bootstrap::parse_bootstrap_method(&f)?;
-        let name = f.name.unwrap_or_else(|| setting_default("name"));
-        if name.is_empty() || name.contains(['=', ',']) {
-            return Err(setting_error("name", "must not be empty or contain '=' or ','"));
-        }
+        let name = validate_name(f.name)?;
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
         let urls = |key, given: Option<Vec<String>>| {
             parse_urls(key, given.unwrap_or_else(|| vec![setting_default(key)]))
@@ -103,6 +100,8 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let peer_tls = listener_tls(f.peer_tls, ListenerKind::Peers, &data_dir, &listen_peer)?;
         let peer_tls = peer_tls.map(|tls| require_certificate_for_domain(tls, f.discovery_srv));
         let (heartbeat, election) = validate_raft_timing(f.heartbeat_interval, f.election_timeout)?;
+        let cluster_token =
+            f.initial_cluster_token.unwrap_or_else(|| setting_default("initial_cluster_token"));
         Ok(Self {
             name,
             data_dir,
@@ -114,9 +113,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             bootstrap,
             is_new_cluster,
             wait_for_all_members: parse_wait_for_all_members(f.found_with.as_deref())?,
-            cluster_token: f
-                .initial_cluster_token
-                .unwrap_or_else(|| setting_default("initial_cluster_token")),
+            cluster_token,
             snapshot_count: f
                 .snapshot_count
                 .map(|count| nonzero_or_default("snapshot_count", Some(count)))
@@ -140,6 +137,14 @@ impl TryFrom<StoreFragment> for StoreSettings {
             authority: f.authority.unwrap_or_default().into(),
         })
     }
+}
+
+fn validate_name(name: Option<String>) -> Result<String, ConfigError> {
+    let name = name.unwrap_or_else(|| setting_default("name"));
+    if name.is_empty() || name.contains(['=', ',']) {
+        return Err(setting_error("name", "must not be empty or contain '=' or ','"));
+    }
+    Ok(name)
 }
 
 /// Requires the certificates of peers to be valid for `domain`, the domain used for SRV discovery. As in etcd, this

@@ -6,6 +6,7 @@
 pub mod compaction;
 pub mod disk_budget;
 pub mod disk_limit;
+mod entry_cache;
 pub mod faults;
 pub mod filesystem;
 #[cfg(any(test, fuzzing))]

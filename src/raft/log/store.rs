@@ -2,7 +2,6 @@
 //! their flushes never block an async thread. Two rare operations do block: reading the last entry at startup and
 //! raising the data directory's version.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
@@ -12,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use futures_util::{Stream, TryStreamExt, stream};
-use openraft::entry::RaftPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
 use serde::Serialize;
@@ -20,6 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::disk_limit::LogDiskLimit;
+use super::entry_cache::{EntryCache, approximate_bytes};
 use super::filesystem::OsFilesystem;
 use super::wal::{DurableCallback, RecoveredState, SEGMENT_SIZES, Wal};
 use crate::format::{self, MIN_VERSION};
@@ -30,13 +29,6 @@ use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
 use crate::raft::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
 pub const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
-
-/// Size limit of the in-memory cache from which recent entries are replicated.
-const MAX_CACHE_BYTES: usize = 32 << 20;
-
-/// Maximum number of log entries in the in-memory cache. Without this limit, small entries would accumulate up to the
-/// byte limit when snapshots are rare.
-const MAX_CACHE_ENTRIES: usize = 10_000;
 
 /// Approximate number of bytes of log entries to read in one batch. An entry larger than this forms a batch of its own.
 const READ_BATCH_BYTES: usize = 4 << 20;
@@ -63,12 +55,6 @@ struct LogStoreInner {
     data_dir: PathBuf,
     /// Highest version known to be recorded in the data directory's `version` file.
     recorded_version: AtomicU16,
-}
-
-#[derive(Default)]
-struct EntryCache {
-    entries: BTreeMap<u64, RaftEntry>,
-    bytes: usize,
 }
 
 impl LogStore {
@@ -114,6 +100,17 @@ impl LogStore {
 
     pub fn last_purged_id(&self) -> Option<RaftLogId> {
         *lock(&self.0.purged)
+    }
+
+    /// Fails if entries after `applied`, the end of the newest snapshot, were purged. Such entries are lost, and a node
+    /// must not start with incomplete state.
+    pub fn check_no_gap_after(&self, applied: Option<RaftLogId>) -> io::Result<()> {
+        if self.last_purged_id() > applied {
+            let message = "damaged: entries between the newest snapshot and the start of the log are lost; a snapshot is \
+                 missing in snapshots/";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+        Ok(())
     }
 
     /// Returns whether the log was never used: it has no entries, has never been purged and stores no vote.
@@ -329,57 +326,6 @@ pub(in crate::raft) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> 
     format::decode(bytes).map_err(|e| {
         io::Error::new(io::ErrorKind::InvalidData, format!("damaged {what} in the raft log: {e}"))
     })
-}
-
-impl EntryCache {
-    fn push(&mut self, entry: RaftEntry) {
-        self.bytes += approximate_bytes(&entry);
-        if let Some(old) = self.entries.insert(entry.log_id.index, entry) {
-            self.bytes -= approximate_bytes(&old);
-        }
-    }
-
-    /// Evicts the oldest entries until the cache is within its size limits. Entries at or after index `durable_until`
-    /// are never evicted, because they are not on disk yet.
-    fn shrink(&mut self, durable_until: u64) {
-        while (self.bytes > MAX_CACHE_BYTES || self.entries.len() > MAX_CACHE_ENTRIES)
-            && let Some(first) = self.entries.first_entry()
-            && *first.key() < durable_until
-        {
-            self.bytes -= approximate_bytes(&first.remove());
-        }
-    }
-
-    fn retain(&mut self, keep: impl Fn(u64) -> bool) {
-        self.entries.retain(|index, _| keep(*index));
-        self.bytes = self.entries.values().map(approximate_bytes).sum();
-    }
-
-    /// Returns the cached entries from index `start` on, or `None` if `start` is not cached. Stops at `limit` bytes, but
-    /// always includes the first entry.
-    fn range(&self, start: u64, end: Bound<u64>, limit: usize) -> Option<Vec<RaftEntry>> {
-        self.entries.contains_key(&start).then(|| {
-            let mut bytes = 0;
-            let fits = |entry: &&RaftEntry| {
-                bytes += approximate_bytes(entry);
-                bytes == approximate_bytes(entry) || bytes <= limit
-            };
-            self.entries
-                .range((Bound::Included(start), end))
-                .map(|(_, e)| e)
-                .take_while(fits)
-                .cloned()
-                .collect()
-        })
-    }
-}
-
-fn approximate_bytes(entry: &RaftEntry) -> usize {
-    let payload = match &entry.payload {
-        EntryPayload::Normal(proposal) => proposal.commands.len(),
-        _ => entry.payload.get_membership().map_or(0, |_| 256),
-    };
-    payload + 128
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {

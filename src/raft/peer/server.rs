@@ -201,8 +201,7 @@ async fn serve_requests(
     loop {
         tokio::select! {
             frame = source.next(), if open.len() < MAX_IN_FLIGHT_REQUESTS && open_bytes < MAX_IN_FLIGHT_BYTES => {
-                let Some(frame) = frame else { return Ok(()) };
-                let frame = frame?;
+                let Some(frame) = frame.transpose()? else { return Ok(()) };
                 let bytes = frame.len();
                 let (number, request) = wire::decode::<PeerRequest>(frame)?;
                 let request = match request {
@@ -222,10 +221,8 @@ async fn serve_requests(
                 }
                 match request {
                     PeerRequest::Chunk { id, offset, data } => {
-                        let response = match incoming.receive_chunk(id, offset, &data).await {
-                            Ok(()) => PeerResponse::Chunk,
-                            Err(error) => PeerResponse::Failed(error.to_string()),
-                        };
+                        let received = incoming.receive_chunk(id, offset, &data).await;
+                        let response = received.map_or_else(|error| PeerResponse::Failed(error.to_string()), |()| PeerResponse::Chunk);
                         sink.send(encode(number, &response)?).await?;
                     }
                     PeerRequest::Install { id, vote, length } => {

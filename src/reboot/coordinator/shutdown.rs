@@ -41,12 +41,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Ok(event);
             }
             if !reboot.is_shutdown_requested {
-                let before = reboot.record.clone();
-                self.record_reboot_causes(reboot).await?;
-                reboot.record.leaving_index.get_or_insert(reboot.index);
-                if reboot.record != before || reboot.needs_write {
-                    self.write_record(reboot).await?;
-                }
+                self.prepare_record_for_shutdown(reboot).await?;
                 if let Some(inhibitor) = self.describe_inhibitors().await?
                     && self.no_shutdown_pending().await
                 {
@@ -92,14 +87,28 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 }
             }
             reboot.is_shutdown_requested = true;
-            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-            let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
-            self.set_wait_reason(
-                reboot,
-                &format!("shutdown was requested {minutes} min ago, but the machine is still running"),
-            )
-            .await?;
+            self.wait_for_shutdown(reboot).await?;
         }
+    }
+
+    /// Waits for the requested shutdown to end this process. Records a wait reason after [`SHUTDOWN_TIMEOUT`].
+    async fn wait_for_shutdown(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+        let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
+        let reason = format!("shutdown was requested {minutes} min ago, but the machine is still running");
+        self.set_wait_reason(reboot, &reason).await?;
+        Ok(())
+    }
+
+    /// Adds the causes of the reboot and `leaving_index` to its record, and writes the record if needed.
+    async fn prepare_record_for_shutdown(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+        let before = reboot.record.clone();
+        self.record_reboot_causes(reboot).await?;
+        reboot.record.leaving_index.get_or_insert(reboot.index);
+        if reboot.record != before || reboot.needs_write {
+            self.write_record(reboot).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the FleetLock client to reboot the machine. Returns `None` if the request changed or was withdrawn.

@@ -107,7 +107,7 @@ impl Store {
             let is_expired =
                 record.remaining_ttl_seconds().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
             let admission = record.value.admit_machine(token_use.clone(), is_expired)?;
-            // `admit` returns the previously recorded id if this machine has already used the token. Such a retry needs
+            // `admit_machine` returns the previously recorded id if this machine has already used the token. Such a retry needs
             // no write.
             let is_retry = admission != token_use.admission;
             if is_retry || self.replace_record(key, &record).await? {

@@ -47,68 +47,45 @@ impl StoreGauges {
             "muster_raft_matched_index",
             "Highest log index replicated to each member. Reported only by the leader.",
         );
+        let gauge = |name, help| new_gauge(r, name, help);
         Ok(Self {
             process: ProcessMetrics::new(r)?,
-            has_leader: new_gauge(r, "etcd_server_has_leader", "1 if a leader is known.")?,
-            is_leader: new_gauge(r, "etcd_server_is_leader", "1 if this member is the leader.")?,
-            is_learner: new_gauge(r, "etcd_server_is_learner", "1 if this member is a learner.")?,
-            committed: new_gauge(
-                r,
+            has_leader: gauge("etcd_server_has_leader", "1 if a leader is known.")?,
+            is_leader: gauge("etcd_server_is_leader", "1 if this member is the leader.")?,
+            is_learner: gauge("etcd_server_is_learner", "1 if this member is a learner.")?,
+            committed: gauge(
                 "etcd_server_proposals_committed_total",
                 "Highest Raft log index known to be committed.",
             )?,
-            applied: new_gauge(r, "etcd_server_proposals_applied_total", "The last index applied.")?,
-            term: new_gauge(r, "muster_raft_term", "Current Raft term.")?,
-            last_log_index: new_gauge(r, "muster_raft_last_log_index", "The last index of the log.")?,
-            snapshot_index: new_gauge(
-                r,
-                "muster_raft_snapshot_index",
-                "The last index in the newest snapshot.",
-            )?,
+            applied: gauge("etcd_server_proposals_applied_total", "The last index applied.")?,
+            term: gauge("muster_raft_term", "Current Raft term.")?,
+            last_log_index: gauge("muster_raft_last_log_index", "The last index of the log.")?,
+            snapshot_index: gauge("muster_raft_snapshot_index", "The last index in the newest snapshot.")?,
             match_index: register_metric(r, IntGaugeVec::new(matched, &["To"])?)?,
-            log_size: new_gauge(r, "muster_disk_log_size_bytes", "Bytes of the log on disk.")?,
-            snapshot_size: new_gauge(r, "muster_disk_snapshot_size_bytes", "Bytes of the newest snapshot.")?,
-            watchers: new_gauge(r, "etcd_debugging_store_watchers", "Active watches on this node.")?,
-            history_events: new_gauge(r, "muster_history_events", "Number of events in the watch history.")?,
-            history_bytes: new_gauge(
-                r,
-                "muster_history_bytes",
-                "Approximate size of the watch history in bytes.",
-            )?,
-            history_oldest: new_gauge(
-                r,
+            log_size: gauge("muster_disk_log_size_bytes", "Bytes of the log on disk.")?,
+            snapshot_size: gauge("muster_disk_snapshot_size_bytes", "Bytes of the newest snapshot.")?,
+            watchers: gauge("etcd_debugging_store_watchers", "Active watches on this node.")?,
+            history_events: gauge("muster_history_events", "Number of events in the watch history.")?,
+            history_bytes: gauge("muster_history_bytes", "Approximate size of the watch history in bytes.")?,
+            history_oldest: gauge(
                 "muster_history_oldest_index",
                 "Oldest index from which a watch can start.",
             )?,
-            files: new_gauge(r, "muster_keyspace_files", "Number of keys, excluding directories.")?,
-            directories: new_gauge(
-                r,
-                "muster_keyspace_directories",
-                "Number of directories, excluding the root.",
-            )?,
-            keys_with_ttl: new_gauge(
-                r,
-                "muster_keyspace_ttl_keys",
-                "Number of keys and directories with a TTL.",
-            )?,
-            bytes: new_gauge(r, "muster_keyspace_bytes", "Bytes of all keys and values.")?,
-            index: new_gauge(r, "muster_keyspace_index", "The store's index.")?,
-            connections: new_gauge(r, "muster_http_connections", "Client connections.")?,
-            connections_limit: new_gauge(
-                r,
+            files: gauge("muster_keyspace_files", "Number of keys, excluding directories.")?,
+            directories: gauge("muster_keyspace_directories", "Number of directories, excluding the root.")?,
+            keys_with_ttl: gauge("muster_keyspace_ttl_keys", "Number of keys and directories with a TTL.")?,
+            bytes: gauge("muster_keyspace_bytes", "Bytes of all keys and values.")?,
+            index: gauge("muster_keyspace_index", "The store's index.")?,
+            connections: gauge("muster_http_connections", "Client connections.")?,
+            connections_limit: gauge(
                 "muster_http_connections_limit",
                 "Maximum number of client connections.",
             )?,
-            reserved_body_bytes: new_gauge(
-                r,
+            reserved_body_bytes: gauge(
                 "muster_http_large_bodies_bytes",
                 "Memory reserved for large request bodies, in bytes.",
             )?,
-            large_responses: new_gauge(
-                r,
-                "muster_http_large_answers",
-                "Large responses currently being sent.",
-            )?,
+            large_responses: gauge("muster_http_large_answers", "Large responses currently being sent.")?,
         })
     }
 
