@@ -97,7 +97,7 @@ impl RunExecutor {
                     let task = match ended {
                         Ok((task, ())) => task,
                         Err(error) => {
-                            tracing::error!(%error, "the task of a run panicked; resuming from the stored record");
+                            tracing::error!(%error, "a `muster run` task panicked; resuming from its stored state");
                             sleep(RETRY_DELAY).await;
                             error.id()
                         }
@@ -223,7 +223,10 @@ impl RunExecution {
                     let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
                     return RunProgress::parse_all(files).remove(&self.run);
                 }
-                Err(error) => tracing::debug!(run = %self.run, %error, "cannot read the run; retrying"),
+                Err(error) => tracing::debug!(
+                    run = %self.run, %error,
+                    "cannot read a `muster run` command from the store; retrying"
+                ),
             }
             backoff.wait().await;
         }
@@ -253,7 +256,10 @@ impl RunExecution {
             match self.client.get(&self.run.assignment_key(&self.me), &GetOptions::linearizable()).await {
                 Err(error) if error.is_not_found() => return ExecutionClaim::Finished,
                 Err(error) => {
-                    tracing::debug!(run = %self.run, %error, "cannot confirm the run assignment; retrying");
+                    tracing::debug!(
+                        run = %self.run, %error,
+                        "cannot confirm that the run is assigned to this machine; retrying"
+                    );
                     backoff.wait().await;
                     continue;
                 }
@@ -298,7 +304,7 @@ impl RunExecution {
             if error.is_not_found() || error.is_compare_failed() {
                 return;
             }
-            tracing::debug!(run = %self.run, %error, "cannot withdraw the claim of a run; retrying");
+            tracing::debug!(run = %self.run, %error, "cannot mark the run as not started on this machine; retrying");
             backoff.wait().await;
         }
     }

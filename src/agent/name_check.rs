@@ -65,7 +65,10 @@ impl UnitNameChecker {
             match describe_name_conflict(&unit, &origin, &host_files, &files.fragment_paths(&unit)) {
                 Some(why) => {
                     if self.logged_conflicts.insert(unit.clone(), why.clone()).as_ref() != Some(&why) {
-                        tracing::warn!(%unit, reason = %why, "cluster unit refused because its name conflicts with a local unit");
+                        tracing::warn!(
+                            %unit, reason = %why,
+                            "this agent refused a cluster unit: its name conflicts with a local unit"
+                        );
                     }
                     self.refused.insert(unit, (unit_request, why));
                 }

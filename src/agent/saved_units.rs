@@ -72,7 +72,10 @@ pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<Saved
         let (saved, target_dir) = (updates.borrow_and_update().clone(), state_dir.clone());
         let written = tokio::task::spawn_blocking(move || write_saved_units(&target_dir, &saved)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
-            tracing::warn!(directory = %state_dir.display(), %error, "cannot save the running units; a boot without the store may not start them");
+            tracing::warn!(
+                directory = %state_dir.display(), %error,
+                "cannot save the list of running units; they may not start at boot if the store is unreachable"
+            );
         }
     }
 }

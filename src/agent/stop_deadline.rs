@@ -60,7 +60,7 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
             return Ok(());
         }
         for (unit, orphan) in orphans.iter().filter(|(_, orphan)| orphan.time_left().is_zero()) {
-            tracing::warn!(%unit, "stop deadline exceeded after the lease guard ended; killing the unit");
+            tracing::warn!(%unit, "OnPartition=stop unit missed its stop deadline; killing the unit");
             systemctl::kill_cgroup(&orphan.cgroup);
         }
         let next = orphans.values().map(InvocationToStop::time_left).min().unwrap_or(POLL_INTERVAL);

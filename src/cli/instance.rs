@@ -107,7 +107,7 @@ fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Fa
     tracing::warn!(
         service,
         socket = name,
-        "an unrelated process holds the instance lock; starting without it"
+        "an unrelated process holds the instance lock; starting without the check for a second instance"
     );
     Ok(())
 }

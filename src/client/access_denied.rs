@@ -54,7 +54,7 @@ impl Client {
         if let Some(before) =
             self.denial_log_throttle.should_log(&format!("{} {}", request.method, request.path))
         {
-            tracing::warn!(before, %error, "the store denied a request");
+            tracing::warn!(repeats = before, %error, "the store denied a request");
         }
         Err(error)
     }

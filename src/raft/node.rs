@@ -259,14 +259,14 @@ impl RaftNode {
             match self.call_leader(request, deadline).await {
                 Ok(PeerResponse::Proposed) => return Ok(()),
                 refused @ (Ok(PeerResponse::NoQuorum) | Err(NodeError::Unreached(_))) => {
-                    tracing::debug!(?refused, "no reachable leader with a quorum; retrying the proposal");
+                    tracing::debug!(reason = ?refused, "no reachable leader with a quorum; retrying the proposal");
                     if self.wait_to_retry(known_leader, deadline).await.is_err() {
                         return Err(if was_sent { NodeError::TimedOut } else { NodeError::NoLeader });
                     }
                     continue;
                 }
                 Ok(other) => {
-                    tracing::debug!(answer = ?other, "leader did not confirm the proposal; retrying")
+                    tracing::debug!(response = ?other, "leader did not confirm the proposal; retrying")
                 }
                 Err(NodeError::NoLeader) if was_sent => return Err(NodeError::TimedOut),
                 Err(error) => return Err(error),
@@ -286,7 +286,7 @@ impl RaftNode {
                 Err(NodeError::Unreached(error)) => {
                     tracing::debug!(%error, "cannot reach the leader for a read index")
                 }
-                Ok(other) => tracing::debug!(answer = ?other, "leader returned no read index; retrying"),
+                Ok(other) => tracing::debug!(response = ?other, "leader returned no read index; retrying"),
                 Err(error) => return Err(error),
             }
             self.wait_to_retry(known, deadline).await?;

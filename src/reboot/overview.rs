@@ -57,8 +57,7 @@ pub struct RebootGroupStatus {
     /// Time until which the group's reboots are paused; `None` if they are not paused or are paused indefinitely.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_until: Option<RecordTime>,
-    /// Time until which the reboots of each individually paused machine are paused. Machines that are paused
-    /// indefinitely have no entry.
+    /// End time of each machine's own reboot pause. An indefinite pause has no entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "pauses_until")]
     pub machine_pause_ends: BTreeMap<MachineId, RecordTime>,

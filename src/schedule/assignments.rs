@@ -301,9 +301,10 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
     }
 }
 
-/// Returns whether a unit that is being moved may keep running on its old machine until it has started on the new one.
-/// This requires `OnPartition=keep`. In addition, the unit must either have the desired state `launched`, or be a
-/// oneshot service that is in the middle of a repeated run.
+/// Decides whether a moving unit keeps running on its old machine until it has started on the new one.
+///
+/// Only units with `OnPartition=keep` qualify. Such a unit keeps running if its desired state is `launched`. A finished
+/// oneshot service also keeps running if it is executing again.
 fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =

@@ -366,7 +366,10 @@ impl<'a> ActiveScheduler<'a> {
         let updates =
             budget_updates::apply_budgets(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
         if updates.actions.len() < planned && self.budget_error != *error {
-            tracing::warn!(error = error.as_deref(), "cannot read the budgets; running units are not moved");
+            tracing::warn!(
+                error = error.as_deref(),
+                "cannot read the disruption budgets; running units are not moved"
+            );
             self.budget_error.clone_from(error);
         }
         let write = |(name, budget): (&String, &Budget)| {

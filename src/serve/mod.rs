@@ -197,7 +197,10 @@ impl AcceptedConnection {
                 }
                 Err(error) => {
                     let why = trust::describe_tls_error(&error).unwrap_or_else(|| error.to_string());
-                    tracing::warn!(%from, reason = why, "client refused: TLS handshake with this daemon failed");
+                    tracing::warn!(
+                        %from, reason = why,
+                        "TLS handshake with an HTTP client failed; closing the connection"
+                    );
                 }
             },
         }

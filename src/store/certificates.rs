@@ -40,8 +40,8 @@ pub async fn watch_certificates(
             if lifetime.expires_soon(now) && warnings.should_log(&listener.table()).is_some() {
                 let days = lifetime.remaining_seconds(now) / 86_400;
                 tracing::warn!(
-                    table = listener.table(),
-                    days,
+                    config_section = listener.table(),
+                    days_left = days,
                     "TLS certificate expires soon; replace its files"
                 );
             }

@@ -104,7 +104,7 @@ impl ClientLimits {
         if max_connections < connections {
             tracing::warn!(
                 open_files,
-                connections = max_connections,
+                allowed_connections = max_connections,
                 "open file limit is too low for max_connections; raise LimitNOFILE= or ulimit -n"
             );
         }

@@ -75,11 +75,17 @@ fn tls_server(
     let Some(tls) = tls else { return Ok(None) };
     let table = listener.table();
     if !urls.iter().any(|url| url.scheme() == "https") {
-        tracing::warn!(table, "store certificates are unused: no listen URL has https");
+        tracing::warn!(
+            config_section = table,
+            "store certificates are unused: no listen URL starts with https://"
+        );
         return Ok(None);
     }
     for url in urls.iter().filter(|url| url.scheme() == "http") {
-        tracing::warn!(%url, table, "listen URL has http although certificates are configured; it serves no TLS");
+        tracing::warn!(
+            %url, config_section = table,
+            "this listen URL is unencrypted although certificates are configured; use https:// for TLS"
+        );
     }
     let hosts =
         urls.iter().filter_map(Url::host_str).map(|host| host.trim_matches(['[', ']']).to_string()).collect();

@@ -174,7 +174,8 @@ fn old_peer_protocol_is_rejected_and_logged() {
     let _ = stream.read_to_end(&mut rest);
     assert!(rest.is_empty(), "{rest:?}");
     wait_for("the rejection in the log", Duration::from_secs(10), || {
-        node.log().contains("peer refused") && node.log().contains("the peer runs an earlier version")
+        node.log().contains("refused a connection from a peer")
+            && node.log().contains("the peer runs an earlier version")
     });
 }
 

@@ -392,7 +392,10 @@ impl UnitDriver {
 
     pub(super) fn mark_completed(&mut self, unit: &UnitName, completed: CompletedRequest) {
         if let Err(error) = self.context.files.write_completed_request(unit, &completed) {
-            tracing::error!(error = %format_error_chain(&error), %unit, "cannot record a completed request; a restarted agent may repeat it");
+            tracing::error!(
+                error = %format_error_chain(&error), %unit,
+                "cannot record that the unit's requested change is done; a restarted agent may repeat it"
+            );
         }
         if let Some(installed) = self.managed.get_mut(unit) {
             installed.completed = Some(completed);

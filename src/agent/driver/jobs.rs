@@ -157,7 +157,7 @@ impl UnitDriver {
                     refused: false,
                 });
                 if let Some(Err(error)) = completed.map(|completed| files.write_completed_request(&unit, &completed)) {
-                    tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record a queued start; a restarted agent may repeat it");
+                    tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record that the unit is starting; a restarted agent may start it again");
                 }
             };
             let (result, reload_failed) = match verb {
@@ -263,7 +263,10 @@ impl UnitDriver {
             None => self.context.files.remove_completed_request(unit),
         };
         if let Err(error) = result {
-            tracing::error!(error = %format_error_chain(&error), %unit, "cannot revert the record of a refused start; a restarted agent may skip the unit");
+            tracing::error!(
+                error = %format_error_chain(&error), %unit,
+                "cannot record that the unit still needs to start; a restarted agent may not start it"
+            );
         }
     }
 

@@ -313,7 +313,10 @@ impl UnitDriver {
             Err(error) => {
                 static STATUS_LOG: LogThrottle = LogThrottle::new();
                 if let Some(suppressed) = STATUS_LOG.should_log(&()) {
-                    tracing::warn!(error = %format_error_chain(&error), suppressed, "cannot read unit states from systemd; retrying");
+                    tracing::warn!(
+                        error = %format_error_chain(&error), repeats = suppressed,
+                        "cannot read unit states from systemd; retrying"
+                    );
                 }
                 Some(Instant::now() + RETRY_DELAY)
             }

@@ -348,7 +348,10 @@ impl UnitHeartbeatSender {
             files.write_run_history(unit, &serialized).map_err(io::Error::other)
         });
         if let Err(error) = write.await {
-            tracing::warn!(error = %format_error_chain(&error), %unit, "cannot save the heartbeat history; a restarted agent may miss a loss");
+            tracing::warn!(
+                error = %format_error_chain(&error), %unit,
+                "cannot save the heartbeat history; a restarted agent may overlook a lost heartbeat"
+            );
         }
     }
 

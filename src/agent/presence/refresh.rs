@@ -51,7 +51,7 @@ impl PresenceRefresher {
                 }
                 Ok(_) => {
                     if outage_log.reset() {
-                        tracing::info!("store reachable again; refreshed this machine's presence");
+                        tracing::info!("store reachable again; refreshed this machine's registration");
                     }
                     self.valid_until.send_replace(sent + self.ttl);
                     refresh_at = sent + self.ttl / 3;
@@ -59,7 +59,7 @@ impl PresenceRefresher {
                 }
                 Err(error) if error.is_not_found() => return "expired",
                 Err(error) => {
-                    tracing::debug!(%error, "cannot refresh this machine's presence; retrying");
+                    tracing::debug!(%error, "cannot refresh this machine's registration; retrying");
                     if error.etcd_error().is_none() && outage_log.should_log_now() {
                         tracing::warn!("store unreachable; the agent leaves this machine's units running");
                     }

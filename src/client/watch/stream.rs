@@ -197,8 +197,11 @@ async fn next_events(
             Ok(events) => return (watch_position, Ok(events)),
             Err(PollError::Fatal(error)) => return (watch_position, Err(error)),
             Err(PollError::Transient(failure)) => {
-                tracing::debug!(key = spec.key, endpoint = %endpoints.url(position), after = watch_position.after_index,
-                    error = %failure.text, "watch interrupted; trying the next endpoint");
+                tracing::debug!(
+                    key = spec.key, endpoint = %endpoints.url(position), after_index = watch_position.after_index,
+                    error = %failure.text,
+                    "watch interrupted; trying the next endpoint"
+                );
                 if since.elapsed() >= BACKOFF_RESET_DELAY {
                     backoff.reset();
                     failed_in_a_row = 0;

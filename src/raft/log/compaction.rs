@@ -143,7 +143,7 @@ async fn execute_plan(
         state.snapshot_dir().cancel_outdated_transfers();
     }
     if let Some(upto) = keep.and_then(|keep| log.purge_index_for_size(purge_limit, keep)) {
-        tracing::debug!(upto, "purging log entries to stay within the disk budget");
+        tracing::debug!(up_to_index = upto, "purging log entries to stay within the disk budget");
         log.announce_purge(upto);
         raft.trigger().purge_log(upto).await.map_err(|_| ())?;
     }

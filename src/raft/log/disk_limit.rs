@@ -61,11 +61,13 @@ impl LogDiskLimit {
                 self.full_count.inc();
                 tracing::warn!(
                     bytes,
-                    limit,
+                    limit_bytes = limit,
                     "Raft log is at its disk limit; writes block until a snapshot completes"
                 );
             }
-            (true, false) => tracing::info!(bytes, limit, "Raft log is below its disk limit; writes resume"),
+            (true, false) => {
+                tracing::info!(bytes, limit_bytes = limit, "Raft log is below its disk limit; writes resume")
+            }
             (false, _) => {}
         }
     }

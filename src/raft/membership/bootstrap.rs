@@ -338,7 +338,7 @@ impl BootstrapDriver {
             Some(BootstrapProposal { incarnation, folders: data_dir_ids, .. }) => {
                 let with: Vec<String> = data_dir_ids.keys().map(|id| format!("{id:x}")).collect();
                 let incarnation = format!("{incarnation:x}");
-                tracing::info!(with = with.join(","), incarnation, "accepted a bootstrap proposal");
+                tracing::info!(members = with.join(","), incarnation, "accepted a bootstrap proposal");
             }
             None => tracing::info!("bootstrap proposal was not accepted by a majority; starting over"),
         }
@@ -489,7 +489,7 @@ async fn probe_peer(
         }
         Ok(PeerResponse::Word { cluster, word: state }) => PeerProbeResult::OtherCluster { cluster, state },
         Ok(other) => {
-            tracing::debug!(?other, "unexpected response to a bootstrap probe");
+            tracing::debug!(response = ?other, "unexpected response to a bootstrap probe");
             PeerProbeResult::TimedOut
         }
         Err(PeerQueryError::VersionTooOld(why)) => PeerProbeResult::NewerVersion(why),

@@ -42,7 +42,8 @@ pub enum BootstrapState {
         incarnation: u64,
         /// Whether the cluster knows the node that sent the probe, and that node's data directory.
         you: DataDirStatus,
-        /// Member id that the cluster has registered for the probe sender's peer URLs, if any.
+        /// Tells the probing node its member id, which is looked up by its peer URLs. `None` if no member has those
+        /// URLs.
         seat: Option<u64>,
     },
 }

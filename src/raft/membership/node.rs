@@ -25,7 +25,7 @@ impl RaftNode {
             match self.call_leader(|| PeerRequest::Progress, deadline).await {
                 Ok(PeerResponse::Progress(progress)) => return Ok(progress),
                 Ok(other) => {
-                    tracing::debug!(answer = ?other, "leader did not return the replication progress; retrying")
+                    tracing::debug!(response = ?other, "leader did not return the replication progress; retrying")
                 }
                 Err(NodeError::Unreached(error)) => {
                     tracing::debug!(%error, "cannot reach the leader for the replication progress; retrying")
@@ -89,7 +89,7 @@ impl RaftNode {
             PeerResponse::Moved(Ok(leader)) => Ok(leader),
             PeerResponse::Moved(Err(reason)) => Err(NodeError::FailedPrecondition(reason)),
             other => {
-                tracing::debug!(answer = ?other, "leadership transfer request failed");
+                tracing::debug!(response = ?other, "leadership transfer request failed");
                 Err(NodeError::TimedOut)
             }
         }

@@ -81,13 +81,13 @@ pub async fn run(node: Arc<RaftNode>) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 if let Some(before) = log_throttle.should_log(&MembershipChangeFailure::Failed) {
-                    tracing::warn!(%error, before, "Raft membership change failed; retrying");
+                    tracing::warn!(%error, repeats = before, "Raft membership change failed; retrying");
                 }
             }
             Err(_) => {
                 if let Some(before) = log_throttle.should_log(&MembershipChangeFailure::TimedOut) {
                     tracing::warn!(
-                        before,
+                        repeats = before,
                         "Raft membership change timed out; check that a majority is running"
                     );
                 }

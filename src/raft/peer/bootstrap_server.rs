@@ -84,7 +84,10 @@ impl BootstrapServer {
                         Err(limit_error) => {
                             if let Some(before) = self.connections.should_log_refusal(from.ip(), &limit_error)
                             {
-                                tracing::warn!(from = %from.ip(), reason = %limit_error, before, "peer refused during bootstrap: too many connections");
+                                tracing::warn!(
+                                    from = %from.ip(), reason = %limit_error, repeats = before,
+                                    "this member refused a peer during bootstrap: too many connections"
+                                );
                             }
                             continue;
                         }
@@ -102,13 +105,19 @@ impl BootstrapServer {
                         if error.kind() == io::ErrorKind::InvalidData
                             && let Some(before) = server.connections.should_log_refusal(from.ip(), &error)
                         {
-                            tracing::warn!(from = %from.ip(), reason = %error, before, "peer refused during bootstrap: invalid handshake");
+                            tracing::warn!(
+                                from = %from.ip(), reason = %error, repeats = before,
+                                "this member refused a peer during bootstrap: invalid handshake"
+                            );
                         }
                     });
                 }
                 Err(error) => {
                     if let Some(before) = self.connections.accept_errors.should_log(&error.raw_os_error()) {
-                        tracing::warn!(%error, before, "cannot accept a peer connection during bootstrap; retrying");
+                        tracing::warn!(
+                            %error, repeats = before,
+                            "cannot accept a peer connection during bootstrap; retrying"
+                        );
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }

@@ -174,13 +174,13 @@ impl AppendStatistics {
         self.statistics.record_response(self.target, succeeded.then(|| started_at.elapsed()));
     }
 
-    /// Records the follower's match index from an AppendEntries response.
+    /// Detects a follower that has lost log entries, and records the match index from its AppendEntries response.
     ///
-    /// Fails if the follower reports a conflict at entry `prev`, which it has already acknowledged. Openraft would stall
-    /// on such a response.
+    /// Fails if the follower reports a conflict at an entry (`prev`) that it has acknowledged. Openraft would stall on
+    /// such a response.
     ///
-    /// `was_acknowledged` says that the acknowledgement arrived before this request was sent. Reordering cannot explain
-    /// the conflict then, so the follower is marked as having lost data.
+    /// `was_acknowledged` means that the follower acknowledged `prev` before this request was sent. That rules out
+    /// reordered messages, so the conflict also marks the follower as having lost data.
     fn check_response(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,

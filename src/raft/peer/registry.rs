@@ -98,7 +98,7 @@ impl PeerRegistry {
             let write = move |start_epochs: &BTreeMap<u64, u64>| store.write(START_EPOCHS_KEY, start_epochs);
             if let Err(error) = save_start_epoch(&mut start_epochs, other, write).await {
                 // Without the saved epoch, a stale copy of the peer's data could go undetected.
-                tracing::warn!(%error, "cannot save the start epoch of a peer; rejecting it");
+                tracing::warn!(%error, "cannot save a peer's start counter to disk; refusing the peer's connection");
                 return Err(RejectionReason::Blank);
             }
         }
@@ -185,8 +185,8 @@ impl PeerRegistry {
             let (member, acknowledged) = (format!("{member:x}"), known.map_or(0, |(_, upto)| upto));
             tracing::error!(
                 member,
-                acknowledged,
-                missing = index,
+                acknowledged_index = acknowledged,
+                missing_index = index,
                 "member lost acknowledged log entries, so its data directory is stale; remove it \
                  (muster member remove), empty its data directory and add it again"
             );

@@ -92,7 +92,7 @@ async fn accept_connections(
             }
             Err(error) => {
                 if let Some(before) = node.connections.accept_errors.should_log(&error.raw_os_error()) {
-                    tracing::warn!(%error, before, "cannot accept a peer connection; retrying");
+                    tracing::warn!(%error, repeats = before, "cannot accept a peer connection; retrying");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -104,7 +104,7 @@ async fn accept_connections(
 fn log_refused_connection(node: &RaftNode, from: IpAddr, member: Option<u64>, why: &dyn std::fmt::Display) {
     if let Some(before) = node.connections.should_log_refusal(from, why) {
         let member = member.map(|id| format!("{id:x}"));
-        tracing::warn!(%from, member, reason = %why, before, "peer refused");
+        tracing::warn!(%from, member, reason = %why, repeats = before, "this member refused a connection from a peer");
     }
 }
 
@@ -420,7 +420,7 @@ async fn install_snapshot(node: &RaftNode, vote: RaftVote, part: &PartialSnapsho
         Ok(meta) => crate::raft::state::machine::to_snapshot_meta(&meta),
         Err(error) => {
             if let Some(before) = node.connections.install_errors.should_log(&error.kind()) {
-                tracing::warn!(%error, before, "cannot verify a snapshot from the leader; discarding it");
+                tracing::warn!(%error, repeats = before, "cannot verify a snapshot from the leader; discarding it");
             }
             return PeerResponse::Failed(error.to_string());
         }

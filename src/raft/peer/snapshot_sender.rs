@@ -48,7 +48,7 @@ pub async fn send_snapshot(
             other => return Err(unexpected_response_error(other)),
         }
     }
-    tracing::info!(target = format!("{target:x}"), bytes = length, "snapshot sent");
+    tracing::info!(to_member = format!("{target:x}"), bytes = length, "snapshot sent");
     let (_, reply) = connection.send(&PeerRequest::Install { id, vote, length })?;
     match timeout(INSTALL_TIMEOUT, reply).await?? {
         PeerResponse::Installed(reply) => Ok(reply),

@@ -51,7 +51,7 @@ pub fn drop_in_background(value: impl Send + 'static) {
         let thread = std::thread::Builder::new().name("discard".into());
         let started = thread.spawn(move || discarded.into_iter().for_each(drop));
         if let Err(error) = &started {
-            tracing::warn!(%error, "cannot start the drop thread; freeing large values may delay requests");
+            tracing::warn!(%error, "cannot start the thread that frees large values; requests may be delayed");
         }
         started.is_ok().then_some(queue)
     };

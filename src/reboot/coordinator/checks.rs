@@ -212,8 +212,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Waits until this machine's reboot request changes after store index `index`, or until the local conditions that
-    /// triggered the reboot are gone.
+    /// Waits for a sign that the reboot may no longer be wanted. Returns when this machine's reboot request changes
+    /// after store index `index`. Also returns when the local triggers are gone.
     pub(super) async fn wait_for_request_change(&self, index: u64) {
         let request = self.records.group().request_key(&self.id);
         tokio::select! {

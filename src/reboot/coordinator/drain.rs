@@ -72,8 +72,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Notes in the in-memory reboot record what causes this reboot: the current request and any local triggers, such as
-    /// a sentinel file. This prevents the same causes from starting a second reboot.
+    /// Prevents the causes of this reboot from starting a second one. Notes the current request and the local triggers
+    /// in the in-memory reboot record.
     pub(super) async fn record_reboot_causes(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let (request, _) = self.records.read_request(&self.id).await?;
         reboot.record.request_index = request.as_ref().map(|(_, index)| *index);

@@ -43,7 +43,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 // Retry here instead of returning the error. If the caller repeated the whole step, the hooks would
                 // already have removed the trigger.
                 while let Err(error) = self.keep_aborted_reboot_pending(reboot, &trigger.description).await {
-                    tracing::warn!(%error, "cannot keep the aborted reboot pending; retrying");
+                    tracing::warn!(%error, "cannot request another attempt at the aborted reboot; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
                 }
             }
@@ -53,7 +53,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Keeps an aborted reboot pending.
+    /// Ensures that an aborted reboot is attempted again.
     ///
     /// The post-reboot hooks also run after an abort, and they may delete the trigger, such as `/run/reboot-required`.
     /// If the trigger is gone, this method stores a reboot request in its place.
@@ -75,7 +75,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.records.put_request(&self.id, &request).await?;
         tracing::warn!(
             reason,
-            "post-reboot.d removed the trigger of an aborted reboot; stored a request instead"
+            "requested the aborted reboot again, because post-reboot.d removed its trigger"
         );
         Ok(())
     }

@@ -49,7 +49,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             absence.last_checked = now;
             if absence.since.elapsed() >= offline_timeout && self.is_confirmed_offline(&id).await? {
                 tracing::warn!(
-                    machine = %id, timeout = ?offline_timeout, "releasing the reboot slot of a lost machine"
+                    machine = %id, timeout = ?offline_timeout,
+                    "releasing the reboot lock of a machine that has been offline too long"
                 );
                 self.lock.release(&id).await?;
                 absent.remove(&id);

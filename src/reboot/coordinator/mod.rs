@@ -315,8 +315,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(reboot)
     }
 
-    /// Rewrites this machine's `RebootdInfo` record periodically. Also rewrites it as soon as the machine starts or
-    /// stops needing a reboot that an operator must request.
+    /// Keeps this machine's `RebootdInfo` record current, so that the reboot status is accurate.
+    ///
+    /// The record is rewritten every [`INFO_REFRESH_INTERVAL`]. It is rewritten sooner if the need for a manual reboot
+    /// changes. It is also rewritten if the agent registers shortly after rebootd starts.
     async fn keep_rebootd_info_current(&self) -> Infallible {
         let mut refreshed = Instant::now();
         loop {

@@ -241,8 +241,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Stores the time of this reboot and the triggers that survived it, such as a sentinel file that still exists.
-    /// These triggers are then ignored until they change, which prevents a reboot loop.
+    /// Prevents a reboot loop by storing the time of this reboot and the triggers that survived it. Such a trigger, for
+    /// example a sentinel file that still exists, is ignored until it changes.
     pub(super) async fn record_handled_triggers(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
         if reboot.record.triggers.is_empty() {
             return Ok(());

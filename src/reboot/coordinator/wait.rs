@@ -214,8 +214,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Reads all reboot records to confirm that this machine is next in the queue, and that no unhealthy machine blocks
-    /// the group. If so, returns the current state of the lock.
+    /// Confirms from all reboot records that it is this machine's turn, and returns the state of the lock if so. The
+    /// machine must be next in the queue. No unhealthy machine may be blocking the group.
     async fn confirm_next_in_queue(
         &self,
         reboot: &mut ActiveReboot,
@@ -267,8 +267,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(reboot.queue.predecessor().map(|key| QueuePredecessor { key, state: RebootQueueState::Queued }))
     }
 
-    /// Returns false at once if this machine should try to take the reboot lock now. Otherwise waits until the reboot
-    /// queue may have changed, and returns true. Watches start after the store index `index`.
+    /// Waits for the reboot queue to change after store index `index`.
+    ///
+    /// Returns true after waiting; the caller must then check the queue again. Returns false without waiting if this
+    /// machine should try to take the reboot lock now.
     async fn wait_in_queue(&self, reboot: &mut ActiveReboot, index: u64) -> Result<bool, RebootError> {
         if !reboot.queue.is_loaded() {
             self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Blocked]).await?;
@@ -352,8 +354,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.wait_for_matching_value(watch, has_changed).await;
     }
 
-    /// If the reboot lock is full, measures how long its holders have been offline, and evicts one that has exceeded the
-    /// `lost_after` setting. Called while this machine waits for its reboot window.
+    /// Frees a slot of a full reboot lock by evicting a holder that has been offline for longer than `lost_after`.
+    /// Called while this machine waits for its reboot window.
     async fn check_offline_lock_holders(&self) -> Result<(), RebootError> {
         if self.needs_lock() && self.settings.lost_after.is_some() {
             let semaphore = self.lock.read().await?.semaphore;

@@ -115,7 +115,7 @@ impl MachineCounts {
         }
     }
 
-    /// Keeps only the machines with the lowest count in `machines`, and returns that count.
+    /// Narrows the candidates in `machines` to those whose counter is lowest. Returns the value of that counter.
     pub fn retain_lowest(&self, machines: &mut MachineSet) -> usize {
         let lowest = self.0.partition_point(|level| machines.is_subset(level));
         machines.remove_all(self.machines_above(lowest));

@@ -74,7 +74,7 @@ impl Store {
         self.record_admission(request, &signing_requests, &admission, has_store, now).await?;
         self.ensure_machine_users(&request.machine, has_store).await?;
         tracing::info!(
-            machine = %request.machine, hostname = request.hostname, %admission, store = has_store,
+            machine = %request.machine, hostname = request.hostname, admission_id = %admission, runs_store = has_store,
             "a machine has joined"
         );
         Ok(response)

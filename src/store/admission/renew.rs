@@ -55,7 +55,7 @@ impl Store {
         .await?;
         let signed = signer.authority.sign(&request, &subject, &admission, now);
         let certificate = signed.map_err(AdmissionError::Authority)?;
-        tracing::info!(name, %admission, "certificate renewed");
+        tracing::info!(name, admission_id = %admission, "certificate renewed");
         Ok(RenewResponse { certificate, authority: signer.trusted_ca_pem })
     }
 
@@ -98,7 +98,7 @@ impl Store {
         };
         self.write_record(&certificate::revocation_key(&admission), &revocation, ADMISSION_TTL_SECONDS)
             .await?;
-        tracing::info!(name, %admission, "certificates revoked at their holder's request");
+        tracing::info!(name, admission_id = %admission, "certificates revoked at their holder's request");
         Ok(())
     }
 

@@ -132,7 +132,7 @@ async fn request_member_identity(
         }
         match &last_response {
             Some(_) => tracing::info!("this node is not in the member list yet; retrying"),
-            None => tracing::info!(problem, "no cluster member is reachable yet; retrying"),
+            None => tracing::info!(reason = problem, "no cluster member is reachable yet; retrying"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -161,7 +161,11 @@ async fn ensure_added_to_cluster(
             Err(error) if error.is_denied() => return Err(JoinError::Denied(error.to_string())),
             Err(error) => return Err(refused(&error)),
         };
-        tracing::info!(problem, peer_urls = own_urls.join(","), "cannot join the cluster yet; retrying");
+        tracing::info!(
+            reason = problem,
+            peer_urls = own_urls.join(","),
+            "cannot join the cluster yet; retrying"
+        );
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -111,7 +111,7 @@ pub async fn serve(
             Err(error) => {
                 // Most likely out of file descriptors. Back off; existing connections are unaffected.
                 if let Some(before) = ACCEPT_ERROR_LOG_THROTTLE.should_log(&error.raw_os_error()) {
-                    tracing::warn!(%error, before, "cannot accept a client connection");
+                    tracing::warn!(%error, repeats = before, "cannot accept a client connection");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

@@ -46,7 +46,10 @@ static V3_CLIENT_LOG_THROTTLE: LogThrottle<(IpAddr, &str)> = LogThrottle::new();
 
 fn log_v3_client(peer: SocketAddr, protocol: &'static str) {
     if let Some(suppressed) = V3_CLIENT_LOG_THROTTLE.should_log(&(peer.ip(), protocol)) {
-        tracing::warn!(%peer, protocol, suppressed, "the etcd v3 API is not served; configure the client for the v2 API");
+        tracing::warn!(
+            %peer, protocol, repeats = suppressed,
+            "the etcd v3 API is not served; configure the client for the v2 API"
+        );
     }
 }
 

@@ -167,9 +167,9 @@ pub struct WatcherHub {
     max_watches: u64,
     /// Store index of the last event that was dispatched to the watchers.
     published_index: AtomicU64,
-    /// Store index of the last event before this node most recently installed a Raft snapshot. The node skipped the
-    /// events after this index, up to and including `snapshot_gap_end`.
+    /// Start of the gap that the latest installed Raft snapshot left in this node's events (store index, exclusive).
     snapshot_gap_start: AtomicU64,
+    /// Store index of the last event that this node skipped by installing a Raft snapshot.
     snapshot_gap_end: AtomicU64,
 }
 

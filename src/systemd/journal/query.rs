@@ -113,7 +113,7 @@ impl JournalQuery {
                     waker = Some(shared_waker);
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "cannot set up journal wakeups; new entries arrive later")
+                    tracing::debug!(%error, "cannot watch the journal for changes; new entries are delayed")
                 }
             }
         }

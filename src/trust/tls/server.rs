@@ -210,10 +210,13 @@ impl TlsServerState {
                 Err(error) => vec![error],
             };
             for error in &errors {
-                tracing::warn!(table, %error, "cannot reload a listener's TLS file; keeping its previous contents");
+                tracing::warn!(
+                    config_section = table, %error,
+                    "cannot reload a listener's TLS file; keeping its previous contents"
+                );
             }
             match errors.is_empty() {
-                true => tracing::info!(table, "listener certificates reloaded"),
+                true => tracing::info!(config_section = table, "listener certificates reloaded"),
                 // Ignore a past expiry, which would trigger a reload on every handshake.
                 false => {
                     current.loaded.earliest_expiry =

@@ -240,7 +240,7 @@ impl DiscoveryRegistration {
         let mut index = registered.index + 1;
         while !registered.is_full() {
             let missing = registered.expected_size - registered.members.len();
-            tracing::info!(missing, "waiting for other members to register");
+            tracing::info!(missing_members = missing, "waiting for other members to register");
             match self.registry.wait_for_change("", true, index).await {
                 Ok(event) => {
                     index = event.node.modified_index + 1;
@@ -308,7 +308,10 @@ impl DiscoveryRegistration {
             .flat_map(|urls| urls.split(','))
             .filter_map(|url| Url::parse(url).ok())
             .collect();
-        tracing::info!(%registry, size = registered.expected_size, "discovery found the cluster full");
+        tracing::info!(
+            %registry, cluster_size = registered.expected_size,
+            "discovery already has all initial members; this node is not one of them"
+        );
         Ok(DiscoveryResult::Full { size: registered.expected_size, client_urls })
     }
 }

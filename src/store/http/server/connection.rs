@@ -98,7 +98,7 @@ pub async fn serve_connection(
     tokio::select! {
         () = revoked => {
             if let Some(before) = REVOKED_CERTIFICATE_LOG_THROTTLE.should_log(&peer.ip()) {
-                tracing::info!(%peer, before, "closing a client connection: certificate revoked");
+                tracing::info!(%peer, repeats = before, "closing a client connection: certificate revoked");
             }
         }
         () = invalidated => tracing::info!(%peer, "closing a client connection: certificate expired or CA removed"),
@@ -207,7 +207,9 @@ async fn run_hyper(
         }
         if deferred.poll(exchange_state.has_deferred(), RESPONSE_HEADER_FLUSH_TIMEOUT, cx).is_ready() {
             router.store().metrics().http.slow_reader_disconnects.inc();
-            tracing::debug!("closing a client connection: response headers not read in time");
+            tracing::debug!(
+                "closing a client connection: the client did not read the response headers in time"
+            );
             return Poll::Ready(Some(Ok(())));
         }
         Poll::Pending

@@ -100,6 +100,9 @@ fn report_failed_handshake(store: &Store, peer: SocketAddr, why: String) {
     store.metrics().http.handshakes_failed.inc();
     let throttle_key = (peer.ip(), why);
     if let Some(before) = HANDSHAKE_LOG_THROTTLE.should_log(&throttle_key) {
-        tracing::warn!(%peer, reason = throttle_key.1, before, "store client refused at the TLS handshake");
+        tracing::warn!(
+            %peer, reason = throttle_key.1, repeats = before,
+            "TLS handshake with a store client failed; closing the connection"
+        );
     }
 }
