@@ -124,7 +124,7 @@ pub async fn wait_until_id_available(
     let epoch = Instant::now();
     let mut detector = DuplicateIdDetector::default();
     let mut backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
-    let wait_log = LogThrottle::once_until_reset();
+    let wait_log = LogThrottle::log_once_until_reset();
     loop {
         let began = epoch.elapsed();
         match read_registration(client, id, boot_id, with_units).await {

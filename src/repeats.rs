@@ -54,7 +54,7 @@ impl<K> LogThrottle<K> {
 
     /// Creates a throttle that allows each kind of message only once until [`Self::reset`] is called, for example once
     /// per outage.
-    pub const fn once_until_reset() -> Self {
+    pub const fn log_once_until_reset() -> Self {
         Self::with_interval(Duration::MAX)
     }
 
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn an_outage_is_logged_once_however_long_it_lasts() {
-        let outage = LogThrottle::once_until_reset();
+        let outage = LogThrottle::log_once_until_reset();
         assert!(!outage.reset() && outage.should_log_now());
         assert_eq!(outage.should_log_at(&(), Instant::now() + 1000 * LOG_INTERVAL), None);
         assert!(outage.reset() && outage.should_log_now());

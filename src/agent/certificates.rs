@@ -54,7 +54,7 @@ pub async fn renew_until_stopped(client: Client, hostname: String, stop: Cancell
         client,
         hostname,
         ca_keys_fetched: None,
-        error_log: LogThrottle::once_until_reset(),
+        error_log: LogThrottle::log_once_until_reset(),
         backoff: Backoff::new(MIN_RETRY_DELAY, CHECK_INTERVAL),
     };
     while stop.run_until_cancelled(renewer.renew_and_wait()).await.is_some() {}

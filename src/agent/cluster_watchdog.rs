@@ -24,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Written before closing the device, to disarm the watchdog.
-const MAGIC_CLOSE: &[u8] = b"V";
+const WATCHDOG_MAGIC_CLOSE: &[u8] = b"V";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterWatchdogError {
@@ -115,7 +115,7 @@ pub async fn run(
     }
     notify::stopping();
     if let Some(Some(device_file)) = device_file {
-        write_to_device(&device_file, MAGIC_CLOSE)
+        write_to_device(&device_file, WATCHDOG_MAGIC_CLOSE)
             .map_err(|error| ClusterWatchdogError::Device(device.into(), error))?;
     }
     Ok(())

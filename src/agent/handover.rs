@@ -64,7 +64,7 @@ impl PendingMoves {
     }
 
     /// Waits until a unit that is moving away has become active on its new machine. Waits forever if no unit is moving.
-    pub async fn next_completed(&mut self) {
+    pub async fn wait_for_completed_move(&mut self) {
         loop {
             match self.wait_tasks.join_next().await {
                 Some(Ok((unit, handover))) => {

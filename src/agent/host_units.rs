@@ -2,7 +2,7 @@
 //! shadowed, changed or stopped.
 
 use crate::ids::UnitName;
-use crate::model::reserved_units::reserved_reason;
+use crate::model::reserved_units::reserved_name_reason;
 use crate::systemd::UnitOrigin;
 
 /// Returns an error message if a local, non-cluster unit already has the name `unit`.
@@ -17,7 +17,7 @@ pub fn describe_name_conflict(
     files: &[String],
     agent_paths: &[String],
 ) -> Option<String> {
-    if let Some(reason) = reserved_reason(unit) {
+    if let Some(reason) = reserved_name_reason(unit) {
         return Some(format!("{unit} is refused: {reason}"));
     }
     let reason = if let Some(file) = files.first() {

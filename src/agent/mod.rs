@@ -163,7 +163,7 @@ async fn wait_for_registration(
         return is_registered;
     }
     let is_unreachable =
-        reachability.lock().expect("reachability lock poisoned").may_declare_dead_from().is_none();
+        reachability.lock().expect("reachability lock poisoned").earliest_declare_dead_time().is_none();
     if is_unreachable {
         driver.start_saved_units(saved).await;
     }

@@ -92,7 +92,7 @@ impl UnitNameChecker {
 
     /// Returns the states to publish for cluster units that were refused because a local unit has the same name. Each
     /// unit is reported as not installed, even if the local unit is running.
-    pub fn refused_states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
+    pub fn refused_unit_states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
         self.refused.iter().map(|(unit, (unit_request, reason))| {
             let (generation, request) = (unit_request.generation, unit_request.request);
             (

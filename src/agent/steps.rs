@@ -139,7 +139,7 @@ pub fn plan_steps(
         let actual = observed.get(unit).unwrap_or(&unobserved);
         reload |= actual.needs_reload && !actual.busy;
         if actual.starting {
-            jobs.extend(cancel_start(unit, desired.get(unit), actual));
+            jobs.extend(cancel_start_step(unit, desired.get(unit), actual));
         }
         let Some(running) = actual.is_running.filter(|_| !actual.busy) else { continue };
         match desired.get(unit) {
@@ -207,7 +207,7 @@ fn waits_for_socket(
 }
 
 /// Returns a stop step that cancels the unit's running start job, if the start is no longer wanted.
-fn cancel_start(
+fn cancel_start_step(
     unit: &UnitName,
     assignment: Option<&UnitAssignment>,
     actual: &ObservedUnit,

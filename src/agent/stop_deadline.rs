@@ -50,7 +50,8 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
             .min()
             .unwrap_or(SYSTEMCTL_TIMEOUT)
             .min(SYSTEMCTL_TIMEOUT);
-        let query_succeeded = !timeout.is_zero() && find_units_to_stop(files, timeout, &mut orphans).await?;
+        let query_succeeded =
+            !timeout.is_zero() && try_collect_units_to_stop(files, timeout, &mut orphans).await?;
         orphans.retain(|unit, orphan| {
             // If the unit was started again, a new lease guard protects it.
             systemctl::invocation_id(unit).is_none_or(|invocation| invocation == orphan.invocation)
@@ -70,7 +71,7 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
 
 /// Finds the `OnPartition=stop` units that still run although the lease guard service has exited, and adds them to
 /// `orphans`. Returns false if systemd does not respond.
-async fn find_units_to_stop(
+async fn try_collect_units_to_stop(
     files: &AgentFiles,
     timeout: Duration,
     orphans: &mut BTreeMap<UnitName, InvocationToStop>,

@@ -54,7 +54,7 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
             info.api_url = facts::advertised_url(url, &client_settings.endpoints, &info.addresses).await;
         }
         let client = Client::new(&client_settings).map_err(failure_with_causes)?;
-        client.choose_home_endpoint();
+        client.choose_preferred_endpoint();
         let endpoints = client_settings.endpoints.clone();
         let member_tracker = tokio::spawn(members::track_members(client.clone(), endpoints, stop.clone()));
         let _member_tracker = AbortOnDropHandle::new(member_tracker);

@@ -184,7 +184,7 @@ impl Context {
 
     /// Adds a hint to a failure's message. If a setting is invalid, the hint names the file or variable that set it. If
     /// the store is unreachable and no cluster is configured, the hint says so.
-    pub fn with_hint(&self, failure: Failure) -> Failure {
+    pub fn add_hint_to_failure(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
             Some(hint)
                 if failure.message.contains(STORE_UNAVAILABLE_MESSAGE_PREFIX)

@@ -36,7 +36,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
     let store = context.machine_client_settings()?;
     let client = Client::new(&store)?;
-    client.choose_home_endpoint();
+    client.choose_preferred_endpoint();
     let to_failure = |error: facts::FactsError| Failure::new(format_error_chain(&error));
     let machine_id = facts::machine_id().map_err(to_failure)?;
     if let Some(unit) = args.check {

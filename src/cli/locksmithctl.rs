@@ -275,13 +275,13 @@ async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &Machin
             hostname: members.get(id).map(|(member, _)| member.hostname.clone()),
             ..RebootRecord::new(now, boot_id, "locksmithctl reboot".into())
         };
-        records.put_reboot(id, &holder).await.map_err(|error| to_failure(&error))?;
+        records.put_reboot_record(id, &holder).await.map_err(|error| to_failure(&error))?;
     }
     let Err(refusal) = login1::shut_down(&Bus::system(), login1::ShutdownMethod::Reboot).await else {
         return Ok(());
     };
     if uses_rebootd {
-        records.remove_reboot(id).await.map_err(|error| to_failure(&error))?;
+        records.remove_reboot_record(id).await.map_err(|error| to_failure(&error))?;
     }
     lock.release(id).await.map_err(|error| to_failure(&error))?;
     Err(to_failure(&refusal))

@@ -172,12 +172,14 @@ fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
 
 fn run(cli: Cli) -> Result<(), Failure> {
     let context = Context::load(cli.global)?;
-    if context.service_format.is_some() && !matches!(&cli.command, Command::Heartbeat(args) if args.is_ls()) {
+    if context.service_format.is_some()
+        && !matches!(&cli.command, Command::Heartbeat(args) if args.is_list_command())
+    {
         return Err(Failure::usage(
             "-o env, hosts, haproxy and prometheus are supported only by `muster heartbeat ls`",
         ));
     }
-    dispatch(cli.command, &context).map_err(|failure| context.with_hint(failure))
+    dispatch(cli.command, &context).map_err(|failure| context.add_hint_to_failure(failure))
 }
 
 fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {

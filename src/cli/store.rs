@@ -39,7 +39,7 @@ const HANDSHAKE_THREAD_NICE: i32 = 5;
 const MEMBER_REMOVED_EXIT_STATUS: u8 = 3;
 
 /// Exit status of a node that was started with the wrong data directory for its member. An operator must intervene.
-const WRONG_DATA_DIR_STATUS: u8 = 4;
+const WRONG_DATA_DIR_EXIT_STATUS: u8 = 4;
 
 /// Run a node of the replicated store, which serves the etcd v2 HTTP API.
 ///
@@ -171,7 +171,7 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
         };
         store::run(settings, limits, &threads, stop, notify_systemd).await.map_err(|error| match error {
             StoreNodeError::Removed { .. } => Failure::with_code(MEMBER_REMOVED_EXIT_STATUS, error),
-            error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_DIR_STATUS, error),
+            error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_DIR_EXIT_STATUS, error),
             error => Failure::new(error),
         })
     });

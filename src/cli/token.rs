@@ -49,7 +49,7 @@ enum TokenSubcommand {
 struct CreateTokenArgs {
     /// Number of machines that may join, or `any`
     #[arg(long, value_name = "NUMBER", default_value = "1", value_parser = parse_machine_limit)]
-    machines: MachineLimit,
+    machines: TokenMachineLimit,
 
     /// Time until the token expires, such as 15m; with `never` it is valid until `muster token revoke`
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_lifetime)]
@@ -66,19 +66,19 @@ struct CreateTokenArgs {
 
 /// Number of machines that a token admits; `None` for unlimited.
 #[derive(Clone, Copy, Debug)]
-struct MachineLimit(Option<u32>);
+struct TokenMachineLimit(Option<u32>);
 
 /// Time until a token expires; `None` if it is valid until revoked.
 #[derive(Clone, Copy, Debug)]
 struct TokenLifetime(Option<Duration>);
 
-fn parse_machine_limit(text: &str) -> Result<MachineLimit, String> {
+fn parse_machine_limit(text: &str) -> Result<TokenMachineLimit, String> {
     if text == "any" {
-        return Ok(MachineLimit(None));
+        return Ok(TokenMachineLimit(None));
     }
     let number = text.parse().ok().filter(|number| (1..=MAX_TOKEN_USES).contains(number));
     number
-        .map(|number| MachineLimit(Some(number)))
+        .map(|number| TokenMachineLimit(Some(number)))
         .ok_or_else(|| format!("expected 1 to {MAX_TOKEN_USES}, or any"))
 }
 

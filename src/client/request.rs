@@ -265,9 +265,9 @@ impl HttpReply {
 
     /// Returns the start of the body as one line.
     fn body_excerpt(&self) -> String {
-        const LIMIT_CHARS: usize = 200;
+        const MAX_EXCERPT_CHARS: usize = 200;
         let text = String::from_utf8_lossy(&self.body);
-        text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(LIMIT_CHARS).collect()
+        text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_EXCERPT_CHARS).collect()
     }
 }
 

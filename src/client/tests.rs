@@ -311,10 +311,10 @@ async fn a_daemon_returns_to_its_home_endpoint_once_that_is_healthy() {
     let other = ScriptedServer::start([members]).await;
     let client = client(&[&other.url, &home.url], Duration::from_secs(60));
     let members = client.with_endpoint(other.url.clone()).members().await.expect("the members");
-    client.endpoints.set_home_index(1);
+    client.endpoints.set_initial_endpoint_index(1);
     client.endpoints.record_failure(1);
     for (members, preferred) in [(&[][..], 0), (&members[..], 0), (&members[..], 1)] {
-        client.return_to_home_endpoint(members).await;
+        client.return_to_initial_endpoint(members).await;
         assert_eq!(client.endpoints.preferred_index(), preferred);
     }
 }

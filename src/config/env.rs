@@ -19,7 +19,7 @@ pub(super) fn apply_environment_variables<T: ConfigSection>(
     });
     let native = environment
         .iter()
-        .filter_map(|(name, text)| Some((name.as_str(), key_of_variable::<T>(name)?, text.as_str())));
+        .filter_map(|(name, text)| Some((name.as_str(), setting_key_for_env_var::<T>(name)?, text.as_str())));
     for (name, key, text) in aliases.chain(native) {
         let value = parse_setting_value::<T>(&key, text).map_err(|e| ConfigError::Value {
             origin: format!("environment variable {name}"),
@@ -35,7 +35,7 @@ pub(super) fn apply_environment_variables<T: ConfigSection>(
 }
 
 /// Returns the key of section `T` that `variable` sets, such as `tls.cert_file` for `MUSTER_STORE_TLS_CERT_FILE`.
-pub fn key_of_variable<T: ConfigSection>(variable: &str) -> Option<String> {
+pub fn setting_key_for_env_var<T: ConfigSection>(variable: &str) -> Option<String> {
     let prefix = format!("MUSTER_{}_", T::NAME.to_uppercase());
     let key = variable.strip_prefix(&prefix)?.to_lowercase();
     let nested_key = T::TABLES.iter().find_map(|table| {

@@ -16,7 +16,7 @@ use super::{
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "deserialized only for validation")]
-struct KnownSections {
+struct KnownConfigSections {
     store: Option<IgnoredAny>,
     agent: Option<IgnoredAny>,
     rebootd: Option<IgnoredAny>,
@@ -39,7 +39,7 @@ macro_rules! only {
 }
 
 /// A section's name and its validation function.
-type SectionCheck = (&'static str, fn(&str) -> Result<(), toml::de::Error>);
+type ConfigSectionValidator = (&'static str, fn(&str) -> Result<(), toml::de::Error>);
 
 /// Replaces each directory in `paths` with its `*.toml` files, sorted by name. Skips missing paths.
 pub(super) fn expand_directories(paths: &[PathBuf]) -> Result<Vec<PathBuf>, ConfigError> {
@@ -89,9 +89,9 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigE
         };
         ConfigError::Value { origin: format!("{}:{line}", path.display()), message }
     };
-    toml::from_str::<KnownSections>(text).map_err(to_error)?;
+    toml::from_str::<KnownConfigSections>(text).map_err(to_error)?;
     let mut tables: Table = toml::from_str(text).map_err(to_error)?;
-    let checks: [SectionCheck; 6] = [
+    let checks: [ConfigSectionValidator; 6] = [
         only!(store: StoreFragment),
         only!(agent: AgentFragment),
         only!(rebootd: RebootdFragment),
@@ -100,7 +100,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigE
         only!(client: ClientFragment),
     ];
     let section_error =
-        |(name, check): &SectionCheck| check(text).err().map(|error| (*name, to_error(error)));
+        |(name, check): &ConfigSectionValidator| check(text).err().map(|error| (*name, to_error(error)));
     let errors: Vec<_> = checks.iter().filter_map(section_error).collect();
     for (name, _) in &errors {
         tables.remove(*name);

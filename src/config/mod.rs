@@ -29,7 +29,7 @@ pub use agent::{AgentFragment, AgentSettings};
 pub use client::{ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
 pub use duration::{HumanDuration, MillisDuration};
-pub use env::{SettingAssignment, key_of_variable, parse_bool, section_from_strings};
+pub use env::{SettingAssignment, parse_bool, section_from_strings, setting_key_for_env_var};
 pub use error::ConfigError;
 pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
 pub use listen::ListenAddress;

@@ -79,7 +79,7 @@ impl GeneratedConfig {
     /// # Errors
     /// The existing file was written or edited by hand, or I/O fails.
     pub fn write(&self, directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
-        check_config_unedited(directory)?;
+        has_unedited_config(directory)?;
         let text = self.to_toml(directory);
         let text = format!("{CHECKSUM_LINE_PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()));
         if directory.read(EnrollmentFile::Config)?.as_ref() == Some(&text) {
@@ -148,7 +148,7 @@ impl GeneratedConfig {
 ///
 /// # Errors
 /// The file was written or edited by hand, or is unreadable.
-pub fn check_config_unedited(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
+pub fn has_unedited_config(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
     let Some(text) = directory.read(EnrollmentFile::Config)? else { return Ok(false) };
     let checksum_and_body = text.strip_prefix(CHECKSUM_LINE_PREFIX).and_then(|rest| rest.split_once('\n'));
     match checksum_and_body {

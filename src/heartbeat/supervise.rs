@@ -57,7 +57,7 @@ impl HeartbeatReporter {
     pub fn new(sender: HeartbeatSender) -> Self {
         Self {
             sender,
-            outage_log: LogThrottle::once_until_reset(),
+            outage_log: LogThrottle::log_once_until_reset(),
             has_started: false,
             is_ttl_shortened: false,
         }

@@ -27,7 +27,7 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
     let mut services = ServiceNames::default();
     let mut tracker = HeartbeatTracker::default();
     let mut backoff = BACKOFF;
-    let outage_log = LogThrottle::once_until_reset();
+    let outage_log = LogThrottle::log_once_until_reset();
     loop {
         let listing = match list::list_heartbeats(client, None).await {
             Ok(listing) => listing,

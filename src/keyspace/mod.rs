@@ -210,7 +210,7 @@ impl Keyspace {
         self.overwritten_bytes.track_snapshot(index);
     }
 
-    pub fn keys_with_ttl(&self) -> usize {
+    pub fn ttl_key_count(&self) -> usize {
         self.deadlines.count()
     }
 

@@ -520,7 +520,7 @@ fn step(
     let bytes = model.items.iter().map(bytes).sum::<usize>() as u64;
     prop_assert_eq!(keyspace.size(), TreeSize { directories, bytes });
     let deadlines: Vec<i64> = model.items.values().filter_map(|item| item.deadline).collect();
-    prop_assert_eq!(keyspace.keys_with_ttl(), deadlines.len());
+    prop_assert_eq!(keyspace.ttl_key_count(), deadlines.len());
     prop_assert_eq!(keyspace.next_expiry(), deadlines.iter().min().copied());
     // Compare the histories.
     let since = (model.index + 2).saturating_sub(*back);

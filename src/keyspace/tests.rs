@@ -293,7 +293,7 @@ fn size_tracks_writes_and_deletes() {
     let mut f = Fixture::new();
     f.apply(set("/d/a", ttl("123", 50))).unwrap();
     f.apply(set("/d/b", content("1"))).unwrap();
-    assert_eq!((f.keyspace.len(), f.keyspace.keys_with_ttl()), (3, 1));
+    assert_eq!((f.keyspace.len(), f.keyspace.ttl_key_count()), (3, 1));
     assert_eq!(f.keyspace.size(), TreeSize { directories: 1, bytes: 2 + 4 + 3 + 4 + 1 });
     f.apply(set("/d/a", content("1"))).unwrap();
     assert_eq!(f.keyspace.size().bytes, 2 + 4 + 1 + 4 + 1);

@@ -11,7 +11,7 @@ use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{AmbiguousOffset, TimeZone};
 
 /// Latest year that systemd accepts.
-const LAST_YEAR: i16 = 2199;
+const MAX_YEAR: i16 = 2199;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -51,7 +51,7 @@ struct SteppedRange {
 
 impl SteppedRange {
     /// Returns the lowest value that is at least `floor`.
-    fn at_or_after(self, floor: i64) -> Option<i64> {
+    fn first_at_or_after(self, floor: i64) -> Option<i64> {
         let floor = floor.max(self.first);
         Some(floor + (self.first - floor).rem_euclid(self.step)).filter(|value| *value <= self.last)
     }
@@ -74,7 +74,7 @@ impl YearSet {
         match self {
             Self::All => true,
             Self::Listed(spans) => {
-                spans.iter().any(|span| span.at_or_after(year.into()) == Some(year.into()))
+                spans.iter().any(|span| span.first_at_or_after(year.into()) == Some(year.into()))
             }
         }
     }
@@ -154,7 +154,7 @@ impl CalendarSpec {
         let begin = self.zone.to_datetime(after);
         let mut date = begin.date();
         let mut from = Time::constant(begin.hour(), begin.minute(), begin.second(), 0);
-        while date.year() <= LAST_YEAR {
+        while date.year() <= MAX_YEAR {
             if self.matches_date(date) {
                 let found = self.times_of_day(from).find_map(|time| {
                     let local_time = date.to_datetime(time);
@@ -202,11 +202,11 @@ impl CalendarSpec {
 
     /// Returns the matching times of day at or after `from`, in order.
     fn times_of_day(&self, from: Time) -> impl Iterator<Item = Time> {
-        let hours = set_bit_positions(self.hours).filter(move |hour| *hour >= from.hour());
+        let hours = positions_of_one_bits(self.hours).filter(move |hour| *hour >= from.hour());
         let all = hours.flat_map(move |hour| {
-            let minutes = set_bit_positions(self.minutes);
+            let minutes = positions_of_one_bits(self.minutes);
             minutes.flat_map(move |minute| {
-                set_bit_positions(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
+                positions_of_one_bits(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
             })
         });
         all.filter(move |time| *time >= from)
@@ -233,7 +233,7 @@ fn has_bit(set: u64, value: i8) -> bool {
     set & (1 << value) != 0
 }
 
-fn set_bit_positions(set: u64) -> impl Iterator<Item = i8> {
+fn positions_of_one_bits(set: u64) -> impl Iterator<Item = i8> {
     (0..64).filter(move |value| has_bit(set, *value))
 }
 
@@ -325,7 +325,7 @@ impl CalendarField {
     /// Lowest and highest value.
     fn bounds(self) -> (i64, i64) {
         match self {
-            Self::Year => (1970, LAST_YEAR.into()),
+            Self::Year => (1970, MAX_YEAR.into()),
             Self::Month => (1, 12),
             Self::Day | Self::DayFromEnd => (1, 31),
             Self::Hour => (0, 23),
@@ -345,7 +345,9 @@ impl CalendarField {
     fn parse_bit_set(self, text: &str) -> Option<u64> {
         let (list, scale) = (self.parse_list(text)?, self.scale_factor());
         let is_listed = |bit: &i64| {
-            list.iter().filter_map(|item| item.at_or_after(bit * scale)).any(|value| value / scale == *bit)
+            list.iter()
+                .filter_map(|item| item.first_at_or_after(bit * scale))
+                .any(|value| value / scale == *bit)
         };
         Some((0..64).filter(is_listed).fold(0, |set, bit| set | 1 << bit))
     }

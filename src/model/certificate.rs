@@ -89,7 +89,7 @@ impl AdmissionRecord {
     ///
     /// Returns `None` (unknown) if `name` is not listed, but is a name that this machine or user is entitled to. A
     /// machine is entitled to the name `root` only if it runs a store node.
-    pub fn has_issued(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
+    pub fn has_issued_key(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
         let keys = self.keys.as_ref().filter(|keys| keys.cluster_id == cluster);
         if let Some(keys) = keys.and_then(|keys| keys.by_common_name.get(name)) {
             return Some(keys.iter().any(|known| known == key));
@@ -320,7 +320,8 @@ mod tests {
     fn old_key_is_valid_until_the_new_key_is_used() {
         let record = r#"{"names":["machine:m1"],"machine":"m1","since":"2026-12-01T00:00:00Z","until":"2026-12-31T00:00:00Z"}"#;
         let mut admitted: AdmissionRecord = serde_json::from_str(record).unwrap();
-        let given = |admitted: &AdmissionRecord, name: &str, key: &str| admitted.has_issued("c", name, key);
+        let given =
+            |admitted: &AdmissionRecord, name: &str, key: &str| admitted.has_issued_key("c", name, key);
         assert_eq!(given(&admitted, "root", "r"), Some(false), "the machine has no node");
         assert_eq!(given(&admitted, "machine:m2", "a"), Some(false));
         assert_eq!(given(&admitted, "machine:m1", "a"), Some(true), "which key it has is not known yet");
@@ -338,9 +339,9 @@ mod tests {
         admitted.record_used_key("c", "store:m1", "s");
         assert_eq!(given(&admitted, "root", "r"), None);
         // In a cluster restored from a backup, the machine has changed its key since.
-        assert_eq!(admitted.has_issued("d", "machine:m1", "z"), Some(true));
+        assert_eq!(admitted.has_issued_key("d", "machine:m1", "z"), Some(true));
         admitted.record_used_key("d", "machine:m1", "z");
-        assert_eq!(admitted.has_issued("d", "machine:m1", "b"), Some(false));
+        assert_eq!(admitted.has_issued_key("d", "machine:m1", "b"), Some(false));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::ids::MachineId;
 pub(super) const DEFAULT_FAILURE_LIMIT: u32 = 5;
 
 /// A unit's failure count is reset after it has run for this long.
-pub const FAILURE_RESET_AFTER: Duration = Duration::from_secs(600);
+pub const FAILURE_COUNT_RESET_DELAY: Duration = Duration::from_secs(600);
 
 /// Delay before the first restart. It doubles with each failure, up to `MAX_RESTART_DELAY`.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);

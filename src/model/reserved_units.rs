@@ -129,7 +129,7 @@ const RESERVED_TARGETS: [&str; 80] = [
 ];
 
 /// Returns why a unit name is reserved, or `None` if it is not.
-pub fn reserved_reason(unit: &UnitName) -> Option<String> {
+pub fn reserved_name_reason(unit: &UnitName) -> Option<String> {
     let (name, stem, kind) = (unit.as_str(), unit.stem(), unit.suffix());
     let has_prefix = |prefixes: &[&str], text: &str| prefixes.iter().any(|prefix| text.starts_with(prefix));
     if SYSTEMD_CREATED_TYPES.contains(&kind) {
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     fn is_reserved(name: &str) -> bool {
-        reserved_reason(&name.parse().unwrap()).is_some()
+        reserved_name_reason(&name.parse().unwrap()).is_some()
     }
 
     #[test]

@@ -36,7 +36,10 @@ impl TimeWindow {
 ///
 /// # Errors
 /// All windows are closed. The error holds the next opening time, if there is one.
-pub fn check_windows(windows: &[TimeWindow], now: Timestamp) -> Result<Option<Timestamp>, Option<Timestamp>> {
+pub fn require_open_window(
+    windows: &[TimeWindow],
+    now: Timestamp,
+) -> Result<Option<Timestamp>, Option<Timestamp>> {
     if windows.is_empty() {
         return Ok(None);
     }
@@ -56,7 +59,7 @@ pub fn next_allowed_time(
     for _ in 0..MAX_SEARCH_STEPS {
         if let Some(end) = blackouts.iter().find_map(|dates| dates.end_of_matching_day(time)) {
             time = end;
-        } else if let Err(opens) = check_windows(windows, time) {
+        } else if let Err(opens) = require_open_window(windows, time) {
             time = opens?;
         } else {
             return Some(time);
@@ -80,27 +83,45 @@ mod tests {
     #[test]
     fn window_can_span_midnight() {
         let night = [window("Mon..Fri 22:00", 4)];
-        assert_eq!(check_windows(&night, at("2026-12-21T21:59:59Z")), Err(Some(at("2026-12-21T22:00:00Z"))));
-        assert_eq!(check_windows(&night, at("2026-12-21T22:00:00Z")), Ok(Some(at("2026-12-22T02:00:00Z"))));
-        assert_eq!(check_windows(&night, at("2026-12-26T01:59:59Z")), Ok(Some(at("2026-12-26T02:00:00Z"))));
-        assert_eq!(check_windows(&night, at("2026-12-26T02:00:00Z")), Err(Some(at("2026-12-28T22:00:00Z"))));
+        assert_eq!(
+            require_open_window(&night, at("2026-12-21T21:59:59Z")),
+            Err(Some(at("2026-12-21T22:00:00Z")))
+        );
+        assert_eq!(
+            require_open_window(&night, at("2026-12-21T22:00:00Z")),
+            Ok(Some(at("2026-12-22T02:00:00Z")))
+        );
+        assert_eq!(
+            require_open_window(&night, at("2026-12-26T01:59:59Z")),
+            Ok(Some(at("2026-12-26T02:00:00Z")))
+        );
+        assert_eq!(
+            require_open_window(&night, at("2026-12-26T02:00:00Z")),
+            Err(Some(at("2026-12-28T22:00:00Z")))
+        );
     }
 
     #[test]
     fn windows_combine_and_an_empty_list_is_always_open() {
-        assert_eq!(check_windows(&[], at("2026-12-21T21:59:59Z")), Ok(None));
+        assert_eq!(require_open_window(&[], at("2026-12-21T21:59:59Z")), Ok(None));
         let two = [window("1:00", 2), window("2:00", 2)];
-        assert_eq!(check_windows(&two, at("2026-12-21T02:30:00Z")), Ok(Some(at("2026-12-21T04:00:00Z"))));
+        assert_eq!(
+            require_open_window(&two, at("2026-12-21T02:30:00Z")),
+            Ok(Some(at("2026-12-21T04:00:00Z")))
+        );
         let overlapping = [window("*:00", 2)];
         assert_eq!(
-            check_windows(&overlapping, at("2026-12-21T02:30:00Z")),
+            require_open_window(&overlapping, at("2026-12-21T02:30:00Z")),
             Ok(Some(at("2026-12-21T04:00:00Z")))
         );
         let once = [window("2026-12-24 22:00", 4)];
-        assert_eq!(check_windows(&once, at("2026-12-24T23:00:00Z")), Ok(Some(at("2026-12-25T02:00:00Z"))));
-        assert_eq!(check_windows(&once, at("2026-12-25T02:00:00Z")), Err(None));
+        assert_eq!(
+            require_open_window(&once, at("2026-12-24T23:00:00Z")),
+            Ok(Some(at("2026-12-25T02:00:00Z")))
+        );
+        assert_eq!(require_open_window(&once, at("2026-12-25T02:00:00Z")), Err(None));
         let never = [window("2020-1-1", 1)];
-        assert_eq!(check_windows(&never, at("2026-12-21T02:30:00Z")), Err(None));
+        assert_eq!(require_open_window(&never, at("2026-12-21T02:30:00Z")), Err(None));
     }
 
     #[test]

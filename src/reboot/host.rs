@@ -27,7 +27,7 @@ pub trait RebootHost: Send + Sync {
     fn userspace_start_us(&self) -> impl Future<Output = Result<u64, RebootError>> + Send;
 
     /// Returns when userspace started, by the wall clock.
-    fn up_since(&self) -> impl Future<Output = Result<Timestamp, RebootError>> + Send;
+    fn userspace_start_time(&self) -> impl Future<Output = Result<Timestamp, RebootError>> + Send;
 
     /// Returns the names of other software that reboots this machine.
     fn other_reboot_managers(&self) -> impl Future<Output = Vec<String>> + Send;
@@ -87,7 +87,7 @@ impl RebootHost for SystemdRebootHost {
         Ok(systemd::userspace::userspace_start_time_us(&self.bus).await?)
     }
 
-    async fn up_since(&self) -> Result<Timestamp, RebootError> {
+    async fn userspace_start_time(&self) -> Result<Timestamp, RebootError> {
         let uptime_us = systemctl::monotonic_us().saturating_sub(self.userspace_start_us().await?);
         // Derived from the uptime on each call, so it follows corrections of the wall clock.
         Ok(wall_time().checked_sub(Duration::from_micros(uptime_us)).unwrap_or(Timestamp::MIN))

@@ -133,7 +133,7 @@ impl RebootGroupStatus {
         lock.require_group_exists().await?;
         let (snapshot, reboots, requests, handled, present, paused, infos, max_percentage, pauses) = tokio::try_join!(
             lock.read(),
-            records.list_reboots(),
+            records.list_reboot_records(),
             records.list_requests(),
             records.all_handled_triggers(),
             present_machines(client, records),

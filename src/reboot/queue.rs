@@ -65,7 +65,7 @@ impl RebootQueueState {
 /// One machine's estimate of its position in the queue.
 #[derive(Debug, Default)]
 pub struct RebootQueuePosition {
-    is_loaded: bool,
+    has_loaded_queue: bool,
     /// The machines that are ahead of this machine in the reboot queue, in order. Each entry includes the store index at
     /// which that machine last wrote its reboot record.
     ahead: Vec<Indexed<QueueKey>>,
@@ -81,8 +81,8 @@ pub struct RebootQueuePosition {
 }
 
 impl RebootQueuePosition {
-    pub fn is_loaded(&self) -> bool {
-        self.is_loaded
+    pub fn has_loaded_queue(&self) -> bool {
+        self.has_loaded_queue
     }
 
     /// Rebuilds the list of machines that are ahead in the reboot queue from their reboot records. `own` is this
@@ -100,7 +100,7 @@ impl RebootQueuePosition {
             .filter(|(key, _)| key < own)
             .collect();
         self.ahead.sort();
-        self.is_loaded = true;
+        self.has_loaded_queue = true;
     }
 
     /// Updates the estimated queue position from the current state of the reboot lock. `lock_index` is the store index

@@ -70,18 +70,21 @@ impl RebootRecords {
     }
 
     /// Returns the record of a machine's reboot in progress, if any.
-    pub async fn read_reboot(&self, id: &MachineId) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
+    pub async fn read_reboot_record(
+        &self,
+        id: &MachineId,
+    ) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
         let (response, _) = self.read(&self.group.record_key(id), "read the reboot record").await?;
         response.map(|response| parse_record(&response.node)).transpose()
     }
 
     /// Writes a machine's reboot record and returns its index. Safe to repeat.
-    pub async fn put_reboot(&self, id: &MachineId, record: &RebootRecord) -> Result<u64, RebootError> {
+    pub async fn put_reboot_record(&self, id: &MachineId, record: &RebootRecord) -> Result<u64, RebootError> {
         let response = self.put(&self.group.record_key(id), record, "write the reboot record").await?;
         Ok(response.node.modified_index)
     }
 
-    pub async fn remove_reboot(&self, id: &MachineId) -> Result<(), RebootError> {
+    pub async fn remove_reboot_record(&self, id: &MachineId) -> Result<(), RebootError> {
         self.remove(&self.group.record_key(id), None, "remove the reboot record").await
     }
 
@@ -89,22 +92,24 @@ impl RebootRecords {
     /// longer exists.
     pub async fn remove_reboot_if_unchanged(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
         self.remove(&self.group.record_key(id), Some(index), "remove the reboot record").await?;
-        Ok(self.read_reboot(id).await?.is_none())
+        Ok(self.read_reboot_record(id).await?.is_none())
     }
 
     /// Returns the records of all reboots in progress.
-    pub async fn list_reboots(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
+    pub async fn list_reboot_records(
+        &self,
+    ) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
         self.list(&self.group.records_dir(), |text| serde_json::from_str(text)).await
     }
 
-    /// Like [`Self::list_reboots`], but reads only the records of `machines`.
-    pub(super) async fn read_reboots(
+    /// Like [`Self::list_reboot_records`], but reads only the records of `machines`.
+    pub(super) async fn read_reboot_records(
         &self,
         machines: Vec<MachineId>,
     ) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
         let mut records = BTreeMap::new();
         for id in machines {
-            match self.read_reboot(&id).await {
+            match self.read_reboot_record(&id).await {
                 Ok(Some(record)) => drop(records.insert(id, record)),
                 // Skip an unreadable record silently. It is logged when all records are read before each reboot.
                 Ok(None) | Err(RebootError::Record { .. }) => {}

@@ -76,9 +76,12 @@ impl<'a> Balancer<'a> {
         // With a difference below two, a move would not improve the balance.
         let lowest = planner.loads.retain_lowest(&mut planner.machines.schedulable.clone());
         for load in (lowest + 2..=planner.loads.upper_bound()).rev() {
-            let sources =
-                planner.loads.machines_above(load - 1).difference(planner.loads.machines_above(load));
-            let targets = planner.machines.schedulable.difference(planner.loads.machines_above(load - 2));
+            let sources = planner
+                .loads
+                .machines_with_count_above(load - 1)
+                .difference(planner.loads.machines_with_count_above(load));
+            let targets =
+                planner.machines.schedulable.difference(planner.loads.machines_with_count_above(load - 2));
             for from in sources.iter() {
                 let with_target =
                     |unit: &usize| Some((*unit, planner.rebalance_target(*unit, from, &targets)?));
@@ -97,7 +100,7 @@ impl<'a> Balancer<'a> {
         let reason = format!("rebalanced: {} had {load} units, {} had {target_load}", name(from), name(to));
         let id = planner.machines.ids[to];
         planner.remove_unit(unit);
-        planner.place_on(unit, id);
+        planner.place_on_machine(unit, id);
         self.movable_units[from].retain(|other| *other != unit);
         self.is_stale = !planner.units[unit].record.options.replaces.is_empty()
             || self.global_units.iter().any(|global| planner.are_in_conflict(unit, *global));

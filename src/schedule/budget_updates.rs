@@ -42,7 +42,7 @@ pub fn apply_budgets(
     slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
     now: RecordTime,
 ) -> BudgetUpdates {
-    let mut working = WorkingBudgets::new(cluster, budgets, runs, slot_ages);
+    let mut working = BudgetsWorkingCopy::new(cluster, budgets, runs, slot_ages);
     let mut updates = BudgetUpdates::default();
     let mut reserve = |slots: &[BudgetSlot]| match read_error {
         Some(error) if !slots.is_empty() => Err(error.to_string()),
@@ -74,12 +74,12 @@ pub fn apply_budgets(
 }
 
 /// Copy of the disruption budgets that the scheduler modifies while it plans, before it writes them to the store.
-struct WorkingBudgets {
+struct BudgetsWorkingCopy {
     budgets: BTreeMap<String, Budget>,
     members: BTreeMap<String, BudgetMembers>,
 }
 
-impl WorkingBudgets {
+impl BudgetsWorkingCopy {
     /// Creates a working copy of the disruption budgets. Releases the slots of disruptions that have ended, and updates
     /// the list of machines that each budget covers.
     fn new(

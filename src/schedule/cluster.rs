@@ -204,7 +204,7 @@ impl ClusterState {
         if state.active == "activating" || state.unit_generation < requested && state.error.is_empty() {
             self.starting.insert((unit.clone(), id.clone()));
         }
-        let is_latest = self.is_current_report(&unit, &id, state);
+        let is_latest = self.is_unit_state_current(&unit, &id, state);
         match state.active.as_str() {
             _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.error.clone()))),
             _ if state.heartbeat_lost_at.is_some() && is_latest => self.record_failure(unit, id, state),
@@ -233,7 +233,7 @@ impl ClusterState {
 
     /// Returns whether the unit state that `machine` reports is up to date with the unit's latest placement and latest
     /// user request.
-    fn is_current_report(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
+    fn is_unit_state_current(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
         let (Some(record), Some(placement)) = (self.units.get(unit), self.placements.get(unit)) else {
             return false;
         };

@@ -74,7 +74,7 @@ impl ClusterCache {
             || keys.iter().flatten().any(|key| parse_run_assignment_key(key).is_some());
         let result = mirrors.read_entries(|entries| {
             let Some(touched) = keys.and_then(|keys| self.changed_units(entries, &keys)) else {
-                self.parse_everything(entries);
+                self.rebuild_cluster_state(entries);
                 return ChangeScope::Everything;
             };
             self.cluster.reread_units(entries, &touched, &mut self.record_errors);
@@ -91,7 +91,7 @@ impl ClusterCache {
         result
     }
 
-    fn parse_everything(&mut self, entries: &ClusterEntries<'_>) {
+    fn rebuild_cluster_state(&mut self, entries: &ClusterEntries<'_>) {
         (self.cluster, self.record_errors) = ClusterState::read(entries);
         self.modified_indexes =
             entries.assignments.iter().chain(entries.placements).map(key_and_modified_index).collect();

@@ -462,7 +462,7 @@ impl<'a> ActiveScheduler<'a> {
     fn may_declare_dead(&self) -> (bool, Option<Instant>) {
         let from = {
             let reachability = self.scheduler.reachability.lock().expect("reachability lock poisoned");
-            reachability.may_declare_dead_from()
+            reachability.earliest_declare_dead_time()
         };
         match from.map(|from| self.scheduler.epoch + from) {
             Some(from) if from <= Instant::now() => (true, None),

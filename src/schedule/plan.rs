@@ -75,7 +75,7 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     actions.extend(retries.filter_map(|retry| planner.plan_retry(retry)));
     // Skip units that this plan moves, because their new placement record already marks them as finished.
     let unmoved = finished::unrecorded_completions(cluster).filter(|(unit, id)| {
-        planner.unit_named(unit).and_then(|unit| unit.placed_on).is_none_or(|to| to == *id)
+        planner.find_unit_by_name(unit).and_then(|unit| unit.placed_on).is_none_or(|to| to == *id)
     });
     actions.extend(unmoved.map(|(unit, _)| PlacementAction::Finish { unit: unit.clone() }));
     actions
@@ -84,7 +84,7 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
 /// Returns actions that delete the placement records of units that no longer need to be scheduled. Also deletes the
 /// record of a global unit once some machine can run it, because that record only explains why the unit is pending.
 fn plan_placement_deletions(cluster: &ClusterState, planner: &Planner<'_>) -> Vec<PlacementAction> {
-    let needed = |unit: &UnitName| match planner.unit_named(unit) {
+    let needed = |unit: &UnitName| match planner.find_unit_by_name(unit) {
         Some(planned) if planned.record.options.global => planned.machines.is_empty(),
         Some(_) => true,
         None => cluster.unreadable_units.contains(unit),
@@ -103,8 +103,9 @@ impl<'a> Planner<'a> {
             return None;
         }
         self.remove_unit(number);
-        let failed = self.machines.set_from_ids(&failures.machines);
-        let mut others = self.eligible_machines(number).difference(&self.machines.set_from_ids([from]));
+        let failed = self.machines.machine_set_from_ids(&failures.machines);
+        let mut others =
+            self.eligible_machines(number).difference(&self.machines.machine_set_from_ids([from]));
         if retry.refused {
             others.remove_all(&failed);
         }
@@ -112,7 +113,7 @@ impl<'a> Planner<'a> {
         let id = best
             .map(|choice| self.machines.ids[choice.machine])
             .or(retry.may_restart_in_place.then_some(from));
-        self.place_on(number, id.unwrap_or(from));
+        self.place_on_machine(number, id.unwrap_or(from));
         let id = id?;
         let hostname = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
         let limit = if limit == u32::MAX { String::new() } else { format!(" of {limit}") };
@@ -156,7 +157,7 @@ impl<'a> Planner<'a> {
     ) -> Option<PlacementAction> {
         let MachineChoice { machine, is_new_machine, spread_counts, load } = choice;
         let (unit, id) = (self.units[number].name, self.machines.ids[machine]);
-        self.place_on(number, id);
+        self.place_on_machine(number, id);
         if self.cluster.placements.get(unit).is_some_and(|record| record.machine.as_ref() == Some(id)) {
             return None;
         }

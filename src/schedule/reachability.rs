@@ -44,7 +44,7 @@ impl StoreReachability {
 
     /// Returns the earliest time at which the scheduler may treat unregistered machines as dead. Returns `None` while
     /// the store is unreachable.
-    pub fn may_declare_dead_from(&self) -> Option<Duration> {
+    pub fn earliest_declare_dead_time(&self) -> Option<Duration> {
         self.failing_since.is_none().then(|| self.reliable_since + self.presence_ttl)
     }
 }
@@ -59,16 +59,16 @@ mod tests {
 
     #[test]
     fn failover_waits_one_presence_ttl_after_startup() {
-        assert_eq!(StoreReachability::new(s(10), s(100)).may_declare_dead_from(), Some(s(110)));
+        assert_eq!(StoreReachability::new(s(10), s(100)).earliest_declare_dead_time(), Some(s(110)));
     }
 
     #[test]
     fn short_outage_does_not_restart_the_grace_period() {
         let mut contact = StoreReachability::new(s(10), s(0));
         contact.record_failure(s(50));
-        assert_eq!(contact.may_declare_dead_from(), None);
+        assert_eq!(contact.earliest_declare_dead_time(), None);
         contact.record_success(s(54), s(55));
-        assert_eq!(contact.may_declare_dead_from(), Some(s(10)));
+        assert_eq!(contact.earliest_declare_dead_time(), Some(s(10)));
     }
 
     #[test]
@@ -77,20 +77,20 @@ mod tests {
         contact.record_failure(s(50));
         contact.record_failure(s(70));
         contact.record_success(s(109), s(110));
-        assert_eq!(contact.may_declare_dead_from(), Some(s(120)));
+        assert_eq!(contact.earliest_declare_dead_time(), Some(s(120)));
     }
 
     #[test]
     fn slow_response_counts_as_an_outage() {
         let mut contact = StoreReachability::new(s(10), s(0));
         contact.record_success(s(50), s(56));
-        assert_eq!(contact.may_declare_dead_from(), Some(s(66)));
+        assert_eq!(contact.earliest_declare_dead_time(), Some(s(66)));
     }
 
     #[test]
     fn lost_presence_restarts_the_grace_period() {
         let mut contact = StoreReachability::new(s(10), s(0));
         contact.record_presence_lost(s(30));
-        assert_eq!(contact.may_declare_dead_from(), Some(s(40)));
+        assert_eq!(contact.earliest_declare_dead_time(), Some(s(40)));
     }
 }

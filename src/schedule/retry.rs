@@ -50,8 +50,11 @@ pub(super) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item 
             (on_failure, _) => on_failure == OnFailure::Move,
         };
         let no_failures = FailureHistory::default();
-        let before =
-            if failure.ran_for >= failure::FAILURE_RESET_AFTER { &no_failures } else { &placement.failures };
+        let before = if failure.ran_for >= failure::FAILURE_COUNT_RESET_DELAY {
+            &no_failures
+        } else {
+            &placement.failures
+        };
         let limit = record.options.failure_limit();
         if record.desired != DesiredUnitState::Launched
             || before.count_for_generation(record.generation) >= limit
@@ -224,7 +227,7 @@ mod tests {
             Some(("m1".into(), 1))
         );
         let mut good = cluster(OnFailure::Restart, failure_history(4, 3, &["m1"]));
-        good.failed.get_mut(&unit()).unwrap().ran_for = failure::FAILURE_RESET_AFTER;
+        good.failed.get_mut(&unit()).unwrap().ran_for = failure::FAILURE_COUNT_RESET_DELAY;
         assert_eq!(planned_retry(&good), Some(("m1".into(), 1)));
     }
 

@@ -20,12 +20,12 @@ pub(super) async fn keep_changes_with_confirmed_stops(
     mut changes: Vec<AssignmentChange>,
 ) -> Vec<AssignmentChange> {
     let keys: BTreeSet<String> =
-        changes.iter().flat_map(|change| &change.stop_evidence).map(evidence_key).collect();
+        changes.iter().flat_map(|change| &change.stop_evidence).map(stop_evidence_key).collect();
     let reads: Vec<_> = keys.into_iter().map(|key| read_tree(client, key)).collect();
     let trees: BTreeMap<_, _> = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
     changes.retain(|change| {
         change.stop_evidence.iter().all(|evidence| {
-            trees[&evidence_key(evidence)]
+            trees[&stop_evidence_key(evidence)]
                 .as_ref()
                 .is_some_and(|tree| is_stop_confirmed(evidence, &change.unit, tree))
         })
@@ -33,7 +33,7 @@ pub(super) async fn keep_changes_with_confirmed_stops(
     changes
 }
 
-fn evidence_key(evidence: &StopEvidence) -> String {
+fn stop_evidence_key(evidence: &StopEvidence) -> String {
     match evidence {
         StopEvidence::NoUnitState(machine) => model::machine_dir(machine),
         StopEvidence::NoLeaseGuard(machine) => model::lease_guard_key(machine),

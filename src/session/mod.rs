@@ -29,7 +29,7 @@ pub enum LockSessionError {
     Timeout,
 }
 
-struct TicketMissing;
+struct TicketMissingError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockLoss {
@@ -77,7 +77,7 @@ impl LockSession {
     async fn create_ticket(&mut self) -> Result<(), LockSessionError> {
         let text = serde_json::to_string(&self.ticket).unwrap_or_default();
         let mut backoff = self.backoff();
-        let outage_log = LogThrottle::once_until_reset();
+        let outage_log = LogThrottle::log_once_until_reset();
         loop {
             let sent_at = Instant::now();
             let key = match self.client.post(&self.dir, &text, Some(self.ttl)).await {
@@ -238,7 +238,7 @@ impl LockSession {
 
     /// Refreshes the TTL of this session's key. Returns an error only if the key no longer exists. After any other
     /// failure, returns `Ok` without updating `refreshed_at`.
-    async fn refresh(&mut self) -> Result<(), TicketMissing> {
+    async fn refresh(&mut self) -> Result<(), TicketMissingError> {
         let options = PutOptions {
             ttl: Some(self.ttl),
             refresh: true,
@@ -251,7 +251,7 @@ impl LockSession {
                 self.refreshed_at = sent;
                 Ok(())
             }
-            Err(error) if error.is_not_found() => Err(TicketMissing),
+            Err(error) if error.is_not_found() => Err(TicketMissingError),
             Err(_) => Ok(()),
         }
     }

@@ -112,7 +112,7 @@ impl FakeSystemd {
     }
 
     /// Makes starts of `unit` fail with `NoSuchUnit` until the next daemon-reload.
-    pub fn hide_until_reload(&self, unit: &UnitName) {
+    pub fn hide_unit_until_reload(&self, unit: &UnitName) {
         self.state().hidden_until_reload.insert(unit.clone());
     }
 

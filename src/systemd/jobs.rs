@@ -72,7 +72,7 @@ impl JobTracker {
     }
 
     /// Records that the D-Bus connection was lost, and makes all pending waits for job results fail.
-    pub fn connection_lost(&self) {
+    pub fn handle_connection_loss(&self) {
         let mut table = self.table();
         table.connection_epoch += 1;
         table.waiting.clear();
@@ -112,7 +112,7 @@ mod tests {
         let jobs = JobTracker::default();
         let epoch = jobs.connection_epoch();
         let (result, ()) =
-            tokio::join!(jobs.wait_for_result("/job/7", epoch), async { jobs.connection_lost() });
+            tokio::join!(jobs.wait_for_result("/job/7", epoch), async { jobs.handle_connection_loss() });
         assert_eq!(result, None);
         assert_eq!(jobs.wait_for_result("/job/8", epoch).now_or_never(), Some(None));
     }

@@ -91,7 +91,7 @@ pub(super) async fn listen_for_signals(
         }
         tracing::warn!("lost the connection to the system bus");
         connection_sender.send_replace(None);
-        jobs.connection_lost();
+        jobs.handle_connection_loss();
         // systemd drops a client's references when it disconnects.
         referenced.lock().expect("unit references lock poisoned").clear();
         let mut delay = MIN_RECONNECT_DELAY;
@@ -160,7 +160,7 @@ fn handle_owner_changed(
     let body = message.body();
     let (_, _, new): (String, String, String) = body.deserialize().ok()?;
     if new.is_empty() {
-        jobs.connection_lost();
+        jobs.handle_connection_loss();
         return None;
     }
     // Spawn a task: blocking the signal listener would keep the reply from arriving.

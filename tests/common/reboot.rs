@@ -76,7 +76,7 @@ pub struct Machine {
     pub statuses: Mutex<BTreeMap<&'static str, i32>>,
     pub commands_run: Mutex<Vec<String>>,
     pub other_reboot_managers: Mutex<Vec<String>>,
-    pub up_since: Mutex<Timestamp>,
+    pub userspace_start_time: Mutex<Timestamp>,
     pub shutdown: tokio::sync::Notify,
 }
 
@@ -96,7 +96,7 @@ impl Machine {
             statuses: Mutex::default(),
             commands_run: Mutex::default(),
             other_reboot_managers: Mutex::default(),
-            up_since: Mutex::new(Timestamp::now()),
+            userspace_start_time: Mutex::new(Timestamp::now()),
             shutdown: tokio::sync::Notify::new(),
         })
     }
@@ -144,8 +144,8 @@ impl RebootHost for Boot {
         Ok(self.0.boots() as u64)
     }
 
-    async fn up_since(&self) -> Result<Timestamp, RebootError> {
-        Ok(*self.0.up_since.lock().expect("the time"))
+    async fn userspace_start_time(&self) -> Result<Timestamp, RebootError> {
+        Ok(*self.0.userspace_start_time.lock().expect("the time"))
     }
 
     async fn other_reboot_managers(&self) -> Vec<String> {
@@ -218,7 +218,7 @@ pub async fn run_machine(
             std::fs::remove_file(file).expect("the file is there");
         }
         machine.set_system_state(*machine.state_after_boot.lock().expect("the state"));
-        *machine.up_since.lock().expect("the time") = Timestamp::now();
+        *machine.userspace_start_time.lock().expect("the time") = Timestamp::now();
         machine.boots.fetch_add(1, Ordering::SeqCst);
         counter.down.fetch_sub(1, Ordering::SeqCst);
     }

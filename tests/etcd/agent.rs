@@ -378,7 +378,7 @@ fn local_unit_state_is_not_published_while_origin_is_unknown() {
 #[test]
 fn unit_not_found_starts_after_daemon_reload() {
     with_machine(async |_etcd, machine, client| {
-        machine.systemd.hide_until_reload(&name("a.service"));
+        machine.systemd.hide_unit_until_reload(&name("a.service"));
         machine.systemd.set_daemon_reload_error(Some("no space in /run"));
         launch(&client, "a.service", PLAIN_UNIT).await;
         until("the failure", async || {

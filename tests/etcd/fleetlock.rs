@@ -191,15 +191,15 @@ async fn release_keeps_lock_held_by_user_or_coordinator() {
     fixture.lock().acquire(&id("m2")).await.expect("a free lock");
     let mut holder = RebootRecord::new(RecordTime::new(jiff::Timestamp::now()), "b".into(), "kernel".into());
     (holder.phase, holder.took_lock) = (RebootPhase::Checking, true);
-    fixture.records().put_reboot(&id("m2"), &holder).await.expect("a record");
+    fixture.records().put_reboot_record(&id("m2"), &holder).await.expect("a record");
     server.release_client_lock(&caller("m2")).await.expect("a response");
     assert!(holds_lock(&fixture, "m2").await);
     // The coordinator releases only a lock that it took itself, so the client must retry.
     holder.took_lock = false;
-    fixture.records().put_reboot(&id("m2"), &holder).await.expect("a record");
+    fixture.records().put_reboot_record(&id("m2"), &holder).await.expect("a record");
     let refusal = server.release_client_lock(&caller("m2")).await.expect_err("not yet");
     assert!(refusal.status == 423 && refusal.value.contains("kernel"), "{refusal:?}");
-    fixture.records().remove_reboot(&id("m2")).await.expect("no record");
+    fixture.records().remove_reboot_record(&id("m2")).await.expect("no record");
     server.release_client_lock(&caller("m2")).await.expect("a response");
     assert!(!holds_lock(&fixture, "m2").await);
 }
@@ -348,7 +348,7 @@ async fn a_refused_client_loses_its_slot_unless_its_own_rebootd_holds_it() {
     fixture.lock().acquire(&id("m2")).await.expect("a free lock");
     fixture
         .records()
-        .put_reboot(&id("m2"), &RebootRecord::new(since, "b".into(), "kernel".into()))
+        .put_reboot_record(&id("m2"), &RebootRecord::new(since, "b".into(), "kernel".into()))
         .await
         .expect("a record");
     server.grant_reboot(&caller("m2")).await.expect_err("its rebootd is rebooting it");

@@ -150,7 +150,7 @@ async fn restarted_coordinator_resumes_any_phase() {
             lock.acquire(&id).await.expect("a free lock");
         }
         let holder = RebootRecord { request_index, ..reboot_in_phase(phase) };
-        records.put_reboot(&id, &holder).await.expect("a record");
+        records.put_reboot_record(&id, &holder).await.expect("a record");
         fixture.start_rebootd(settings());
         let free = fixture.until("free", |overview| overview.machines.is_empty()).await;
         assert_eq!(free.free_slots, 1, "{phase}");
@@ -168,7 +168,7 @@ async fn reboot_can_be_cancelled_during_final_quorum_check() {
     fixture.request_reboot().await;
     let holder =
         RebootRecord { triggers: vec![trigger_fingerprint()], ..reboot_in_phase(RebootPhase::Leaving) };
-    records.put_reboot(&id, &holder).await.expect("a record");
+    records.put_reboot_record(&id, &holder).await.expect("a record");
     fixture.start_rebootd(RebootdSettings { keep_quorum: true, ..settings() });
     let seen = fixture.until("waiting", has_blocked_reboot).await;
     assert_eq!((seen.machines[0].phase.as_str(), seen.free_slots), ("leaving", 0));
@@ -187,7 +187,7 @@ async fn lock_lost_before_shutdown_is_awaited_again() {
     let id = fixture.machine.id.clone();
     fixture.lock().acquire(&id).await.expect("a free lock");
     fixture.request_reboot().await;
-    fixture.records().put_reboot(&id, &reboot_in_phase(RebootPhase::Leaving)).await.expect("a record");
+    fixture.records().put_reboot_record(&id, &reboot_in_phase(RebootPhase::Leaving)).await.expect("a record");
     *fixture.machine.lock_to_lose.lock().expect("the lock") = Some(fixture.lock());
     fixture.start_rebootd(settings());
     let waits = |overview: &RebootGroupStatus| {
@@ -202,7 +202,7 @@ async fn shutdown_in_progress_continues_without_request() {
     let Some(mut fixture) = RebootFixture::start() else { return };
     let id = fixture.machine.id.clone();
     fixture.lock().acquire(&id).await.expect("a free lock");
-    fixture.records().put_reboot(&id, &reboot_in_phase(RebootPhase::Leaving)).await.expect("a record");
+    fixture.records().put_reboot_record(&id, &reboot_in_phase(RebootPhase::Leaving)).await.expect("a record");
     // Simulate a previous coordinator that already requested the shutdown.
     fixture.machine.set_system_state("stopping");
     fixture.start_rebootd(settings());
@@ -375,7 +375,10 @@ async fn group_change_cleans_up_old_group() {
     tokio::time::timeout(WAIT_TIMEOUT, look()).await.expect("rebootd registers");
     fixture.tasks.shutdown().await;
     lock.acquire(&fixture.machine.id).await.expect("a free lock");
-    records.put_reboot(&fixture.machine.id, &reboot_in_phase(RebootPhase::Draining)).await.expect("a record");
+    records
+        .put_reboot_record(&fixture.machine.id, &reboot_in_phase(RebootPhase::Draining))
+        .await
+        .expect("a record");
     let request = RebootRequest { reason: "kernel".into(), ..RebootRequest::default() };
     records.put_request(&fixture.machine.id, &request).await.expect("a request");
     fixture.start_rebootd(settings());
@@ -387,7 +390,7 @@ async fn group_change_cleans_up_old_group() {
     fixture.until_done(2).await;
     assert_eq!(lock.read().await.expect("the lock").semaphore.free_slots(), 1);
     assert!(records.list_rebootd_infos().await.expect("the members").is_empty());
-    assert!(records.list_reboots().await.expect("the records").is_empty());
+    assert!(records.list_reboot_records().await.expect("the records").is_empty());
 }
 
 #[tokio::test]
@@ -399,7 +402,10 @@ async fn reboot_finishes_in_its_original_group() {
         RebootRecords::new(fixture.client.clone(), old.clone()),
     );
     lock.acquire(&fixture.machine.id).await.expect("a free lock");
-    records.put_reboot(&fixture.machine.id, &reboot_in_phase(RebootPhase::Checking)).await.expect("a record");
+    records
+        .put_reboot_record(&fixture.machine.id, &reboot_in_phase(RebootPhase::Checking))
+        .await
+        .expect("a record");
     let coordinator = |settings| {
         RebootCoordinator::new(
             fixture.client.clone(),
@@ -551,7 +557,7 @@ async fn schedule_triggers_once_and_ignores_past_occurrences() {
 
     // A new daily schedule does not trigger for past occurrences, even after a long uptime.
     fixture.tasks.abort_all();
-    *fixture.machine.up_since.lock().expect("the time") = Timestamp::UNIX_EPOCH;
+    *fixture.machine.userspace_start_time.lock().expect("the time") = Timestamp::UNIX_EPOCH;
     let (an_hour_ago, day) = (Timestamp::now() - Duration::from_secs(3600), Duration::from_secs(86_400));
     fixture.start_rebootd(scheduled(&an_hour_ago.strftime("*-*-* %H:%M:%S UTC").to_string()));
     let assignment_key = async || {
@@ -713,7 +719,7 @@ async fn stuck_machine_stops_rollout() {
         blocked_by: Some("it is sick".into()),
         ..reboot_in_phase(RebootPhase::Checking)
     };
-    fixture.records().put_reboot(&id("sick"), &sick).await.expect("a record");
+    fixture.records().put_reboot_record(&id("sick"), &sick).await.expect("a record");
     fixture.start_rebootd(settings());
     fixture.request_reboot().await;
     wait_until_blocked(&fixture, "waiting-for-lock", "the rollout has stopped at sick: it is sick").await;
@@ -770,14 +776,14 @@ async fn duplicate_coordinator_leaves_state_and_lock_untouched() {
         r#"{"since":"2026-01-31T12:00:00Z","boot_id":"another","reason":"kernel","phase":"checking"}"#,
     )
     .expect("a record");
-    let written = records.put_reboot(&machine.id, &holder).await.expect("the record");
+    let written = records.put_reboot_record(&machine.id, &holder).await.expect("the record");
     fixture.request_reboot().await;
 
     let second =
         RebootCoordinator::new(fixture.client.clone(), Boot(machine.clone()), machine.id.clone(), settings());
     let ended = tokio::time::timeout(WAIT_TIMEOUT, second.run()).await.expect("completion");
     assert!(matches!(ended, Err(RebootError::Duplicate(_))), "{ended:?}");
-    assert_eq!(records.read_reboot(&machine.id).await.expect("the record"), Some((holder, written)));
+    assert_eq!(records.read_reboot_record(&machine.id).await.expect("the record"), Some((holder, written)));
     assert!(lock.read().await.expect("the lock").semaphore.is_held_by(&machine.id));
     assert!(records.read_request(&machine.id).await.expect("the request").0.is_some());
     let note =
@@ -893,7 +899,11 @@ async fn unlock_warns_if_machine_is_already_shutting_down() {
     register_other_boot(&fixture.client, "m1", 60).await;
     for (phase, late) in [(RebootPhase::Leaving, true), (RebootPhase::Draining, false)] {
         fixture.lock().acquire(&fixture.machine.id).await.expect("a free lock");
-        fixture.records().put_reboot(&fixture.machine.id, &reboot_in_phase(phase)).await.expect("a record");
+        fixture
+            .records()
+            .put_reboot_record(&fixture.machine.id, &reboot_in_phase(phase))
+            .await
+            .expect("a record");
         let (code, output) = run_reboot_cli(&fixture, &["unlock", "m1"]);
         assert_eq!(
             (code, output.contains("it will reboot without the lock")),
@@ -984,7 +994,7 @@ async fn record_rewrite_during_slow_shutdown_keeps_priority() {
         request_reboot(&client, &machine.id).await;
         lock.acquire(&machine.id).await.expect("a slot");
         records
-            .put_reboot(
+            .put_reboot_record(
                 &machine.id,
                 &RebootRecord { store_member_id: member, ..reboot_in_phase(RebootPhase::Leaving) },
             )
@@ -1016,7 +1026,7 @@ async fn record_rewrite_during_slow_shutdown_keeps_priority() {
     .await;
     assert_eq!(next.boots(), 1, "two of three members were down");
 
-    records.remove_reboot(&slow.id).await.expect("the record");
+    records.remove_reboot_record(&slow.id).await.expect("the record");
     lock.release(&slow.id).await.expect("the slot");
     until(&client, "rebooted in its turn", |_| next.boots() == 2).await;
 }
@@ -1073,7 +1083,7 @@ async fn an_aborted_reboot_runs_the_post_hooks_once() {
             fixture.lock().acquire(&m1).await.expect("a free lock");
         }
         records
-            .put_reboot(
+            .put_reboot_record(
                 &m1,
                 &RebootRecord { pre_hooks_started: true, ..reboot_in_phase(RebootPhase::Leaving) },
             )
@@ -1113,7 +1123,7 @@ async fn a_second_attempt_to_leave_records_the_userspace_start_again() {
     let (m1, records) = (id("m1"), fixture.records());
     fixture.request_reboot().await;
     records
-        .put_reboot(
+        .put_reboot_record(
             &m1,
             &RebootRecord {
                 method: Some(RebootMethod::Reboot),
@@ -1129,7 +1139,7 @@ async fn a_second_attempt_to_leave_records_the_userspace_start_again() {
         requested = tokio::time::timeout(WAIT_TIMEOUT, fixture.machine.shutdown.notified()) => requested.expect("a shutdown"),
     }
     assert_eq!(
-        records.read_reboot(&m1).await.expect("a read").expect("a record").0.userspace_started_at,
+        records.read_reboot_record(&m1).await.expect("a read").expect("a record").0.userspace_started_at,
         Some(1)
     );
 }
@@ -1256,7 +1266,7 @@ async fn an_aborted_reboot_stays_pending_if_a_post_hook_removes_its_sentinel() {
     std::fs::write(&sentinel, "").expect("the sentinel");
     *fixture.machine.removed_by_post_hook.lock().expect("the file") = Some(sentinel.clone());
     let unlocked = RebootRecord { pre_hooks_started: true, ..reboot_in_phase(RebootPhase::Draining) };
-    fixture.records().put_reboot(&id("m1"), &unlocked).await.expect("a record");
+    fixture.records().put_reboot_record(&id("m1"), &unlocked).await.expect("a record");
     fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..sentinel_settings(&sentinel) });
     fixture.until_done(2).await;
     assert_eq!(hook_runs(&fixture, "post-reboot.d"), 2);
@@ -1268,7 +1278,7 @@ async fn a_failed_undo_stops_the_rollout_after_an_earlier_unlock() {
     let hooks = hook_pair();
     fixture.machine.statuses.lock().expect("the statuses").insert("hook", 1);
     let unlocked = RebootRecord { pre_hooks_started: true, ..reboot_in_phase(RebootPhase::Draining) };
-    fixture.records().put_reboot(&id("m1"), &unlocked).await.expect("a record");
+    fixture.records().put_reboot_record(&id("m1"), &unlocked).await.expect("a record");
     fixture.start_rebootd(RebootdSettings { hooks_dir: hooks.path().into(), ..settings() });
     fixture.until("stopped", |seen| seen.machines.iter().any(|line| line.stuck)).await;
 }
@@ -1284,7 +1294,11 @@ async fn the_plan_calls_a_draining_machine_absent_only_if_it_had_an_agent() {
     let m1 = id("m1");
     put_value(&fixture, &muster::model::machine_info_key(&id("m2")), "{}").await;
     fixture.lock().acquire(&m1).await.expect("a free lock");
-    fixture.records().put_reboot(&m1, &reboot_in_phase(RebootPhase::Draining)).await.expect("a record");
+    fixture
+        .records()
+        .put_reboot_record(&m1, &reboot_in_phase(RebootPhase::Draining))
+        .await
+        .expect("a record");
     for has_agent in [false, true] {
         let info = serde_json::json!({ "hostname": "m1", "strategy": "lock", "has_agent": has_agent });
         put_value(&fixture, &RebootGroup::default().rebootd_info_key(&m1), &info.to_string()).await;

@@ -28,7 +28,7 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
         ..RebootRecord::new(RecordTime::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into())
     };
     for machine in &ahead {
-        records.put_reboot(machine, &queued).await.expect("a record");
+        records.put_reboot_record(machine, &queued).await.expect("a record");
     }
     let mut holder = id("operator");
     lock.acquire(&holder).await.expect("the slot");
@@ -56,7 +56,7 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
             lock.acquire(&machine).await.expect("the slot is left to the machine ahead");
             holder = machine.clone();
         }
-        records.remove_reboot(&machine).await.expect("no record");
+        records.remove_reboot_record(&machine).await.expect("no record");
     }
     assert_eq!((story.machine.boots(), listings.load(Ordering::SeqCst)), (1, 1));
     lock.release(&holder).await.expect("a free slot");

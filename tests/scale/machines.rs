@@ -230,7 +230,7 @@ impl RebootHost for FakeHost {
         Ok(1)
     }
 
-    async fn up_since(&self) -> Result<Timestamp, RebootError> {
+    async fn userspace_start_time(&self) -> Result<Timestamp, RebootError> {
         Ok(self.booted_at)
     }
 

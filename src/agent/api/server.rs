@@ -69,7 +69,7 @@ impl AgentApiServer {
 /// Returns the error callback for the retry loop that starts the API server. The callback logs each distinct error once
 /// and always requests another attempt.
 fn log_start_errors<E: std::error::Error>() -> impl Fn(E) -> Result<(), Infallible> {
-    let error_log = LogThrottle::once_until_reset();
+    let error_log = LogThrottle::log_once_until_reset();
     move |error| {
         let reason = format_error_chain(&error);
         if error_log.should_log(&reason).is_some() {

@@ -41,7 +41,7 @@ impl UnitDriver {
         });
         let written = self.install_units(writes.collect()).await;
         self.retry_triggers(&written);
-        self.retry_starts(self.units_with_resolved_dependency());
+        self.retry_unit_starts(self.units_with_resolved_dependency());
         self.remove_units(
             steps
                 .iter()
@@ -184,7 +184,7 @@ impl UnitDriver {
         self.context.files.set_unit_environment(&self.context.machine_id, &self.context.client.endpoints());
         for (unit, hash, generation, stop_within) in units {
             let Some(text) = self.fetched_unit_files.get(hash) else { continue };
-            match self.check_install_section(unit, text).await {
+            match self.should_enable_unit(unit, text).await {
                 Ok(needs_enable) => to_enable.extend(needs_enable.then_some(unit)),
                 Err((kind, problem)) => {
                     self.retry_later(unit.clone(), kind, problem);
@@ -299,7 +299,7 @@ impl UnitDriver {
     /// The state of each `OnPartition=stop` unit is read from systemd again, because a timer, path or socket may have
     /// just started the unit. A later start is impossible: such a unit needs the store's permission to start, and it is
     /// no longer assigned to this machine.
-    async fn filter_stopped_units(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
+    async fn keep_stopped_units(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         let is_guarded =
             |unit: &UnitName| self.managed.get(unit).is_some_and(|installed| installed.stop_within.is_some());
         let (guarded, mut stopped): (Vec<_>, Vec<_>) = units.into_iter().partition(is_guarded);
@@ -325,7 +325,7 @@ impl UnitDriver {
 
     /// Removes the files of stopped units.
     async fn remove_units(&mut self, units: Vec<UnitName>) {
-        let units = self.filter_stopped_units(units).await;
+        let units = self.keep_stopped_units(units).await;
         if units.is_empty() {
             return;
         }

@@ -7,7 +7,7 @@ use super::problems::ProblemKind;
 use crate::agent::{facts, host_units};
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
-use crate::model::reserved_units::reserved_reason;
+use crate::model::reserved_units::reserved_name_reason;
 use crate::model::specifiers::{HostSpecifiers, install_section_units};
 use crate::model::unitfile;
 use crate::systemd::BusError;
@@ -15,7 +15,7 @@ use crate::systemd::BusError;
 impl UnitDriver {
     /// Validates the `[Install]` section and returns whether `unit` must be enabled. The error explains why this machine
     /// cannot enable the unit.
-    pub(super) async fn check_install_section(
+    pub(super) async fn should_enable_unit(
         &self,
         unit: &UnitName,
         text: &str,
@@ -56,7 +56,7 @@ impl UnitDriver {
             // Resolve symlinks fully, to recognize an alias that was created when this same unit was enabled earlier.
             let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
             let host_file = files.find_local_unit_files(&alias, &directories).into_iter().find(is_foreign);
-            if let Some(reason) = reserved_reason(&alias).or(host_file) {
+            if let Some(reason) = reserved_name_reason(&alias).or(host_file) {
                 return Err(refusal(format!("Alias={alias}: the name belongs to a local unit ({reason})")));
             }
         }

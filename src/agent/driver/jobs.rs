@@ -166,7 +166,7 @@ impl UnitDriver {
             };
             let ended =
                 JobReport { result, reload_failed, queued: has_queued.load(Ordering::Relaxed), duration: began.elapsed() };
-            if is_guarded && failed_exec_condition(&systemd, &unit).await {
+            if is_guarded && has_exec_condition_failed(&systemd, &unit).await {
                 let problem =
                     format!("its start check or another ExecCondition= failed; see muster unit logs {unit}");
                 return DriverTaskResult::Deferred { unit, problem };
@@ -329,7 +329,7 @@ impl UnitDriver {
 }
 
 /// Returns whether an `ExecCondition=` command prevented the unit from starting.
-async fn failed_exec_condition(systemd: &Systemd, unit: &UnitName) -> bool {
+async fn has_exec_condition_failed(systemd: &Systemd, unit: &UnitName) -> bool {
     let status = systemd.status(std::slice::from_ref(unit)).await;
     status.is_ok_and(|status| status.iter().any(|status| status.result == "exec-condition"))
 }

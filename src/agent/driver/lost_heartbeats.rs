@@ -19,7 +19,7 @@ pub struct LostHeartbeat {
     pub since: RecordTime,
 }
 
-pub async fn lost_heartbeats_changed(losses: &mut watch::Receiver<LostHeartbeats>) {
+pub async fn wait_for_heartbeat_losses(losses: &mut watch::Receiver<LostHeartbeats>) {
     if losses.changed().await.is_err() {
         // The sender is gone: the agent is shutting down.
         std::future::pending::<()>().await;

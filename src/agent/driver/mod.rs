@@ -43,7 +43,7 @@ use crate::agent::presence::UnitStates;
 use crate::agent::saved_units::SavedUnits;
 use crate::agent::start_permission::clean_up_placeholder_states;
 use crate::agent::steps::UnitAssignment;
-use lost_heartbeats::lost_heartbeats_changed;
+use lost_heartbeats::wait_for_heartbeat_losses;
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
 use jobs::{DriverTaskResult, RunningJob};
@@ -177,9 +177,9 @@ impl UnitDriver {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.context.assignments.changed() => {}
-                () = self.pending_moves.next_completed() => {}
+                () = self.pending_moves.wait_for_completed_move() => {}
                 () = self.context.id_claim.changed() => {}
-                () = lost_heartbeats_changed(&mut self.context.lost_heartbeats) => {}
+                () = wait_for_heartbeat_losses(&mut self.context.lost_heartbeats) => {}
                 change = self.changes.recv() => self.handle_unit_change(change),
                 Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_task_result(outcome),
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
@@ -311,8 +311,8 @@ impl UnitDriver {
                 None
             }
             Err(error) => {
-                static STATUS_LOG: LogThrottle = LogThrottle::new();
-                if let Some(suppressed) = STATUS_LOG.should_log(&()) {
+                static STATUS_LOG_THROTTLE: LogThrottle = LogThrottle::new();
+                if let Some(suppressed) = STATUS_LOG_THROTTLE.should_log(&()) {
                     tracing::warn!(
                         error = %format_error_chain(&error), repeats = suppressed,
                         "cannot read unit states from systemd; retrying"

@@ -68,12 +68,12 @@ impl UnitDriver {
         };
         let triggers = self.managed.keys().filter(|unit| trigger::is_trigger(unit));
         let triggers: Vec<UnitName> = triggers.filter(should_retry).cloned().collect();
-        self.retry_starts(triggers);
+        self.retry_unit_starts(triggers);
     }
 
     /// Schedules a daemon-reload and another start attempt for `units`. To do so, marks each unit's start request as not
     /// yet handled.
-    pub(super) fn retry_starts(&mut self, units: Vec<UnitName>) {
+    pub(super) fn retry_unit_starts(&mut self, units: Vec<UnitName>) {
         for unit in units {
             if let Err(error) = self.context.files.remove_completed_request(&unit) {
                 self.defer_unit(unit, format_error_chain(&error));

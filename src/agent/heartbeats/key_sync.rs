@@ -126,7 +126,7 @@ impl HeartbeatKeys {
     }
 
     /// Records that a write failed because its key does not exist.
-    pub fn record_missing(&mut self, write: &WriteOp) {
+    pub fn record_missing_key(&mut self, write: &WriteOp) {
         let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
         self.known.remove(key);
     }
@@ -213,7 +213,7 @@ mod tests {
         let wanted = BTreeMap::from([("k".to_string(), entry(UnitHealth::Healthy, "a", true))]);
         keys.plan_writes(&wanted, LATER).iter().for_each(|write| keys.record_write(write, Duration::ZERO));
         let refresh = keys.plan_writes(&wanted, LATER);
-        keys.record_missing(&refresh[0]);
+        keys.record_missing_key(&refresh[0]);
         assert!(
             matches!(&keys.plan_writes(&wanted, LATER)[..], [WriteOp::Put(_, options)] if options.value.is_some())
         );

@@ -149,7 +149,11 @@ impl UnitHeartbeatSender {
 
     /// Reports the units that have been unhealthy for so long that their heartbeat counts as lost. Returns the time
     /// until the next check.
-    fn detect_lost_heartbeats(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
+    fn report_losses_and_get_delay(
+        &mut self,
+        states: &UnitStates,
+        heartbeats: &mut UnitHeartbeats,
+    ) -> Duration {
         let timeout = |(unit, state): (&UnitName, &UnitState)| {
             let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
             let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
@@ -387,7 +391,7 @@ impl UnitHeartbeatSender {
             match outcome {
                 Ok(_) => keys.record_write(write, now),
                 Err(error) if error.is_not_found() => {
-                    keys.record_missing(write);
+                    keys.record_missing_key(write);
                     all_written = false;
                 }
                 Err(error) => {
@@ -435,7 +439,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             }
             wanted.insert(key, entry);
         }
-        let next = Instant::now() + interval.min(sender.detect_lost_heartbeats(&states, heartbeats));
+        let next = Instant::now() + interval.min(sender.report_losses_and_get_delay(&states, heartbeats));
         // Send no requests while this machine does not own its machine id. Each retry then only checks the ownership
         // again.
         let is_valid = sender.id_claim.is_valid();

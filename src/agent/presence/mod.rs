@@ -188,7 +188,7 @@ impl MachinePresence {
     /// machine owns it, reuses the directory.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
-        let outage_log = LogThrottle::once_until_reset();
+        let outage_log = LogThrottle::log_once_until_reset();
         loop {
             match self.try_register().await? {
                 Ok(registration) => return Ok(registration),

@@ -41,7 +41,7 @@ impl PresenceRefresher {
         // Counted from when the last refresh was sent, so that latency is not added to the interval.
         let mut refresh_at = *self.valid_until.borrow() - (self.ttl - self.ttl / 3);
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
-        let outage_log = LogThrottle::once_until_reset();
+        let outage_log = LogThrottle::log_once_until_reset();
         loop {
             sleep_until(refresh_at).await;
             let sent = Instant::now();

@@ -13,7 +13,7 @@ use crate::client::{Client, ClientError, PutOptions};
 use crate::clock::wall_time;
 use crate::enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, FirstMemberConfig, GeneratedConfig, LocalCertificate,
-    MachineRole, check_config_unedited, is_store_local_only,
+    MachineRole, has_unedited_config, is_store_local_only,
 };
 use crate::ids::AdmissionId;
 use crate::model::certificate::{self, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState};
@@ -129,7 +129,7 @@ fn create_missing_files(
     now: Timestamp,
 ) -> Result<bool, Failure> {
     let to_failure = |error: EnrollmentError| Failure::new(error);
-    let has_config = check_config_unedited(directory).map_err(to_failure)?;
+    let has_config = has_unedited_config(directory).map_err(to_failure)?;
     if has_config && directory.read(EnrollmentFile::Authority).map_err(to_failure)?.is_none() {
         return Err(Failure::new(format!(
             "{} is left over from another cluster: run `muster leave --force` to clean up",

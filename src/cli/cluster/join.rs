@@ -15,7 +15,7 @@ use crate::cli::{Context, Failure, block_on, install, machine_id};
 use crate::client::ClientError;
 use crate::clock::wall_time;
 use crate::enrollment::{
-    EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, check_config_unedited,
+    EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config,
     insecure_client_settings, update_endpoints,
 };
 use crate::model::RecordTime;
@@ -62,7 +62,7 @@ impl Join {
         install::offer_install_if_missing()?;
         machine_id::require_unchanged_machine_id()?;
         let directory = EnrollmentDir::system()?;
-        let configured = check_config_unedited(&directory)?;
+        let configured = has_unedited_config(&directory)?;
         block_on(async {
             let services = LocalServices::connect().await?;
             let is_new = obtain_certificates(&directory, &host, &advertised_host, &token).await?;

@@ -19,7 +19,7 @@ use crate::cli::unit::{drain, set_machine_leaving};
 use crate::cli::{Context, Failure, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, MemberInfo};
 use crate::config::{AgentFragment, AgentSettings, StoreFragment, StoreSettings};
-use crate::enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, check_config_unedited};
+use crate::enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, has_unedited_config};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::reboot::cleanup;
@@ -61,7 +61,7 @@ impl Leave {
     pub fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
         let directory = EnrollmentDir::system()?;
-        let is_configured = check_config_unedited(&directory)?;
+        let is_configured = has_unedited_config(&directory)?;
         let has = |file| directory.has_file(file).map_err(Failure::new);
         if directory.is_unused()? {
             return remove_partial_join(&directory);
@@ -117,7 +117,7 @@ impl Leave {
             let node = node.as_ref().zip(member);
             let should_drain = !self.keep_units && !removed;
             if let Err(failure) = self.drain_and_remove_member(&store, &host.id, should_drain, node).await {
-                cancel_leaving(&store, &host.id).await;
+                cancel_cluster_leave(&store, &host.id).await;
                 return Err(failure);
             }
             self.stop_services(&services, &agent).await?;
@@ -258,7 +258,7 @@ async fn remove_local_state(
 }
 
 /// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.
-async fn cancel_leaving(store: &Client, id: &MachineId) {
+async fn cancel_cluster_leave(store: &Client, id: &MachineId) {
     if let Err(failure) = set_machine_leaving(store, id, false).await {
         progress!(
             "cannot cancel the drain: {}; no units are placed on this machine until you run `systemctl restart \

@@ -50,7 +50,7 @@ pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
         }
         Ok(members) => members,
         Err(error) => {
-            let failure = context.with_hint(crate::cli::Failure::new(error));
+            let failure = context.add_hint_to_failure(crate::cli::Failure::new(error));
             let message = failure.message.lines().next().unwrap_or_default().to_string();
             return vec![Finding::failed(
                 "store",

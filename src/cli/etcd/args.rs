@@ -54,7 +54,7 @@ pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartErr
     let mut rest = arguments;
     loop {
         let GoFlag { definition: flag, name, value: text } =
-            match take_flag(&mut rest, flags::find_etcd_flag, |flag| flag.is_switch()) {
+            match take_flag(&mut rest, flags::find_etcd_flag, |flag| flag.is_boolean_flag()) {
                 Ok(Some(flag)) => flag,
                 Ok(None) => break,
                 Err(error) if error.is_help_request() => return Ok(EtcdInvocation::Help),
@@ -63,7 +63,7 @@ pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartErr
         let text = parse_value(flag, text).map_err(|reason| {
             // Go uses a different message for boolean flags.
             let (kind, flag_prefix) =
-                if flag.is_switch() { ("boolean value", "") } else { ("value", "flag ") };
+                if flag.is_boolean_flag() { ("boolean value", "") } else { ("value", "flag ") };
             EtcdStartError::usage(format!("invalid {kind} \"{text}\" for {flag_prefix}-{name}: {reason}"))
         })?;
         settings.retain(|earlier| earlier.flag.name != flag.name);

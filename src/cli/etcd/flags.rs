@@ -45,7 +45,7 @@ pub(super) enum FlagHandling {
 
 impl EtcdFlag {
     /// Returns whether the flag is boolean and needs no value.
-    pub fn is_switch(&self) -> bool {
+    pub fn is_boolean_flag(&self) -> bool {
         matches!(self.kind, Switch(_))
     }
 }
@@ -444,7 +444,7 @@ mod tests {
 
     #[test]
     fn restricted_switches_allow_exactly_one_value() {
-        for flag in flags_by_heading().flat_map(|(_, flags)| flags).filter(|flag| flag.is_switch()) {
+        for flag in flags_by_heading().flat_map(|(_, flags)| flags).filter(|flag| flag.is_boolean_flag()) {
             if let Restricted(values, _) = flag.handling {
                 assert!(values.len() == 1, "{}: {values:?}", flag.name);
             }

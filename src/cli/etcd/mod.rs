@@ -14,7 +14,9 @@ use tracing::level_filters::LevelFilter;
 
 use super::logging::{self, LogOutput};
 use super::{Failure, store};
-use crate::config::{SettingAssignment, StoreFragment, StoreSettings, key_of_variable, section_from_strings};
+use crate::config::{
+    SettingAssignment, StoreFragment, StoreSettings, section_from_strings, setting_key_for_env_var,
+};
 use crate::store::http::ETCD_VERSION;
 use args::{FlagSetting, FlagSource};
 use flags::{EtcdFlag, FlagHandling};
@@ -137,7 +139,7 @@ impl EtcdStartOptions {
 /// features for which etcd has no flag.
 fn settings_from_muster_env(environment: &[(String, String)]) -> Vec<SettingAssignment> {
     let to_assignment = |(name, text): &(String, String)| {
-        let key = key_of_variable::<StoreFragment>(name)?;
+        let key = setting_key_for_env_var::<StoreFragment>(name)?;
         Some(SettingAssignment { origin: format!("environment variable {name}"), key, text: text.clone() })
     };
     environment.iter().filter_map(to_assignment).collect()
@@ -153,7 +155,7 @@ fn require_supported_value(
     if text.is_empty() || values.contains(&text) {
         return Ok(());
     }
-    let quoted_value = if flag.is_switch() { String::new() } else { format!(" \"{text}\"") };
+    let quoted_value = if flag.is_boolean_flag() { String::new() } else { format!(" \"{text}\"") };
     Err(EtcdStartError::with_etcd_prefix(format!("{source}{quoted_value} is not supported: {reason}")))
 }
 

@@ -23,7 +23,7 @@ use context::EtcdctlContext;
 use flags::{EtcdctlArgs, EtcdctlFlag, ParseFlagsError};
 
 const USAGE_EXIT_STATUS: u8 = 1;
-const UNKNOWN_COMMAND_STATUS: u8 = 3;
+const UNKNOWN_COMMAND_EXIT_STATUS: u8 = 3;
 
 /// Entry point of `etcdctl`. Returns etcdctl's exit statuses.
 pub(super) fn main() -> ExitCode {
@@ -103,7 +103,7 @@ fn print_help(
         Some(command) => out!("{}", help::render_topic_page(&format!("{parent_path} {name}"), command)),
         None => {
             errln!("No help topic for '{name}'");
-            return Err(Failure::with_code(UNKNOWN_COMMAND_STATUS, ""));
+            return Err(Failure::with_code(UNKNOWN_COMMAND_EXIT_STATUS, ""));
         }
     }
     Ok(())

@@ -49,7 +49,7 @@ async fn create_missing_units(
     for (index, (argument, name)) in arguments.iter().zip(&units).enumerate() {
         create_or_replace_unit(fleet, argument, name, args.is_flag_set("replace"))
             .await
-            .map_err(with_unprocessed_units(&units, index))
+            .map_err(remaining_units_error_mapper(&units, index))
             .map_err(add_context)?;
     }
     Ok(units)
@@ -57,7 +57,7 @@ async fn create_missing_units(
 
 /// Returns a function for `map_err` that adds the names of the units not yet processed, `units[index..]`, to an error
 /// message. The message stays unchanged if `units` has only one element.
-fn with_unprocessed_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
+fn remaining_units_error_mapper(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     move |failure| {
         if units.len() < 2 {
             return failure;
@@ -140,7 +140,8 @@ async fn set_desired_state(
 ) -> Result<Vec<UnitName>, Failure> {
     let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
-        let Some(unit) = fleet.fetch_unit(name).await.map_err(with_unprocessed_units(units, index))? else {
+        let Some(unit) = fleet.fetch_unit(name).await.map_err(remaining_units_error_mapper(units, index))?
+        else {
             return Err(Failure::new(format!("unit {name} no longer exists")));
         };
         // `load` must not stop a launched unit.
@@ -151,7 +152,7 @@ async fn set_desired_state(
             fleet
                 .put_unit(name, &json!({ "name": name, "desiredState": desired }))
                 .await
-                .map_err(with_unprocessed_units(units, index))?;
+                .map_err(remaining_units_error_mapper(units, index))?;
         } else if unit.current_state.as_deref() == Some(desired) {
             continue;
         }
@@ -264,7 +265,7 @@ pub(super) async fn destroy_units(fleet: &FleetClient, arguments: &[String]) -> 
         fleet
             .request(hyper::Method::DELETE, &path, None)
             .await
-            .map_err(with_unprocessed_units(&units, index))
+            .map_err(remaining_units_error_mapper(&units, index))
             .map_err(|error| Failure::new(format!("Error destroying units: {}", error.message)))?;
         outln!("Destroyed {name}");
     }

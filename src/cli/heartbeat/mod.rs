@@ -152,7 +152,7 @@ impl HeartbeatArgs {
 }
 
 impl Args {
-    pub(super) fn is_ls(&self) -> bool {
+    pub(super) fn is_list_command(&self) -> bool {
         matches!(self.action, Some(HeartbeatSubcommand::Ls(_)))
     }
 }

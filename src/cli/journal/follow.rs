@@ -107,7 +107,7 @@ impl JournalFollowers {
 
     /// Stops following a machine's journal. Returns the events already buffered from all machines, followed by the
     /// unread entries of this machine.
-    pub async fn stop_and_drain(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
+    pub async fn stop_and_drain_events(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
         self.tasks_by_machine.remove(machine);
         let mut rest = Vec::new();
         while let Ok(event) = self.receiver.try_recv() {

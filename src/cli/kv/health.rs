@@ -9,7 +9,7 @@ use super::output::{KvOutput, STORE_ERROR_STATUS};
 use crate::cli::Failure;
 use crate::client::{Client, ClientError, FailedAttempt, MemberInfo};
 
-const UNHEALTHY_STATUS: u8 = 5;
+const UNHEALTHY_EXIT_STATUS: u8 = 5;
 /// Interval between checks with `--forever`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -72,7 +72,7 @@ async fn run_health_checks(
             return if overall_state == "healthy" {
                 Ok(())
             } else {
-                Err(Failure::with_code(UNHEALTHY_STATUS, ""))
+                Err(Failure::with_code(UNHEALTHY_EXIT_STATUS, ""))
             };
         }
         output.print_text_or_json("\nnext check after 10 second...\n\n", &())?;

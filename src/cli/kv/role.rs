@@ -193,7 +193,7 @@ async fn set_up_builtin_roles(
 ) -> Result<(), Failure> {
     let lookup = MachineLookup::load(client, []).await?;
     let machines: Vec<MachineId> = if machine_names.is_empty() {
-        lookup.present_ids().cloned().collect()
+        lookup.present_machine_ids().cloned().collect()
     } else {
         machine_names.iter().map(|text| lookup.find_or_parse_id(text)).collect::<Result<_, _>>()?
     };

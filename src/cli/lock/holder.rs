@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::{LOCK_NOT_HELD_STATUS, LockRequest};
+use super::{LOCK_NOT_HELD_EXIT_STATUS, LockRequest};
 use crate::cli::failure::propagate_exit_status;
 use crate::cli::terminal::foreground::ForegroundGroup;
 use crate::cli::terminal::signals::ShutdownSignals;
@@ -92,7 +92,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
     let outcome = match run_command_under_lock(request, token, &mut session, &mut signals).await {
         Ok(None) => {
             return Err(Failure::with_code(
-                LOCK_NOT_HELD_STATUS,
+                LOCK_NOT_HELD_EXIT_STATUS,
                 "the lock was lost; the command was terminated",
             ));
         }
@@ -124,7 +124,7 @@ pub(in crate::cli) fn new_lock_ticket(slots: u32, value: Option<String>) -> Resu
 
 fn to_failure(error: LockSessionError) -> Failure {
     Failure::with_code(
-        if matches!(error, LockSessionError::Timeout) { LOCK_NOT_HELD_STATUS } else { 1 },
+        if matches!(error, LockSessionError::Timeout) { LOCK_NOT_HELD_EXIT_STATUS } else { 1 },
         error.to_string(),
     )
 }
@@ -149,7 +149,7 @@ async fn run_command_under_lock(
         .map_err(|error| Failure::with_code(127, format!("cannot run {}: {error}", argv[0].display())))?;
     let group = ProcessGroup::from_child(&child);
     // Move the command to the foreground so that it gets terminal input and Ctrl-C.
-    let foreground = group.0.and_then(ForegroundGroup::give_terminal_to);
+    let foreground = group.0.and_then(ForegroundGroup::give_terminal_to_group);
     let resume_loop = async {
         match &foreground {
             Some(foreground) => foreground.resume_when_stopped().await,

@@ -14,7 +14,7 @@ use clap::Subcommand;
 use super::{Context, Failure};
 
 /// Exit status if the lock was not acquired in time or was lost (sysexits.h: `EX_TEMPFAIL`).
-const LOCK_NOT_HELD_STATUS: u8 = 75;
+const LOCK_NOT_HELD_EXIT_STATUS: u8 = 75;
 /// Smallest allowed `--ttl` of a lock. Timeouts are derived as fractions of the TTL. With a smaller TTL, they would be
 /// too short for a Raft election or for systemd to stop the command.
 const MIN_TTL: Duration = Duration::from_secs(15);

@@ -19,7 +19,7 @@ use crate::model::machine::{self, MachineInfo, MachineSettings, RefusedMachineRe
 
 /// Text in the NOTE column of `muster machine ls` for an offline machine. [`needs_attention`] searches rows for this
 /// text.
-const ABSENT_NOTE: &str = "absent";
+const ABSENT_MACHINE_NOTE: &str = "absent";
 const AGENT_STOPPED_NOTE: &str = "agent stopped";
 const DUPLICATE_ID_NOTE: &str = "has the same machine-id and was refused";
 
@@ -158,7 +158,9 @@ fn render_machine_table(view: &ClusterView) -> String {
 /// Returns whether a row of `muster machine ls` shows an offline machine, a stopped agent or a duplicate machine ID.
 pub(super) fn needs_attention(row: &[String]) -> bool {
     row.last().is_some_and(|note| {
-        [ABSENT_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_ID_NOTE].iter().any(|marker| note.contains(marker))
+        [ABSENT_MACHINE_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_ID_NOTE]
+            .iter()
+            .any(|marker| note.contains(marker))
     })
 }
 
@@ -194,8 +196,11 @@ fn absent_machine_row(
     extended: bool,
 ) -> Vec<String> {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
-    let note =
-        [ABSENT_NOTE].into_iter().chain(cordon_and_drain_labels(&settings)).collect::<Vec<_>>().join(", ");
+    let note = [ABSENT_MACHINE_NOTE]
+        .into_iter()
+        .chain(cordon_and_drain_labels(&settings))
+        .collect::<Vec<_>>()
+        .join(", ");
     let [addresses, metadata, units, since] = Default::default();
     vec![id_cell(id, extended), hostname.unwrap_or_default().into(), addresses, metadata, units, since, note]
 }

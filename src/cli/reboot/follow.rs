@@ -21,7 +21,7 @@ use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus, is_queued}
 use crate::reboot::records::RebootRecords;
 
 /// Exit status if a machine stays unhealthy after its reboot.
-const ROLLOUT_STOPPED_STATUS: u8 = 2;
+const ROLLOUT_STOPPED_EXIT_STATUS: u8 = 2;
 /// How far ahead to forecast the end of a rollout.
 const FORECAST_HORIZON: Duration = Duration::from_secs(31 * 86_400);
 
@@ -127,7 +127,7 @@ impl RebootWatch {
     ) -> Result<Self, RebootError> {
         let records = RebootRecords::new(client.clone(), group.clone());
         let index = fetch_store_index(client).await?;
-        let reboots = records.list_reboots().await?;
+        let reboots = records.list_reboot_records().await?;
         let tracker = |id: MachineId| (id, RebootTracker { in_progress: true, ..RebootTracker::default() });
         Ok(Self {
             client: client.clone(),
@@ -147,7 +147,7 @@ impl RebootWatch {
     pub(super) async fn wait_for_pending_reboots(mut self, lookup: &MachineLookup) -> Result<(), Failure> {
         // Read the reboot records before the requests. rebootd deletes them in the opposite order, so a reboot that
         // finishes between the two reads is not mistaken for a cancelled one.
-        let reboots = with_retries(async || self.records.list_reboots().await).await?;
+        let reboots = with_retries(async || self.records.list_reboot_records().await).await?;
         let requests = with_retries(async || self.records.list_requests().await).await?;
         let mut request_indexes: BTreeMap<MachineId, u64> =
             requests.into_iter().map(|(id, (_, index))| (id, index)).collect();
@@ -190,7 +190,7 @@ impl RebootWatch {
                     .unwrap_or_default();
                 let reason =
                     format!("the rollout has stopped at {}: {reason}", lookup.display_name(&status.machine));
-                return Err(Failure::with_code(ROLLOUT_STOPPED_STATUS, reason));
+                return Err(Failure::with_code(ROLLOUT_STOPPED_EXIT_STATUS, reason));
             }
             if self.trackers.values().all(|tracker| tracker.outcome.is_some()) {
                 return require_all_rebooted(&self.trackers, lookup);
@@ -236,7 +236,7 @@ impl RebootWatch {
         if has_stopped || self.trackers.values().all(|tracker| tracker.outcome.is_some()) {
             overview = with_retries(async || RebootGroupStatus::read(client, group).await).await?;
         }
-        let reboots = with_retries(async || records.list_reboots().await).await?;
+        let reboots = with_retries(async || records.list_reboot_records().await).await?;
         let is_open = |id: &MachineId| self.trackers.get(id).is_some_and(|it| it.outcome.is_none());
         let queue = overview.machines.iter().filter(|it| is_open(&it.machine) && is_queued(it, &reboots));
         let queue: Vec<MachineId> = queue.map(|it| it.machine.clone()).collect();
@@ -311,7 +311,8 @@ impl RebootWatch {
         let (client, records) = (&self.client, &self.records);
         let read_state = async || {
             let index = fetch_store_index(client).await?;
-            let (reboots, requests) = tokio::try_join!(records.list_reboots(), records.list_requests())?;
+            let (reboots, requests) =
+                tokio::try_join!(records.list_reboot_records(), records.list_requests())?;
             Ok((index, reboots, requests))
         };
         let (index, reboots, requests) = with_retries(read_state).await?;

@@ -59,7 +59,7 @@ impl RebootForecast {
         });
         let StoreTopology { max_members_down, store_members, absent_machines: absent } =
             read_topology(client, records, &mut candidates).await?;
-        let holders = records.list_reboots().await?;
+        let holders = records.list_reboot_records().await?;
         let mut down = absent.clone();
         // A machine that runs no agent is never registered. Count it as down only if its reboot record shows that it has
         // begun to shut down.

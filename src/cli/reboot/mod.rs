@@ -45,7 +45,7 @@ use crate::reboot::semaphore::{RebootSemaphore, SemaphoreChange};
      holds the lock and the store can keep its quorum without the machine."
 )]
 pub struct Args {
-    /// Group of machines that share one lock [default: default]
+    /// Group of machines that share one lock [default: this machine's group]
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
 
@@ -148,7 +148,7 @@ impl SelectedMachines {
             let id = this_machine::machine_id_or_local(None)?;
             let boot_id = facts::boot_id()?;
             let found = claim::read_registration(client, &id, &boot_id, false).await?;
-            BTreeSet::from([check_local_machine(&lookup, id, found.map(|found| found.owner))?])
+            BTreeSet::from([validate_local_machine_id(&lookup, id, found.map(|found| found.owner))?])
         } else {
             names.iter().map(|name| lookup.find(name)).collect::<Result<_, _>>()?
         };
@@ -162,10 +162,10 @@ impl SelectedMachines {
     }
 
     /// Selects all present machines that do not belong to another group. The group must exist.
-    async fn all_present(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
+    async fn all_present_in_group(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
         let lookup = load_machine_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;
-        let in_group = lookup.present_ids().filter(|id| !elsewhere.contains_key(*id));
+        let in_group = lookup.present_machine_ids().filter(|id| !elsewhere.contains_key(*id));
         let machines: BTreeSet<MachineId> = in_group.cloned().collect();
         if machines.is_empty() {
             return Err(Failure::new(format!("no machine of group {group} is present")));
@@ -201,7 +201,7 @@ async fn machines_in_other_groups(
 ///
 /// Fails if the ID is unknown to the cluster, because nothing would release the lock. Also fails if another machine,
 /// such as a clone, is registered with the same ID.
-fn check_local_machine(
+fn validate_local_machine_id(
     lookup: &MachineLookup,
     id: MachineId,
     owner: Option<PresenceOwner>,
@@ -259,7 +259,7 @@ async fn acquire_slot(
         Failure::new(format!("cannot take the reboot lock for {name}: {reason}"))
     })?;
     let already = if changed.outcome == SemaphoreChange::Unchanged { " already" } else { "" };
-    let record = records.read_reboot(id).await?.map(|(record, _)| record);
+    let record = records.read_reboot_record(id).await?.map(|(record, _)| record);
     if !already.is_empty() && record.is_some_and(|record| record.took_lock) {
         let reason = "the machine holds the lock for its own reboot and will release it afterwards; retry after the reboot";
         return Err(Failure::new(format!("cannot take the reboot lock for {name}: {reason}")));
@@ -283,9 +283,9 @@ async fn release_slot(
     let changed = lock.release(id).await.map_err(|error| failed(&error))?;
     // Read the record after releasing the lock. A machine that begins its shutdown phase after this read will notice
     // that it has lost the lock.
-    let record = records.read_reboot(id).await?;
+    let record = records.read_reboot_record(id).await?;
     // An absent machine cannot clean up its own reboot record.
-    let is_absent = !selected.lookup.present_ids().any(|present| present == id);
+    let is_absent = !selected.lookup.present_machine_ids().any(|present| present == id);
     if changed.outcome == SemaphoreChange::Unchanged && (record.is_none() || !is_absent) {
         return Err(failed(&"the machine does not hold the lock"));
     }
@@ -366,16 +366,16 @@ mod tests {
     fn local_machine_must_be_registered() {
         let (lookup, id): (_, MachineId) =
             (MachineLookup::default(), "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap());
-        let error = check_local_machine(&lookup, id.clone(), None).unwrap_err();
+        let error = validate_local_machine_id(&lookup, id.clone(), None).unwrap_err();
         assert_eq!(
             (error.code, error.message),
             (1, format!("this machine ({id}) is not registered; check that muster-agent is running"))
         );
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();
-        let lookup = MachineLookup::from_present([(&id, &info)]);
+        let lookup = MachineLookup::from_present_machines([(&id, &info)]);
         for owner in [None, Some(PresenceOwner::ThisBoot), Some(PresenceOwner::Unowned)] {
-            assert_eq!(check_local_machine(&lookup, id.clone(), owner).unwrap(), id);
+            assert_eq!(validate_local_machine_id(&lookup, id.clone(), owner).unwrap(), id);
         }
     }
 
@@ -384,9 +384,9 @@ mod tests {
         let id: MachineId = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
         let info: MachineInfo =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"another"}}"#)).unwrap();
-        let lookup = MachineLookup::from_present([(&id, &info)]);
-        let error =
-            check_local_machine(&lookup, id, Some(PresenceOwner::OtherBoot(Box::new(info)))).unwrap_err();
+        let lookup = MachineLookup::from_present_machines([(&id, &info)]);
+        let error = validate_local_machine_id(&lookup, id, Some(PresenceOwner::OtherBoot(Box::new(info))))
+            .unwrap_err();
         assert!(error.message.contains("is in use by m1 (boot id another)"), "{}", error.message);
     }
 }

@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(
             format_machine_table(
                 &held,
-                &MachineLookup::from_present([(&id, &info)]),
+                &MachineLookup::from_present_machines([(&id, &info)]),
                 at("2026-01-31T12:01:30Z")
             ),
             "MACHINE      LOCK  PHASE     AGE    REASON  BLOCKED BY                    NOTE\n\

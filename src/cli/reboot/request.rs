@@ -23,7 +23,7 @@ pub(super) struct Args {
     #[command(flatten)]
     whom: RebootTargetArgs,
 
-    /// Every machine that is present now
+    /// Every present machine of the group
     #[arg(long, conflicts_with = "machines")]
     all: bool,
 
@@ -57,7 +57,7 @@ pub(super) async fn request_reboots(
     output: Format,
 ) -> Result<(), Failure> {
     let selected = if args.all {
-        SelectedMachines::all_present(&client, &group).await?
+        SelectedMachines::all_present_in_group(&client, &group).await?
     } else {
         SelectedMachines::read(&client, &group, &args.whom.machines).await?
     };
@@ -123,7 +123,7 @@ pub(super) async fn cancel_reboots(
             continue;
         }
         records.remove_request(id, None).await?;
-        let record = records.read_reboot(id).await?.map(|(record, _)| record);
+        let record = records.read_reboot_record(id).await?.map(|(record, _)| record);
         // A machine also enters `releasing` after a cancellation. It has rebooted only if its shutdown time (`shutdown_started_at`) is
         // set.
         let phase = record

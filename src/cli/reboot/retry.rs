@@ -17,7 +17,7 @@ pub(super) const MAX_ACCESS_DENIED_ERRORS: usize = 5;
 pub(super) async fn with_retries<T>(
     operation: impl AsyncFn() -> Result<T, RebootError>,
 ) -> Result<T, Failure> {
-    let (mut refusals, error_log) = (0, LogThrottle::once_until_reset());
+    let (mut refusals, error_log) = (0, LogThrottle::log_once_until_reset());
     let on_error = |error: RebootError| {
         refusals += usize::from(matches!(&error, RebootError::Store { cause, .. } if cause.is_denied()));
         if refusals == MAX_ACCESS_DENIED_ERRORS || matches!(error, RebootError::NoGroup(_)) {

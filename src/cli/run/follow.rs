@@ -105,7 +105,7 @@ impl RunPrinter {
                 continue;
             }
             if started.contains(machine) && !execution.boot_id.is_empty() {
-                for event in self.journal_followers.stop_and_drain(machine).await {
+                for event in self.journal_followers.stop_and_drain_events(machine).await {
                     self.handle_event(event, progress)?;
                 }
             } else if !execution.output_tail.is_empty() {

@@ -258,7 +258,7 @@ fn format_remaining_validity(expiry: i64, now: Timestamp) -> String {
 /// machine list.
 fn machine_lookup(report: &StatusReport) -> MachineLookup {
     match &report.cluster {
-        ReportPart::Read(cluster) => MachineLookup::from_present(&cluster.view.machines),
+        ReportPart::Read(cluster) => MachineLookup::from_present_machines(&cluster.view.machines),
         ReportPart::Missing { .. } => MachineLookup::default(),
     }
 }

@@ -15,7 +15,7 @@ pub(in crate::cli) struct ForegroundGroup(Pid);
 
 impl ForegroundGroup {
     /// Moves `group` to the foreground. Returns `None` unless standard input is a terminal that this process owns.
-    pub fn give_terminal_to(group: Pid) -> Option<Self> {
+    pub fn give_terminal_to_group(group: Pid) -> Option<Self> {
         let owns_terminal = stdin().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp());
         if !owns_terminal || tcsetpgrp(stdin(), group).is_err() {
             return None;

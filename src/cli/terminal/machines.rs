@@ -61,7 +61,9 @@ impl MachineLookup {
     }
 
     /// Builds a lookup from present machines that the caller has already loaded.
-    pub fn from_present<'a>(machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>) -> Self {
+    pub fn from_present_machines<'a>(
+        machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>,
+    ) -> Self {
         let known = |(id, info): (&MachineId, &MachineInfo)| KnownMachine {
             id: id.clone(),
             hostname: Some(info.hostname.clone()),
@@ -84,7 +86,7 @@ impl MachineLookup {
         if is_id { text.parse().map_err(Failure::new) } else { self.find(text) }
     }
 
-    pub fn present_ids(&self) -> impl Iterator<Item = &MachineId> {
+    pub fn present_machine_ids(&self) -> impl Iterator<Item = &MachineId> {
         self.present_machines.iter()
     }
 

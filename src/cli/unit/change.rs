@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
 
-use super::failures::{append_unprocessed_units, label_failures_by_unit};
+use super::failures::{label_failures_by_unit, unprocessed_units_error_mapper};
 use super::progress::AwaitedUnitState;
 use super::source;
 use super::verify::{verify_new_files, verify_unit_texts};
@@ -15,7 +15,7 @@ use crate::cli::{Failure, budget};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::options::UnitOptions;
-use crate::model::reserved_units::reserved_reason;
+use crate::model::reserved_units::reserved_name_reason;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::unitfile;
 use crate::registry::{
@@ -30,7 +30,7 @@ pub(super) async fn submit_units(
     arguments: &[String],
     replace: bool,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("submitted", arguments);
+    let abort = unprocessed_units_error_mapper("submitted", arguments);
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let submit_one = async |argument: &String| {
@@ -67,7 +67,7 @@ pub(super) async fn start_units(
     replace: bool,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("started", arguments);
+    let abort = unprocessed_units_error_mapper("started", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     for argument in arguments {
@@ -150,7 +150,7 @@ fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &Parse
 async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<ClusterView, Failure> {
     units.iter().try_for_each(reject_leading_underscore)?;
     let reserved_error = |unit: &UnitName| {
-        Some(Failure::new(format!("unit name {unit} is reserved: {}", reserved_reason(unit)?)))
+        Some(Failure::new(format!("unit name {unit} is reserved: {}", reserved_name_reason(unit)?)))
     };
     combine_failures(units.iter().filter_map(reserved_error).collect())?;
     let view = ClusterView::load_units(client).await?;
@@ -189,7 +189,7 @@ pub(super) async fn stop_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("stopped", arguments);
+    let abort = unprocessed_units_error_mapper("stopped", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
@@ -210,7 +210,7 @@ pub(super) async fn destroy_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("destroyed", arguments);
+    let abort = unprocessed_units_error_mapper("destroyed", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,

@@ -32,7 +32,7 @@ pub(super) fn label_failures_by_unit(failed: Vec<(String, Failure)>) -> Vec<Fail
 
 /// Returns a `map_err` closure that appends the names of the unprocessed units to an error. For example, if `outcome` is
 /// `started`, it appends `not started: a.service b.service`.
-pub(super) fn append_unprocessed_units<T: ToString>(
+pub(super) fn unprocessed_units_error_mapper<T: ToString>(
     outcome: &str,
     arguments: &[T],
 ) -> impl Fn(Failure) -> Failure + Copy {

@@ -3,7 +3,7 @@
 use super::change::{
     run_concurrently, split_goals_and_failures, submit_unit_if_missing, wait_and_combine_failures,
 };
-use super::failures::append_unprocessed_units;
+use super::failures::unprocessed_units_error_mapper;
 use super::progress::AwaitedUnitState;
 use super::verify::verify_new_files;
 use super::view::ClusterView;
@@ -20,7 +20,7 @@ pub(super) async fn restart_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("restarted", arguments);
+    let abort = unprocessed_units_error_mapper("restarted", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for unit in &units {
@@ -48,7 +48,7 @@ pub(super) async fn reload_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("reloaded", arguments);
+    let abort = unprocessed_units_error_mapper("reloaded", arguments);
     let units = names::resolve_units(client, arguments).await.map_err(abort)?;
     let request = async |unit: &UnitName| {
         let stored = registry::read_record(client, unit).await?;
@@ -68,7 +68,7 @@ pub(super) async fn load_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("loaded", arguments);
+    let abort = unprocessed_units_error_mapper("loaded", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for argument in arguments {
@@ -97,7 +97,7 @@ pub(super) async fn unload_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = append_unprocessed_units("unloaded", arguments);
+    let abort = unprocessed_units_error_mapper("unloaded", arguments);
     let units = names::resolve_units(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,

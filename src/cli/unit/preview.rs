@@ -14,7 +14,7 @@ use crate::schedule::budget;
 use crate::schedule::{ClusterState, PlacementAction, plan};
 
 /// Exit status of a dry run that finds changes.
-const CHANGES_FOUND_STATUS: u8 = 2;
+const CHANGES_FOUND_EXIT_STATUS: u8 = 2;
 
 const PLAN_ID_DIGITS: usize = 8;
 
@@ -185,7 +185,7 @@ impl DryRunArgs {
             outln!("{line}");
         }
         outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
-        Err(Failure::with_code(if preview.has_unplaceable_unit { 1 } else { CHANGES_FOUND_STATUS }, ""))
+        Err(Failure::with_code(if preview.has_unplaceable_unit { 1 } else { CHANGES_FOUND_EXIT_STATUS }, ""))
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> R
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// Exit status of `muster unit status` if a unit is not active, as in systemctl(1).
-const NOT_ACTIVE_STATUS: u8 = 3;
+const NOT_ACTIVE_EXIT_STATUS: u8 = 3;
 
 pub(super) async fn print_unit_status(
     client: &Client,
@@ -76,7 +76,7 @@ pub(super) async fn print_unit_status(
     if units.iter().all(|unit| replica_count(&view, unit).is_some() || is_active(&view, unit)) {
         Ok(())
     } else {
-        Err(Failure::with_code(NOT_ACTIVE_STATUS, ""))
+        Err(Failure::with_code(NOT_ACTIVE_EXIT_STATUS, ""))
     }
 }
 

@@ -180,7 +180,7 @@ impl ClusterView {
     /// # Errors
     /// The name is unknown or ambiguous, or the machine is absent.
     pub fn find_machine(&self, text: &str) -> Result<MachineId, Failure> {
-        let lookup_error = match MachineLookup::from_present(&self.machines).find(text) {
+        let lookup_error = match MachineLookup::from_present_machines(&self.machines).find(text) {
             Ok(machine) => return Ok(machine),
             Err(lookup_error) => lookup_error,
         };

@@ -15,7 +15,7 @@ use crate::ids::UnitName;
 use crate::model::SCHEDULER_LEASE_KEY;
 
 /// Exit status after Ctrl-C, as shells report it.
-const INTERRUPTED_STATUS: u8 = 130;
+const INTERRUPTED_EXIT_STATUS: u8 = 130;
 
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -44,7 +44,7 @@ pub(super) async fn wait_for_unit_states(
                 let units: Vec<&str> = pending.keys().map(UnitName::as_str).collect();
                 let units = units.join(" ");
                 let reason = format!("interrupted; the operation continues in the cluster; run `muster unit status {units}` to check it");
-                return Err(Failure::with_code(INTERRUPTED_STATUS, reason));
+                return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, reason));
             }
             () = sleep_until(deadline) => {
                 lines.clear();

@@ -45,9 +45,9 @@ impl Client {
     /// Starts a task that periodically adds the members' URLs to the endpoint list. A daemon can then reach the store
     /// even if all configured endpoints are down. Dropping the returned handle stops the task.
     ///
-    /// Also calls [`Client::choose_home_endpoint`]. Needs a tokio runtime.
+    /// Also calls [`Client::choose_preferred_endpoint`]. Needs a tokio runtime.
     pub fn spawn_endpoint_refresh(&self) -> AbortOnDropHandle<()> {
-        self.choose_home_endpoint();
+        self.choose_preferred_endpoint();
         let client = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
@@ -69,8 +69,8 @@ impl Client {
             members.iter().flat_map(|member| &member.client_urls).filter_map(|url| Url::parse(url).ok());
         let is_usable =
             |url: &Url| url.scheme() == configured.scheme() && (!is_local(url) || is_local(&configured));
-        self.endpoints.add_missing(urls.filter(is_usable));
-        self.return_to_home_endpoint(&members).await;
+        self.endpoints.add_missing_urls(urls.filter(is_usable));
+        self.return_to_initial_endpoint(&members).await;
         Ok(members)
     }
 

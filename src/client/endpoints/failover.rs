@@ -18,7 +18,7 @@ use crate::client::error::{ClientError, FailedAttempt};
 use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
 
 /// Time to wait for an endpoint before also trying the next one.
-const HEDGE_DELAY: Duration = Duration::from_secs(1);
+const HEDGED_REQUEST_DELAY: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Sends an idempotent request with failover. Returns the reply and the endpoint that sent it.
@@ -28,7 +28,8 @@ impl Client {
     ) -> Result<(HttpReply, Url), ClientError> {
         let deadline = Instant::now() + self.timeout;
         let mut waiting = self.endpoints.failover_order().into_iter();
-        let patience = HEDGE_DELAY.min(self.timeout / u32::try_from(waiting.len()).unwrap_or(u32::MAX));
+        let patience =
+            HEDGED_REQUEST_DELAY.min(self.timeout / u32::try_from(waiting.len()).unwrap_or(u32::MAX));
         let try_at = |position: usize| async move {
             let left = deadline.saturating_duration_since(Instant::now());
             (

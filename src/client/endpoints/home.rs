@@ -13,14 +13,16 @@ impl Client {
     /// Chooses the endpoint that this client and its clones try first. The choice is an endpoint on this machine if
     /// there is one, and otherwise a random endpoint. Daemons call this before their first request. Without this call,
     /// endpoints are tried in the configured order.
-    pub fn choose_home_endpoint(&self) {
-        self.endpoints.set_home_index(choose_endpoint_index(&self.endpoints.urls(), is_on_this_machine));
+    pub fn choose_preferred_endpoint(&self) {
+        self.endpoints
+            .set_initial_endpoint_index(choose_endpoint_index(&self.endpoints.urls(), is_on_this_machine));
     }
 
     /// Switches back to the endpoint that this client chose at startup, after a failover. Does nothing unless that
     /// endpoint is healthy and belongs to one of `members`.
-    pub(in crate::client) async fn return_to_home_endpoint(&self, members: &[MemberInfo]) {
-        let Some(home) = self.endpoints.home_index().filter(|home| *home != self.endpoints.preferred_index())
+    pub(in crate::client) async fn return_to_initial_endpoint(&self, members: &[MemberInfo]) {
+        let Some(home) =
+            self.endpoints.initial_endpoint_index().filter(|home| *home != self.endpoints.preferred_index())
         else {
             return;
         };

@@ -22,7 +22,7 @@ pub struct Endpoints {
     preferred_index: AtomicUsize,
     /// List index of the endpoint that the client chose at startup. After a failover, the client switches back to this
     /// endpoint. Only daemons set it.
-    home_index: OnceLock<usize>,
+    initial_endpoint_index: OnceLock<usize>,
 }
 
 #[derive(Debug)]
@@ -40,14 +40,14 @@ impl Endpoints {
             count: AtomicUsize::new(0),
             add_lock: Mutex::new(()),
             preferred_index: AtomicUsize::new(0),
-            home_index: OnceLock::new(),
+            initial_endpoint_index: OnceLock::new(),
         };
         urls.into_iter().for_each(|url| this.add(url));
         this
     }
 
     /// Appends the URLs that are not in the list yet.
-    pub fn add_missing(&self, urls: impl IntoIterator<Item = Url>) {
+    pub fn add_missing_urls(&self, urls: impl IntoIterator<Item = Url>) {
         for url in urls {
             if !self.urls().contains(&url) {
                 self.add(url);
@@ -85,14 +85,14 @@ impl Endpoints {
         self.preferred_index.load(Ordering::Relaxed)
     }
 
-    pub fn home_index(&self) -> Option<usize> {
-        self.home_index.get().copied()
+    pub fn initial_endpoint_index(&self) -> Option<usize> {
+        self.initial_endpoint_index.get().copied()
     }
 
     /// Makes the endpoint at `position` the preferred endpoint, and the one to return to after a failover. Only the
     /// first call has an effect.
-    pub fn set_home_index(&self, position: usize) {
-        if self.home_index.set(position).is_ok() {
+    pub fn set_initial_endpoint_index(&self, position: usize) {
+        if self.initial_endpoint_index.set(position).is_ok() {
             self.record_success(position);
         }
     }
@@ -146,9 +146,9 @@ mod tests {
     fn learned_endpoints_are_appended_without_duplicates() {
         let endpoints = three_endpoints();
         let url = |n: usize| Url::parse(&format!("http://127.0.0.{n}:1/")).expect("a URL");
-        endpoints.add_missing([url(2), url(4), url(4)]);
+        endpoints.add_missing_urls([url(2), url(4), url(4)]);
         assert_eq!((endpoints.failover_order(), endpoints.url(3)), (vec![0, 1, 2, 3], &url(4)));
-        endpoints.add_missing((5..200).map(url));
+        endpoints.add_missing_urls((5..200).map(url));
         assert_eq!(endpoints.len(), 3 + MAX_LEARNED_ENDPOINTS);
     }
 

@@ -18,7 +18,7 @@ use crate::model::machine::MachineInfo;
 use crate::model::{MACHINES_DIR, MachineKey, builtin_roles, parse_machine_key};
 use crate::trust::fingerprint::Fingerprint;
 
-const MAX_LISTED_HOLDERS: usize = 10;
+const MAX_LISTED_CERT_HOLDERS: usize = 10;
 
 /// A machine or user with certificates from the built-in CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,9 +183,9 @@ impl fmt::Display for RotationProgress {
             (Some(_), false) => format!("{} (unavailable)", holder.display_name),
             _ => holder.display_name.clone(),
         };
-        let mut names: Vec<String> = self.pending.iter().take(MAX_LISTED_HOLDERS).map(name).collect();
-        if self.pending.len() > MAX_LISTED_HOLDERS {
-            names.push(format!("{} more", self.pending.len() - MAX_LISTED_HOLDERS));
+        let mut names: Vec<String> = self.pending.iter().take(MAX_LISTED_CERT_HOLDERS).map(name).collect();
+        if self.pending.len() > MAX_LISTED_CERT_HOLDERS {
+            names.push(format!("{} more", self.pending.len() - MAX_LISTED_CERT_HOLDERS));
         }
         if names.is_empty() { Ok(()) } else { write!(f, "; waiting for {}", names.join(", ")) }
     }

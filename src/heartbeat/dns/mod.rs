@@ -119,7 +119,7 @@ impl ZoneMirror {
     }
 
     async fn probe_store(&self, client: &Client) -> Infallible {
-        let outage_log = LogThrottle::once_until_reset();
+        let outage_log = LogThrottle::log_once_until_reset();
         loop {
             let response = client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await;
             // An API error also proves that the store is reachable.

@@ -49,7 +49,7 @@ proptest! {
         let KeyCounts { keys, directories, expiring } = counts.unwrap_or_default();
         prop_assert_eq!(keys + directories, keyspace.len() as u64);
         prop_assert_eq!(directories, keyspace.size().directories as u64);
-        prop_assert_eq!(expiring, keyspace.keys_with_ttl() as u64);
+        prop_assert_eq!(expiring, keyspace.ttl_key_count() as u64);
         let mut check = BackupValidator::default();
         records.iter().try_for_each(|record| check.validate_record(record)).expect("it has passed");
         prop_assert_eq!((check.index(), check.clock()), (Some(keyspace.index()), Some(7 * NANOS_PER_SECOND)));

@@ -26,7 +26,7 @@ pub struct DiskBudget {
 
 impl Default for DiskBudget {
     fn default() -> Self {
-        Self { fixed_bytes: super::faults::disk_base().unwrap_or(BASE_DISK_BUDGET_BYTES) }
+        Self { fixed_bytes: super::faults::disk_budget_override().unwrap_or(BASE_DISK_BUDGET_BYTES) }
     }
 }
 

@@ -10,14 +10,14 @@ pub struct LogDiskLimit {
     bytes: AtomicU64,
     max_bytes: AtomicU64,
     full: watch::Sender<bool>,
-    full_count: IntCounter,
+    log_full_counter: IntCounter,
 }
 
 impl LogDiskLimit {
-    /// Creates a tracker with no limit set. `full_count` is incremented each time the log becomes full.
-    pub fn new(full_count: IntCounter) -> Self {
+    /// Creates a tracker with no limit set. `log_full_counter` is incremented each time the log becomes full.
+    pub fn new(log_full_counter: IntCounter) -> Self {
         let (bytes, max_bytes) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-        Self { bytes, max_bytes, full: watch::Sender::new(false), full_count }
+        Self { bytes, max_bytes, full: watch::Sender::new(false), log_full_counter }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -58,7 +58,7 @@ impl LogDiskLimit {
         let (bytes, limit) = seen;
         match (changed, bytes >= limit) {
             (true, true) => {
-                self.full_count.inc();
+                self.log_full_counter.inc();
                 tracing::warn!(
                     bytes,
                     limit_bytes = limit,
@@ -93,6 +93,6 @@ mod tests {
         assert!(first.now_or_never().is_some());
         disk_limit.set_limit(9);
         assert!(disk_limit.wait_below_limit().now_or_never().is_none());
-        assert_eq!(disk_limit.full_count.get(), 2, "it was full twice");
+        assert_eq!(disk_limit.log_full_counter.get(), 2, "it was full twice");
     }
 }

@@ -11,7 +11,7 @@ pub fn acknowledges_early() -> bool {
 /// Returns the byte count in `MUSTER_TEST_DISK_BASE`. Tests set it to override the fixed part of the disk space allowed
 /// for the log and snapshots.
 #[cfg(debug_assertions)]
-pub fn disk_base() -> Option<u64> {
+pub fn disk_budget_override() -> Option<u64> {
     static BASE: std::sync::LazyLock<Option<u64>> =
         std::sync::LazyLock::new(|| std::env::var("MUSTER_TEST_DISK_BASE").ok()?.parse().ok());
     *BASE
@@ -61,7 +61,7 @@ pub fn stall_snapshots() {}
 pub fn stall_flushes() {}
 
 #[cfg(not(debug_assertions))]
-pub fn disk_base() -> Option<u64> {
+pub fn disk_budget_override() -> Option<u64> {
     None
 }
 

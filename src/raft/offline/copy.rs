@@ -38,6 +38,6 @@ pub async fn copy_as_new_cluster(from: &Path, to: &Path) -> io::Result<MemberIde
     snapshot_dir.raise_data_dir_version(contents.version()).map_err(add_path)?;
     log.purge(last).await.map_err(add_path)?;
     metadata.write(IDENTITY_KEY, &identity).map_err(add_path)?;
-    snapshot::write(&snapshot_dir.path_for(meta.last_log_id), &meta, &contents).map_err(add_path)?;
+    snapshot::write(&snapshot_dir.snapshot_path_for(meta.last_log_id), &meta, &contents).map_err(add_path)?;
     Ok(identity)
 }

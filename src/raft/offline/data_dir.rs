@@ -46,7 +46,7 @@ pub fn create_data_dir(
     let Storage { metadata, snapshot_dir, .. } = Storage::open(data_dir)?;
     snapshot_dir.raise_data_dir_version(keyspace.version())?;
     metadata.write(IDENTITY_KEY, identity)?;
-    snapshot::write(&snapshot_dir.path_for(meta.last_log_id), &meta, &keyspace.snapshot())
+    snapshot::write(&snapshot_dir.snapshot_path_for(meta.last_log_id), &meta, &keyspace.snapshot())
 }
 
 /// Reads a stopped node's keyspace: the newest snapshot plus all later log entries, including uncommitted ones. Writes

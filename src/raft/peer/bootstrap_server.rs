@@ -210,7 +210,8 @@ mod tests {
         let (server, address, _tasks) = start_server().await;
         let call = async |card: PeerIdentity, to: u64| {
             let hello = HandshakeRequest::new(card, to);
-            let channel = PeerChannel::with_hello(hello, vec![address.clone()], ClusterVersion::unknown());
+            let channel =
+                PeerChannel::with_handshake(hello, vec![address.clone()], ClusterVersion::unknown());
             assert!(channel.call(&PeerRequest::Belong, TEST_TIMEOUT).await.is_err());
         };
         call(PeerIdentity { cluster: 9, ..test_identity(2, 5) }, 1).await;

@@ -106,7 +106,7 @@ impl PeerChannel {
     /// Creates a channel to `host:port` addresses. It sends the given handshake request and does not verify the peer's
     /// identity.
     #[cfg(test)]
-    pub fn with_hello(
+    pub fn with_handshake(
         handshake_request: HandshakeRequest,
         addresses: Vec<String>,
         versions: ClusterVersion,

@@ -477,7 +477,7 @@ mod tests {
 
         /// Returns a channel to the node that identifies itself with `hello`.
         fn channel(&self, hello: HandshakeRequest) -> PeerChannel {
-            PeerChannel::with_hello(
+            PeerChannel::with_handshake(
                 hello,
                 vec![self.address.clone()],
                 self.node.state().cluster_version().clone(),

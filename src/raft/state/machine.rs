@@ -322,7 +322,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let path = self.snapshot_dir.path_for(self.meta.last_log_id);
+        let path = self.snapshot_dir.snapshot_path_for(self.meta.last_log_id);
         if let Some(mut contents) = self.keyspace.take() {
             let started_at = Instant::now();
             let (meta, snapshot_dir, target) = (self.meta.clone(), self.snapshot_dir.clone(), path.clone());
@@ -395,7 +395,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let work = move || {
             let (meta, keyspace) = snapshot::load(&received.0, history)?;
             snapshot_dir.raise_data_dir_version(keyspace.version())?;
-            let path = snapshot_dir.path_for(meta.last_log_id);
+            let path = snapshot_dir.snapshot_path_for(meta.last_log_id);
             snapshot::rename_durably(&received.0, &path)?;
             snapshot_dir.remove_old_snapshots()?;
             io::Result::Ok((meta, keyspace))
@@ -462,7 +462,7 @@ mod tests {
         state.install_snapshot(&to_snapshot_meta(&meta), SnapshotFile(received)).await.unwrap();
 
         late.build_snapshot().await.unwrap();
-        assert_eq!(snapshot_dir.newest_path().unwrap(), Some(snapshot_dir.path_for(last)));
+        assert_eq!(snapshot_dir.newest_path().unwrap(), Some(snapshot_dir.snapshot_path_for(last)));
         assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1);
     }
 

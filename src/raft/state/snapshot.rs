@@ -284,7 +284,7 @@ impl SnapshotDir {
     }
 
     /// Returns the path of the snapshot that ends at `last`. File names sort by index.
-    pub fn path_for(&self, last: Option<RaftLogId>) -> PathBuf {
+    pub fn snapshot_path_for(&self, last: Option<RaftLogId>) -> PathBuf {
         let index = last.map_or(0, |id| id.index);
         self.0.join(format!("{index:020}.snap"))
     }

@@ -131,10 +131,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<Option<String>, RebootError> {
         let semaphore = self.lock.read().await?.semaphore;
         let records = match record_scope {
-            RebootRecordScope::AllMachines => self.records.list_reboots().await?,
+            RebootRecordScope::AllMachines => self.records.list_reboot_records().await?,
             RebootRecordScope::Holders => {
                 let machines = semaphore.holders().chain(&reboot.stuck_machine).cloned().collect();
-                self.records.read_reboots(machines).await?
+                self.records.read_reboot_records(machines).await?
             }
         };
         let (machine, reason) = find_stuck_machine(&records, &semaphore, &self.id).unzip();

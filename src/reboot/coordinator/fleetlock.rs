@@ -179,7 +179,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return self.cancel_local_fleetlock_reboot().await;
         }
         let records = RebootRecords::new(self.client.clone(), caller.group.clone());
-        match records.read_reboot(&id).await.map_err(FleetLockError::server_error)? {
+        match records.read_reboot_record(&id).await.map_err(FleetLockError::server_error)? {
             // The machine's coordinator is rebooting with the client's slot and will not release it. The client must
             // retry after that reboot.
             Some((record, _)) if !record.took_lock => Err(FleetLockError::locked(format!(
@@ -199,7 +199,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         withdraw_fleetlock_request(&self.records, &self.id).await.map_err(FleetLockError::server_error)?;
         let started_at = Instant::now();
         while started_at.elapsed() < REQUEST_PICKUP_TIMEOUT {
-            let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
+            let record =
+                self.records.read_reboot_record(&self.id).await.map_err(FleetLockError::server_error)?;
             let is_cancellable = |record: &RebootRecord| {
                 // A cancelled reboot still holds its slot at the start of `Releasing`.
                 let is_cleaning_up =
@@ -337,7 +338,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     "the FleetLock request was cancelled or replaced by another reboot request",
                 ));
             };
-            let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
+            let record =
+                self.records.read_reboot_record(&self.id).await.map_err(FleetLockError::server_error)?;
             let reason = match record.map(|(record, _)| record) {
                 Some(record)
                     if record.phase == RebootPhase::Leaving
@@ -381,7 +383,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Some(reason));
         }
         let lock = RebootLock::new(self.client.clone(), &caller.group);
-        let reboots = records.list_reboots().await?;
+        let reboots = records.list_reboot_records().await?;
         if let Some((_, reason)) = find_stuck_machine(&reboots, &lock.read().await?.semaphore, id) {
             return Ok(Some(reason));
         }

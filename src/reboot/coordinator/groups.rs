@@ -44,7 +44,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if record.is_none_or(|record| record.took_lock) {
                 RebootLock::new(self.client.clone(), group).release(&self.id).await?;
             }
-            RebootRecords::new(self.client.clone(), group.clone()).remove_reboot(&self.id).await?;
+            RebootRecords::new(self.client.clone(), group.clone()).remove_reboot_record(&self.id).await?;
         }
         for (key, file, group) in others {
             if *key == group.request_key(&self.id) {

@@ -76,7 +76,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if self.is_machine_registered(id).await? || self.key_exists(&model::lease_guard_key(id)).await? {
             return Ok(false);
         }
-        let member = self.records.read_reboot(id).await?.and_then(|(record, _)| record.store_member_id);
+        let member =
+            self.records.read_reboot_record(id).await?.and_then(|(record, _)| record.store_member_id);
         let members = self.probe_members().await?;
         Ok(!members.iter().any(|probed| probed.healthy && Some(&probed.id) == member.as_ref()))
     }

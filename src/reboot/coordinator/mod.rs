@@ -235,7 +235,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             );
         }
         *self.schedule.lock().await = info.schedule;
-        let Some((record, index)) = self.records.read_reboot(&self.id).await? else { return Ok(None) };
+        let Some((record, index)) = self.records.read_reboot_record(&self.id).await? else { return Ok(None) };
         tracing::info!(phase = %record.phase, reason = %record.reason, "resuming a reboot");
         let mut reboot = ActiveReboot::new(record, index);
         let userspace = match reboot.record.userspace_started_at {
@@ -374,7 +374,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Stores and logs what the reboot is waiting for, if that has changed.
     async fn set_wait_reason(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
-        self.store_wait_status(reboot, waits_for, false).await
+        self.write_wait_status(reboot, waits_for, false).await
     }
 
     /// Marks the reboot as ready, which means that all its preconditions hold. `waits_for` is the status text, which
@@ -384,10 +384,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
         waits_for: &str,
     ) -> Result<(), RebootError> {
-        self.store_wait_status(reboot, waits_for, true).await
+        self.write_wait_status(reboot, waits_for, true).await
     }
 
-    async fn store_wait_status(
+    async fn write_wait_status(
         &self,
         reboot: &mut ActiveReboot,
         waits_for: &str,
@@ -408,7 +408,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn write_record(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         reboot.needs_write = true;
         self.verify_machine_id_owner().await?;
-        reboot.index = self.records.put_reboot(&self.id, &reboot.record).await?;
+        reboot.index = self.records.put_reboot_record(&self.id, &reboot.record).await?;
         reboot.needs_write = false;
         Ok(())
     }

@@ -170,6 +170,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
             self.records.remove_request(&self.id, Some(index)).await?;
         }
         self.release_lock(reboot).await?;
-        self.records.remove_reboot(&self.id).await
+        self.records.remove_reboot_record(&self.id).await
     }
 }

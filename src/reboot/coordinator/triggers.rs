@@ -124,8 +124,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns a trigger if a scheduled reboot time has passed since boot.
     async fn calendar_trigger(&self) -> Option<RebootTrigger> {
         let schedule = self.schedule.lock().await.clone()?;
-        let up_since = self.host.up_since().await.ok()?;
-        let due = schedule.next(up_since).filter(|due| *due <= wall_time())?;
+        let userspace_start_time = self.host.userspace_start_time().await.ok()?;
+        let due = schedule.next(userspace_start_time).filter(|due| *due <= wall_time())?;
         let fingerprint = TriggerFingerprint {
             content_hash: unitfile::hash(&schedule.calendar),
             mtime_nanos: i64::try_from(due.as_nanosecond()).unwrap_or(i64::MAX),

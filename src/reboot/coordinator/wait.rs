@@ -108,7 +108,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             self.set_wait_reason(reboot, &reason).await?;
             self.check_offline_lock_holders().await?;
-            if self.needs_lock() && !reboot.queue.is_loaded() {
+            if self.needs_lock() && !reboot.queue.has_loaded_queue() {
                 // Read the queue now. Otherwise all machines would read it at the same moment, when the window opens.
                 self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Suspended])
                     .await?;
@@ -209,7 +209,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
         states: &[RebootQueueState],
     ) -> Result<(), RebootError> {
-        let records = self.records.list_reboots().await?;
+        let records = self.records.list_reboot_records().await?;
         reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), states);
         Ok(())
     }
@@ -224,7 +224,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if self.needs_lock() && self.lock.read().await?.semaphore.acquire(&self.id).is_err() {
             return Ok(None);
         }
-        let records = self.records.list_reboots().await?;
+        let records = self.records.list_reboot_records().await?;
         reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), &[RebootQueueState::Queued]);
         let snapshot = self.observe_lock(reboot).await?;
         if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.id) {
@@ -250,7 +250,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<Option<QueuePredecessor>, RebootError> {
         for _ in 0..MAX_PREDECESSOR_READS {
             let Some(key) = reboot.queue.predecessor() else { return Ok(None) };
-            let record = self.records.read_reboots(vec![key.1.clone()]).await?.into_values().next();
+            let record = self.records.read_reboot_records(vec![key.1.clone()]).await?.into_values().next();
             let record = record.filter(|(record, _)| record.since == key.0);
             match record.map_or(RebootQueueState::Left, |(record, _)| RebootQueueState::from_record(&record))
             {
@@ -272,7 +272,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns true after waiting; the caller must then check the queue again. Returns false without waiting if this
     /// machine should try to take the reboot lock now.
     async fn wait_in_queue(&self, reboot: &mut ActiveReboot, index: u64) -> Result<bool, RebootError> {
-        if !reboot.queue.is_loaded() {
+        if !reboot.queue.has_loaded_queue() {
             self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Blocked]).await?;
         }
         let mut snapshot = self.observe_lock(reboot).await?;

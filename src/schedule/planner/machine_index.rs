@@ -56,12 +56,12 @@ impl<'a> MachineIndex<'a> {
     }
 
     /// Returns the registered machines among `ids`.
-    pub fn set_from_ids<'b>(&self, ids: impl IntoIterator<Item = &'b MachineId>) -> MachineSet {
+    pub fn machine_set_from_ids<'b>(&self, ids: impl IntoIterator<Item = &'b MachineId>) -> MachineSet {
         ids.into_iter().filter_map(|id| self.index_of(id)).collect()
     }
 
     /// Returns the machines that match `MachineID=name`.
-    pub fn matching_name(&self, name: &str) -> MachineSet {
+    pub fn machines_matching_name(&self, name: &str) -> MachineSet {
         let start = self.ids.partition_point(|id| id.as_str() < name);
         let by_id = (start..self.ids.len()).take_while(|number| self.ids[*number].as_str().starts_with(name));
         let by_host = self.by_short_hostname.get(&short_hostname(name)).into_iter().flatten().copied();
@@ -82,7 +82,7 @@ impl<'a> MachineIndex<'a> {
 
     /// Returns the machines that have the same value as `machine` for the metadata key `key`. If `machine` lacks the
     /// key, returns all machines that lack it.
-    pub fn with_same_metadata_value(&self, key: &str, machine: usize) -> MachineSet {
+    pub fn machines_with_same_metadata(&self, key: &str, machine: usize) -> MachineSet {
         match (self.states[machine].metadata.get(key), self.by_metadata.get(key)) {
             (Some(value), _) => self.with_metadata(key, [value]),
             (None, Some(values)) => self.all.difference(&values.with_key),
@@ -110,10 +110,10 @@ mod tests {
         let index = MachineIndex::new(&machines);
         for name in ["abcdef0123", "abcdef01", "WEB", "web.example", "web.example.org", "web.example.org/ab"]
         {
-            assert_eq!(index.matching_name(name).iter().collect::<Vec<_>>(), [1], "{name}");
+            assert_eq!(index.machines_matching_name(name).iter().collect::<Vec<_>>(), [1], "{name}");
         }
         for name in ["", "a", "web.other", "db/ab"] {
-            assert!(index.matching_name(name).is_empty(), "{name}");
+            assert!(index.machines_matching_name(name).is_empty(), "{name}");
         }
     }
 }

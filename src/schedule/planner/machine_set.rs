@@ -95,7 +95,7 @@ impl MachineCounts {
     }
 
     /// Returns the machines whose counter exceeds `count`.
-    pub fn machines_above(&self, count: usize) -> &MachineSet {
+    pub fn machines_with_count_above(&self, count: usize) -> &MachineSet {
         self.0.get(count).unwrap_or(&NO_MACHINES)
     }
 
@@ -118,7 +118,7 @@ impl MachineCounts {
     /// Narrows the candidates in `machines` to those whose counter is lowest. Returns the value of that counter.
     pub fn retain_lowest(&self, machines: &mut MachineSet) -> usize {
         let lowest = self.0.partition_point(|level| machines.is_subset(level));
-        machines.remove_all(self.machines_above(lowest));
+        machines.remove_all(self.machines_with_count_above(lowest));
         lowest
     }
 }

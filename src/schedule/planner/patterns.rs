@@ -87,7 +87,7 @@ impl PatternIndex {
 
 fn machines_with_nonzero_count(counts: &[MachineCounts], patterns: &[usize]) -> MachineSet {
     let mut machines = MachineSet::default();
-    patterns.iter().for_each(|pattern| machines.insert_all(counts[*pattern].machines_above(0)));
+    patterns.iter().for_each(|pattern| machines.insert_all(counts[*pattern].machines_with_count_above(0)));
     machines
 }
 

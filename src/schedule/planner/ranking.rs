@@ -23,7 +23,7 @@ impl Planner<'_> {
         let name = self.units[unit].name;
         let listed =
             self.cluster.placements.get(name).into_iter().flat_map(|record| &record.failures.machines);
-        self.machines.set_from_ids(listed.filter(|id| self.cluster.has_failed_on(name, id)))
+        self.machines.machine_set_from_ids(listed.filter(|id| self.cluster.has_failed_on(name, id)))
     }
 
     /// Chooses the best machine for a unit from `candidates`. In order of priority, prefers a machine that:
@@ -41,7 +41,7 @@ impl Planner<'_> {
     ) -> Option<MachineChoice> {
         let planned = &self.units[unit];
         let running =
-            self.machines.set_from_ids(self.cluster.running.get(planned.name).into_iter().flatten());
+            self.machines.machine_set_from_ids(self.cluster.running.get(planned.name).into_iter().flatten());
         let prefer = |preferred: MachineSet, all| if preferred.is_empty() { all } else { preferred };
         let candidates = prefer(candidates.intersection(&running), candidates);
         let mut candidates = prefer(candidates.difference(failed), candidates);
@@ -68,9 +68,9 @@ impl Planner<'_> {
         let mut acceptable = MachineSet::default();
         for counts in affinity.spread_keys.iter().filter_map(|key| self.spread_counts(unit, key)) {
             let current = counts.get(from);
-            tied.remove_all(counts.machines_above(current));
+            tied.remove_all(counts.machines_with_count_above(current));
             if let Some(lower) = current.checked_sub(1) {
-                acceptable.insert_all(&tied.difference(counts.machines_above(lower)));
+                acceptable.insert_all(&tied.difference(counts.machines_with_count_above(lower)));
                 tied.remove_all(&acceptable);
             }
         }
@@ -79,7 +79,7 @@ impl Planner<'_> {
             acceptable.insert_all(machines);
         }
         self.loads.retain_lowest(&mut acceptable);
-        self.place_on(unit, self.machines.ids[from]);
+        self.place_on_machine(unit, self.machines.ids[from]);
         acceptable.first()
     }
 

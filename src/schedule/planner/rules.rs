@@ -124,10 +124,10 @@ impl<'a> Planner<'a> {
         let evicted = self.units.iter().enumerate().filter_map(|(unit, planned)| {
             let machine = planned.placed_on.and(planned.machines.first())?;
             let is_missing = |name: &&UnitName| {
-                self.unit_named(name).is_none_or(|target| !target.machines.contains(machine))
+                self.find_unit_by_name(name).is_none_or(|target| !target.machines.contains(machine))
             };
             let missing = planned.record.options.machine_of.iter().find(is_missing)?;
-            self.unit_named(missing).filter(|target| target.record.options.global)?;
+            self.find_unit_by_name(missing).filter(|target| target.record.options.global)?;
             let unmet = self.unmet_constraint(unit, PlacementRule::MachineOf(missing), machine)?;
             Some((unit, Some(explain::eviction_message(self.machines.states[machine], &unmet))))
         });
@@ -148,7 +148,7 @@ impl<'a> Planner<'a> {
         let options = &self.units[unit].record.options;
         let mut outcome = RuleOutcome { allowed: machines.clone(), excluded: Vec::new() };
         if let Some(name) = &options.machine_id {
-            outcome.require(PlacementRule::MachineId(name), &self.machines.matching_name(name));
+            outcome.require(PlacementRule::MachineId(name), &self.machines.machines_matching_name(name));
         }
         for (key, values) in &options.machine_metadata {
             outcome.require(PlacementRule::Metadata(key, values), &self.machines.with_metadata(key, values));
@@ -176,13 +176,15 @@ impl<'a> Planner<'a> {
                 // cause an eviction.
                 let counts =
                     if kind == PlacementKind::New { &instances.all } else { &instances.with_max_per_machine };
-                outcome
-                    .exclude(PlacementRule::MaxPerMachine(limit), counts.machines_above(limit as usize - 1));
+                outcome.exclude(
+                    PlacementRule::MaxPerMachine(limit),
+                    counts.machines_with_count_above(limit as usize - 1),
+                );
             }
             _ => {}
         }
         for name in &options.machine_of {
-            match self.unit_named(name) {
+            match self.find_unit_by_name(name) {
                 // Global units are not in the plan yet, so `evict_if_global_unit_missing` checks this rule later.
                 Some(target) if target.record.options.global && kind == PlacementKind::Existing => break,
                 Some(target) => outcome.require(PlacementRule::MachineOf(name), &target.machines),
@@ -193,7 +195,7 @@ impl<'a> Planner<'a> {
         // Two units that replace each other may share a machine. Check the machines where that is possible one by one.
         let mutual = replaced.intersection(&self.replaces.machines_with_match_for(unit));
         replaced.remove_all(
-            &mutual.iter().filter(|machine| self.replacing_unit(unit, *machine).is_none()).collect(),
+            &mutual.iter().filter(|machine| self.replacing_unit_index(unit, *machine).is_none()).collect(),
         );
         outcome.exclude(PlacementRule::Replaces, &replaced);
         outcome
@@ -201,7 +203,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the first unit on `machine` that would evict `unit` through `Replaces=`. If two units name each other in
     /// `Replaces=`, neither evicts the other.
-    fn replacing_unit(&self, unit: usize, machine: usize) -> Option<usize> {
+    fn replacing_unit_index(&self, unit: usize, machine: usize) -> Option<usize> {
         let replaces = |other: &usize| {
             self.replaces.has_pattern_matching(*other, unit)
                 && !self.replaces.has_pattern_matching(unit, *other)
@@ -235,13 +237,13 @@ impl<'a> Planner<'a> {
             }
             PlacementRule::MaxPerMachine(limit) => UnmetConstraint::InstanceLimit { limit },
             PlacementRule::MachineOf(name) => {
-                let target = self.unit_named(name);
+                let target = self.find_unit_by_name(name);
                 let placed =
                     target.is_some_and(|target| target.placed_on.is_some() || !target.machines.is_empty());
                 UnmetConstraint::MissingUnit { unit: name.clone(), placed }
             }
             PlacementRule::Replaces => UnmetConstraint::ReplacedBy {
-                unit: self.units[self.replacing_unit(unit, machine)?].name.clone(),
+                unit: self.units[self.replacing_unit_index(unit, machine)?].name.clone(),
             },
         })
     }

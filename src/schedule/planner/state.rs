@@ -91,7 +91,7 @@ impl<'a> Planner<'a> {
         self.units.binary_search_by_key(&name, |unit| unit.name).ok()
     }
 
-    pub fn unit_named(&self, name: &UnitName) -> Option<&PlannedUnit<'a>> {
+    pub fn find_unit_by_name(&self, name: &UnitName) -> Option<&PlannedUnit<'a>> {
         self.unit_index(name).map(|unit| &self.units[unit])
     }
 
@@ -104,7 +104,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Places a non-global unit that is currently unplaced.
-    pub fn place_on(&mut self, unit: usize, id: &'a MachineId) {
+    pub fn place_on_machine(&mut self, unit: usize, id: &'a MachineId) {
         self.record_placement(unit, id);
         if let Some(machine) = self.units[unit].machines.first() {
             self.add_unit_to_machine(unit, machine);
@@ -129,7 +129,7 @@ impl<'a> Planner<'a> {
         self.update_counts(unit, machine, CountChange::Increment);
     }
 
-    /// Undoes `record_placement` or `place_on`.
+    /// Undoes `record_placement` or `place_on_machine`.
     pub fn remove_unit(&mut self, unit: usize) {
         self.units[unit].placed_on = None;
         let machines = std::mem::take(&mut self.units[unit].machines);
@@ -154,7 +154,7 @@ impl<'a> Planner<'a> {
             instances.with_max_per_machine.update(&single, change);
         }
         for (key, counts) in &mut instances.spread {
-            counts.update(&self.machines.with_same_metadata_value(key, machine), change);
+            counts.update(&self.machines.machines_with_same_metadata(key, machine), change);
         }
     }
 }

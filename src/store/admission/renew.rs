@@ -174,7 +174,7 @@ impl Store {
             owner.filter(|_| authorities.may_have_issued(presented)).ok_or(AdmissionError::ForeignCa)?;
         let holder = self.read_record::<AdmissionRecord>(&certificate::admission_record_key(&admission))?;
         let is_issued = holder
-            .and_then(|record| record.value.has_issued(&self.cluster_id_hex(), name, &presented.key_id));
+            .and_then(|record| record.value.has_issued_key(&self.cluster_id_hex(), name, &presented.key_id));
         let is_rotating = trusted.is_some_and(|trusted| trusted.rotation.is_some());
         if is_issued.unwrap_or(!is_rotating) {
             Ok((name, admission))

@@ -26,7 +26,7 @@ pub struct StoreGauges {
     history_oldest: IntGauge,
     files: IntGauge,
     directories: IntGauge,
-    keys_with_ttl: IntGauge,
+    ttl_key_count: IntGauge,
     bytes: IntGauge,
     index: IntGauge,
     connections: IntGauge,
@@ -73,7 +73,7 @@ impl StoreGauges {
             )?,
             files: gauge("muster_keyspace_files", "Number of keys, excluding directories.")?,
             directories: gauge("muster_keyspace_directories", "Number of directories, excluding the root.")?,
-            keys_with_ttl: gauge("muster_keyspace_ttl_keys", "Number of keys and directories with a TTL.")?,
+            ttl_key_count: gauge("muster_keyspace_ttl_keys", "Number of keys and directories with a TTL.")?,
             bytes: gauge("muster_keyspace_bytes", "Bytes of all keys and values.")?,
             index: gauge("muster_keyspace_index", "The store's index.")?,
             connections: gauge("muster_http_connections", "Client connections.")?,
@@ -134,7 +134,7 @@ impl StoreGauges {
         set_gauge(&self.history_oldest, history.oldest_index(keyspace.index()));
         set_gauge(&self.files, (keyspace.len() - size.directories) as u64);
         set_gauge(&self.directories, size.directories as u64);
-        set_gauge(&self.keys_with_ttl, keyspace.keys_with_ttl() as u64);
+        set_gauge(&self.ttl_key_count, keyspace.ttl_key_count() as u64);
         set_gauge(&self.bytes, size.bytes);
         set_gauge(&self.index, keyspace.index());
     }

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Directory with symlinks to the journals, from which `journalctl --follow` reads. The agent touches a file in it to
 /// make journalctl check for new entries.
-const FOLLOW_DIR: &str = "/run/muster/journal";
+const JOURNAL_FOLLOW_DIR: &str = "/run/muster/journal";
 
 /// The persistent and the volatile journal. Each has a subdirectory named after the machine id.
 const JOURNAL_DIRS: [&str; 2] = ["/var/log/journal", "/run/log/journal"];
@@ -37,7 +37,7 @@ pub(super) struct JournalWaker {
 /// higher latency.
 pub(super) fn prepare_follow_directory(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
     static BELL: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
-    let directory = Path::new(FOLLOW_DIR);
+    let directory = Path::new(JOURNAL_FOLLOW_DIR);
     let mut shared = BELL.lock().expect("journal waker lock poisoned");
     link_journals(directory, machine_id)?;
     if let Some(waker) = shared.upgrade() {

@@ -8,7 +8,7 @@ use crate::client::{Client, DeleteOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::budget::{BudgetSlot, DisruptionCause};
-use crate::model::reserved_units::reserved_reason;
+use crate::model::reserved_units::reserved_name_reason;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::{self, RecordTime, replicas};
 use crate::registry::{self, ParsedUnit, RegistryError, StoredUnit};
@@ -80,7 +80,7 @@ pub async fn put_unit(
             "unit name cannot start with \"_\": the store hides such keys from listings",
         ));
     }
-    if let Some(reason) = reserved_reason(&unit) {
+    if let Some(reason) = reserved_name_reason(&unit) {
         return Err(AgentApiError::bad_request(format!("{unit} is refused: {reason}")));
     }
     let desired = parse_desired_state(requested.desired_state.as_deref())?;
