@@ -35,7 +35,7 @@ pub use response::{
     KeyNode, KeyResponse, MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole,
     WatchEvent,
 };
-pub use watch::{ChangeFeed, ChangedFiles, KeyWatch, Mirror};
+pub use watch::{ChangeFeed, ChangedMirrorKeys, KeyWatch, Mirror};
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::list::{HeartbeatStatus, build_heartbeat_list, parse_heartbeat_status};
-use crate::client::{ChangeFeed, ChangedFiles, Client, Mirror};
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
 use crate::model::heartbeat_record::parse_heartbeat_key;
 use crate::model::tree::DirectoryTree;
 use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
@@ -83,8 +83,8 @@ impl HeartbeatMirror {
     }
 }
 
-fn affects_heartbeats(changed: &ChangedFiles) -> bool {
-    let ChangedFiles::Files(keys) = changed else { return true };
+fn affects_heartbeats(changed: &ChangedMirrorKeys) -> bool {
+    let ChangedMirrorKeys::Files(keys) = changed else { return true };
     keys.iter().any(|key| !is_unit_state_key(key))
 }
 
@@ -98,9 +98,10 @@ mod tests {
 
     #[test]
     fn unit_states_cause_no_rebuild() {
-        let affects =
-            |name| affects_heartbeats(&ChangedFiles::Files([format!("{MACHINES_DIR}/m1/{name}")].into()));
+        let affects = |name| {
+            affects_heartbeats(&ChangedMirrorKeys::Files([format!("{MACHINES_DIR}/m1/{name}")].into()))
+        };
         assert_eq!(["units/a.service", "beats/a.service", "info"].map(affects), [false, true, true]);
-        assert!(affects_heartbeats(&ChangedFiles::Everything));
+        assert!(affects_heartbeats(&ChangedMirrorKeys::Everything));
     }
 }

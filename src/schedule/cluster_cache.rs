@@ -6,7 +6,7 @@ use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterEntries, ClusterState, MachineState, RebootingMachine};
 use super::mirrors::StoreMirrors;
 use super::writer::{ModifiedIndexes, key_and_modified_index};
-use crate::client::{ChangeFeed, ChangedFiles, Mirror};
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::run::parse_run_assignment_key;
 use crate::model::{self, MachineKey};
@@ -141,8 +141,8 @@ fn take_changed_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
     let (mut keys, mut is_complete) = (BTreeSet::new(), true);
     for feed in feeds {
         match feed.take() {
-            ChangedFiles::Files(files) => keys.extend(files),
-            ChangedFiles::Everything => is_complete = false,
+            ChangedMirrorKeys::Files(files) => keys.extend(files),
+            ChangedMirrorKeys::Everything => is_complete = false,
         }
     }
     is_complete.then_some(keys)

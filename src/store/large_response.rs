@@ -18,7 +18,7 @@ pub enum ResponseContent {
 }
 
 /// A response that is rendered while it is sent. It keeps old values in memory even after they are overwritten, so the
-/// sender must enforce a timeout and check [`Store::exceeds_retained_bytes`].
+/// sender must enforce a timeout and check [`Store::exceeds_memory_limit`].
 #[derive(Debug)]
 pub struct LargeResponse {
     key: Key,
@@ -109,7 +109,7 @@ impl Store {
     }
 
     /// Returns whether `response` must be aborted because it may be keeping too much overwritten data in memory.
-    pub fn exceeds_retained_bytes(&self, response: &LargeResponse) -> bool {
+    pub fn exceeds_memory_limit(&self, response: &LargeResponse) -> bool {
         exceeds_retained_memory_limit(
             self.node.state().read().keyspace.overwritten_bytes(),
             response.overwritten_bytes_at_start,

@@ -11,7 +11,7 @@ use super::report::{MachinesAndUnits, StatusReport};
 use crate::cli::terminal::machines::EnrolledMachines;
 use crate::cli::unit::ClusterView;
 use crate::cli::{Failure, Format, cert};
-use crate::client::{ChangeFeed, ChangedFiles, Client, Mirror};
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
 use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::heartbeat::mirror::HeartbeatMirror;
@@ -191,7 +191,9 @@ impl<T: Clone> CachedReportPart<T> {
     /// Returns the cached value if it is current, and otherwise the result of `read`. Errors are not cached.
     async fn get<E>(&mut self, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         // Also discard the value while the mirror has not loaded, because the mirror cannot report changes then.
-        if self.changes.take() != ChangedFiles::Files(BTreeSet::new()) || self.source.read(|_| ()).is_none() {
+        if self.changes.take() != ChangedMirrorKeys::Files(BTreeSet::new())
+            || self.source.read(|_| ()).is_none()
+        {
             self.value = None;
         }
         match &self.value {

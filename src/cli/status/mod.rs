@@ -30,7 +30,7 @@ use report::StatusReport;
      client certificates cannot be read."
 )]
 pub struct Args {
-    /// Group whose reboot lock is shown [default: default]
+    /// Group whose reboot lock is shown [default: this machine's group]
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
 

@@ -21,7 +21,7 @@ const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(5);
 
 /// The keys that have changed in a mirrored store directory. Callers use it to process only the changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ChangedFiles {
+pub enum ChangedMirrorKeys {
     /// Keys of the changed files; may be empty.
     Files(BTreeSet<String>),
     /// The directory was reloaded, so any file may have changed.
@@ -30,18 +30,18 @@ pub enum ChangedFiles {
 
 /// Collects the keys that change in a mirrored store directory until the subscriber takes them.
 #[derive(Clone, Debug)]
-pub struct ChangeFeed(Arc<Mutex<ChangedFiles>>);
+pub struct ChangeFeed(Arc<Mutex<ChangedMirrorKeys>>);
 
 impl ChangeFeed {
     fn new() -> Self {
-        Self(Arc::new(Mutex::new(ChangedFiles::Everything)))
+        Self(Arc::new(Mutex::new(ChangedMirrorKeys::Everything)))
     }
 
     /// Returns the changes since the last call. The first call returns `Everything`.
-    pub fn take(&self) -> ChangedFiles {
+    pub fn take(&self) -> ChangedMirrorKeys {
         std::mem::replace(
             &mut *self.0.lock().expect("feed lock poisoned"),
-            ChangedFiles::Files(BTreeSet::new()),
+            ChangedMirrorKeys::Files(BTreeSet::new()),
         )
     }
 }
@@ -69,7 +69,7 @@ struct MirrorState {
     tree: Mutex<Option<DirectoryTree>>,
     /// Counter that is incremented whenever the mirrored directory changes, to wake waiting tasks.
     change_counter: watch::Sender<u64>,
-    feeds: Mutex<Vec<Weak<Mutex<ChangedFiles>>>>,
+    feeds: Mutex<Vec<Weak<Mutex<ChangedMirrorKeys>>>>,
 }
 
 impl MirrorState {
@@ -80,7 +80,7 @@ impl MirrorState {
     fn replace(&self, new_tree: DirectoryTree) {
         let mut tree = self.tree();
         *tree = Some(new_tree);
-        self.update_feeds(|changed| *changed = ChangedFiles::Everything);
+        self.update_feeds(|changed| *changed = ChangedMirrorKeys::Everything);
         drop(tree);
         self.change_counter.send_modify(|count| *count += 1);
     }
@@ -98,7 +98,7 @@ impl MirrorState {
         // Update the change feeds while the tree is locked, so that every change a reader sees in the tree is already in
         // its feed.
         self.update_feeds(|changed| {
-            if let ChangedFiles::Files(keys) = changed {
+            if let ChangedMirrorKeys::Files(keys) = changed {
                 keys.extend(files.iter().cloned());
             }
         });
@@ -108,7 +108,7 @@ impl MirrorState {
         }
     }
 
-    fn update_feeds(&self, update: impl Fn(&mut ChangedFiles)) {
+    fn update_feeds(&self, update: impl Fn(&mut ChangedMirrorKeys)) {
         let mut feeds = self.feeds.lock().expect("feeds lock poisoned");
         feeds.retain(|feed| feed.strong_count() > 0);
         for feed in feeds.iter().filter_map(Weak::upgrade) {

@@ -4,5 +4,5 @@ mod mirror;
 mod stream;
 
 pub(super) use mirror::tree_from_response;
-pub use mirror::{ChangeFeed, ChangedFiles, Mirror};
+pub use mirror::{ChangeFeed, ChangedMirrorKeys, Mirror};
 pub use stream::{KeyWatch, POLL_RENEWAL_INTERVAL};

@@ -140,7 +140,7 @@ impl BodySender<'_> {
         loop {
             if self.last_memory_check.elapsed() >= MEMORY_CHECK_INTERVAL {
                 self.last_memory_check = Instant::now();
-                if self.store.exceeds_retained_bytes(&self.response) {
+                if self.store.exceeds_memory_limit(&self.response) {
                     return Err(SendBodyError::RetainsTooMuch);
                 }
             }
