@@ -45,8 +45,9 @@ pub async fn track_members(client: Client, configured: Vec<Url>, stop: Cancellat
 
 /// Writes the client URLs of `members` to this machine's configuration file, and returns whether the file changed.
 ///
-/// The file is written only if it belongs to the agent's cluster. `is_own_config` remembers a positive result of that
-/// check, because the check would fail after all members have been replaced.
+/// The file is written only if it belongs to the agent's cluster, meaning that it lists one of that cluster's endpoints.
+/// Once this check passes, `is_own_config` stays true, because no endpoint would match after all members have been
+/// replaced.
 fn save_endpoints(
     directory: &EnrollmentDir,
     configured: &[Url],
@@ -58,8 +59,8 @@ fn save_endpoints(
     Ok(*is_own_config && update_endpoints(directory, members)?)
 }
 
-/// Returns whether the TOML text `config` lists an endpoint of the agent's cluster. `--config` or `--endpoints` may
-/// point the agent at a cluster other than the one that this machine joined.
+/// Returns whether the configuration file text `config` lists an endpoint of the cluster that the agent uses. The file
+/// describes the cluster that this machine joined, but `--config` or `--endpoints` may point the agent at another one.
 fn is_same_cluster(config: &str, configured: &[Url], members: &[MemberInfo]) -> bool {
     let Ok(config) = toml::from_str::<toml::Table>(config) else { return false };
     let listed = config.get("client").and_then(|client| client.get("endpoints")?.as_array());

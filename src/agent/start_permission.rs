@@ -1,4 +1,5 @@
-//! Confirms an assignment with a linearizable read before a unit starts, because the mirror may be stale.
+//! Confirms with a linearizable read that a unit is still assigned to this machine before the unit starts. The agent's
+//! local copy of the assignments may be stale.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use super::report;
 
 const PLACEHOLDER_CLEANUP_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Checks that `unit` is assigned to run on `me` with this placement generation.
+/// Checks in the store that `unit` is still assigned to run on this machine (`me`), and that its placement generation is
+/// still `generation`.
 ///
 /// # Errors
 /// The assignment has changed, or the store is unreachable.

@@ -1,7 +1,8 @@
-//! Kills `OnPartition=stop` units that outlive their stop timeout after the lease guard has ended.
+//! Kills `OnPartition=stop` units that do not stop in time after this machine has lost its lease.
 //!
-//! Other machines wait only for the timeout in the unit file, but a local drop-in or `EXTEND_TIMEOUT_USEC=`
-//! (sd_notify(3)) can prolong the stop. systemd therefore runs this check whenever the guard ends.
+//! Before another machine starts such a unit, it waits only for the stop timeout in the unit file. A local drop-in or
+//! `EXTEND_TIMEOUT_USEC=` (sd_notify(3)) can prolong the stop, so the unit could run twice. To prevent that, systemd
+//! runs this check whenever the service that holds the lease (the lease guard) exits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,8 +70,8 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
     }
 }
 
-/// Finds the `OnPartition=stop` units that still run although the lease guard service has exited, and adds them to
-/// `orphans`. Returns false if systemd does not respond.
+/// Adds to `orphans` the `OnPartition=stop` units that still run although the service that held this machine's lease has
+/// exited. Returns false if systemd does not respond.
 async fn try_collect_units_to_stop(
     files: &AgentFiles,
     timeout: Duration,
@@ -91,8 +92,9 @@ async fn try_collect_units_to_stop(
     Ok(true)
 }
 
-/// Returns the unit invocations that started before the lease guard service last exited, and that must therefore end.
-/// `stop_timeouts` has each unit's stop timeout in seconds.
+/// Returns the running `OnPartition=stop` units that have lost their lease, each with its kill deadline. A unit has lost
+/// its lease if the service that holds the lease (the lease guard) exited after the unit started. `stop_timeouts` has
+/// each unit's stop timeout in seconds.
 fn invocations_to_stop(
     invocations: &[UnitInvocation],
     stop_timeouts: &BTreeMap<UnitName, u64>,

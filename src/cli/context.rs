@@ -100,8 +100,8 @@ enum OutputFlag {
 }
 
 impl OutputFlag {
-    /// Returns the general output format that this `--output` value selects. The second result is the export format,
-    /// such as `hosts`, if the value is one that only `muster heartbeat ls` accepts.
+    /// Splits this `--output` value into the [`Format`] that all commands use and an optional [`ServiceListFormat`]. The
+    /// `ServiceListFormat` is set for values such as `hosts`, which only `muster heartbeat ls` accepts.
     fn to_formats(self) -> (Format, Option<ServiceListFormat>) {
         match self {
             Self::Simple => (Format::Simple, None),

@@ -1,4 +1,4 @@
-//! Groups the commands in `muster --help` by job. clap itself has only one heading for subcommands.
+//! Groups the commands in `muster --help` by topic. clap itself has only one heading for subcommands.
 
 use clap::Command;
 

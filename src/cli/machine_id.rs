@@ -9,8 +9,8 @@ use crate::ids::MachineId;
 use crate::model::builtin_roles;
 use crate::trust::Certificate;
 
-/// A mismatch between `/etc/machine-id` and the ID in this machine's certificate. The certificate grants no write access
-/// to the keys of the new ID.
+/// A mismatch between `/etc/machine-id` and the ID in this machine's certificate. With that certificate, the machine may
+/// not write the store keys that belong to its new ID.
 #[derive(Debug)]
 pub(super) struct MachineIdChange {
     certificate_id: MachineId,

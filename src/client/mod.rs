@@ -180,7 +180,8 @@ impl Client {
         Self { endpoints: Arc::new(Endpoints::new(vec![endpoint])), ..self.clone() }
     }
 
-    /// Reads all files below `directory` with a quorum read. A missing directory gives an empty result.
+    /// Reads all keys below `directory` and their values, with a recursive quorum read. A missing directory gives an
+    /// empty result.
     pub async fn read_tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
         let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
         match self.get(directory, &options).await {

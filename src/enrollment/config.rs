@@ -16,8 +16,8 @@ const AGENT_PORT: u16 = 2390;
 /// Time after expiry during which a certificate can still be renewed.
 const RENEWAL_GRACE_PERIOD: &str = "60days";
 
-/// Marker comment in the generated configuration file. It is present while the store accepts clients only on loopback,
-/// which lasts until access control is enabled.
+/// Comment in the generated configuration file that marks the store as listening for clients only on loopback. The
+/// comment and that restriction are removed once access control is enabled.
 const LOOPBACK_ONLY_MARKER: &str = "# until access control is on";
 
 pub const STORE_DATA_DIR: &str = "/var/lib/muster/store";

@@ -35,7 +35,7 @@ pub enum EnrollmentFile {
     /// Certificate of the agent, rebootd and heartbeat senders.
     Machine,
     MachineKey,
-    /// The certificate of the store's node.
+    /// Certificate of the store member that runs on this machine.
     Store,
     StoreKey,
     /// Certificate for commands run by root.

@@ -1,7 +1,8 @@
-//! Keeps the member list in the generated configuration up to date.
+//! Keeps the list of store members in the generated configuration file up to date.
 //!
-//! `muster init` and `muster join` write only the members that exist at that time. Without updates, the first machine
-//! could not reach the store while its own node is down, and would bootstrap a new cluster after losing its data.
+//! `muster init` and `muster join` write only the members that exist at that time, so the cluster's first machine lists
+//! only itself. Without updates, that machine could not reach the store while its own member is down. After losing its
+//! data, it would bootstrap a new cluster instead of rejoining.
 
 use serde::Deserialize;
 

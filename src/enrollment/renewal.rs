@@ -31,7 +31,7 @@ pub struct LocalCertificate {
     pub certificate: Certificate,
     /// The issuing CA; `None` if it is not among the locally trusted CAs.
     pub signed_by: Option<Fingerprint>,
-    /// Whether the issuer differs from the current signing CA.
+    /// Whether this certificate was issued by a CA other than the one that now signs the cluster's certificates.
     pub has_old_signer: bool,
 }
 

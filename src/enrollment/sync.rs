@@ -55,8 +55,8 @@ async fn update_trusted_cas(directory: &EnrollmentDir, endpoints: &[Url]) -> Res
 /// Fetches the CA private keys that this store member lacks from the other `members`. `certificates` lists the trusted
 /// CAs as PEM. Keys of all other CAs are dropped.
 ///
-/// Returns the fingerprints of the CAs whose keys this member now has. The second value is an error if a key could not
-/// be fetched.
+/// Returns `(held, missing)`. `held` has the fingerprints of the CAs whose keys this member now has. `missing` is the
+/// error for a key that could not be fetched, if any.
 ///
 /// # Errors
 /// The keys cannot be saved. The previous keys then remain.

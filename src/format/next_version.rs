@@ -20,8 +20,8 @@ pub fn is_next_version_simulated() -> bool {
     *IS_SIMULATED
 }
 
-/// Returns whether to omit the dummy fields that upgrade tests add to simulate a newer Muster release. They are omitted
-/// when encoding for an older release. Used with `skip_serializing_if`.
+/// Returns whether this thread encodes for a release older than the one that upgrade tests simulate. Used with
+/// `skip_serializing_if` to omit the dummy fields that only the simulated release has.
 #[cfg(debug_assertions)]
 pub fn is_before_next<T>(_: &T) -> bool {
     super::version::is_encoding_older_than(VERSION)

@@ -119,10 +119,10 @@ async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyN
     }
 }
 
-/// Recursively collects the heartbeats and machine info records under `node`.
+/// Recursively collects the heartbeats and machine info records in the key tree `node`.
 ///
-/// A key without a TTL expires together with its directory. `ttl_node` is therefore the nearest enclosing directory that
-/// has a TTL, or the root if none has.
+/// `ttl_node` is the nearest enclosing directory that has a TTL, or the root if none has. It supplies the remaining TTL
+/// for keys that have none of their own, because such keys expire with that directory.
 fn collect_heartbeats(
     node: &KeyNode,
     ttl_node: &KeyNode,

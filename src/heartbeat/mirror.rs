@@ -55,7 +55,8 @@ impl HeartbeatMirror {
             .flatten()
     }
 
-    /// Copies the heartbeats directory and the machines directory. Returns `None` until both have loaded.
+    /// Returns copies of the store's heartbeats directory and machines directory, without the unit states that machines
+    /// report. Returns `None` until both directories have loaded.
     pub fn copy_without_unit_states(&self) -> Option<(DirectoryTree, DirectoryTree)> {
         self.read(|heartbeats, machines| {
             let files = machines.files.iter().filter(|(key, _)| !is_unit_state_key(key));

@@ -11,7 +11,7 @@ use crate::model::heartbeat_record::{HeartbeatName, parse_heartbeat_key};
 /// Maximum number of lost heartbeats to remember. A limit is needed because some never come back.
 const MAX_LOST_HEARTBEATS: usize = 100_000;
 
-/// One service on one machine.
+/// Identifies the heartbeat of one service on one machine.
 pub type HeartbeatId = (HeartbeatName, MachineId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -37,7 +37,8 @@ pub struct HeartbeatTracker {
     /// Maps each existing heartbeat key to its service and machine. Two keys can map to the same pair, because a
     /// heartbeat can be stored both in the heartbeats directory and in its machine's directory.
     alive: BTreeMap<String, HeartbeatId>,
-    /// Number of live keys per heartbeat.
+    /// Number of store keys that currently exist for each heartbeat. A heartbeat can have one key in the heartbeats
+    /// directory and another in its machine's directory.
     key_counts: BTreeMap<HeartbeatId, usize>,
     /// Heartbeats that were lost and have not come back.
     lost: BTreeSet<HeartbeatId>,

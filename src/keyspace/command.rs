@@ -36,13 +36,14 @@ pub struct WriteContent {
 /// A replicated change of the keyspace. Key operations are named as in etcd's v2 store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Writes a file or creates a directory, replacing any existing file.
+    /// Sets a key's value, or creates a directory if `dir` is set. Replaces an existing key, unless that key is a
+    /// directory.
     Set {
         key: Key,
         dir: bool,
         content: WriteContent,
     },
-    /// Creates a file or directory that must not exist yet.
+    /// Creates a key or directory. Fails if it already exists.
     Create {
         key: Key,
         dir: bool,
@@ -54,12 +55,12 @@ pub enum Command {
         dir: bool,
         content: WriteContent,
     },
-    /// Updates a node that must exist.
+    /// Updates a key or directory. Fails if it does not exist.
     Update {
         key: Key,
         content: WriteContent,
     },
-    /// Updates a file if `compare` holds.
+    /// Updates a key if it meets the conditions in `compare`. The key must not be a directory.
     CompareAndSwap {
         key: Key,
         compare: CompareCondition,
@@ -72,7 +73,7 @@ pub enum Command {
         /// Allows deleting a directory with its descendants.
         recursive: bool,
     },
-    /// Deletes a file if `compare` holds.
+    /// Deletes a key if it meets the conditions in `compare`. The key must not be a directory.
     CompareAndDelete {
         key: Key,
         compare: CompareCondition,

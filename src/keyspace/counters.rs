@@ -29,7 +29,6 @@ pub struct OperationCounters {
     pub updates: OperationCount,
     /// Creates, including in-order keys.
     pub creates: OperationCount,
-    /// Compare-and-swap operations.
     #[serde(rename = "swaps")]
     pub compare_and_swaps: OperationCount,
     pub conditional_deletes: OperationCount,

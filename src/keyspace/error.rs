@@ -14,7 +14,7 @@ pub enum KeyError {
     CompareFailed(Box<CompareMismatch>),
     #[error("not a file: {key:?}")]
     NotFile { key: Key },
-    /// An ancestor of the key is a file.
+    /// An ancestor in the key's path holds a value instead of being a directory.
     #[error("not a directory: {file:?}")]
     NotDirectory { file: Key },
     #[error("key already exists: {key:?}")]

@@ -31,7 +31,7 @@ impl EventAction {
         }
     }
 
-    /// Whether the action removes the node.
+    /// Whether the action removes the key.
     pub fn is_removal(self) -> bool {
         matches!(self, Self::Delete | Self::CompareAndDelete | Self::Expire)
     }
@@ -46,9 +46,9 @@ pub struct KeyspaceEvent {
     pub action: EventAction,
     /// Store index of the change.
     pub index: u64,
-    /// The node after the change.
+    /// State of the key after the change.
     pub node: NodeWithTtl,
-    /// The node before the change, if it existed.
+    /// State of the key before the change, if it existed.
     pub prev: Option<NodeWithTtl>,
     /// Whether the change only refreshed a TTL. Such a change advances the store index but is not reported to watchers.
     #[serde(rename = "silent")]

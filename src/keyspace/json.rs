@@ -52,7 +52,7 @@ pub(super) fn write_event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
     out.raw_buffer().extend_from_slice(b"}\n");
 }
 
-/// Writes a node's JSON fields in etcd's order.
+/// Writes the JSON fields of a key or directory in etcd's order.
 fn write_node_fields(out: &mut impl JsonSink, view: &NodeWithTtl) {
     write_leading_fields(out, &view.node, view.ttl);
     write_index_fields(out.raw_buffer(), &view.node);

@@ -29,7 +29,7 @@ pub struct ListingRenderer {
 #[derive(Debug)]
 enum RenderStage {
     Begin,
-    /// The rest of this node's value is written next, starting at the given byte offset.
+    /// The rest of this key's value is written next, starting at the given byte offset.
     Value(Arc<TreeNode>, usize),
     /// The remaining entries of the directory listing are written next.
     Nodes,
@@ -38,18 +38,18 @@ enum RenderStage {
 
 #[derive(Debug)]
 struct RenderState {
-    /// The requested node; `None` for the root.
+    /// The requested key or directory; `None` for the root.
     requested_node: Option<Arc<TreeNode>>,
     recursive: bool,
     /// Cluster clock time used to compute remaining TTLs.
     clock: i64,
     stage: RenderStage,
-    /// Position at which the listing resumes: the last visited node, and whether to skip that node's descendants. `None`
-    /// before the first node.
+    /// Position at which the listing resumes: the last visited key, and whether to skip that key's descendants. `None`
+    /// before the first key.
     cursor: Option<(Arc<TreeNode>, bool)>,
     /// Subdirectories whose JSON objects have been started but not closed yet, outermost first.
     open_directories: Vec<Arc<TreeNode>>,
-    /// Whether the next node will be the first child written for the current directory.
+    /// Whether the next listing entry will be the first one written for the current directory.
     is_first_child: bool,
     /// Whether the `nodes` array of the requested directory has been opened.
     has_nodes_array: bool,
@@ -122,7 +122,7 @@ impl RenderState {
         };
     }
 
-    /// Writes a file node as JSON. If its value is long, writes only the text before the value. Later calls to
+    /// Writes a key and its value as JSON. If the value is long, writes only the text before it. Later calls to
     /// `write_value_part` write the rest.
     fn write_file(&mut self, node: Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
         if node.value().len() <= value_chunk_bytes(limit) {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Blob, CompareCondition, Key, TreeNode};
 
-/// Expected and actual state of a key whose comparison failed. The values are shared with the command and the node, to
-/// avoid copying them.
+/// Expected and actual state of a key whose compare-and-swap or compare-and-delete failed. The values are shared with
+/// the command and the key tree, to avoid copying them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareMismatch {
     /// Value that the request expected. Set only if the key has a different value.
@@ -24,7 +24,7 @@ pub enum ErrorCauseSegment<'a> {
 }
 
 impl CompareMismatch {
-    /// Compares a file with the conditions. Returns `None` if they all hold.
+    /// Checks a key's value and modified index against the conditions in `compare`. Returns `None` if they all hold.
     pub(super) fn detect(compare: &CompareCondition, node: &Arc<TreeNode>) -> Option<Self> {
         let value = compare.value.as_ref().filter(|value| Some(*value) != node.blob()).cloned();
         let index = compare.index.filter(|index| *index != node.modified);

@@ -187,7 +187,7 @@ impl Keyspace {
         self.deadlines.earliest_deadline().into_iter().chain(staging).min()
     }
 
-    /// Returns the number of files and directories, excluding the root.
+    /// Returns the number of keys and directories, excluding the root.
     pub fn len(&self) -> usize {
         self.tree.len()
     }

@@ -156,7 +156,7 @@ impl Keyspace {
         AppliedChange { event: Arc::new(event), removed_descendants: removed }
     }
 
-    /// Replaces a file's value and TTL but keeps its created index.
+    /// Replaces a key's value and TTL but keeps its created index.
     fn rewrite_file(&mut self, old: &Arc<TreeNode>, content: &WriteContent) -> Arc<TreeNode> {
         let value = value_to_store(Some(old), content);
         self.put_node(TreeNode {
@@ -190,7 +190,7 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Inserts or replaces a node and updates the deadline index.
+    /// Inserts or replaces a key or directory in the tree, and updates the index of expiry times.
     fn put_node(&mut self, node: TreeNode) -> Arc<TreeNode> {
         assert!(!node.key.is_root(), "cannot store {node:?} at the root key");
         debug_assert!(

@@ -4,17 +4,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{KeyTree, TreeNode};
 
-/// Approximate memory use of a node, excluding its key and value.
+/// Approximate memory use of one entry in the key tree, excluding its key and value.
 const NODE_OVERHEAD_BYTES: u64 = 200;
 
-/// Running total of the bytes in replaced or removed nodes that a tree snapshot may still reference.
+/// Running total of the bytes in overwritten or deleted keys that a snapshot of the key tree may still reference.
 ///
 /// It is used to estimate how much old data a snapshot keeps in memory. That amount is at most the current total minus
 /// the total when the snapshot was taken.
 #[derive(Debug, Default)]
 pub struct OverwrittenBytes {
     bytes: u64,
-    /// Store index of the latest tree snapshot. Nodes written after this index cannot be retained by a snapshot.
+    /// Store index at which the latest snapshot of the key tree was taken. Keys written later are in no snapshot, so
+    /// overwriting them leaves no old data in memory.
     snapshot_index: AtomicU64,
 }
 
@@ -28,8 +29,8 @@ impl OverwrittenBytes {
         self.snapshot_index.fetch_max(index, Ordering::Relaxed);
     }
 
-    /// Adds the size of the replaced or removed node `old` to the total. The value's size is excluded if the replacement
-    /// `new` shares the same allocation.
+    /// Adds the size of the overwritten or deleted key `old` to the total of overwritten bytes. The value is not counted
+    /// if the replacement `new` shares its allocation.
     pub fn count_node(&mut self, old: &TreeNode, new: Option<&TreeNode>) {
         if old.modified > *self.snapshot_index.get_mut() {
             return;

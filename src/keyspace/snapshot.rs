@@ -30,8 +30,8 @@ pub struct KeyspaceSnapshot {
 }
 
 impl KeyspaceSnapshot {
-    /// Returns the records of a Raft snapshot in file order: the `Head` record, the nodes in tree order, users and
-    /// roles, the event history, and then all remaining state.
+    /// Returns the records of a Raft snapshot in file order: the `Head` record, the keys in tree order, users and roles,
+    /// the event history, and then all remaining state.
     pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {
         let history_state = Some(KeyspaceRecord::Past(self.history_state.clone()))
             .filter(|_| self.history_state != HistoryState::default());
@@ -51,7 +51,7 @@ impl KeyspaceSnapshot {
     }
 
     /// Returns the records of a backup taken at cluster time `clock`. A backup contains only the `Head` record, the
-    /// nodes, and the users and roles.
+    /// keys, and the users and roles.
     pub fn backup_records(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
         self.state_records(LogTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall })
     }

@@ -29,8 +29,8 @@ pub struct Budget {
     #[serde(rename = "only")]
     pub machine_ids: BTreeSet<MachineId>,
     pub max_unavailable: MaxUnavailable,
-    /// Machines to which this budget applies, including offline ones. An offline machine must count as unavailable, but
-    /// it publishes no metadata to match against. The list is therefore stored.
+    /// Machines to which this budget applies, including offline ones, which count as unavailable. The list is stored
+    /// because an offline machine publishes no metadata, so the budget's metadata filter cannot find it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "known")]
     pub known_machines: BTreeSet<MachineId>,
@@ -91,7 +91,7 @@ pub struct BudgetMembers {
 }
 
 impl MaxUnavailable {
-    /// Returns the limit as a count, for a budget with `total` members.
+    /// Returns how many units or machines may be unavailable at once, if the budget covers `total` of them.
     pub fn to_count(self, total: usize) -> usize {
         match self {
             Self::Count(count) => count as usize,

@@ -37,7 +37,7 @@ pub fn revocation_key(admission: &AdmissionId) -> String {
     format!("{REVOCATIONS_DIR}/{admission}")
 }
 
-/// Returns the admission id in the key of an admission or revocation record.
+/// Extracts the id from the store key of an [`AdmissionRecord`] or a [`RevocationRecord`].
 pub fn parse_admission_key(key: &str) -> Option<AdmissionId> {
     let name = key.strip_prefix(ADMISSIONS_DIR).or_else(|| key.strip_prefix(REVOCATIONS_DIR))?;
     name.strip_prefix('/')?.parse().ok()

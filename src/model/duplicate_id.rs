@@ -12,9 +12,9 @@ use super::machine::MachineInfo;
 
 /// Extra time to wait for the store to delete a machine's registration key after the key's TTL has elapsed.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// If a read of the machine's registration takes this long, the check for a duplicate machine id starts over. A slow
-/// read may indicate a Raft election. Keys do not expire during an election, so an old registration could look alive.
-/// Normal reads from a distant store take up to 1.5 s.
+/// If a store read takes this long, the check for a duplicate machine id starts over. A slow read may indicate a Raft
+/// election, during which keys do not expire. The registration from this machine's previous boot could then be mistaken
+/// for another running machine. Normal reads from a distant store take up to 1.5 s.
 const MAX_READ_LATENCY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]

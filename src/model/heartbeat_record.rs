@@ -209,7 +209,8 @@ pub fn heartbeats_dir(name: &HeartbeatName) -> String {
     format!("{HEARTBEATS_DIR}/{}", name.to_key_component())
 }
 
-/// Returns the key of a standalone heartbeat, which has its own TTL.
+/// Returns the store key `/muster/heartbeats/NAME/ID`. A heartbeat at this key has its own TTL, independent of its
+/// machine's registration.
 pub fn heartbeat_key(name: &HeartbeatName, id: &MachineId) -> String {
     let key = format!("{}/{id}", heartbeats_dir(name));
     debug_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())), "the key must round-trip");

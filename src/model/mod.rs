@@ -150,7 +150,8 @@ pub fn parse_assignment_key(key: &str) -> Option<(MachineId, UnitName)> {
     Some((id.parse().ok()?, unit.parse().ok()?))
 }
 
-/// Returns the directory of the holders and waiters of an application lock.
+/// Returns the store directory of the lock `name` (`muster lock`). It lists the clients that hold the lock or wait for
+/// it.
 pub fn lock_dir(name: &str) -> String {
     debug_assert!(!name.contains('/'), "{name} is not a single key component");
     format!("{LOCKS_DIR}/{name}")

@@ -32,7 +32,7 @@ const ROOT_DIR_OPTIONS: [&str; 2] = ["RootDirectory", "RootImage"];
 const BIND_MOUNT_OPTIONS: [&str; 2] = ["BindPaths", "BindReadOnlyPaths"];
 const MOUNT_OPTIONS: [&str; 2] = ["TemporaryFileSystem", "MountImages"];
 
-/// Command options that run outside the service's root directory if `RootDirectoryStartOnly=yes` is set.
+/// The `Exec…=` options whose commands ignore `RootDirectory=` if `RootDirectoryStartOnly=yes` is set.
 const CONTROL_COMMANDS: [&str; 7] = [
     "ExecCondition",
     "ExecStartPre",

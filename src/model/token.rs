@@ -37,7 +37,8 @@ pub enum JoinRole {
 }
 
 impl JoinRole {
-    /// Returns whether the machine becomes a member, given the current number of `members`.
+    /// Returns whether a machine that joins with this role becomes a store member. `members` is the current number of
+    /// store members.
     pub fn becomes_store_member(self, members: usize) -> bool {
         match self {
             Self::Auto => members < DEFAULT_STORE_MEMBER_COUNT,

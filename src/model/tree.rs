@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-/// Last known state of the files below a store directory.
+/// Local copy of the keys and values below a store directory, as last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DirectoryTree {
     /// Whether the directory exists at all.
     pub exists: bool,
-    /// Non-hidden files at any depth, by absolute key.
+    /// Values of all non-hidden keys below the directory, at any depth, by absolute key.
     pub files: BTreeMap<String, VersionedValue>,
     /// The store's index up to which this copy is known to be complete.
     pub index: u64,
@@ -52,7 +52,7 @@ impl DirectoryTree {
         self.apply_and_notify(dir, change, |_| {})
     }
 
-    /// Like `apply`, and calls `on_change` with the key of each changed or removed file.
+    /// Applies a key change like [`Self::apply`], and calls `on_change` for each key whose value is changed or removed.
     pub fn apply_and_notify(
         &mut self,
         dir: &str,

@@ -191,8 +191,9 @@ impl AssignmentRecord {
         (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
     }
 
-    /// Returns this assignment with the maximum stop time of the `previous` assignment recorded in it. That time still
-    /// matters, because the old version of the unit may run until the machine has applied the new assignment.
+    /// Returns this assignment with `previous_stop_seconds` filled in from `previous`, the assignment that it replaces.
+    /// The old version of the unit may run until the machine has applied the new assignment, so the scheduler still
+    /// needs to know how long that version takes to stop.
     pub fn with_previous_stop_time(self, previous: &Self) -> Self {
         let is_same = (&self.hash, self.stop_seconds) == (&previous.hash, previous.stop_seconds);
         let previous_stop_seconds = match self.stop_seconds {

@@ -24,8 +24,8 @@ pub struct MemberIdentity {
     pub cluster: u64,
 }
 
-/// Upper bound of the random increment that is added to the start epoch. The start epoch is a number that increases each
-/// time the node starts.
+/// Upper bound of the random amount by which a node's start counter (start epoch) increases at each start. The
+/// randomness gives two copies of one data directory different epochs.
 const START_EPOCH_JITTER: u64 = 1 << 20;
 
 /// Durable key-value store for small values. Clones share the database.

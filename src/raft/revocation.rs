@@ -50,8 +50,8 @@ async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> Revocat
     RevocationState { is_ca_list_outdated: own.is_some_and(|own| latest.is_missing_own_ca(&own)), ..latest }
 }
 
-/// Reads the admission id from the certificate's organizational unit field. This id stays the same when the certificate
-/// is renewed, and the revocation list refers to it.
+/// Reads the id by which `certificate` can be revoked from its organizational unit field. All certificates of one
+/// machine or user share this "admission id", including renewed ones.
 fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
     certificate.organizational_unit.as_ref()?.parse().ok()
 }
@@ -99,8 +99,9 @@ impl CertificateRevocations {
         }
     }
 
-    /// Waits until `is_ca_list_outdated` needs to be updated because this node has a new certificate. The certificate
-    /// file is reread only after new log entries have been applied.
+    /// Waits until this node gets a new certificate that changes `is_ca_list_outdated`. That flag says whether the
+    /// certificate's issuer is missing from the local list of trusted CAs. The certificate file is reread only after new
+    /// log entries have been applied.
     async fn wait_for_own_issuer_change(
         &self,
         state: &StateMachine,

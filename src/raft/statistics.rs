@@ -98,7 +98,8 @@ impl RaftStatistics {
         (self.appends_sent.load(Ordering::Relaxed), self.appends_received.load(Ordering::Relaxed))
     }
 
-    /// Returns the send and receive rates, each as messages and bytes per second; `None` if idle.
+    /// Returns the AppendEntries rates as `[sent, received]`. Each is `(messages per second, bytes per second)`, or
+    /// `None` if that direction is idle.
     pub fn append_rates(&self) -> [Option<(f64, f64)>; 2] {
         let now = Instant::now();
         [lock(&self.send_rates).per_second(now), lock(&self.receive_rates).per_second(now)]

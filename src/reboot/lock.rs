@@ -73,7 +73,8 @@ impl RebootLock {
         }
     }
 
-    /// Fails with `NoGroup` if the group has no semaphore. The default group always exists.
+    /// Fails with `NoGroup` if the reboot group does not exist, that is, if its lock has no key in the store. The
+    /// default group always exists.
     pub async fn require_group_exists(&self) -> Result<(), RebootError> {
         if !self.group.is_default() && self.read().await?.modified_index.is_none() {
             return Err(RebootError::NoGroup(self.group.to_string()));

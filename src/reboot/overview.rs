@@ -24,7 +24,8 @@ const PHASE_REQUESTED: &str = "requested";
 /// Hint that is displayed for a machine whose rebootd has not picked up its reboot request.
 const UNANSWERED_REQUEST_HINT: &str =
     "rebootd has not picked up the request; check that it is running and configured for this group";
-/// Seconds that rebootd normally has to pick up a new request.
+/// Number of seconds for which a reboot request counts as new. During this time, it is normal that rebootd has not seen
+/// the request yet.
 const REQUEST_PICKUP_GRACE_SECONDS: u64 = 10;
 /// Phase name that is displayed while a machine ignores a reboot trigger, such as a sentinel file. This happens if the
 /// trigger survived the last reboot, or if the reboot rate limit is reached.

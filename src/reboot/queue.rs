@@ -24,8 +24,8 @@ const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// before it takes a free slot. This lets the machines at the front go first.
 const DELAY_PER_QUEUE_POSITION: Duration = Duration::from_millis(500);
 const MAX_QUEUE_POSITION_DELAY: Duration = Duration::from_secs(60);
-/// Time for which the reboot lock may have a free slot before a queued machine sends a keepalive. The keepalive is a
-/// rewrite of its reboot record, and keeps later machines from skipping it as dead.
+/// Delay after a slot of the reboot lock becomes free, before a queued machine rewrites its reboot record as a
+/// keepalive. Without the keepalive, machines further back in the queue would presume it dead and overtake it.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// Number of machines at the front of the reboot queue that watch the lock. The other machines poll it.
 const LOCK_WATCHER_COUNT: usize = 3;
@@ -69,8 +69,8 @@ pub struct RebootQueuePosition {
     /// The machines that are ahead of this machine in the reboot queue, in order. Each entry includes the store index at
     /// which that machine last wrote its reboot record.
     ahead: Vec<Indexed<QueueKey>>,
-    /// Queue key of the last machine that was seen taking the reboot lock. Any machine that still waits ahead of that
-    /// key has been skipped.
+    /// Sort key, in the reboot queue, of the machine that was last seen taking the reboot lock. Waiting machines with a
+    /// lower key have been overtaken.
     last_lock_holder: Option<QueueKey>,
     free_slots: usize,
     /// Store index at which the reboot lock was last modified.
@@ -120,8 +120,8 @@ impl RebootQueuePosition {
         self.slot_free_since = self.has_free_slot().then(|| self.slot_free_since.unwrap_or(now));
     }
 
-    /// Records that the machine with queue key `key` has taken the reboot lock. That machine and all before it no longer
-    /// count as ahead.
+    /// Records that the machine at `key` in the reboot queue has taken the reboot lock. Removes it, and all machines
+    /// queued before it, from the list of machines ahead of this one.
     pub fn record_lock_taken_by(&mut self, key: QueueKey, now: Duration) {
         self.ahead.retain(|(other, _)| *other > key);
         self.last_lock_holder = Some(key);

@@ -100,8 +100,8 @@ pub async fn update_cached_record(
     update_record(client, unit, cached, |record| update_and_bump_generation(record, &mut update)).await
 }
 
-/// Sets a template's replica count and returns the generation of its record. The generation is not incremented, because
-/// agents would take that as a new start request for the existing replicas.
+/// Sets a template's replica count and returns the generation number of the template's record. That number stays the
+/// same, because agents treat a higher generation as a new request to start the existing replicas.
 pub async fn set_replica_count(
     client: &Client,
     template: &UnitName,
@@ -169,7 +169,8 @@ pub(super) fn record_to_json(record: &UnitRecord) -> Result<String, RegistryErro
     serde_json::to_string(record).map_err(|error| RegistryError::Corrupt(error.to_string()))
 }
 
-/// Turns `record` into a new request: resets its job type to `Start`, applies `update` and increments its generation.
+/// Applies `update` to a unit record and increments its generation, which makes agents act on the record again. The
+/// record's systemd job type is reset to `Start` unless `update` sets another one.
 fn update_and_bump_generation(record: &mut UnitRecord, mut update: impl FnMut(&mut UnitRecord)) {
     record.job_type = UnitJobType::Start;
     update(record);

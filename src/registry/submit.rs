@@ -11,8 +11,8 @@ use crate::model::tree::VersionedValue;
 use crate::model::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::model::{self, UNITS_DIR, lint, unitfile};
 
-/// Rejects `OnPartition=stop` if the store is not a Muster store. The option is safe only if keys never expire early,
-/// and other stores measure TTLs with clocks that can jump.
+/// Rejects a unit with `OnPartition=stop` unless the store is Muster's own. Other stores measure TTLs with clocks that
+/// can jump. A machine's lease key could then expire early, and the unit could run on two machines.
 async fn require_monotonic_ttl(
     client: &Client,
     unit: &UnitName,

@@ -249,8 +249,8 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     wanted
 }
 
-/// Builds a unit's assignment for the machine on which the unit is placed. `triggered` holds the lazily computed result
-/// of [`triggered_units`].
+/// Builds the record that tells a unit's machine to load or start the unit. `triggered` caches the set of units that a
+/// timer, path or socket may activate ([`triggered_units`]); it is computed on first use.
 fn assignment_for_placement(
     cluster: &ClusterState,
     unit: &UnitName,
@@ -301,10 +301,10 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
     }
 }
 
-/// Decides whether a moving unit keeps running on its old machine until it has started on the new one.
+/// Returns whether a moving unit keeps running on its old machine until it has started on the new one.
 ///
-/// Only units with `OnPartition=keep` qualify. Such a unit keeps running if its desired state is `launched`. A finished
-/// oneshot service also keeps running if it is executing again.
+/// This requires `OnPartition=keep`. The unit must also have the desired state `launched`, or be a finished oneshot
+/// service that is running again, for example because its timer fired.
 fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =

@@ -17,11 +17,11 @@ const MAX_CAS_ATTEMPTS: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BudgetError {
-    /// The request would exceed the budget's limit on unavailable members.
+    /// The request would make more units or machines unavailable than the disruption budget allows.
     #[error("budget {name}: {why}")]
     Exhausted {
         name: String,
-        /// Describes the unavailable members.
+        /// Message that names the units and machines that are already unavailable.
         why: String,
     },
     /// The stored budget is invalid, perhaps after a manual edit.
@@ -146,8 +146,8 @@ struct LazyClusterState<'a> {
 }
 
 impl LazyClusterState<'_> {
-    /// Returns whether the cached cluster state is recent enough to check the budget at `key`. It is if the budget has
-    /// not been modified since this cache was created.
+    /// Returns whether the budget at `key` is unchanged since this cache was created. If it has changed, the cached
+    /// cluster state may be older than the budget and must not be used to check it.
     fn is_budget_unchanged(&self, key: &str, modified_index: u64) -> bool {
         self.budgets.files.get(key).is_some_and(|file| file.modified_index == modified_index)
     }

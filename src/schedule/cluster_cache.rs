@@ -148,8 +148,8 @@ fn take_changed_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
     is_complete.then_some(keys)
 }
 
-/// Refreshes the compare-and-swap indexes for the placements and assignments of the `touched` units. The indexes of
-/// other units must stay unchanged, because their cached values were not refreshed either.
+/// Updates the cached `modifiedIndex` for the placements and assignments of the `touched` units. Other units keep their
+/// old indexes along with their old cached values, so that a compare-and-swap based on a stale value fails.
 fn update_indexes(indexes: &mut ModifiedIndexes, entries: &ClusterEntries<'_>, touched: &ChangedUnits) {
     for (unit, machines) in touched {
         let assignments =

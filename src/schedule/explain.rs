@@ -101,7 +101,8 @@ pub fn eviction_message(machine: &MachineState, constraint: &UnmetConstraint) ->
     describe_constraint(constraint, &[&machine.hostname], 1, false).1
 }
 
-/// Describes one unmet constraint. Returns whether the description applies to the whole cluster, and the description.
+/// Returns `(is_cluster_wide, text)`, where `text` explains that the machines in `hostnames` fail `constraint`. A
+/// cluster-wide text lists no machines, as in "no machine has rack=7".
 fn describe_constraint(
     constraint: &UnmetConstraint,
     hostnames: &[&str],

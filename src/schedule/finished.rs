@@ -31,9 +31,9 @@ pub(super) fn unrecorded_completions(
     })
 }
 
-/// Returns whether another started unit depends on the oneshot service `job` to prepare its machine. A unit depends on
-/// the services that it names in `MachineOf=`. If one of those is a finished oneshot service, its `MachineOf=` is
-/// followed too. Dependencies of timer, path and socket units are ignored.
+/// Returns whether the oneshot service `job` prepares its machine for another unit. This is the case if a started unit
+/// that has not finished names `job` in `MachineOf=`, directly or through a chain of finished oneshot services. Timer,
+/// path and socket units do not count.
 pub(super) fn is_setup_job(cluster: &ClusterState, job: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![job], BTreeSet::from([job]));
     while let Some(target) = pending.pop() {

@@ -15,7 +15,8 @@ impl<T> Default for FirstSeenTracker<T> {
 }
 
 impl<T: Ord + Clone> FirstSeenTracker<T> {
-    /// Sets the items that meet the condition at `now`. Returns how long each has met it.
+    /// Replaces the tracked set with `items`. Returns, for each item, how long it has been in the set without
+    /// interruption as of `now`.
     pub fn update(&mut self, items: BTreeSet<T>, now: Duration) -> BTreeMap<T, Duration> {
         self.0.retain(|item, _| items.contains(item));
         for item in items {

@@ -77,8 +77,8 @@ pub(super) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item 
     })
 }
 
-/// Returns a retry for each unit that was refused by the machine on which it is placed. The retry moves the unit to
-/// another machine if possible.
+/// Returns a retry for each unit that its machine has refused to load. The retry moves the unit to another machine if
+/// possible.
 pub(super) fn refused_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.refused.iter().filter_map(|(unit, (from, _))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);

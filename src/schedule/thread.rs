@@ -1,4 +1,5 @@
-//! Runs the scheduler on its own thread, so that parsing and planning never delay the presence or the lease.
+//! Runs the scheduler on its own thread, so that parsing and planning never delay the renewal of the machine's
+//! registration or of the scheduler lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

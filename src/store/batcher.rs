@@ -46,8 +46,8 @@ const MAX_YIELDS_PER_BATCH: usize = 8;
 /// etcd's request timeout: 5 s plus two election timeouts.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Extra time that a write request waits for its result after the proposal deadline. It lets the request report the
-/// actual result instead of a generic timeout.
+/// Extra time that a write request waits after [`WRITE_TIMEOUT`] has passed. If the Raft proposal ends right at its
+/// deadline, the client then gets the actual result instead of a generic timeout.
 const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;

@@ -1,5 +1,5 @@
-//! Leader task that removes the empty directories left by expired heartbeats and locks. Their owner is gone, and other
-//! machines lack permission to remove them.
+//! Leader task that removes the keyspace directories left empty when heartbeat and lock keys expire. The machine that
+//! wrote the keys is gone, and other machines lack permission to remove its directories.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -20,13 +20,13 @@ struct ListingSnapshot {
     listing: ListingRenderer,
     index: u64,
     raft_index: u64,
-    /// Total bytes that had been overwritten in the keyspace when this snapshot was taken. Used as the baseline for
-    /// estimating how much old data the snapshot keeps in memory.
+    /// Value of the keyspace's counter of overwritten bytes when this snapshot was taken. The snapshot keeps overwritten
+    /// values in memory, and the counter's growth since then estimates their size.
     overwritten_bytes_at_start: u64,
 }
 
 impl Store {
-    /// Reads a file, or a directory with its children (all descendants if `recursive`).
+    /// Reads a key's value, or a directory with its children (all descendants if `recursive`).
     ///
     /// # Errors
     /// `Refused` if the key does not exist, `TimedOut` if `consistency` cannot be met, or `Busy` if too many large

@@ -24,8 +24,8 @@ pub struct LargeResponse {
     key: Key,
     first_chunk: Vec<u8>,
     unsent_content: Option<UnsentContent>,
-    /// Total bytes that had been overwritten in the keyspace when this response was created. Used as the baseline for
-    /// estimating how much old data the response keeps in memory.
+    /// Value of the keyspace's counter of overwritten bytes when this response was created. The response keeps
+    /// overwritten values in memory, and the counter's growth since then estimates their size.
     overwritten_bytes_at_start: u64,
     _permit: ResourcePermit,
 }
@@ -76,7 +76,7 @@ impl LargeResponse {
 
 impl Drop for LargeResponse {
     fn drop(&mut self) {
-        // Drop in the background, because this may be the last reference to many removed nodes.
+        // Drop in the background, because the response may hold the last reference to many deleted keys.
         drop_in_background(self.unsent_content.take());
     }
 }

@@ -41,8 +41,8 @@ const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
 /// Maximum number of excess connections that are kept open at a time to send them a "too many connections" response.
 const MAX_CONNECTIONS_BEING_REFUSED: usize = 128;
 
-/// Ratio of the total connection limit to the limit for clients without a certificate. A value of 2 lets these clients
-/// use half of the connections. Applies only if the cluster has its own CA.
+/// Clients without a certificate may hold at most 1/N of the allowed connections, where N is this value. Applies only if
+/// the cluster has its own CA.
 const TOTAL_TO_ANONYMOUS_CONNECTION_RATIO: usize = 2;
 
 /// Time that a large request or response waits for memory.

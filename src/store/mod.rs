@@ -300,8 +300,8 @@ impl Store {
         }
     }
 
-    /// Waits until this node has reapplied its Raft log after startup. Reapplying requires a leader, so the wait gives
-    /// up a few seconds after startup.
+    /// Waits until this node has reapplied its Raft log after startup. That requires a leader, and there may be none.
+    /// The wait therefore ends a few seconds after startup at the latest.
     async fn wait_for_startup_catch_up(&self) {
         if self.is_published() {
             return;

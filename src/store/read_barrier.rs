@@ -13,8 +13,9 @@ pub const MAX_QUEUED_READS: usize = 65_536;
 /// next batch start while the previous batch waits for the quorum.
 const MAX_CONCURRENT_READ_BATCHES: usize = 2;
 
-/// Interval at which new Raft ReadIndex requests may start on a high-latency network, regardless of the usual
-/// concurrency limit. Their number stays bounded, because each request ends within [`READ_TIMEOUT`].
+/// On a high-latency network, a batch of reads waits at most this long before it sends its Raft ReadIndex request, even
+/// if [`MAX_CONCURRENT_READ_BATCHES`] are in flight. The number of requests stays bounded, because each ends within
+/// [`READ_TIMEOUT`].
 const PIPELINED_READ_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of times that the read batcher yields to other tasks before it closes a batch. Yielding lets more

@@ -40,7 +40,7 @@ struct FakeSystemdState {
     unit_path: Vec<PathBuf>,
     calls: Vec<String>,
     next_pid: u32,
-    /// Base of the state change timestamps, in Unix microseconds.
+    /// Start time of the simulated clock that timestamps unit state changes, in Unix microseconds.
     epoch_us: u64,
 }
 
@@ -91,7 +91,7 @@ impl FakeSystemd {
         self.state().daemon_reload_error = message.map(Into::into);
     }
 
-    /// Makes every lookup of unit origins fail with `message`. Passing `None` makes the lookups succeed again.
+    /// Makes every call of `look_up_units` fail with `message`. Passing `None` makes the calls succeed again.
     pub fn set_unit_lookup_error(&self, message: Option<&str>) {
         self.state().unit_lookup_error = message.map(Into::into);
     }

@@ -29,8 +29,9 @@ pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError>
     std::os::unix::fs::symlink(file, &link).map_err(file_error("create", &link))
 }
 
-/// Corrects a symlink that systemd has just created while enabling `files`. A symlink that enables another unit through
-/// `Also=` is removed. A symlink for an alias is redirected to the unit's primary name in `directory`.
+/// Corrects the symlink `link`, which systemd has just created while enabling `files`. If it enables another unit
+/// through `Also=`, removes it. If it is an alias, points it at the entry in `directory` that has the unit's primary
+/// name. Otherwise systemd 252 would load the alias as a separate unit.
 pub(super) fn fix_enabled_link(
     directory: &Path,
     files: &[PathBuf],

@@ -7,8 +7,8 @@ use tokio::runtime::Handle;
 
 use super::notify;
 
-/// Pings the watchdog while this runtime and all `other_runtimes` are responsive. Never returns; does nothing if the watchdog is
-/// disabled.
+/// Pings systemd's watchdog as long as the current tokio runtime and all `other_runtimes` still run new tasks. Never
+/// returns; does nothing if the watchdog is disabled.
 pub async fn keep_alive(other_runtimes: Vec<Handle>) {
     let Some(period) = notify::watchdog_period() else { return std::future::pending().await };
     #[cfg(debug_assertions)]

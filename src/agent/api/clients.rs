@@ -61,15 +61,15 @@ impl StoreClients {
         })
     }
 
-    /// Returns the store client for a request. It uses the first identity that applies:
+    /// Returns the store client for an API request. The client uses the first identity that applies:
     ///
     /// 1. the request's user name and password,
-    /// 2. the command line's credentials, for requests over the Unix socket,
-    /// 3. the certificate's common name, for writes,
-    /// 4. this machine.
+    /// 2. the local `muster` CLI's credentials, for requests over the Unix socket,
+    /// 3. the common name in the caller's certificate, for writes,
+    /// 4. this machine's own identity.
     ///
     /// # Errors
-    /// The certificate is no longer valid, or the store is unreachable.
+    /// The caller's certificate is no longer valid, or the store is unreachable.
     pub(super) async fn for_request(&self, request: &Request<Bytes>) -> Result<Client, AgentApiError> {
         if let Some(certificate) = client_certificate(request) {
             self.certificate_checker.verify(certificate).await?;

@@ -1,4 +1,5 @@
-//! Serves the API on its own thread, so that requests and listener failures delay neither presence refreshes nor units.
+//! Serves the agent's API on its own thread. Requests and listener failures therefore cannot delay unit management or
+//! the TTL refreshes that keep this machine registered.
 
 use std::convert::Infallible;
 use std::io;

@@ -169,8 +169,8 @@ impl UnitDriver {
 
     /// Writes unit files and links them into systemd. Returns the units that were installed completely.
     ///
-    /// Each entry has the unit name, the file's hash, the placement generation and, for an `OnPartition=stop` unit, the
-    /// stop timeout in seconds.
+    /// Each entry of `units` is `(name, unit file hash, placement generation, stop timeout in seconds)`. Only
+    /// `OnPartition=stop` units have a stop timeout.
     async fn install_units(
         &mut self,
         units: Vec<(&UnitName, &String, u64, Option<u64>)>,

@@ -1,4 +1,4 @@
-//! Checks that a unit's `[Install]` section leaves the host's own units alone.
+//! Checks that enabling a cluster unit through its `[Install]` section does not interfere with local, non-cluster units.
 
 use std::fs::{canonicalize, read_to_string};
 

@@ -78,8 +78,8 @@ pub(super) struct JobReport {
 pub(super) const TASK_PANIC_MESSAGE: &str = "an agent task panicked; see muster unit logs muster-agent";
 
 impl UnitDriver {
-    /// Runs `job` in the background. If the job panics, `on_panic` supplies its result, so that the unit does not stay
-    /// busy.
+    /// Runs the future `job` as a background task for `unit`. If the task panics, `on_panic` supplies its result.
+    /// Without a result, the driver would treat the unit as busy forever.
     pub(super) fn spawn_task(
         &mut self,
         unit: UnitName,
@@ -203,7 +203,7 @@ impl UnitDriver {
         self.job_counter
     }
 
-    /// Records a unit's new job and aborts the task of its previous one.
+    /// Records `job` as the background task in progress for `unit`. Aborts the unit's previous task, if any.
     pub(super) fn track_job(&mut self, unit: UnitName, job: RunningJob) {
         if let Some(before) = self.running_jobs.insert(unit, job) {
             before.task.abort();
@@ -252,10 +252,10 @@ impl UnitDriver {
         }
     }
 
-    /// Rewrites the on-disk record of the unit's last completed request from the copy in memory.
+    /// Reverts the file that records the unit's last completed request, because a start has to be retried.
     ///
-    /// The agent records a start request as completed as soon as systemd queues the job. This function undoes that if
-    /// the start has to be retried.
+    /// The agent marks a start as completed in that file as soon as systemd queues the job. The copy in memory still has
+    /// the previous value, so this function writes that value back.
     fn restore_completion_record(&mut self, unit: &UnitName) {
         let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
         let result = match completed {
@@ -335,7 +335,7 @@ async fn has_exec_condition_failed(systemd: &Systemd, unit: &UnitName) -> bool {
 }
 
 /// Starts, restarts or reloads a unit. If systemd does not find the unit, runs a daemon-reload and tries again, which is
-/// necessary before systemd 246. Returns the job's result and a flag that is true if the daemon-reload failed.
+/// necessary before systemd 246. Returns `(job result, whether the daemon-reload failed)`.
 async fn start_with_reload_fallback(
     systemd: &Systemd,
     unit: &UnitName,

@@ -55,8 +55,8 @@ impl UnitProblems {
         is_new
     }
 
-    /// Forgets the errors of units that are no longer retried. For each new error, records the assignment under which it
-    /// occurred.
+    /// Forgets the errors of units that are no longer retried. Saves the unit's current assignment with each new error,
+    /// so that a later change of the assignment can be detected.
     pub fn update(
         &mut self,
         desired: &BTreeMap<UnitName, UnitAssignment>,

@@ -1,8 +1,8 @@
 //! Computes the writes that bring this machine's heartbeat keys up to date. Does no I/O.
 //!
-//! Each machine has a store directory with a TTL, which its agent refreshes. A heartbeat with the same TTL is stored in
-//! that directory and needs no refresh of its own. If the service becomes unhealthy, the key gets its own TTL so that it
-//! expires. Times are offsets on a monotonic clock.
+//! Each machine has a store directory with a TTL, which its agent refreshes. A heartbeat whose TTL equals the
+//! directory's is stored there as a key without a TTL, so it needs no refresh of its own. If the heartbeat's service
+//! becomes unhealthy, the key gets a TTL so that it expires. Times are offsets on a monotonic clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

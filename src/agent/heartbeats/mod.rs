@@ -260,7 +260,7 @@ impl UnitHeartbeatSender {
     }
 
     /// Returns the states of the local, non-cluster units that have heartbeats. If systemd does not answer, returns the
-    /// previous states `before` with an unknown active state.
+    /// last known states (`before`), but marks each unit's active state as unknown.
     async fn host_unit_states(&self, before: UnitStates) -> UnitStates {
         if self.host_units.is_empty() {
             return UnitStates::new();

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies one invocation of a unit, as (main PID, placement generation). The generation is 0 if the unit has a main
-/// process.
+/// Identifies one invocation of a unit, as `(main PID, placement generation)`. The generation tells invocations apart
+/// only if the unit has no main process. Otherwise it is set to 0.
 pub type UnitRun = (Option<u32>, u64);
 
 /// Health history of one unit. The serialized fields survive an agent restart.

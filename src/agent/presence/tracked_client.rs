@@ -32,7 +32,8 @@ impl ReachabilityClient {
         outcome
     }
 
-    /// Records that this machine lost its registration although it is alive.
+    /// Records that this machine's registration in the store expired while the machine was running. The same may have
+    /// happened to other machines, so the scheduler waits before declaring them dead.
     pub fn record_presence_lost(&self) {
         let now = self.epoch.elapsed();
         self.update_reachability(|reachability| reachability.record_presence_lost(now));

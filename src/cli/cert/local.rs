@@ -70,8 +70,9 @@ pub(super) fn sign_certificates_locally() -> Result<(), Failure> {
 
 /// Decrypts the CA key before the local store node starts. The node needs the key only to sign certificates.
 ///
-/// If the node's own certificate has expired, this function also signs new certificates for this machine. The agent
-/// could not renew them, because it waits for the node, which cannot rejoin the cluster with an expired certificate.
+/// If the node's own certificate has expired, this function also signs new certificates for this machine. That breaks a
+/// deadlock: the agent normally renews certificates, but it waits for the node, and the node needs a valid certificate
+/// to rejoin the cluster.
 pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     let directory = EnrollmentDir::system()?;
     directory.unseal_keys_for_store().map_err(|error| {

@@ -15,7 +15,8 @@ use crate::systemd::Systemd;
 use crate::systemd::fake::FakeSystemd;
 
 const MACHINE_COUNT: usize = 3;
-/// TTL of a simulated machine's presence key. It is shorter than the default, so that the demo shows a failover quickly.
+/// TTL of the store key that marks a simulated machine as online. It is shorter than the default, so that the demo shows
+/// a failover quickly.
 const PRESENCE_TTL: Duration = Duration::from_secs(4);
 /// Time from the end of one simulated power outage to the start of the next.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(20);

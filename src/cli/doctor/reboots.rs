@@ -1,5 +1,5 @@
-//! Finds machines that need a reboot but have no reboot request, so an operator must request one. Covers all reboot
-//! groups.
+//! Finds machines, in any reboot group, that need a reboot but have no reboot request. An operator must request those
+//! reboots.
 
 use super::Finding;
 use crate::cli::reboot::reboot_request_command_line;

@@ -145,7 +145,8 @@ pub(super) async fn list_unit_files(fleet: &FleetClient, args: &FleetctlArgs) ->
     )
 }
 
-/// Whether a unit is global. fleet's API reports no current state for global units.
+/// Returns whether a unit is global, which means that it runs on every eligible machine. A global unit is recognized by
+/// its missing current state, which fleet's API reports only for other units.
 pub(super) fn is_global(unit: &FleetApiUnit) -> bool {
     unit.current_state.is_none()
 }

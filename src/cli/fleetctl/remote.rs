@@ -1,5 +1,5 @@
-//! `status`, `journal` and `ssh`. The first two query the agent on the unit's machine. If that fails, they run systemctl
-//! or journalctl locally or, like fleetctl, over ssh(1).
+//! fleetctl's `status`, `journal` and `ssh` commands. `status` and `journal` query the agent on the unit's machine. If
+//! that fails, they run systemctl or journalctl on that machine. Like fleetctl, they reach a remote machine with ssh(1).
 
 use std::process::Stdio;
 

@@ -24,7 +24,8 @@ fn parse_unit_arguments(arguments: &[String]) -> Result<Vec<(String, UnitName)>,
     expand_all_braces(arguments)?.into_iter().map(named).collect()
 }
 
-/// Reads a unit file as fleet options; `None` if `path` is not a file.
+/// Parses the unit file at `path` into the list of options that represents it in fleet's API. Returns `None` if `path`
+/// is not a file.
 fn read_unit_file_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
     if !path.is_file() {
         return Ok(None);
@@ -55,8 +56,8 @@ async fn create_missing_units(
     Ok(units)
 }
 
-/// Returns a function for `map_err` that adds the names of the units not yet processed, `units[index..]`, to an error
-/// message. The message stays unchanged if `units` has only one element.
+/// Returns a `map_err` closure that appends `Not completed:` and the names in `units[index..]` to an error message. The
+/// message stays unchanged if `units` has only one element.
 fn remaining_units_error_mapper(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     move |failure| {
         if units.len() < 2 {

@@ -18,8 +18,8 @@ use crate::heartbeat::render::{check_template, render_template};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Limit on debouncing, as a multiple of the `--quiet` duration. After this time, the output file is updated even if
-/// heartbeats are still changing.
+/// Longest time to wait for heartbeats to stop changing, as a multiple of the `--quiet` duration. After this time, the
+/// output file is updated even if they are still changing.
 const MAX_DEBOUNCE_PERIODS: u32 = 10;
 /// Delay before retrying a failed update of the output file.
 const RETRY_DELAY: Duration = Duration::from_secs(30);

@@ -34,8 +34,8 @@ pub(in crate::cli) struct JournalFollowers {
 
 pub(in crate::cli) enum FollowEvent {
     Entry(JournalEntry),
-    /// The connection to this machine's agent failed with this error message. Reconnecting is automatic while the
-    /// machine is followed.
+    /// The connection to the given machine's agent failed; the string is the error message. The connection is retried
+    /// automatically for as long as that machine's journal is followed.
     Disconnected(MachineId, String),
     /// An agent rejected the query; retrying will not help.
     Refused(String),
@@ -105,8 +105,8 @@ impl JournalFollowers {
         }
     }
 
-    /// Stops following a machine's journal. Returns the events already buffered from all machines, followed by the
-    /// unread entries of this machine.
+    /// Stops following the journal of `machine`. Returns the events already buffered from all machines, then the journal
+    /// entries of `machine` that had not been fetched yet.
     pub async fn stop_and_drain_events(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
         self.tasks_by_machine.remove(machine);
         let mut rest = Vec::new();

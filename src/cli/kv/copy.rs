@@ -80,8 +80,8 @@ impl CopyKeys {
     }
 }
 
-/// Appends `node` and all its descendants to `nodes`, parents first. Omits the root directory `/`, which need not be
-/// copied.
+/// Flattens the key tree `node` into the list `nodes`, with each directory before its contents. Omits the root directory
+/// `/`, which need not be copied.
 fn flatten_tree(mut node: KeyNode, nodes: &mut Vec<KeyNode>) {
     let children = std::mem::take(&mut node.nodes);
     if !node.key.trim_matches('/').is_empty() {

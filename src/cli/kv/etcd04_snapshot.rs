@@ -40,7 +40,7 @@ struct Etcd04Node {
     expire_time: Option<String>,
     #[serde(default)]
     value: Option<String>,
-    /// Entries of a directory, by name. The field is `null` if the node is a file.
+    /// Entries of this directory, by name. The field is `null` for a key that is not a directory.
     #[serde(default)]
     children: Option<BTreeMap<String, Etcd04Node>>,
 }
@@ -86,8 +86,8 @@ impl Etcd04Snapshot {
         self.current_index
     }
 
-    /// Returns the steps that import the tree at `path`, in key order and without hidden descendants. Returns `None` if
-    /// `path` does not exist.
+    /// Returns the steps that import the key tree at `path`, in key order. Skips hidden keys below `path`, whose names
+    /// start with `_`. Returns `None` if `path` does not exist.
     pub fn import_steps(&self, path: &str, now: Timestamp) -> Option<Vec<ImportStep>> {
         let mut node = &self.root;
         for name in path.split('/').filter(|name| !name.is_empty()) {
@@ -117,8 +117,8 @@ fn collect_import_steps(node: &Etcd04Node, now: Timestamp, steps: &mut Vec<Impor
 }
 
 impl Etcd04Node {
-    /// Returns the node's remaining TTL in seconds, rounded up. Returns `None` if the node never expires, which etcd
-    /// records as an expiry date in the year 1.
+    /// Returns the remaining TTL of this key or directory in seconds, rounded up. Returns `None` if it never expires,
+    /// which etcd records as an expiry date in the year 1.
     fn ttl(&self, now: Timestamp) -> Option<i64> {
         let text = self.expire_time.as_deref().filter(|text| !text.starts_with("0001-"))?;
         let expires: Timestamp = text.parse().ok()?;

@@ -70,7 +70,7 @@ pub(in crate::cli) fn event_heading(event: &WatchEvent) -> String {
     format!("[{}] {}\n", event.action, event.node.key)
 }
 
-/// Lists the keys below `node` depth first, or its own key if it is not a directory.
+/// Lists the keys in the directory `node` depth first, one per line. If `node` is a plain key, lists only that key.
 pub(in crate::cli) fn format_listing(node: &KeyNode, mark_directories: bool) -> String {
     fn add(node: &KeyNode, mark_directories: bool, output: &mut String) {
         let mark = if node.dir && mark_directories { "/" } else { "" };

@@ -232,8 +232,8 @@ pub(in crate::cli) async fn revoke_permission(
     apply_role_change(before, client.revoke_permission(name, path, right), "revoked", output).await
 }
 
-/// Runs the request `change`, which modifies a role, and prints whether the role's permissions differ from `before`. If
-/// `before` is an error, reports that error and does not run the request.
+/// Runs the request `change`, which modifies a role, and prints whether the role's permissions changed. `before` is the
+/// result of reading the role beforehand. If that read failed, reports its error and does not run the request.
 async fn apply_role_change(
     before: Result<AuthRole, ClientError>,
     change: impl Future<Output = Result<AuthRole, ClientError>>,

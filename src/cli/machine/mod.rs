@@ -88,7 +88,7 @@ struct MachineNamesArgs {
     machines: Vec<String>,
 }
 
-/// Resolves machine arguments to ids and display names. Absent machines match too.
+/// Resolves machine names from the command line to IDs and display names. Offline machines match too.
 async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(MachineId, String)>, Failure> {
     let machines = MachineLookup::load(client, []).await?;
     let found = names.iter().map(|text| {
@@ -169,7 +169,7 @@ pub(super) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
     present.chain(view.absent_machines.keys().map(|id| absent_machine_json(view, id))).collect()
 }
 
-/// Returns the JSON for an absent machine, which has only a host name and settings.
+/// Returns the JSON for an offline machine, of which only the ID, host name and settings are known.
 fn absent_machine_json(view: &ClusterView, id: &MachineId) -> serde_json::Value {
     let hostname = view.absent_machines.get(id).cloned().flatten();
     json!({ "id": id, "hostname": hostname, "present": false, "settings": view.settings.get(id) })

@@ -82,9 +82,9 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     Ok(())
 }
 
-/// Returns the IDs and host names of machines whose certificates are revoked. `muster machine remove` must still find
-/// these machines in order to finish an interrupted removal. A machine is omitted if another machine has taken over its
-/// host name.
+/// Returns the IDs and host names of machines whose certificates are revoked. An interrupted `muster machine remove` can
+/// leave a machine in that state, and a second run must find the machine to finish the removal. A machine is omitted if
+/// another machine has taken over its host name.
 async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, Failure> {
     let EnrolledMachines { unrevoked: members, revoked } = EnrolledMachines::load(client).await?;
     let is_free = |name: &String| !members.values().any(|other| other == name);

@@ -41,7 +41,7 @@ pub(super) fn render_plain_text(
 
 struct TextRenderer {
     topic_for_file: fn(&str) -> Option<&'static str>,
-    /// Name of the `muster help` topic to which the Markdown link being rendered points.
+    /// Target of the current Markdown link, as the name of a `muster help` topic.
     link_topic: Option<&'static str>,
     text: String,
     /// Text of the current paragraph, heading or table cell.

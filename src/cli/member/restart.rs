@@ -75,7 +75,8 @@ fn temporary_failure(reason: impl std::fmt::Display) -> Failure {
     Failure::with_code(EX_TEMPFAIL, reason)
 }
 
-/// Fails unless a store node runs here. Starting an unconfigured node would bootstrap a separate cluster.
+/// Fails unless a store node runs on this machine. A restart would otherwise start a node that may be unconfigured, and
+/// such a node would bootstrap a separate cluster.
 async fn require_local_store_node() -> Result<(), Failure> {
     let properties = systemctl::read_properties(STORE_UNIT, &["ActiveState"]).await;
     match properties.as_ref().and_then(|properties| properties.get("ActiveState")).map(String::as_str) {

@@ -231,7 +231,7 @@ impl RebootWatch {
         let records = self.record_cache.records(client, group);
         let mut overview =
             with_retries(async || RebootGroupStatus::read_from(client, &records).await).await?;
-        // The command never ends on the evidence of the local copy.
+        // The local copy may be stale, so reread the status from the store before the command ends.
         let has_stopped = self.stop_on_failure && overview.machines.iter().any(|status| status.stuck);
         if has_stopped || self.trackers.values().all(|tracker| tracker.outcome.is_some()) {
             overview = with_retries(async || RebootGroupStatus::read(client, group).await).await?;

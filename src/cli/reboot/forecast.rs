@@ -135,7 +135,7 @@ fn reboot_candidates(
 struct StoreTopology {
     /// Number of store members that may reboot at once.
     max_members_down: usize,
-    /// Ids of the store members on each machine that is due to reboot.
+    /// Maps each machine that is due to reboot to the IDs of the store members that it runs.
     store_members: BTreeMap<MachineId, BTreeSet<String>>,
     absent_machines: BTreeSet<MachineId>,
 }

@@ -18,8 +18,8 @@ const MAX_QUEUED_MACHINES_REPORTED: usize = 8;
 /// Local copy of the store's reboot and machine records. It avoids rereading the records of all machines after every
 /// change.
 pub(super) struct RebootRecordCache {
-    /// Copy of the store's reboot directory. The caller updates it from the same watch that tracks reboot progress, so
-    /// the copy always agrees with that progress.
+    /// Local copy of the store directory that holds the reboot records. The caller applies the same watch events to this
+    /// copy and to its reboot trackers, so the two always agree.
     reboots: Arc<DirectoryTree>,
     machines: Mirror,
 }

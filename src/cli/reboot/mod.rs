@@ -161,7 +161,7 @@ impl SelectedMachines {
         Ok(Self { lookup, machines })
     }
 
-    /// Selects all present machines that do not belong to another group. The group must exist.
+    /// Selects all online machines, except those in a reboot group other than `group`. Fails if `group` does not exist.
     async fn all_present_in_group(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
         let lookup = load_machine_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;

@@ -18,8 +18,8 @@ use crate::model::tree::DirectoryTree;
 use crate::model::{RecordTime, machine_info_key};
 use crate::schedule::budget as books;
 
-/// Maximum time to wait for a reconnected machine to report the result of a command that it was running when it went
-/// offline.
+/// Maximum time to wait for the `muster run` result of a machine that went offline during the command and has since
+/// reconnected.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -66,8 +66,8 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
 }
 
 /// Creates a key in the store, and retries if the response is lost. If the key already exists with the same value, an
-/// earlier attempt succeeded and the function returns `Ok`. Reporting an error in that case could lead the user to run
-/// the command twice.
+/// earlier attempt succeeded and the function returns `Ok`. An error in that case could lead the user to repeat `muster
+/// run`, which would execute the remote command twice.
 async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
     let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
     loop {

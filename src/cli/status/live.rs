@@ -30,8 +30,9 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum age of a cached part of the status report. An older part is recomputed even if the store has not changed,
 /// because warnings about the CA depend on the current time.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(300);
-/// Maximum number of machine and heartbeat keys for which `muster status --watch` shows remaining TTLs. Showing TTLs
-/// requires reading all these keys on every screen update, because watches do not report TTL refreshes.
+/// Maximum number of machine and heartbeat keys that `muster status --watch` rereads on every screen update. It rereads
+/// them to show remaining TTLs, because watches do not report TTL refreshes. With more keys, the text output omits the
+/// TTLs.
 const MAX_POLLED_KEYS: usize = 1000;
 
 pub(super) struct StatusWatcher<'a> {
@@ -42,12 +43,12 @@ pub(super) struct StatusWatcher<'a> {
     machine_settings: Mirror,
     refused_machines: Mirror,
     heartbeats: HeartbeatMirror,
-    /// The machines that were present in the previous report.
+    /// Machines that were online when the previous status report was built.
     present_machines: BTreeSet<MachineId>,
     /// Machines whose agents were running when the previous report was built.
     running_agents: BTreeSet<MachineId>,
-    /// Store index of the reboot lock's last change, as of the previous report. Changes are detected by polling this
-    /// index, because read-only users may not watch the lock's directory.
+    /// Modified index of the reboot lock's key when the previous report was built. Changes to the lock are detected by
+    /// polling this index, because read-only users lack permission to watch the lock's directory.
     reboot_lock_index: Option<u64>,
     enrolled_machines: CachedReportPart<EnrolledMachines>,
     ca_warnings: CachedReportPart<Vec<String>>,
@@ -133,8 +134,8 @@ impl<'a> StatusWatcher<'a> {
 
     /// Discards the cached warnings about the cluster's CA if agents have started or stopped since the last report.
     ///
-    /// An empty list of warnings is discarded only if the agent of a store member has started. No other agent can cause
-    /// a warning to appear.
+    /// A cached result of "no warnings" is kept unless an agent has started on a store member, because no other agent
+    /// can cause a new warning.
     fn invalidate_ca_warnings(&mut self, view: &ClusterView) {
         let running = view.machines.iter().filter(|(_, info)| !info.agent_stopped);
         let online: BTreeSet<MachineId> = running.map(|(id, _)| id.clone()).collect();

@@ -60,7 +60,7 @@ impl MachineLookup {
         })
     }
 
-    /// Builds a lookup from present machines that the caller has already loaded.
+    /// Builds the table of machine IDs and host names from online machines that the caller has already loaded.
     pub fn from_present_machines<'a>(
         machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>,
     ) -> Self {

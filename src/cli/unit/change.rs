@@ -288,8 +288,8 @@ async fn try_run_concurrently<I: ToString, T>(
     combine_failures(failures).map(|()| successes)
 }
 
-/// Returns the local unit file if it differs from the unit's file in the store, and `None` otherwise. If the unit has no
-/// local file and `replace` is set, its template is compared instead.
+/// Returns the local unit file if it differs from the unit's file in the store, and `None` otherwise. If `replace` is
+/// set and a template instance has no local file, the template's text takes the place of that file.
 pub(super) async fn changed_unit_file(
     client: &Client,
     argument: &str,

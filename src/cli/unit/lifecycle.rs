@@ -62,7 +62,8 @@ pub(super) async fn reload_units(
     wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
-/// Places units and loads them into systemd without starting them. Started units keep running.
+/// Schedules units onto machines and loads them into systemd without starting them. Units that are already started keep
+/// running.
 pub(super) async fn load_units(
     client: &Client,
     arguments: &[String],

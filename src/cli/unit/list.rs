@@ -60,8 +60,9 @@ pub(super) struct UnitFilter {
 }
 
 impl UnitFilter {
-    /// Builds a filter from unit names and patterns. Templates and inactive units pass the filter if they match one of
-    /// `names`. If `names` is empty, they pass only if `all` is set.
+    /// Builds a filter that selects the units matching the names or patterns in `names`, including templates and
+    /// inactive units. If `names` is empty, the filter selects every unit, but omits templates and inactive units unless
+    /// `all` is set.
     pub fn new(names: &[String], all: bool) -> Result<Self, Failure> {
         let pattern = |name: &String| Ok((name.clone(), names::parse_pattern(name)?));
         let patterns: Vec<_> = names.iter().map(pattern).collect::<Result<_, Failure>>()?;

@@ -230,7 +230,7 @@ fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.contains_key(unit) || view.states.contains_key(unit)
 }
 
-/// Resolves machine names. Returns all present machines if `named` is empty.
+/// Resolves machine names to IDs. Returns all online machines if `named` is empty.
 fn select_machines(view: &ClusterView, named: &[String]) -> Result<BTreeSet<MachineId>, Failure> {
     if named.is_empty() {
         return Ok(view.machines.keys().cloned().collect());

@@ -93,9 +93,9 @@ impl PlannedStart {
         }
     }
 
-    /// Returns a line for `--dry-run` that says whether the unit's file would be replaced and whether the unit would be
-    /// started or restarted in place. Returns `None` if neither applies. New placements are in `actions` and are printed
-    /// separately.
+    /// Returns the `--dry-run` line for this unit, such as `web.service: unit file replaced, restarted on MACHINE`.
+    /// Returns `None` if the unit's file would not be replaced and the unit would not start or restart on its current
+    /// machine. New placements are in `actions` and are printed separately.
     fn describe(&self, actions: &[PlacementAction]) -> Option<String> {
         let is_placed = |action: &PlacementAction| matches!(action, PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. } if *unit == self.unit);
         let start = match &self.location {

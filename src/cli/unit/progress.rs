@@ -71,8 +71,8 @@ pub(super) fn unit_operation_status(
     }
 }
 
-/// Returns the combined status of all replicas of `template` on their way to `goal`. Returns `None` if the unit is not a
-/// template, or if the goal is removal and no replicas remain.
+/// Combines the progress of all replicas of `template` into one status. `goal` is the unit state that the command waits
+/// for. Returns `None` if the unit is not a template, or if the command waits for removal and no replicas remain.
 fn combined_replica_status(
     view: &ClusterView,
     template: &UnitName,
@@ -208,8 +208,8 @@ fn unit_load_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Uni
     }
 }
 
-/// Returns the name of the unit's machine and the unit's state there, once that machine has processed version
-/// `generation` of the unit's record. Until then, returns `Err` with the status to show the user.
+/// Returns the name of the unit's machine and the unit state that the machine reports. If the machine has not yet
+/// processed version `generation` of the unit's record, returns `Err` with the status to show the user.
 fn unit_state_at_generation<'a>(
     view: &'a ClusterView,
     unit: &UnitName,
@@ -272,8 +272,8 @@ fn pending_removal_message(view: &ClusterView, unit: &UnitName, id: &MachineId) 
 }
 
 /// Returns the status of starting a global unit, which runs on every eligible machine. The start counts as successful
-/// once one machine runs the unit. The command cannot wait for all of them, because each machine determines its own
-/// eligibility.
+/// once one machine runs the unit. The command cannot wait for all eligible machines, because it does not know which
+/// they are: each machine decides that for itself.
 fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     let unplaced = view
         .placements

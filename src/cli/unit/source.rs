@@ -40,7 +40,7 @@ pub(super) async fn find_unit_text(
 }
 
 /// Returns the unit file for a template instance. Uses the template in the store if there is one. Otherwise reads the
-/// template file from the directory of the path `argument`.
+/// local template file next to the path that the user gave in `argument`.
 pub(super) async fn unit_file_from_template(
     client: &Client,
     argument: &str,
@@ -56,7 +56,8 @@ pub(super) async fn unit_file_from_template(
     read_local_template(argument, &template, unit)
 }
 
-/// Reads the file of `template` from the directory of the path `argument`, and parses it for the instance `unit`.
+/// Reads the local unit file `template` and parses it for the instance `unit`. Looks for the file next to the path that
+/// the user gave in `argument`.
 pub(super) fn read_local_template(
     argument: &str,
     template: &UnitName,

@@ -32,7 +32,7 @@ pub(in crate::cli) struct ClusterView {
     pub machines: BTreeMap<MachineId, MachineInfo>,
     /// Machines that have joined the cluster but are currently offline, with their host names if known.
     pub absent_machines: BTreeMap<MachineId, Option<String>>,
-    /// Settings of present and absent machines.
+    /// Settings of each machine, whether it is online or offline.
     pub settings: BTreeMap<MachineId, MachineSettings>,
     /// Unit states reported by the machines.
     pub states: BTreeMap<UnitName, BTreeMap<MachineId, UnitState>>,
@@ -48,7 +48,7 @@ pub(in crate::cli) struct ClusterView {
 }
 
 impl ClusterView {
-    /// Loads a partial view: only unit records, present machines and unit states.
+    /// Loads a partial view: only unit records, online machines and unit states.
     pub async fn load_units(client: &Client) -> Result<Self, Failure> {
         let (units, machines) =
             tokio::try_join!(read_tree(client, UNITS_DIR), read_tree(client, MACHINES_DIR))?;
@@ -161,7 +161,7 @@ impl ClusterView {
         }
     }
 
-    /// Returns the label that precedes each present machine's log lines: its host name if that is unique, otherwise
+    /// Returns the log line prefix of each online machine: its host name if that is unique, otherwise
     /// `hostname/short-id`.
     pub fn log_prefixes(&self) -> BTreeMap<MachineId, String> {
         let mut count: BTreeMap<&str, usize> = BTreeMap::new();
@@ -175,10 +175,10 @@ impl ClusterView {
         self.machines.iter().map(name).collect()
     }
 
-    /// Resolves `text` to a present machine.
+    /// Finds the online machine whose host name or ID matches `text`.
     ///
     /// # Errors
-    /// The name is unknown or ambiguous, or the machine is absent.
+    /// Fails if the name is unknown or ambiguous, or if the machine is offline.
     pub fn find_machine(&self, text: &str) -> Result<MachineId, Failure> {
         let lookup_error = match MachineLookup::from_present_machines(&self.machines).find(text) {
             Ok(machine) => return Ok(machine),
@@ -194,8 +194,8 @@ impl ClusterView {
         }
     }
 
-    /// Returns an error message if the unit's name is reserved or clashes with a locally installed unit on every machine
-    /// that has received the unit. Global units are not checked.
+    /// Returns an error message if every machine that reports on the unit has rejected its name. A machine rejects a
+    /// name that is reserved or clashes with a locally installed unit. Global units are not checked.
     pub fn name_conflict(&self, unit: &UnitName) -> Option<String> {
         let states = self.states.get(unit)?;
         let global = self.units.get(unit).is_some_and(|record| record.options.global);
@@ -214,7 +214,7 @@ impl ClusterView {
         format!("unit name refused by {}: {}", self.machine_name(id), state.error)
     }
 
-    /// Returns an absent machine that may still run the unit.
+    /// Returns an offline machine to which the unit is still assigned, and which may therefore still run it.
     pub fn absent_machine_hosting(&self, unit: &UnitName) -> Option<&MachineId> {
         self.assigned_machines.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
     }

@@ -1,4 +1,4 @@
-//! Waits for all units of a command to reach their goals.
+//! Waits until the units changed by a command reach the requested state, such as started or stopped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const INTERRUPTED_EXIT_STATUS: u8 = 130;
 
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Waits until every unit has reached its goal, and prints a line whenever one does.
+/// Waits until every unit has reached the state given for it in `goals`, and prints a line whenever one does.
 ///
 /// # Errors
 /// Fails if a unit fails, cannot be placed or times out. The message has one line per such unit.

@@ -14,7 +14,8 @@ const MAX_ATTEMPTS: u32 = 8;
 const PASSWORD_BYTES: usize = 32;
 
 impl Client {
-    /// Returns a user's permissions on a unit, or `None` if the store is etcd, which lacks this route.
+    /// Returns the permissions that `user` has on `unit`. Returns `None` if the store is etcd, which does not serve
+    /// `/muster/v1/rights`.
     pub async fn unit_permissions(
         &self,
         user: &str,

@@ -22,9 +22,9 @@ const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(5);
 /// The keys that have changed in a mirrored store directory. Callers use it to process only the changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangedMirrorKeys {
-    /// Keys of the changed files; may be empty.
+    /// Keys that were written or deleted, not counting directories. The set may be empty.
     Files(BTreeSet<String>),
-    /// The directory was reloaded, so any file may have changed.
+    /// The whole directory was read from the store again, so any key in it may have changed.
     Everything,
 }
 
@@ -151,8 +151,8 @@ impl Mirror {
         MirrorGuard(self.shared.tree())
     }
 
-    /// Returns a feed that collects the keys of changed files. Any change that is visible through [`Mirror::read`] is
-    /// already in the feed.
+    /// Returns a feed that collects the keys that change in the mirrored directory. Any change that is visible through
+    /// [`Mirror::read`] is already in the feed.
     pub fn change_feed(&self) -> ChangeFeed {
         let feed = ChangeFeed::new();
         self.shared.feeds.lock().expect("feeds lock poisoned").push(Arc::downgrade(&feed.0));
@@ -215,7 +215,7 @@ async fn apply_events(client: &Client, shared: &MirrorState, after: u64) -> (boo
     }
 }
 
-/// Collects the files in the response to a recursive read.
+/// Flattens the response to a recursive read into a map from keys to values. Directories get no entry.
 pub(in crate::client) fn tree_from_response(answer: &KeyResponse) -> DirectoryTree {
     let mut tree = DirectoryTree { exists: answer.node.dir, files: BTreeMap::new(), index: answer.index };
     let mut open = vec![&answer.node];

@@ -60,7 +60,7 @@ struct WatchSpec {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct WatchPosition {
-    /// All matching events up to this index have been reported.
+    /// Store index up to which the watch has reported all matching events.
     after_index: Option<u64>,
     /// Id of the cluster being watched, used to detect that the cluster was replaced. `None` until a server has reported
     /// its cluster id.

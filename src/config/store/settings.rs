@@ -154,8 +154,9 @@ fn require_certificate_for_domain(tls: ListenerTls, domain: Option<String>) -> L
     ListenerTls { server_name: tls.server_name.or(domain), ..tls }
 }
 
-/// Returns the TLS settings for discovering and joining a cluster. They are the peer TLS settings without the
-/// restriction on certificate names, which applies only to peer ports.
+/// Derives the client TLS settings for discovering and joining a cluster from the peer TLS settings `tls`. Drops the
+/// required certificate name (`allowed_name`), because it applies only to peer ports and these requests go to other
+/// ports.
 fn client_tls_for_join(tls: &ListenerTls) -> ClientTls {
     ClientTls { allowed_name: None, ..tls.client_tls() }
 }

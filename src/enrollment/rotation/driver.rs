@@ -151,7 +151,7 @@ fn key_matches_certificate(key: &PrivateKey, certificate_pem: &str) -> bool {
         .is_ok_and(|known| known.iter().any(|(_, key)| key.is_some()))
 }
 
-/// Returns the CA record to write once `stage` is complete.
+/// Returns the store's record of trusted CAs as it must be after `stage` of a CA rotation is complete.
 fn ca_record_after_stage(
     record: &AuthorityRecord,
     stage: RotationStage,

@@ -64,7 +64,8 @@ impl WildcardSocket {
         Ok(Self(socket))
     }
 
-    /// Answers queries one at a time until dropped, so `handler` must not wait for I/O.
+    /// Answers DNS queries one at a time until the future is dropped. `handler` must not wait for I/O, because that
+    /// would delay all other queries.
     pub async fn serve(self, handler: impl RequestHandler) {
         loop {
             if let Err(error) = self.answer_next_query(&handler).await {

@@ -50,9 +50,7 @@ pub enum AuthCommand {
     UpdateUser {
         name: String,
         hash: Option<PasswordHash>,
-        /// Roles to grant.
         grant: Vec<String>,
-        /// Roles to revoke.
         revoke: Vec<String>,
     },
     DeleteUser {

@@ -30,7 +30,7 @@ pub struct KeyCounts {
     pub keys: u64,
     /// Number of directories, excluding the root.
     pub directories: u64,
-    /// Number of files and directories with a TTL.
+    /// Number of keys and directories with a TTL.
     pub expiring: u64,
 }
 

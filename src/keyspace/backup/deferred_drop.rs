@@ -36,7 +36,8 @@ impl DeferredDrops {
         self.aborted_restores.extend(staging);
     }
 
-    /// Defers dropping removed nodes, if there are at least [`MIN_NODES_FOR_DEFERRED_DROP`].
+    /// Queues deleted keys to be freed on another thread. Fewer than [`MIN_NODES_FOR_DEFERRED_DROP`] keys are freed
+    /// immediately.
     pub(in crate::keyspace) fn nodes(&mut self, nodes: Vec<Arc<TreeNode>>) {
         self.nodes.extend(Some(nodes).filter(|nodes| nodes.len() >= MIN_NODES_FOR_DEFERRED_DROP));
     }

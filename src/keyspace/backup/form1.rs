@@ -13,7 +13,7 @@ use crate::keyspace::{Blob, Deadline, NodeKind};
 
 pub const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 
-/// Muster version to whose encoding the records of a format 1 backup are converted.
+/// Records from a backup in the legacy file format 1 are converted to the encoding of this Muster version.
 pub const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
 
 pub fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {

@@ -1,4 +1,5 @@
-//! Files and directories of the keyspace, and their expiry deadlines.
+//! Entries of the key tree and their expiry times. An entry is a directory or a key with a value, which etcd calls a
+//! file.
 
 use std::sync::Arc;
 
@@ -11,13 +12,13 @@ use crate::keyspace::{Blob, Key, Ttl};
 pub enum NodeKind {
     File(Blob),
     Dir,
-    /// A file that has been removed. This kind appears only in delete and expire events.
+    /// A removed key that held a value. This kind appears only in delete and expire events.
     GoneFile,
     /// A removed directory.
     GoneDir,
 }
 
-/// Expiry time of a node.
+/// Expiry time of a key or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deadline {
     /// Nanoseconds on the cluster clock; determines expiry.
@@ -45,17 +46,17 @@ impl Deadline {
     }
 }
 
-/// A file or directory.
+/// An entry in the key tree: a directory, or a key with a value (a "file" in etcd's terms).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct TreeNode {
     pub key: Key,
     pub kind: NodeKind,
-    /// Store index at which the node was created.
+    /// Store index at which the key was created.
     pub created: u64,
-    /// Store index at which the node was last modified.
+    /// Store index at which the key was last modified.
     pub modified: u64,
-    /// Expiry time, if the node has a TTL. Boxed because most nodes have none.
+    /// Expiry time, if the key has a TTL. Boxed because most keys have none.
     pub deadline: Option<Box<Deadline>>,
 }
 
@@ -66,12 +67,12 @@ impl TreeNode {
         matches!(self.kind, NodeKind::Dir)
     }
 
-    /// Returns a file's value; empty for other nodes.
+    /// Returns the key's value; empty for a directory or a removed key.
     pub fn value(&self) -> &[u8] {
         self.blob().map_or(&[], |value| value)
     }
 
-    /// Returns a file's value as a cheaply cloned blob.
+    /// Returns the key's value as a reference-counted blob; `None` for a directory or a removed key.
     pub fn blob(&self) -> Option<&Blob> {
         match &self.kind {
             NodeKind::File(value) => Some(value),
@@ -79,13 +80,13 @@ impl TreeNode {
         }
     }
 
-    /// Returns the remaining TTL in seconds at cluster time `clock`, or 0 if the node has no TTL.
+    /// Returns the remaining TTL in seconds at cluster time `clock`, or 0 if the key has no TTL.
     pub fn seconds_left(&self, clock: i64) -> i64 {
         self.deadline.as_ref().map_or(0, |deadline| deadline.seconds_left(clock))
     }
 
-    /// Returns a copy of this node without its value and TTL, for use in a delete or expire event. `index` is the store
-    /// index of the removal.
+    /// Returns a copy of this key tree entry without its value and TTL, for use in a delete or expire event. `index` is
+    /// the store index of the removal.
     pub fn tombstone(&self, index: u64) -> Self {
         debug_assert!(index > self.modified, "{self:?} cannot be removed at stale index {index}");
         let kind = if self.is_dir() { NodeKind::GoneDir } else { NodeKind::GoneFile };
@@ -93,7 +94,7 @@ impl TreeNode {
     }
 }
 
-/// A node with its remaining TTL at one point in time.
+/// A key or directory with its remaining TTL at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeWithTtl {
     pub node: Arc<TreeNode>,
@@ -102,7 +103,7 @@ pub struct NodeWithTtl {
 }
 
 impl NodeWithTtl {
-    /// Captures the node's remaining TTL at cluster time `clock`.
+    /// Captures the key's remaining TTL at cluster time `clock`.
     pub fn new(node: Arc<TreeNode>, clock: i64) -> Self {
         let ttl = node.seconds_left(clock);
         Self { node, ttl }

@@ -1,5 +1,5 @@
-//! The set of nodes in tree order. It is a persistent data structure, so a snapshot is a constant-time clone that does
-//! not block writes.
+//! The sorted set of all keys and directories. It is a persistent data structure, so a snapshot is a constant-time clone
+//! that does not block writes.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -12,7 +12,7 @@ use super::key::tree_order;
 use super::sibling::SiblingSortKey;
 use crate::keyspace::{Key, KeyError, TreeNode};
 
-/// All nodes except the root, which is implicit.
+/// All keys and directories of the store, except the root directory, which is implicit.
 #[derive(Clone, Debug, Default)]
 pub struct KeyTree {
     nodes: OrdSet<TreeEntry>,
@@ -49,7 +49,7 @@ fn node_bytes(node: &TreeNode) -> u64 {
     (node.key.as_bytes().len() + node.value().len()) as u64
 }
 
-/// A node with its precomputed sort key.
+/// A stored key or directory, with a precomputed sort key that speeds up comparisons.
 #[derive(Clone, Debug)]
 struct TreeEntry {
     sort_key: SiblingSortKey,
@@ -82,8 +82,7 @@ impl PartialOrd for TreeEntry {
     }
 }
 
-/// Search key for lookups in the sorted set of nodes. It points either at `path` itself, or just past the last
-/// descendant of `path`.
+/// Position to search for in the sorted key tree: either at `path` itself, or just past the last descendant of `path`.
 #[derive(Clone, Copy)]
 struct TreePosition<'a> {
     sort_key: SiblingSortKey,
@@ -159,7 +158,7 @@ impl KeyTree {
         Err(KeyError::NotFound { missing: key.clone() })
     }
 
-    /// Inserts a node and returns the one it replaces.
+    /// Inserts a key or directory and returns the entry that it replaces.
     pub fn insert(&mut self, node: Arc<TreeNode>) -> Option<Arc<TreeNode>> {
         self.size.add(&node);
         let old = self.nodes.insert(TreeEntry::new(node)).map(|entry| entry.node);
@@ -169,7 +168,7 @@ impl KeyTree {
         old
     }
 
-    /// Removes one node, but not its descendants.
+    /// Removes one key or directory, but not its descendants.
     pub fn remove(&mut self, path: &[u8]) -> Option<Arc<TreeNode>> {
         let old = self.nodes.remove(&TreePosition::at(path)).map(|entry| entry.node);
         if let Some(old) = &old {
@@ -218,7 +217,7 @@ impl KeyTree {
         self.descendants(path).next().is_some()
     }
 
-    /// All nodes, parents before children.
+    /// Returns all keys and directories, parents before children.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<TreeNode>> {
         self.nodes.iter().map(|entry| &entry.node)
     }

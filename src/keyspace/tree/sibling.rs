@@ -1,5 +1,5 @@
-//! Orders two nodes of the same directory without reading their keys. A search in a large tree compares about a dozen
-//! nodes, and each key access could miss the cache.
+//! Orders two keys of the same directory without reading their full paths. A search in a large tree compares about a
+//! dozen keys, and reading each path could miss the CPU cache.
 
 use std::cmp::Ordering;
 use std::hash::{BuildHasher, RandomState};

@@ -64,7 +64,6 @@ impl DiskUsage {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionPlan {
-    /// Whether to start a snapshot.
     pub start_snapshot: bool,
     /// Whether the log is nearly full. Snapshots are then written at normal instead of low priority.
     pub is_urgent: bool,

@@ -102,8 +102,8 @@ impl LogStore {
         *lock(&self.0.purged)
     }
 
-    /// Fails if entries after `applied`, the end of the newest snapshot, were purged. Such entries are lost, and a node
-    /// must not start with incomplete state.
+    /// Fails if there is a gap between the newest snapshot, which ends at `applied`, and the start of the log. The
+    /// entries in the gap are lost, and a node must not start with incomplete state.
     pub fn check_no_gap_after(&self, applied: Option<RaftLogId>) -> io::Result<()> {
         if self.last_purged_id() > applied {
             let message = "damaged: entries between the newest snapshot and the start of the log are lost; a snapshot is \

@@ -46,8 +46,8 @@ const NETWORKED_SINGLE_NODE_BOOTSTRAP_DELAY: Duration = Duration::from_secs(3);
 /// contacted peer may have an outdated list.
 const MEMBERSHIP_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Intervals at which a starting node probes the other members. The first value applies to the first
-/// [`FAST_PROBE_COUNT`] probes, and the second value to all later probes.
+/// Intervals at which a starting node probes the other members, as `[fast, slow]`. The node switches to the slow
+/// interval after [`FAST_PROBE_COUNT`] probes.
 const PROBE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
 
 const FAST_PROBE_COUNT: u32 = 100;

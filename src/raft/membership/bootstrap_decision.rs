@@ -40,7 +40,7 @@ pub enum BootstrapState {
     Founded {
         /// Random id chosen when the cluster was bootstrapped.
         incarnation: u64,
-        /// Whether the cluster knows the node that sent the probe, and that node's data directory.
+        /// Result of checking the probing node's member id and data directory id against the cluster's member list.
         you: DataDirStatus,
         /// Tells the probing node its member id, which is looked up by its peer URLs. `None` if no member has those
         /// URLs.
@@ -102,8 +102,8 @@ pub struct BootstrapInputs<'a> {
     pub requires_all_members: bool,
     pub accepted_proposal: Option<&'a BootstrapProposal>,
     pub probes: &'a BTreeMap<u64, PeerProbeResult>,
-    /// Nodes that recently connected to this node but are not initial members. The key is the connecting node's member
-    /// id. The value is the member id that it expected at this address.
+    /// Nodes that recently connected to this node but are not initial members. Maps each caller's member id to the
+    /// member id that the caller expected this node to have.
     pub unlisted_peers: &'a BTreeMap<u64, u64>,
     pub phase: BootstrapWaitPhase,
     /// Whether this node has given up waiting for its id to appear in an existing cluster's member list.
@@ -211,8 +211,8 @@ impl<'a> BootstrapInputs<'a> {
 
 /// Decides the next step if a peer already belongs to a running cluster.
 ///
-/// Peers may disagree about this node's membership, because some lag behind. The most recent state wins. From oldest to
-/// newest, the states are: unknown, data directory registered, removed, added again.
+/// Peers may disagree about this node's membership, because some lag behind. A membership goes through these stages:
+/// unknown, data directory registered, removed, added again. The latest stage that any peer reports wins.
 fn step_for_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     let reports = || {
         inputs.peer_states().filter_map(|(_, state)| match state {
@@ -274,8 +274,9 @@ fn step_for_foreign_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapSte
 /// Decides the next step if members that are not in the initial member list have connected to this node. That proves
 /// that the cluster already exists.
 ///
-/// If this node is the only initial member, it created that cluster and has lost its data since. It therefore refuses to
-/// start. Otherwise it waits for another initial member to respond, because it knows no other addresses.
+/// If this node is the only initial member, it must have created that cluster. Its empty data directory then means that
+/// it has lost its data, so it refuses to start. Otherwise it waits to join through another initial member, because it
+/// knows no other addresses.
 fn step_for_unlisted_peers(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     if !inputs.may_bootstrap || inputs.unlisted_peers.is_empty() {
         return None;

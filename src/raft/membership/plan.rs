@@ -13,7 +13,6 @@ pub struct MembershipView<'a> {
     pub member_list: &'a MemberList,
     /// Current voters; during joint consensus, those of both configurations.
     pub voters: BTreeSet<u64>,
-    /// Whether Raft is in joint consensus.
     pub in_joint_consensus: bool,
     /// Current voters and learners.
     pub nodes: BTreeMap<u64, Peer>,

@@ -14,8 +14,8 @@ use crate::raft::peer::wire::PeerRequest;
 
 /// Number of election timeouts without a leader after which a node considers itself isolated.
 ///
-/// This matters if `--force-new-cluster` has excluded the node. Normally the node stops only when a majority reports the
-/// exclusion. Once it is isolated, one peer's report is enough.
+/// An isolated node stops as soon as one peer reports that `--force-new-cluster` has excluded it from the cluster. A
+/// node that is not isolated stops only if a majority reports this.
 const ELECTION_TIMEOUTS_UNTIL_ISOLATED: u32 = 20;
 
 /// Asks the peers whether they still accept this node whenever it loses contact with the cluster. Runs until Raft stops

@@ -27,15 +27,15 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time for which a member's connection attempt is remembered.
 const RECENT_PEER_TTL: Duration = Duration::from_secs(10);
 
-/// Maximum number of recently connected members to remember during bootstrap. The ids that they claim are not verified;
-/// a forged id can at worst block the bootstrap.
+/// Maximum number of recently connected members to remember during bootstrap. Their connections show that a cluster
+/// already exists. Their ids are not verified; a forged id can at worst block the bootstrap.
 const MAX_RECENT_PEERS: usize = 64;
 
 pub struct BootstrapServer {
     identity: PeerIdentity,
     state: Mutex<BootstrapState>,
-    /// Members that recently tried to connect, by member id. Each value holds the id that the member expected at this
-    /// address, and the time of the attempt.
+    /// Members that recently tried to connect. Maps each caller's member id to `(id that the caller expected this node
+    /// to have, time of the attempt)`.
     recent_peers: Mutex<BTreeMap<u64, (u64, Instant)>>,
     connections: PeerConnections,
 }
@@ -54,8 +54,8 @@ impl BootstrapServer {
         *self.state.lock().expect("bootstrap state lock poisoned") = state;
     }
 
-    /// Returns the members of this cluster that recently tried to connect. The key is the connecting member's id. The
-    /// value is the member id that it expected at this address.
+    /// Returns the members of this cluster that recently tried to connect. Maps each caller's member id to the member id
+    /// that the caller expected this node to have.
     pub fn recently_connected_peers(&self) -> BTreeMap<u64, u64> {
         let mut callers = self.recent_peers.lock().expect("recent callers lock poisoned");
         callers.retain(|_, (_, at)| at.elapsed() < RECENT_PEER_TTL);

@@ -70,7 +70,7 @@ struct PeerConnector {
 pub struct PeerConnection(Arc<PeerConnectionState>);
 
 struct PeerConnectionState {
-    /// Registry in which to record it if the peer rejects this member. It is `None` if this node connected without
+    /// Registry that is notified if the peer rejects this member. It is `None` if this node connected without
     /// identifying itself as a member.
     registry: Option<Arc<PeerRegistry>>,
     frames: mpsc::UnboundedSender<Bytes>,

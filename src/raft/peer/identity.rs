@@ -18,8 +18,8 @@ pub struct PeerIdentity {
     pub folder: u64,
     /// Number that increases each time the member starts.
     pub run: u64,
-    /// Value that `start_epoch` had when the member previously started from this data directory. It is 0 on the first
-    /// start.
+    /// Value of the start counter `run` when the member previously started from this data directory; 0 on the first
+    /// start. Peers use it to detect an outdated copy of the directory.
     pub previous: u64,
 }
 crate::format::extendable!(PeerIdentity);
@@ -41,8 +41,8 @@ pub enum RejectionReason {
     /// The cluster has registered a different data directory for this member.
     #[error("its data directory is not the one registered with the cluster")]
     OtherFolder,
-    /// The member runs from an outdated copy of its data directory. Peers detect this because they remember a start of
-    /// the member that is missing from the copy. Holds the epoch number of that start.
+    /// The member runs from an outdated copy of its data directory. Each start saves a higher counter (the start epoch)
+    /// in that directory, and a peer has seen an epoch that the copy lacks. Holds that epoch.
     #[error("its data directory is an older copy, with no record of a later start (epoch {0:x})")]
     OlderCopy(u64),
     #[error("it has lost acknowledged log entries, so its data directory is stale")]
@@ -76,8 +76,8 @@ crate::format::extendable!(PeerRejection);
 pub struct KnownPeer {
     /// Id of the data directory registered for the peer; `None` if there is none yet.
     pub data_dir_id: Option<u64>,
-    /// The peer's latest start epoch (a number that increases with each restart), according to two sources: handshakes
-    /// with the peer, and the Raft log.
+    /// The peer's latest known start epoch, as `[seen in a handshake, recorded in the Raft log]`. The epoch is a number
+    /// that increases each time the peer starts.
     pub start_epochs: [u64; 2],
     pub has_lost_entries: bool,
 }

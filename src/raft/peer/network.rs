@@ -174,13 +174,13 @@ impl AppendStatistics {
         self.statistics.record_response(self.target, succeeded.then(|| started_at.elapsed()));
     }
 
-    /// Detects a follower that has lost log entries, and records the match index from its AppendEntries response.
+    /// Records the match index from a follower's AppendEntries response, and detects lost log entries.
     ///
-    /// Fails if the follower reports a conflict at an entry (`prev`) that it has acknowledged. Openraft would stall on
-    /// such a response.
+    /// Fails if the follower reports a conflict at entry `prev` although it has acknowledged that entry. Openraft would
+    /// stall on such a response.
     ///
-    /// `was_acknowledged` means that the follower acknowledged `prev` before this request was sent. That rules out
-    /// reordered messages, so the conflict also marks the follower as having lost data.
+    /// The cause is either reordered messages or data loss. If the acknowledgement arrived before this request was sent
+    /// (`was_acknowledged`), reordering is ruled out, and the follower is marked as having lost data.
     fn check_response(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,

@@ -121,8 +121,8 @@ impl PeerRegistry {
 
     /// Records that peer `peer_id` accepts this member, which clears an earlier rejection by that peer.
     ///
-    /// An `OtherMember` rejection is not cleared. It says that this node listens at the wrong address, which an outgoing
-    /// connection cannot disprove.
+    /// An `OtherMember` rejection is kept. It means that this node listens at another member's address, and that can
+    /// still be true when this node's outgoing connections succeed.
     pub fn record_acceptance(&self, peer_id: u64) {
         let mut rejections = lock(&self.recent_rejections);
         if rejections

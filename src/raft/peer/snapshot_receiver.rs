@@ -47,8 +47,9 @@ impl IncomingTransfers {
         Ok(PartialSnapshot { transfers: self.clone(), member, number, path: path.to_path_buf() })
     }
 
-    /// Marks a snapshot transfer as complete, so that its file survives if `member` starts another transfer. Returns
-    /// `false` if a newer transfer has already replaced this one.
+    /// Marks the snapshot transfer from `member` as complete. A new transfer from the same member deletes the file of an
+    /// incomplete transfer, but not of a complete one. Returns `false` if a newer transfer has already replaced this
+    /// one.
     fn complete(&self, member: u64, number: u64) -> bool {
         let mut open = self.0.lock().expect("transfers lock poisoned");
         let known = open.by_sender.get(&member).is_some_and(|(known, _)| *known == number);

@@ -148,8 +148,8 @@ pub enum PeerResponse {
     NoQuorum,
 }
 
-/// The cluster's bootstrap id and its members' data directory ids. A joining member checks its peers' handshakes against
-/// them.
+/// Random ids that identify this bootstrap of the cluster and each member's data directory. A joining member uses them
+/// to verify the identities that its peers present in handshakes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct BootstrapInfo {

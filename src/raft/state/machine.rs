@@ -57,8 +57,8 @@ pub struct AppliedBatch {
     pub changes: Vec<AppliedChange>,
     /// The new users and roles, if the batch changed them.
     pub auth: Option<Arc<AuthState>>,
-    /// If the batch restored a backup, the number of items in `changes` that happened before the restore. The restore
-    /// itself adds no items.
+    /// Position in `changes` at which this batch restored a backup; `None` if it restored none. The changes before this
+    /// position precede the restore. The restore itself does not appear in `changes`.
     pub changes_before_restore: Option<usize>,
 }
 

@@ -212,8 +212,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Waits for a sign that the reboot may no longer be wanted. Returns when this machine's reboot request changes
-    /// after store index `index`. Also returns when the local triggers are gone.
+    /// Waits until the reboot may have been cancelled. Returns when this machine's reboot request changes after store
+    /// index `index`, or when all local reboot triggers, such as `/run/reboot-required`, are gone.
     pub(super) async fn wait_for_request_change(&self, index: u64) {
         let request = self.records.group().request_key(&self.id);
         tokio::select! {

@@ -72,8 +72,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Prevents the causes of this reboot from starting a second one. Notes the current request and the local triggers
-    /// in the in-memory reboot record.
+    /// Copies the current reboot request and local triggers, such as `/run/reboot-required`, into the in-memory reboot
+    /// record. They then count as handled by this reboot and do not cause a second one.
     pub(super) async fn record_reboot_causes(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let (request, _) = self.records.read_request(&self.id).await?;
         reboot.record.request_index = request.as_ref().map(|(_, index)| *index);

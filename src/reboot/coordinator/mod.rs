@@ -51,7 +51,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
 const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// How long after startup rebootd keeps checking whether the local agent has started.
+/// Time after startup during which rebootd checks whether the local agent has registered, in order to update
+/// `RebootdInfo::has_agent` promptly.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct RebootCoordinator<H> {

@@ -91,7 +91,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Waits for the requested shutdown to end this process. Records a wait reason after [`SHUTDOWN_TIMEOUT`].
+    /// Waits for the requested shutdown to end this process. If the machine is still running after [`SHUTDOWN_TIMEOUT`],
+    /// notes that in the reboot record and returns.
     async fn wait_for_shutdown(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
         let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
@@ -100,7 +101,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Adds the causes of the reboot and `leaving_index` to its record, and writes the record if needed.
+    /// Updates the reboot record before the shutdown, and writes it to the store if needed. Adds the causes of the
+    /// reboot, and `leaving_index`, which decides the order in which machines shut down.
     async fn prepare_record_for_shutdown(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let before = reboot.record.clone();
         self.record_reboot_causes(reboot).await?;

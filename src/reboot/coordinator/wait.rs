@@ -31,8 +31,8 @@ const MAX_WATCH_WAIT_WHILE_PAUSED: Duration = Duration::from_secs(10 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A machine far back in the reboot queue checks for offline lock holders only once in this many polls of the lock.
 const POLLS_BETWEEN_OFFLINE_CHECKS: u32 = 10;
-/// Maximum number of single-record reads when searching for a machine that waits ahead in the reboot queue. After this
-/// many misses, the whole queue is reloaded.
+/// Maximum number of reboot records that are read one by one to find a machine that still waits ahead in the reboot
+/// queue. If none of these machines still waits, the whole queue is reloaded.
 const MAX_PREDECESSOR_READS: usize = 32;
 /// Status text that a machine stores while it waits in the reboot queue. The text names no other machine, so it needs no
 /// update when the queue advances.
@@ -214,8 +214,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Confirms from all reboot records that it is this machine's turn, and returns the state of the lock if so. The
-    /// machine must be next in the queue. No unhealthy machine may be blocking the group.
+    /// Returns the state of the reboot lock if this machine may take the lock now, and otherwise `None`. Reads all
+    /// reboot records to confirm that this machine is next in the queue, and that no unhealthy machine blocks the
+    /// group's reboots.
     async fn confirm_next_in_queue(
         &self,
         reboot: &mut ActiveReboot,

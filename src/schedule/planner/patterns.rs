@@ -10,8 +10,8 @@ use crate::model::options::UnitPatterns;
 /// Characters that may have a special meaning in a pattern.
 const METACHARACTERS: [char; 6] = ['*', '?', '[', ']', '\\', '/'];
 
-/// The `Conflicts=` or `Replaces=` patterns that concern one unit, as lists of pattern indexes. One list has the
-/// patterns in the unit's own file. The other has the patterns that match the unit's name.
+/// The `Conflicts=` or `Replaces=` patterns that concern one unit, as pattern indexes. `declared` has the patterns in
+/// the unit's own file, and `matching` has the patterns that match the unit's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnitPatternIds {
     pub declared: Vec<usize>,
@@ -58,7 +58,8 @@ impl PatternIndex {
         Self { patterns_by_unit, declaring_unit_counts: counts.clone(), matching_unit_counts: counts }
     }
 
-    /// Returns whether `unit` declares a name pattern that matches the unit `other`.
+    /// Returns whether one of `unit`'s `Conflicts=` or `Replaces=` patterns in this index matches the name of the unit
+    /// `other`.
     pub fn has_pattern_matching(&self, unit: usize, other: usize) -> bool {
         self.patterns_by_unit[unit]
             .declared
@@ -74,12 +75,14 @@ impl PatternIndex {
         matching.iter().for_each(|pattern| self.matching_unit_counts[*pattern].update(machine, change));
     }
 
-    /// Returns the machines on which some placed unit declares a pattern that matches `unit`.
+    /// Returns the machines that host a unit whose `Conflicts=` (or `Replaces=`, depending on the index) matches the
+    /// name of `unit`.
     pub fn machines_with_pattern_for(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.declaring_unit_counts, &self.patterns_by_unit[unit].matching)
     }
 
-    /// Returns the machines on which some placed unit matches a pattern that `unit` declares.
+    /// Returns the machines that host a unit whose name matches `unit`'s `Conflicts=` (or `Replaces=`, depending on the
+    /// index).
     pub fn machines_with_match_for(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.matching_unit_counts, &self.patterns_by_unit[unit].declared)
     }

@@ -30,8 +30,8 @@ const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 /// this amount, so they are valid at once on both clocks.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
-/// Placeholder for the kernel boot id of a joining machine, used in the check for duplicate machine ids. It never equals
-/// a real boot id.
+/// Empty kernel boot id, passed to the check for duplicate machine ids on behalf of a joining machine. It matches no
+/// real boot id, so the check never mistakes a registered machine for the joining one.
 const NO_BOOT_ID: &str = "";
 
 struct JoinSigningRequests {
@@ -120,8 +120,8 @@ impl Store {
 
     /// Fails if a machine with this id is already registered in the cluster.
     ///
-    /// There is no exception for a joining machine that has the same boot id as the registered machine, because boot ids
-    /// are easy to copy.
+    /// A matching kernel boot id is not accepted as proof that the joining machine is the registered one, because boot
+    /// ids are easy to copy.
     fn require_unused_machine_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
         let info: Option<StoredRecord<MachineInfo>> = self.read_record(&model::machine_info_key(id))?;
         // Treat the machine record as having a TTL, because the TTL is set on its parent directory.
@@ -203,7 +203,7 @@ impl Store {
         Ok(JoinResponse { admission: admission.clone(), machine, store, authority, endpoints })
     }
 
-    /// Records the names and public keys of the issued certificates.
+    /// Stores the common names and public key ids of the certificates issued to a joining machine.
     async fn record_admission(
         &self,
         join_request: &JoinRequest,

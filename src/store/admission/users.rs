@@ -12,8 +12,8 @@ use crate::store::{Store, StoreError};
 const PASSWORD_BYTES: usize = 32;
 
 impl Store {
-    /// Creates the machine's role and user if they are missing. If `has_store`, also creates a user with the root role
-    /// for its store node.
+    /// Creates the access control role and user account for machine `id` if they are missing. If the machine runs a
+    /// store node (`has_store`), also creates an account with the root role for that node.
     pub(super) async fn ensure_machine_users(
         &self,
         id: &MachineId,

@@ -77,7 +77,7 @@ enum BackupAbortReason {
 
 impl Drop for LiveBackup {
     fn drop(&mut self) {
-        // Drop in the background, because this may be the last reference to many removed nodes.
+        // Drop in the background, because the snapshot may hold the last reference to many deleted keys.
         drop_in_background(self.snapshot.take());
     }
 }

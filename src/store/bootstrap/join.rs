@@ -85,7 +85,8 @@ pub async fn joining_member_config(
     Ok(member_config(settings, dialer, identity, members, false))
 }
 
-/// Builds the configuration for entering a cluster of `members`. `may_bootstrap` selects bootstrapping instead of joining.
+/// Builds the configuration with which this node becomes part of a cluster of `members`. If `may_bootstrap` is set, the
+/// node may create that cluster; otherwise it joins an existing one.
 pub fn member_config(
     settings: &StoreSettings,
     dialer: &Dialer,

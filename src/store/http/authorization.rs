@@ -34,8 +34,8 @@ pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result
     authorize_root(api, head, RequiredAccess::Root).await
 }
 
-/// Requires the root role for an endpoint that only Muster restricts. Behaves like [`require_root`], except that the
-/// user lookup is not counted as a read in `/v2/stats/store`.
+/// Like [`require_root`], but does not count the user lookup as a read in `/v2/stats/store`. Used for endpoints that
+/// etcd lacks or does not restrict, so that the statistics match etcd's.
 pub async fn require_root_without_stats(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Operator).await
 }

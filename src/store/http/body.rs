@@ -27,7 +27,8 @@ pub const MAX_BODY_BYTES: usize = 10 << 20;
 /// the connection is closed, as in Go's server.
 const MAX_DRAINED_BYTES: usize = 256 << 10;
 
-/// Time that a client may stall, or lag behind the minimum rate, while it sends a body.
+/// Maximum time that a client may stall while it sends a request body. The request also fails if the client falls this
+/// far behind the minimum transfer rate.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory first reserved for a large body. The reservation doubles as data arrives.

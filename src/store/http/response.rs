@@ -87,8 +87,9 @@ impl KeysApiError {
         }
     }
 
-    /// Returns the JSON body of this error, to be rendered on demand. The second result is the affected key. It is set
-    /// only for a failed comparison, whose body may be large enough to need streaming.
+    /// Returns the JSON body of this error, to be rendered on demand. For a failed compare-and-swap or
+    /// compare-and-delete, also returns the compared key. Only such a body may need streaming, because it quotes the
+    /// key's value.
     pub fn lazy_json(&self) -> (LazyJson, Option<&Key>) {
         let mut body = LazyJson::default();
         body.push(

@@ -159,8 +159,8 @@ impl Store {
         self.members().into_iter().find(|member| member.id == leader).ok_or(StoreError::TimedOut)
     }
 
-    /// Returns the status of every member and the cluster version. If no leader responds in time, roles come from the
-    /// local state.
+    /// Returns the status of every member and the cluster version. If no leader responds in time, this node's local
+    /// state determines which members are reported as voters.
     pub async fn member_statuses(&self) -> MemberStatuses {
         let deadline = Instant::now() + self.node.timeouts().add_latency(REPLICATION_STATUS_TIMEOUT);
         // Read the list linearizably if there is a quorum, because joining nodes rely on it.

@@ -28,7 +28,8 @@ pub struct WatchEventFanout {
 #[derive(Debug)]
 pub struct EventBatch {
     pub changes: Vec<AppliedChange>,
-    /// If this log entry restored a backup, the number of its events that happened before the restore. Otherwise `None`.
+    /// Position in `changes` at which a backup was restored: the events before it precede the restore. `None` if this
+    /// log entry restored no backup.
     pub events_before_restore: Option<usize>,
 }
 

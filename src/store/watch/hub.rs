@@ -101,8 +101,8 @@ impl Subscription {
         self.stage == SubscriptionStage::Behind && self.queue.is_empty()
     }
 
-    /// Returns whether the next store index that this watch needs is one that the node never applied. This happens when
-    /// the node catches up from a Raft snapshot instead of the log.
+    /// Returns whether this node skipped the store index that the watch needs next. A node skips indexes when it catches
+    /// up by installing a Raft snapshot instead of applying log entries.
     pub fn next_index_skipped_by_snapshot(&self) -> bool {
         let [after, until] =
             [&self.hub.snapshot_gap_start, &self.hub.snapshot_gap_end].map(|at| at.load(Ordering::Relaxed));
@@ -167,7 +167,8 @@ pub struct WatcherHub {
     max_watches: u64,
     /// Store index of the last event that was dispatched to the watchers.
     published_index: AtomicU64,
-    /// Start of the gap that the latest installed Raft snapshot left in this node's events (store index, exclusive).
+    /// Store index of the last event dispatched to watchers before this node installed its latest Raft snapshot. The
+    /// node skipped the events after this index, up to `snapshot_gap_end`.
     snapshot_gap_start: AtomicU64,
     /// Store index of the last event that this node skipped by installing a Raft snapshot.
     snapshot_gap_end: AtomicU64,

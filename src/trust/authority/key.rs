@@ -42,8 +42,8 @@ impl PrivateKey {
         self.0.serialize_pem()
     }
 
-    /// Creates a PEM signing request without a subject, since the CA chooses the name. `addresses` are a store node's IP
-    /// addresses.
+    /// Creates a PEM certificate signing request without a subject, since the CA chooses the name. A store node passes
+    /// its IP addresses in `addresses` to request them as subject alternative names.
     pub fn signing_request(&self, addresses: &[IpAddr]) -> Result<String, AuthorityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();

@@ -78,7 +78,8 @@ impl PageToken {
 }
 
 impl ListCache {
-    /// Returns the page that `token` names, or the first page. Calls `read` if the list is not cached.
+    /// Returns one page of a list as JSON: the page that `token` names, or the first page if there is no token. Calls
+    /// `read` to load the list if it is not cached.
     ///
     /// # Errors
     /// The token is invalid for `kind`, or `read` fails.

@@ -59,10 +59,11 @@ pub fn parse_unit_name(text: &str) -> Result<UnitName, AgentApiError> {
     text.parse().map_err(|error| AgentApiError::bad_request(format!("{error}")))
 }
 
-/// Creates a unit, replaces its file or changes its desired state. Returns 201 if a file was stored, otherwise 204.
+/// Creates a unit, replaces its unit file or changes its desired state. Returns 201 if a unit file was stored, otherwise
+/// 204.
 ///
 /// # Errors
-/// fleet would reject the request, or a budget has no free slot.
+/// fleet would reject the request, or the change would exceed a disruption budget.
 pub async fn put_unit(
     client: &Client,
     path: &str,
@@ -153,7 +154,7 @@ async fn update_unit(
 /// Deletes a unit, which also stops it.
 ///
 /// # Errors
-/// The unit does not exist, or a budget has no free slot.
+/// The unit does not exist, or stopping it would exceed a disruption budget.
 pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
     let stored = registry::read_raw_record(client, unit)
         .await?
@@ -173,8 +174,8 @@ pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode,
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Reserves the slots in the disruption budgets that are needed to stop a unit. For a template, reserves slots for all
-/// of its replicas.
+/// Counts the stop of a unit against its disruption budgets by reserving slots in them. For a template, reserves slots
+/// for all replicas. Fails if a budget is exhausted.
 async fn reserve_budget_slots(
     client: &Client,
     unit: &UnitName,

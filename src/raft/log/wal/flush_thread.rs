@@ -1,4 +1,4 @@
-//! The log's flush thread. It writes all queued jobs, flushes them together and runs their callbacks (group commit).
+//! The log's flush thread. It performs all queued writes, flushes them together and runs their callbacks (group commit).
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -31,11 +31,11 @@ pub struct SegmentWrite {
 
 pub struct WriteJob {
     pub writes: Vec<SegmentWrite>,
-    /// Sequence number of the job's last record.
+    /// Sequence number of the last log record in this write.
     pub last_record: u64,
     /// Log index that follows the last entry in this write, or 0 if the write contains no entries.
     pub next_entry: u64,
-    /// Segments to delete once the job is durable, before `on_durable` runs.
+    /// Log segments to delete once this write is durable, before `on_durable` runs.
     pub purged_segments: Vec<u64>,
     pub on_durable: DurableCallback,
 }
@@ -66,7 +66,7 @@ impl FlushThread {
         Ok(jobs)
     }
 
-    /// Fault injection: acknowledges jobs before writing them, to prove that the tests detect lost writes.
+    /// Fault injection: acknowledges log writes before performing them, to prove that the tests detect lost writes.
     fn run_with_early_acks(mut self, queue: &mpsc::Receiver<WriteJob>) {
         let mut unwritten: Vec<WriteJob> = Vec::new();
         while let Ok(mut job) = queue.recv() {

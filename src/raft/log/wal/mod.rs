@@ -382,7 +382,8 @@ fn flush_thread_exited_error() -> io::Error {
     io::Error::other("the log flush thread has exited")
 }
 
-/// Records being assembled for the flush thread. Holds the log's lock so that jobs are queued in order.
+/// Log records being assembled for the flush thread. Holds the log's lock, so that writes reach that thread in log
+/// order.
 struct PendingRecords<'a> {
     state: MutexGuard<'a, WalState>,
     writes: Vec<SegmentWrite>,

@@ -64,7 +64,7 @@ pub struct RecoveredLog {
     pub committed: u64,
     /// Sequence number of the next record.
     pub next_record: u64,
-    /// Offset of the next write in the last segment, and that segment's total size. Both are in bytes.
+    /// End of the log as `(next write offset, segment size)`. Both are in bytes and refer to the last segment.
     pub end: (u64, u64),
     /// Path of the segment that ends in a torn write, if any.
     pub torn_segment: Option<PathBuf>,
@@ -125,8 +125,8 @@ pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
 }
 
 struct RecoveryError {
-    /// Position of the segment at which recovery failed, within the list of segments. A retry starts with the following
-    /// segment.
+    /// Position of the failed segment in the list of log segments. Recovery retries from the following segment, because
+    /// the failed one may hold only purged entries.
     position: usize,
     error: io::Error,
 }

@@ -10,14 +10,15 @@ use super::{DiscoveryError, InitialCluster};
 use crate::client::{ClientError, KeyNode, RemoteDirectory};
 use crate::config::ClientTls;
 
-/// Cap on the exponential backoff while the registry is unavailable.
+/// Maximum delay between retries while the discovery service is unavailable. The delay grows exponentially.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);
 
 /// Maximum time to wait until the discovery service shows the registration that this node has just written.
 const REGISTRATION_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Registry subdirectory in which members publish their client URLs. Nodes that find the cluster full join through these
-/// URLs. The directory is hidden, so etcd members ignore it.
+/// Subdirectory of the discovery URL in which members publish their client URLs. A node that arrives after the cluster
+/// has reached its expected size joins through these URLs. The leading `_` hides the directory from listings, so etcd
+/// members ignore it.
 const CLIENT_URLS_DIR: &str = "_clients";
 
 /// A node that registers as an initial member.
@@ -52,18 +53,18 @@ pub struct DiscoveryRegistration {
 }
 
 struct RegisteredMembers {
-    /// Key of the registry directory, as returned by the server.
+    /// Key of the directory in which the members register, as returned by the discovery service.
     directory: String,
     /// Member keys in registration order.
     members: Vec<KeyNode>,
     /// Expected cluster size.
     expected_size: usize,
-    /// Store index of the registry at the time of the read.
+    /// Store index of the discovery service at the time when the member list was read.
     index: u64,
 }
 
 impl RegisteredMembers {
-    /// Returns the first `size` members to register.
+    /// Returns the members that registered first, up to the expected cluster size.
     fn initial_members(&self) -> &[KeyNode] {
         &self.members[..self.expected_size.min(self.members.len())]
     }
@@ -213,7 +214,8 @@ impl DiscoveryRegistration {
         }
     }
 
-    /// Publishes this node's client URLs. Failure is tolerated, because some registries accept only member keys.
+    /// Publishes this node's client URLs at the discovery service. A failure is only logged, because some discovery
+    /// services accept no keys other than member registrations.
     async fn publish_client_urls(&self, client_urls: &[String]) {
         let key = format!("{CLIENT_URLS_DIR}/{}", self.own_member_key());
         if let Err(error) = self.registry.set(&key, &client_urls.join(",")).await {

@@ -8,8 +8,8 @@ const FORM_MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 /// a form.
 const DUPLICATE_PARAMETER_ERROR: &str = "mime: duplicate parameter name";
 
-/// Returns a pair: whether `content_type` denotes a URL-encoded form, and the result of Go's syntax check. An empty
-/// content type passes the check.
+/// Returns `(is_form, syntax_check)`. `is_form` says whether `content_type` denotes a URL-encoded form. `syntax_check`
+/// holds Go's error message if the content type is malformed; an empty one is valid.
 ///
 /// As in Go, a form type with malformed parameters fails the check but still counts as a form.
 pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {

@@ -1,5 +1,5 @@
-//! Discovery service. `GET /new?size=N` creates a registry and returns its URL, like discovery.etcd.io. The rest of the
-//! protocol uses the ordinary keys API.
+//! Discovery service. Like discovery.etcd.io, `GET /new?size=N` creates a keyspace directory in which the members of a
+//! new cluster register, and returns its URL. The rest of the protocol uses the ordinary keys API.
 
 use std::convert::Infallible;
 
@@ -83,7 +83,7 @@ fn parse_cluster_size(query: &str) -> Result<u64, String> {
     size.filter(|size| (1..=MAX_CLUSTER_SIZE).contains(size)).ok_or_else(invalid)
 }
 
-/// Returns 32 random hex digits, which make the registry URL unguessable.
+/// Returns 32 random hex digits, which make a new discovery URL unguessable.
 fn random_token() -> Option<String> {
     let mut bytes = [0; 16];
     crate::random::fill(&mut bytes).ok()?;

@@ -17,7 +17,7 @@ use crate::store::{Consistency, Store};
 pub const ETCD_SERVER_VERSION: &str = "3.4.23";
 const ETCD_CLUSTER_VERSION: &str = "3.4.0";
 
-/// Version in etcd's "enabled capabilities" log line.
+/// Version printed in the "enabled capabilities for version …" line that a node logs at startup, as etcd does.
 pub const ETCD_CAPABILITY_VERSION: &str = "3.4";
 
 /// How long `/health` waits for the quorum.

@@ -26,8 +26,8 @@ use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, 
 /// Maximum length of a key, in bytes. This is twice as long as the longest key that fits in an HTTP request to etcd.
 const MAX_KEY_BYTES: usize = 8 << 10;
 
-/// Size threshold for the values in a write response. Below it, the response is encoded in one piece. Larger responses
-/// may be streamed.
+/// If the values in a write's response total fewer bytes than this, the response is encoded in one piece. Larger
+/// responses may be streamed.
 const SMALL_VALUE_BYTES: usize = 8 << 10;
 
 /// Maximum number of components in a key. Deeper keys do not fit in etcd's request line.

@@ -106,8 +106,8 @@ pub async fn serve_connection(
     }
 }
 
-/// Resolves when the certificate expires. Never resolves if the certificate has expired already, so that the client can
-/// use the connection to renew it.
+/// Resolves when the client's certificate expires, so that the caller can close the connection. Never resolves if the
+/// certificate has expired already, because the client needs the connection to renew it.
 async fn wait_for_expiry(certificate: Option<&Certificate>) {
     let now = wall_time().as_second();
     match certificate.map(|presented| presented.not_after.saturating_sub(now)).map(u64::try_from) {

@@ -16,7 +16,8 @@ use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 use crate::store::{LargeResponse, Store};
 use crate::trust::MaybeTlsStream;
 
-/// Time that a reader may stall, or lag behind the minimum rate, before it is disconnected.
+/// Maximum time that a client may stall while it reads a large response. The client is also disconnected if it falls
+/// this far behind the minimum transfer rate.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lower bound on the timeout when waiting for the socket to become writable. It allows for the delay between a client

@@ -167,8 +167,8 @@ pub enum StoreResponseBody {
     /// Placeholder body for a watch or large response. Hyper sends only the headers, and the real body is then written
     /// directly to the socket.
     Deferred {
-        /// State of the connection. When hyper polls this body, a flag is set in the state to show that the response
-        /// headers are buffered.
+        /// State of the connection. Hyper polls this body only after it has buffered the response headers, so polling
+        /// sets `headers_buffered` in this state.
         progress: Arc<HttpExchangeState>,
     },
 }

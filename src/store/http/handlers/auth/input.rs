@@ -22,9 +22,7 @@ pub struct UserRequestBody {
     pub password: String,
     /// Roles for a new user.
     pub roles: Option<Vec<String>>,
-    /// Roles to grant.
     pub grant: Option<Vec<String>>,
-    /// Roles to revoke.
     pub revoke: Option<Vec<String>>,
 }
 
