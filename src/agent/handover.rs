@@ -43,7 +43,8 @@ impl PendingMoves {
         for (unit, handover) in wanted {
             if !self.complete.contains_key(unit) && !self.in_progress.contains_key(unit) {
                 tracing::info!(
-                    %unit, machine = %handover.to, "unit moved; it stops here once it runs on its new machine"
+                    %unit, machine = %handover.to,
+                    "unit reassigned to another machine; the local instance stops once the new one is active"
                 );
                 let (client, name, wait) = (self.client.clone(), unit.clone(), handover.clone());
                 let wait = self.wait_tasks.spawn(async move {

@@ -95,7 +95,7 @@ async fn run_coordinator(
     loop {
         let Err(error) = driver.run().await;
         let RebootError::Unfinished(group) = &error else { return error };
-        tracing::info!(%error, "finishing a reboot in the machine's previous group first");
+        tracing::info!(%error, "reboot group changed during a reboot; finishing that reboot in the old group before joining the new one");
         if let Err(error) = coordinator_for(group.clone()).finish().await {
             return error;
         }

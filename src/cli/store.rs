@@ -60,8 +60,9 @@ pub struct Args {
     tls: StoreTlsFlags,
 }
 
-/// Returns the TLS settings with which a store node asks to join a cluster. These are normally the `client` settings. If
-/// the client's private key is unreadable, the certificate and key come from the node's peer settings, `member`.
+/// Returns the TLS settings for a store node's request to join a cluster: `client`, the command-line client's settings.
+/// If this process cannot read that private key, it uses the certificate and key of `member`, the node's settings for
+/// connections to its Raft peers.
 fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
     let is_key_readable = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
     if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }

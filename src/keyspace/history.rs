@@ -187,7 +187,7 @@ fn matches_watch(event: &KeyspaceEvent, path: &[u8], recursive: bool) -> bool {
     if recursive && key.is_below(path) {
         return !key.is_hidden_from(path);
     }
-    event.node.node.kind == NodeKind::GoneDir && is_descendant(path, key.as_bytes())
+    event.node.node.kind == NodeKind::RemovedDir && is_descendant(path, key.as_bytes())
 }
 
 fn is_descendant(path: &[u8], dir: &[u8]) -> bool {

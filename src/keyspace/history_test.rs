@@ -15,8 +15,8 @@ fn event(
     silent: bool,
 ) -> Arc<KeyspaceEvent> {
     let kind = match (action.is_removal(), dir) {
-        (true, true) => NodeKind::GoneDir,
-        (true, false) => NodeKind::GoneFile,
+        (true, true) => NodeKind::RemovedDir,
+        (true, false) => NodeKind::RemovedFile,
         (false, true) => NodeKind::Dir,
         (false, false) => NodeKind::File(vec![b'x'; value].into()),
     };
@@ -103,7 +103,7 @@ proptest! {
             let at = parts(std::str::from_utf8(event.key().as_bytes()).expect("text"));
             let below = at.len() > wanted.len() && at.starts_with(&wanted);
             let hidden = below && at[wanted.len()..].iter().any(|part| part.starts_with('_'));
-            let above = wanted.starts_with(&at) && event.node.node.kind == NodeKind::GoneDir;
+            let above = wanted.starts_with(&at) && event.node.node.kind == NodeKind::RemovedDir;
             at == wanted || above || recursive && below && !hidden
         });
         prop_assert_eq!(found, Ok(expected.cloned()));

@@ -67,8 +67,8 @@ pub(super) fn write_leading_fields(out: &mut impl JsonSink, node: &TreeNode, ttl
             out.raw_buffer().extend_from_slice(b",\"value\":");
             out.write_value(value);
         }
-        NodeKind::Dir | NodeKind::GoneDir => out.raw_buffer().extend_from_slice(b",\"dir\":true"),
-        NodeKind::GoneFile => {}
+        NodeKind::Dir | NodeKind::RemovedDir => out.raw_buffer().extend_from_slice(b",\"dir\":true"),
+        NodeKind::RemovedFile => {}
     }
     write_ttl_fields(out.raw_buffer(), node, ttl);
 }

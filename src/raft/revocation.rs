@@ -23,8 +23,9 @@ struct RevocationState {
     revoked: BTreeSet<AdmissionId>,
     /// CAs that the cluster manages itself. The list is empty if the cluster uses externally issued certificates.
     authorities: TrustedAuthorities,
-    /// Whether this node's list of trusted CAs is outdated. The node detects this when its own certificate comes from a
-    /// CA that is not in the list. While this flag is set, a CA that is missing from the list is not treated as removed.
+    /// Whether `authorities` lacks the CA that issued this node's own certificate, which shows that the list is
+    /// outdated. If so, another CA that the list lacks may simply be new, so its certificates are not treated as
+    /// revoked.
     is_ca_list_outdated: bool,
 }
 

@@ -9,7 +9,7 @@ pub enum RebootScope {
     Userspace,
     /// The kernel and userspace.
     Kernel,
-    /// Everything, including firmware. Also used if the scope is unknown.
+    /// Firmware, kernel and userspace, which takes a full reboot. Also used if it is unknown what an update affects.
     #[default]
     All,
 }

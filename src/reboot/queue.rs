@@ -75,8 +75,8 @@ pub struct RebootQueuePosition {
     free_slots: usize,
     /// Store index at which the reboot lock was last modified.
     lock_index: u64,
-    /// Time since which the reboot lock has had a free slot; `None` if the lock is full. The time may restart when a
-    /// machine ahead takes a slot.
+    /// Start of the period in which a free slot of the reboot lock is reserved for machines ahead in the queue; `None`
+    /// if no slot is free. Restarts when one of them takes a slot, unless enough slots remain for this machine too.
     slot_free_since: Option<Duration>,
 }
 

@@ -334,7 +334,7 @@ fn is_needed_by_trigger(
 }
 
 /// Returns the assignment that removes a unit from a machine.
-fn removal_assignment(current: Option<&AssignmentRecord>) -> AssignmentRecord {
+fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRecord {
     let (desired, job_type) = (DesiredUnitState::Inactive, UnitJobType::Start);
     match current {
         Some(current) => {
@@ -364,7 +364,7 @@ fn stale_assignment_action(
     if cluster.unreadable_units.contains(unit) {
         return StaleAssignmentAction::Keep;
     }
-    let revoked = || removal_assignment(assigned);
+    let revoked = || assignment_to_remove_unit(assigned);
     let machine = cluster.machines.get(id);
     let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
     let leaving = match record {

@@ -86,7 +86,7 @@ impl LockSession {
                 Err(ClientError::UnknownOutcome { .. }) => {
                     match self
                         .backoff()
-                        .retry(async || self.find_ticket_key().await, retry_if_unavailable)
+                        .retry(async || self.find_ticket_key().await, ignore_unavailable_error)
                         .await?
                     {
                         Some(key) => key,
@@ -126,7 +126,7 @@ impl LockSession {
         loop {
             let (queue, index) = self
                 .backoff()
-                .retry(async || read_queue(&self.client, &self.dir).await, retry_if_unavailable)
+                .retry(async || read_queue(&self.client, &self.dir).await, ignore_unavailable_error)
                 .await?;
             match queue_position(&queue, &self.key) {
                 LockQueuePosition::Holding(token) => {
@@ -290,6 +290,6 @@ pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-fn retry_if_unavailable(error: ClientError) -> Result<(), ClientError> {
+fn ignore_unavailable_error(error: ClientError) -> Result<(), ClientError> {
     if error.is_unavailable() { Ok(()) } else { Err(error) }
 }

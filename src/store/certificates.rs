@@ -26,7 +26,7 @@ pub async fn watch_certificates(
     let mut hang_up = match signal(SignalKind::hangup()) {
         Ok(signals) => signals,
         Err(error) => {
-            tracing::warn!(%error, "cannot handle SIGHUP; certificate expiry is not monitored, but handshakes still load new files");
+            tracing::warn!(%error, "cannot install the SIGHUP handler; certificate expiry monitoring is off, but replaced certificates still take effect");
             return;
         }
     };

@@ -31,8 +31,8 @@ pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 /// chunk can exceed its target size, especially after JSON escaping.
 const RESERVED_BYTES_PER_LARGE_RESPONSE: u32 = 192 << 10;
 
-/// Maximum amount of overwritten data that unfinished responses may keep in memory. If it is exceeded, the oldest
-/// responses are aborted.
+/// Maximum number of bytes that may be overwritten in the keyspace while a large response is being sent. The response
+/// reads the keyspace as it was at the start, which keeps the old values in memory. Past this limit, it is aborted.
 pub const MAX_RETAINED_BYTES: u64 = 512 << 20;
 
 /// Memory budget for the chunks of all large responses in flight.

@@ -294,11 +294,11 @@ impl UnitDriver {
         }
     }
 
-    /// Returns those of `units` that are still stopped, so that their files can be removed.
+    /// Filters `units`, which were stopped for removal, to those that are still stopped and whose files can be deleted.
     ///
-    /// The state of each `OnPartition=stop` unit is read from systemd again, because a timer, path or socket may have
-    /// just started the unit. A later start is impossible: such a unit needs the store's permission to start, and it is
-    /// no longer assigned to this machine.
+    /// Only `OnPartition=stop` units are checked with systemd again, in case a timer, path or socket has just started
+    /// one. They cannot start after this check: each start needs the store to confirm that the unit is assigned to this
+    /// machine, and it no longer is.
     async fn keep_stopped_units(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         let is_guarded =
             |unit: &UnitName| self.managed.get(unit).is_some_and(|installed| installed.stop_within.is_some());

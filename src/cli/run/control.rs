@@ -216,8 +216,8 @@ async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool
     }
 }
 
-/// Waits until machines that reconnected during a run have reported the command's result. Returns the run's progress and
-/// the store keys from which it was read.
+/// Waits for results from machines that the scheduler gave up on as offline, but that are online again and still
+/// executing the command of run `id`. Returns the run's progress and its directory tree in the store.
 async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
     let deadline = Instant::now() + RESULT_TIMEOUT;
     loop {

@@ -117,7 +117,7 @@ impl BackupValidator {
                 self.counts.directories += 1;
                 self.ancestors.push(key.clone());
             }
-            NodeKind::GoneFile | NodeKind::GoneDir => {
+            NodeKind::RemovedFile | NodeKind::RemovedDir => {
                 return Err(InvalidRecordError("it contains a deleted key"));
             }
         }
@@ -180,7 +180,7 @@ mod tests {
             vec![head(5), file("/a/b")],
             vec![head(5), file("/a"), file("/a/b")],
             vec![head(5), dir("/a"), dir("/b"), file("/b/c/d")],
-            vec![head(5), node("/a", NodeKind::GoneFile, 1)],
+            vec![head(5), node("/a", NodeKind::RemovedFile, 1)],
             vec![head(5), node("/a", NodeKind::Dir, 6)],
             vec![head(5), KeyspaceRecord::Staged("".into())],
         ];

@@ -97,8 +97,8 @@ proptest! {
         records[at] = with_modified_node(&records[at], |node| match corruption {
             0 => node.modified = index + 1,
             1 => node.created = node.modified + 1,
-            2 => node.kind = NodeKind::GoneFile,
-            3 => node.kind = NodeKind::GoneDir,
+            2 => node.kind = NodeKind::RemovedFile,
+            3 => node.kind = NodeKind::RemovedDir,
             _ => node.key = Key::root(),
         });
         prop_assert!(check(&records).is_err(), "{:?}", records[at]);

@@ -19,7 +19,7 @@ pub const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
 pub fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
     let mut converted = Vec::with_capacity(chunk.len());
     while !chunk.is_empty() {
-        let (old, rest) = postcard::take_from_bytes::<OldRecord>(chunk)?;
+        let (old, rest) = postcard::take_from_bytes::<Format1Record>(chunk)?;
         converted = record::push(converted, &old)?;
         chunk = rest;
     }
@@ -37,25 +37,25 @@ impl<T: Serialize> Serialize for WithLengthPrefix<T> {
 }
 
 #[derive(Serialize, Deserialize)]
-enum OldRecord {
+enum Format1Record {
     Head {
         index: u64,
         now: LogTimestamp,
-        members: BTreeMap<u64, WithLengthPrefix<OldMember>>,
+        members: BTreeMap<u64, WithLengthPrefix<Format1Member>>,
     },
-    Node(WithLengthPrefix<OldNode>),
+    Node(WithLengthPrefix<Format1Node>),
     /// Unused variant that keeps the serialized index of the following `Auth` variant correct.
     Event,
     Auth {
         used: bool,
         enabled: bool,
-        users: BTreeMap<String, WithLengthPrefix<OldUser>>,
-        roles: BTreeMap<String, WithLengthPrefix<OldRole>>,
+        users: BTreeMap<String, WithLengthPrefix<Format1User>>,
+        roles: BTreeMap<String, WithLengthPrefix<Format1Role>>,
     },
 }
 
 #[derive(Serialize, Deserialize)]
-struct OldMember {
+struct Format1Member {
     name: String,
     client_urls: Vec<String>,
     #[serde(skip_deserializing, default = "version")]
@@ -67,7 +67,7 @@ fn version() -> Version {
 }
 
 #[derive(Serialize, Deserialize)]
-struct OldNode {
+struct Format1Node {
     key: Blob,
     kind: NodeKind,
     created: u64,
@@ -76,20 +76,20 @@ struct OldNode {
 }
 
 #[derive(Serialize, Deserialize)]
-struct OldUser {
+struct Format1User {
     hash: String,
     roles: Option<Vec<String>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct OldRole {
-    permissions: WithLengthPrefix<OldPermissions>,
-    grant: Option<WithLengthPrefix<OldPermissions>>,
-    revoke: Option<WithLengthPrefix<OldPermissions>>,
+struct Format1Role {
+    permissions: WithLengthPrefix<Format1Permissions>,
+    grant: Option<WithLengthPrefix<Format1Permissions>>,
+    revoke: Option<WithLengthPrefix<Format1Permissions>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct OldPermissions {
+struct Format1Permissions {
     read: Option<Vec<String>>,
     write: Option<Vec<String>>,
 }

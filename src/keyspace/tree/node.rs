@@ -13,9 +13,9 @@ pub enum NodeKind {
     File(Blob),
     Dir,
     /// A removed key that held a value. This kind appears only in delete and expire events.
-    GoneFile,
+    RemovedFile,
     /// A removed directory.
-    GoneDir,
+    RemovedDir,
 }
 
 /// Expiry time of a key or directory.
@@ -76,7 +76,7 @@ impl TreeNode {
     pub fn blob(&self) -> Option<&Blob> {
         match &self.kind {
             NodeKind::File(value) => Some(value),
-            NodeKind::Dir | NodeKind::GoneFile | NodeKind::GoneDir => None,
+            NodeKind::Dir | NodeKind::RemovedFile | NodeKind::RemovedDir => None,
         }
     }
 
@@ -89,7 +89,7 @@ impl TreeNode {
     /// the store index of the removal.
     pub fn tombstone(&self, index: u64) -> Self {
         debug_assert!(index > self.modified, "{self:?} cannot be removed at stale index {index}");
-        let kind = if self.is_dir() { NodeKind::GoneDir } else { NodeKind::GoneFile };
+        let kind = if self.is_dir() { NodeKind::RemovedDir } else { NodeKind::RemovedFile };
         Self { key: self.key.clone(), kind, created: self.created, modified: index, deadline: None }
     }
 }

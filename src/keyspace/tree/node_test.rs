@@ -65,7 +65,7 @@ proptest! {
         let node = TreeNode { key, kind, created, modified: created + more, deadline };
         let tombstone = node.tombstone(created + more + 1);
         prop_assert_eq!((&tombstone.key, tombstone.created, tombstone.modified), (&node.key, created, created + more + 1));
-        prop_assert_eq!(tombstone.kind == NodeKind::GoneDir, dir);
+        prop_assert_eq!(tombstone.kind == NodeKind::RemovedDir, dir);
         prop_assert!(!tombstone.is_dir() && tombstone.value().is_empty() && tombstone.deadline.is_none());
         prop_assert_eq!(node.is_dir(), dir);
         prop_assert_eq!(node.value().is_empty(), dir);

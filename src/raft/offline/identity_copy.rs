@@ -29,7 +29,7 @@ pub fn lock_and_read_identity(database: &Path) -> io::Result<(File, MemberIdenti
     })?;
     // Try `/dev/shm` first, because the temporary directory is often on the same full disk as the data.
     let identity = read_identity_from_copy(database, Path::new("/dev/shm")).or_else(|error| {
-        tracing::debug!(%error, "cannot read the member identity from a temporary copy in /dev/shm; trying TMPDIR");
+        tracing::debug!(%error, "cannot read the member identity from a database copy in /dev/shm; retrying with a copy in TMPDIR");
         read_identity_from_copy(database, &std::env::temp_dir())
     });
     let missing = || {

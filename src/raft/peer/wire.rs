@@ -98,7 +98,7 @@ pub enum PeerRequest {
         folder: u64,
         /// The caller's start epoch, a number that increases each time it starts.
         run: u64,
-        /// Deduplication id for the log entry that registers the data directory.
+        /// Unique id of this registration in the Raft log, so that a retried request is applied only once.
         ticket: BatchId,
     },
 }

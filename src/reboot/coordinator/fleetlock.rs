@@ -165,13 +165,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Err(FleetLockError::locked(full.to_string()))
     }
 
-    /// Releases the reboot lock that a FleetLock client holds.
+    /// Handles a FleetLock client's request to release its machine's slot in the reboot lock.
     ///
-    /// The client's machine may also run rebootd. If rebootd took the lock, the lock stays held.
+    /// If rebootd on the client's machine took the slot for a reboot of its own, succeeds without releasing it.
     ///
     /// # Errors
-    /// The store is unavailable, or the group is unknown. Also fails while rebootd is rebooting the machine under the
-    /// lock that the client took.
+    /// The store is unavailable, or the reboot group is unknown. Also fails if the client took the slot and rebootd is
+    /// now using it for a reboot; the client must retry afterwards.
     pub async fn release_client_lock(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let lock = self.client_group_lock(caller).await?;
         let id = self.resolve_client_machine_id(caller, &lock).await?;

@@ -123,7 +123,7 @@ impl DiscoveryRegistration {
                 // determines the initial members.
                 tracing::debug!(
                     members = registered.members.len(),
-                    "discovery registry is complete; reading it again"
+                    "enough members have registered for discovery; rereading the list to confirm their order"
                 );
             }
         }
