@@ -73,6 +73,8 @@ fn labelled<T: Debug>(values: Vec<T>) -> Vec<(String, T)> {
     let label = |(place, value): (usize, T)| {
         let shown = format!("{value:?}");
         let name = shown.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
+        // The recordings use the name that this type had in version 0.1.
+        let name = if name == "HandshakeRequest" { "Hello" } else { name };
         (format!("{place}-{name}"), value)
     };
     values.into_iter().enumerate().map(label).collect()

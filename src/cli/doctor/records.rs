@@ -112,7 +112,7 @@ mod tests {
         );
         assert!(
             removal_command("/muster/budgets/x\u{1b}[2J")
-                .starts_with("muster -o json kv ls /muster/budgets ")
+                .starts_with("run `muster -o json kv ls /muster/budgets` ")
         );
     }
 
