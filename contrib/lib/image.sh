@@ -3,6 +3,8 @@
 
 # Packages added to a minimal Debian: systemd and a few debugging tools.
 image_packages=systemd,systemd-sysv,dbus,polkitd,iproute2,iputils-ping,procps,curl,less
+# Packages added for a release named like "trixie+podman". Busybox is the content of the lab's container images.
+image_podman_packages=podman,crun,netavark,aardvark-dns,nftables,catatonit,busybox-static,docker-registry
 # Units that cannot work in a container or could start in the middle of a test.
 image_masked="apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service
     fstrim.timer systemd-tmpfiles-clean.timer console-getty.service systemd-timesyncd.service proc-sys-fs-binfmt_misc.automount"
@@ -57,20 +59,32 @@ image_suites() {
 
 # Builds missing images and sets "images" to all image directories. The caller holds the lock of all labs.
 image_ensure() {
-    local suite recipe image
-    # The image name includes a checksum of the recipe, so a changed recipe builds a new image.
-    recipe=$({ declare -f image_build && echo "$image_packages $image_masked"; } | cksum | cut -d' ' -f1)
+    local suite build recipe image
     images=()
     for suite in $(image_suites); do
+        case $suite in
+            *+podman) build=image_build_podman ;;
+            *+*) wrong "MUSTER_LAB_SUITE: \"$suite\" is not a release such as trixie or trixie+podman" ;;
+            *) build=image_build ;;
+        esac
+        # The image name includes a checksum of the recipe, so a changed recipe builds a new image.
+        recipe=$(image_recipe "$build" | cksum | cut -d' ' -f1)
         image=$MUSTER_LAB_DIR/image-$suite-$recipe
         images+=("$image")
         image_tools "$image"
         [ ! -d "$image" ] || continue
         rm -rf "$MUSTER_LAB_DIR"/image-*.new # left over from a failed build
-        image_build "$suite" "$image.new"
+        "$build" "${suite%+podman}" "$image.new"
         mv "$image.new" "$image"
     done
     [ ${#images[@]} -gt 0 ] || wrong "MUSTER_LAB_SUITE names no Debian release"
+}
+
+# Prints everything that determines the content of an image: image_recipe BUILD_FUNCTION
+image_recipe() {
+    declare -f image_build
+    echo "$image_packages $image_masked"
+    [ "$1" = image_build ] || { declare -f "$1" && echo "$image_podman_packages"; }
 }
 
 # Prints the image directory of a machine: image_of I
@@ -104,4 +118,31 @@ image_build() {
     mkdir -p "$root/var/log/journal"
     # These files must not be shared between machines.
     rm -f "$root/etc/hostname" "$root/etc/resolv.conf" "$root/etc/machine-id"
+}
+
+image_build_podman() {
+    local root=$2 image_packages=$image_packages,$image_podman_packages
+    image_build "$@"
+    rm "$root/etc/systemd/system-generators/podman-system-generator"
+    # Tests start the registry when they need one. Podman's own services would only prolong the boot.
+    rm -f "$root"/etc/systemd/system/*.wants/{docker-registry,podman,netavark}*
+    # aardvark-dns does not start without this file, even an empty one.
+    : >"$root/etc/resolv.conf"
+    # The host may have the "pids" controller in cgroup version 1, where podman does not find it.
+    mkdir -p "$root/etc/containers/containers.conf.d"
+    printf '[containers]\npids_limit = 0\n' >"$root/etc/containers/containers.conf.d/lab.conf"
+    cat >"$root/usr/local/bin/lab-image" <<'SCRIPT'
+#!/bin/sh -e
+# Creates a container image with busybox, and with the image's name in /www/index.html: lab-image NAME
+name=${1:?usage: lab-image NAME, such as localhost/web:1}
+root=$(mktemp -d)
+trap 'rm -rf "$root"' EXIT
+chmod 755 "$root"
+mkdir "$root/bin" "$root/etc" "$root/tmp" "$root/www"
+cp /bin/busybox "$root/bin/"
+"$root/bin/busybox" --install "$root/bin"
+echo "$name" >"$root/www/index.html"
+tar -C "$root" -c . | podman import --quiet - "$name"
+SCRIPT
+    chmod +x "$root/usr/local/bin/lab-image"
 }

@@ -9,6 +9,7 @@ machine_prepare() {
     etc=$dir/upper/etc
     mkdir -p "$dir"/{upper,work,root} "$etc/systemd/network"
     echo "$(payload_dir "$image"):$image" >"$dir/layers"
+    [ ! -x "$image/usr/bin/podman" ] || mkdir "$dir/containers"
     echo "m$i" >"$etc/hostname"
     tr -d - </proc/sys/kernel/random/uuid >"$etc/machine-id"
     cat >"$etc/systemd/network/10-host0.network" <<TEXT
@@ -67,8 +68,10 @@ machine_supervise() {
 }
 
 machine_boot() (
-    local dir
+    local dir podman=()
     dir=$(machine_dir "$1")
+    # Podman cannot put an overlay on the machine's overlay, and crun needs system calls that systemd-nspawn forbids.
+    [ ! -d "$dir/containers" ] || podman=(--bind="$dir/containers:/var/lib/containers" --system-call-filter="bpf @keyring")
     # systemd 256 and later do not use cgroup version 1, which the host may mount alongside version 2.
     # shellcheck disable=SC2016 # for dpkg-query
     if dpkg --compare-versions "$(dpkg-query --admindir="$dir/root/var/lib/dpkg" --show --showformat='${Version}' systemd)" ge 256; then
@@ -79,7 +82,7 @@ machine_boot() (
     cgroup_join "m$1/box"
     exec nsenter --net="/run/netns/$netns" systemd-nspawn --quiet --directory="$dir/root" --boot \
         --machine="m$1" --hostname="m$1" --network-bridge="p$1" --register=no --keep-unit \
-        --link-journal=no --resolv-conf=off --timezone=off --console=read-only </dev/null >>"$dir/console.log" 2>&1
+        --link-journal=no --resolv-conf=off --timezone=off --console=read-only "${podman[@]}" </dev/null >>"$dir/console.log" 2>&1
 )
 
 # Sets "leader" to the host PID of the machine's PID 1, and "scope" to its cgroup. Fails if there is no PID 1.
