@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Path prefixes below `src` of the modules that must be deterministic and free of I/O.
-const PURE_MODULES: [&str; 29] = [
+const PURE_MODULES: &[&str] = &[
     "format/",
     "keyspace/",
     "model/",
@@ -28,6 +28,7 @@ const PURE_MODULES: [&str; 29] = [
     "schedule/explain",
     "schedule/changed_units",
     "schedule/runs",
+    "schedule/updates/",
     "agent/assignments",
     "agent/host_units",
     "agent/steps",

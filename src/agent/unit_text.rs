@@ -13,7 +13,7 @@ pub(super) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str
     let (text, record) =
         tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));
     let (text, record) = (text?, record?);
-    if record.hash != hash {
+    if !record.runnable_hashes().any(|allowed| allowed == hash) {
         return Err(format!("the unit file has changed: its hash is now {}, not {hash}", record.hash));
     }
     if unitfile::hash(&text) != hash {
@@ -34,6 +34,8 @@ async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord
     };
     let has_replica = |record: &UnitRecord| {
         let count = replicas::count(&template, record).unwrap_or_default();
+        // An update may run as many extra replicas again.
+        let count = if record.update.is_some() { count.saturating_mul(2) } else { count };
         replicas::instance_names(&template, count).any(|name| name == *unit)
     };
     match read_value(client, model::unit_record_key(&template)).await.and_then(parse_record) {

@@ -61,7 +61,7 @@ pub struct BudgetSlot {
 #[serde(rename_all = "kebab-case")]
 pub enum DisruptionCause {
     Reboot,
-    /// The scheduler moves a unit to another machine.
+    /// The scheduler moves a unit to another machine, or restarts it for an update.
     Move,
     /// A user stops or restarts a unit.
     Stop,

@@ -7,7 +7,6 @@ use url::Url;
 
 use super::heartbeat_record::{ServiceInfo, validate_tag};
 use super::options::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST, expand_specifiers};
-use super::partition;
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 use crate::ids::UnitName;
 
@@ -122,7 +121,7 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
 fn set_option(options: &mut HeartbeatOptions, key: &str, value: &str) -> Result<(), String> {
     match key {
         "HeartbeatTTL" => {
-            let span = partition::parse_time_span(value)
+            let span = unitfile::parse_time_span(value)
                 .filter(|span| span.as_secs() > 0 && span.subsec_nanos() == 0);
             options.ttl = Some(span.ok_or("expected whole seconds, at least 1")?.as_secs());
         }

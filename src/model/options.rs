@@ -8,9 +8,13 @@ use crate::ids::UnitName;
 
 use super::affinity::Affinity;
 use super::failure::{self, OnFailure, OnHeartbeatLost};
+use super::job::JobOptions;
 use super::nearest::most_similar_word;
 use super::pattern::NamePattern;
+use super::quadlet;
+use super::resources::ResourceOptions;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
+use super::update_policy::UpdatePolicy;
 
 /// A unit's placement constraints and recovery policies. The default allows any machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +58,20 @@ pub struct UnitOptions {
     #[serde(skip_serializing_if = "Affinity::is_none")]
     #[serde(rename = "taste")]
     pub affinity: Affinity,
+    #[serde(skip_serializing_if = "ResourceOptions::is_none")]
+    pub resources: ResourceOptions,
+    #[serde(skip_serializing_if = "JobOptions::is_none")]
+    pub job: JobOptions,
+    /// How replicas get a new unit file; `None` restarts them all at once, without any check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<Box<UpdatePolicy>>,
+    /// Whether a copy needs a heartbeat to count as healthy in an update. Set only together with `update`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "heartbeat")]
+    pub has_heartbeat: bool,
+    /// The unit file is a Quadlet file, so the unit needs a machine with Podman.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub quadlet: bool,
 }
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
@@ -100,11 +118,37 @@ pub fn is_budget_name(text: &str) -> bool {
 impl UnitOptions {
     /// Parses `[X-Fleet]` and `[X-Muster]`, expanding `%n`, `%N`, `%p` and `%i` for `unit`. Unknown options are errors.
     pub fn parse(unit: &UnitName, text: &str) -> Result<Self, UnitFileError> {
-        Self::from_entries(unit, &unitfile::parse(text)?)
+        let entries = unitfile::parse(text)?;
+        let mut options = Self::from_entries(unit, &entries)?;
+        options.resources = ResourceOptions::parse(&entries)?;
+        options.job = JobOptions::parse(unit, &entries)?;
+        options.quadlet = quadlet::is_quadlet(&entries);
+        options.parse_update_options(&entries)?;
+        Ok(options)
+    }
+
+    fn parse_update_options(&mut self, entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+        let muster_entries = || entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION);
+        let own: Vec<_> =
+            muster_entries().filter(|entry| UpdatePolicy::OPTIONS.contains(&&*entry.key)).collect();
+        if let (Some(entry), None) = (own.first(), self.replicas) {
+            return Err(entry.error("applies only to templates with Replicas=".into()));
+        }
+        self.update = UpdatePolicy::parse(&own)?.map(Box::new);
+        let heartbeat = muster_entries().rfind(|entry| entry.key == "Heartbeat");
+        self.has_heartbeat = self.update.is_some()
+            && heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
+        Ok(())
     }
 
     pub fn muster_option_names() -> impl Iterator<Item = &'static str> {
-        MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(HEARTBEAT_OPTIONS)
+        MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::separately_parsed_options())
+    }
+
+    /// Returns the `[X-Muster]` options that other modules parse.
+    fn separately_parsed_options() -> impl Iterator<Item = &'static str> {
+        let groups = [ResourceOptions::OPTIONS, JobOptions::OPTIONS, UpdatePolicy::OPTIONS];
+        HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
     }
 
     pub fn failure_limit(&self) -> u32 {
@@ -142,6 +186,9 @@ impl UnitOptions {
         }
         lines.extend(self.replicas.map(|count| format!("{REPLICAS_OPTION}={count}")));
         lines.extend(self.affinity.to_unit_file_lines());
+        lines.extend(self.resources.to_unit_file_lines());
+        lines.extend(self.job.to_unit_file_lines());
+        lines.extend(self.update.iter().flat_map(|policy| policy.to_unit_file_lines()));
         lines
     }
 
@@ -153,8 +200,7 @@ impl UnitOptions {
                 "X-Fleet" => canonical_fleet_option(&entry.key),
                 // Parsed by the `partition` module.
                 MUSTER_SECTION if entry.key == "OnPartition" => continue,
-                // Parsed by the `heartbeat_options` module.
-                MUSTER_SECTION if HEARTBEAT_OPTIONS.contains(&&*entry.key) => continue,
+                MUSTER_SECTION if Self::separately_parsed_options().any(|key| key == entry.key) => continue,
                 MUSTER_SECTION => {
                     MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).find(|known| *known == entry.key)
                 }

@@ -94,7 +94,8 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
         let problem = "requires TimeoutStopSec= in [Service], which determines how long other machines wait for the unit to stop";
         return Err(value_error(policy_entry, problem.into()));
     };
-    let span = parse_time_span(&limit.value).filter(|span| !span.is_zero() && *span <= MAX_STOP_TIMEOUT);
+    let span =
+        unitfile::parse_time_span(&limit.value).filter(|span| !span.is_zero() && *span <= MAX_STOP_TIMEOUT);
     let Some(span) = span else {
         let problem =
             format!("OnPartition=stop requires a nonzero timeout of at most {}s", MAX_STOP_TIMEOUT.as_secs());
@@ -118,14 +119,6 @@ fn stop_phase_count(entries: &[UnitFileEntry]) -> u32 {
         |entry: &UnitFileEntry| 1 + entry.value.split_whitespace().filter(|word| *word == ";").count();
     let commands: usize = entries.iter().filter(is_command).map(count).sum();
     u32::try_from(commands + 4).unwrap_or(u32::MAX)
-}
-
-/// Parses a time span as in systemd.time(7). A bare number means seconds.
-pub(super) fn parse_time_span(text: &str) -> Option<Duration> {
-    match text.parse::<f64>() {
-        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => humantime::parse_duration(text).ok(),
-    }
 }
 
 #[cfg(test)]

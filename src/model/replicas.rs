@@ -28,7 +28,7 @@ pub fn expand_templates(units: &mut BTreeMap<UnitName, UnitRecord>) {
     let templates: Vec<(UnitName, UnitRecord, u32)> = units.iter().filter_map(counted).collect();
     for (template, record, count) in templates {
         for name in instance_names(&template, count) {
-            units.entry(name).or_insert_with(|| record.clone());
+            units.entry(name).or_insert_with(|| UnitRecord { history: Vec::new(), ..record.clone() });
         }
     }
 }

@@ -9,7 +9,9 @@ use crate::ids::{MachineId, UnitName};
 
 use super::RecordTime;
 use super::failure::FailureHistory;
+use super::job::JobState;
 use super::options::UnitOptions;
+use super::update_policy::UpdatePolicy;
 
 /// Desired state of a unit, as in fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -110,6 +112,86 @@ pub struct UnitRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "scale")]
     pub replicas_override: Option<u32>,
+    /// The latest update of a template's replicas. In the derived record of a replica, it only names the replica's
+    /// version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub update: Option<Box<UpdateRequest>>,
+    /// The latest revisions of the unit file, oldest first, ending with the current one. Empty until the file is first
+    /// replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<UnitRevision>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_now: Option<u64>,
+}
+
+impl UnitRecord {
+    /// Returns the version of the unit file in `hash`, if the unit takes part in updates.
+    pub fn version_id(&self) -> Option<u64> {
+        self.update.as_ref().map(|update| update.id)
+    }
+
+    /// Returns the hashes of the unit files that may run: the current one, and those that an update replaces.
+    pub fn runnable_hashes(&self) -> impl Iterator<Item = &String> {
+        let previous = self.update.iter().flat_map(|update| &update.previous);
+        std::iter::once(&self.hash).chain(previous.map(|version| &version.hash))
+    }
+}
+
+/// A user's request to move a template's replicas to its current unit file in steps.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateRequest {
+    /// Identifies the version that the update installs. It is the generation of the record that requested the update.
+    pub id: u64,
+    /// The earlier versions that replicas may still run or return to, oldest first.
+    pub previous: Vec<UnitVersion>,
+    pub policy: UpdatePolicy,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// A user has let a canary update continue beyond its first replica.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub promoted: bool,
+}
+
+impl UpdateRequest {
+    pub fn has_version(&self, id: u64) -> bool {
+        self.id == id || self.previous.iter().any(|version| version.id == id)
+    }
+}
+
+/// The fields of a [`UnitRecord`] that follow from an earlier unit file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitVersion {
+    pub id: u64,
+    pub hash: String,
+    pub options: UnitOptions,
+    #[serde(rename = "partition")]
+    pub on_partition: PartitionPolicy,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "stop_within")]
+    pub stop_seconds: Option<u64>,
+}
+
+/// One entry of `muster unit history`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitRevision {
+    pub revision: u64,
+    pub hash: String,
+    /// Time at which this revision replaced the previous one; `None` for the first revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<RecordTime>,
+    /// `user@host`, as stated by the client.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub by: String,
+}
+
+/// The version of its template that a replica runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacedVersion {
+    pub id: u64,
+    /// Hash of the unit file whose running copy must stay out of service discovery, because it is about to stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<String>,
 }
 
 /// The scheduler's choice of machine for a unit. It is stored at `/muster/schedule/NAME`.
@@ -135,6 +217,11 @@ pub struct PlacementRecord {
     pub finished_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
     pub failures: FailureHistory,
+    /// Set for the replicas of a template that has been updated in steps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<PlacedVersion>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobState>,
 }
 
 /// Special value for a unit's maximum stop time. It means that the unit may keep running forever on a partitioned
@@ -178,6 +265,9 @@ pub struct AssignmentRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "triggered")]
     pub may_be_triggered: bool,
+    /// Hash of the unit file whose running copy must send no heartbeats, because an update is about to stop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<String>,
 }
 
 const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;

@@ -4,6 +4,7 @@
 //! fleet, and `[X-Muster]` holds Muster's options.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sha1::{Digest, Sha1};
 
@@ -124,6 +125,14 @@ pub fn parse_bool(text: &str) -> Option<bool> {
         "1" | "yes" | "y" | "true" | "t" | "on" => Some(true),
         "0" | "no" | "n" | "false" | "f" | "off" => Some(false),
         _ => None,
+    }
+}
+
+/// Parses a time span as in systemd.time(7). A bare number means seconds.
+pub(super) fn parse_time_span(text: &str) -> Option<Duration> {
+    match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
     }
 }
 

@@ -90,6 +90,9 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryE
         job_type: Default::default(),
         service_template: template,
         replicas_override: None,
+        update: None,
+        history: Vec::new(),
+        run_now: None,
     };
     Ok(ParsedUnit { text, record })
 }
@@ -121,8 +124,9 @@ mod tests {
     fn examples_are_valid_and_cover_every_option() {
         let mut texts = String::new();
         let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
-        for entry in std::fs::read_dir(directory).unwrap() {
-            let path = entry.unwrap().path();
+        // Subdirectories hold complete setups, which `muster apply` checks.
+        let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        for path in paths.filter(|path| path.is_file()) {
             let text = std::fs::read_to_string(&path).unwrap();
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             // Check a template both as itself and as an instance.

@@ -12,6 +12,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::partition;
 use crate::model::trigger::is_trigger;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
+use crate::model::update::withdrawn_hash;
 
 use super::cluster::ClusterState;
 use super::constraints::{self, UnitConstraints, UnitsOnMachine};
@@ -264,7 +265,9 @@ fn assignment_for_placement(
     let triggered = desired == DesiredUnitState::Loaded
         && assigned.stop_seconds.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
-    AssignmentRecord { desired, may_be_triggered: triggered, ..assigned }
+    let withdrawn =
+        cluster.placements.get(unit).and_then(|placement| withdrawn_hash(record, placement)).cloned();
+    AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, ..assigned }
 }
 
 /// Returns the units that a started timer, path or socket unit may activate. This is an estimate, because the scheduler
@@ -297,6 +300,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         stop_seconds: record.stop_seconds.filter(|_| record.on_partition == PartitionPolicy::Stop),
         previous_stop_seconds: None,
         may_be_triggered: false,
+        withdrawn: None,
         moved_to: None,
     }
 }
@@ -349,6 +353,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             stop_seconds: None,
             previous_stop_seconds: None,
             may_be_triggered: false,
+            withdrawn: None,
             moved_to: None,
         },
     }

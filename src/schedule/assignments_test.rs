@@ -27,6 +27,9 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         stop_seconds: None,
         service_template: None,
         replicas_override: None,
+        update: None,
+        history: Vec::new(),
+        run_now: None,
     };
     cluster.units.insert(unit("a.service"), record);
     let placement = PlacementRecord {
@@ -37,6 +40,8 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         unit_generation: 3,
         finished_generation: None,
         failures: Default::default(),
+        version: None,
+        job: None,
     };
     cluster.placements.insert(unit("a.service"), placement);
     cluster
@@ -53,6 +58,7 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
         stop_seconds: None,
         previous_stop_seconds: None,
         may_be_triggered: false,
+        withdrawn: None,
         moved_to: moved_to.map(id),
     }
 }
@@ -137,6 +143,7 @@ fn stopping_a_unit_also_stops_stray_copies() {
         stop_seconds: None,
         previous_stop_seconds: None,
         may_be_triggered: false,
+        withdrawn: None,
         moved_to: None,
     };
     let both = [

@@ -69,10 +69,11 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
     coverage
 }
 
-/// Returns whether a unit is running on some machine and has finished starting.
+/// Returns whether a unit is running on some machine, has finished starting and is not about to stop for an update.
 pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     let machines = cluster.running.get(unit);
     machines.is_some_and(|all| all.iter().any(|id| !cluster.starting.contains(&(unit.clone(), id.clone()))))
+        && !cluster.is_withdrawn(unit)
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.

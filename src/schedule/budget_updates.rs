@@ -132,25 +132,35 @@ impl BudgetsWorkingCopy {
     }
 }
 
-/// Returns the disruption budget slot that `action` must reserve. Only an action that moves a running unit off an online
-/// machine needs one.
+/// Returns the disruption budget slot that `action` must reserve. Only an action that moves or updates a running unit on an
+/// online machine needs one.
 fn required_budget_slot(
     cluster: &ClusterState,
     action: &PlacementAction,
     now: RecordTime,
 ) -> Option<BudgetSlot> {
-    let PlacementAction::Place { unit, machine, reason } = action else { return None };
+    let (unit, to, reason) = match action {
+        PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason.as_str()),
+        PlacementAction::Update { unit, step } if step.is_disruptive() => (unit, None, "update"),
+        _ => return None,
+    };
     // A unit that is waiting for a machine has no placement, but keeps running on its previous machine.
-    let running_on = || cluster.running.get(unit).and_then(|all| all.get(machine).or(all.first()));
-    let from =
-        cluster.placements.get(unit)?.machine.as_ref().or_else(running_on).filter(|from| *from != machine)?;
+    let running_on =
+        || cluster.running.get(unit).and_then(|all| to.and_then(|to| all.get(to)).or(all.first()));
+    let from = cluster
+        .placements
+        .get(unit)?
+        .machine
+        .as_ref()
+        .or_else(running_on)
+        .filter(|from| Some(*from) != to)?;
     let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
     is_running.then(|| BudgetSlot {
         unit_or_machine: unit.to_string(),
         cause: DisruptionCause::Move,
         machine: Some(from.clone()),
         since: now,
-        reason: reason.clone(),
+        reason: reason.into(),
     })
 }
 

@@ -10,6 +10,7 @@ use crate::model::machine::{self, MachineInfo, MachineSettings};
 use crate::model::reboot::{self, RebootPhase, RebootRecord};
 use crate::model::tree::VersionedValue;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
+use crate::model::update::{self, UpdateProgress};
 use crate::model::{self, MachineKey, replicas};
 
 /// Snapshot of machines, units, placements and assignments.
@@ -21,6 +22,8 @@ pub struct ClusterState {
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// The current placements.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
+    /// Progress of each template's latest update.
+    pub updates: BTreeMap<UnitName, UpdateProgress>,
     /// Units with an invalid record or placement. The scheduler leaves them unchanged.
     pub unreadable_units: BTreeSet<UnitName>,
     /// For each unit, the machines that report it as running. These can differ from the machine that the scheduler
@@ -104,6 +107,14 @@ impl ClusterState {
         known.is_some_and(|(record, placement)| placement.failures.has_failed_on(record.generation, machine))
     }
 
+    /// Returns whether an update has told the unit to leave service discovery, because the unit is about to stop.
+    pub fn is_withdrawn(&self, unit: &UnitName) -> bool {
+        let known = self.units.get(unit).zip(self.placements.get(unit));
+        known.is_some_and(|(record, placement)| {
+            update::withdrawn_hash(record, placement) == Some(&record.hash)
+        })
+    }
+
     /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.
     pub fn units_to_schedule(&self) -> impl Iterator<Item = (&UnitName, &UnitRecord)> {
         self.units.iter().filter(|(name, record)| self.should_schedule(name, record))
@@ -170,7 +181,9 @@ impl ClusterState {
         parse_records(entries.units, &mut self.units, &mut errors);
         parse_records(entries.placements, &mut self.placements, &mut errors);
         self.unreadable_units = errors.keys().cloned().collect();
+        self.updates = update::parse_progress(entries.placements);
         replicas::expand_templates(&mut self.units);
+        update::select_replica_versions(&mut self.units, &self.placements, &self.updates);
         self.mark_unreadable_replicas();
         for (key, file) in entries.machines {
             if let Some((id, MachineKey::Unit(unit))) = model::parse_machine_key(key) {
@@ -201,7 +214,12 @@ impl ClusterState {
 
     fn record_unit_state(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
         let requested = self.units.get(&unit).map_or(0, |record| record.generation);
-        if state.active == "activating" || state.unit_generation < requested && state.error.is_empty() {
+        let awaits_update =
+            self.units.get(&unit).is_some_and(|it| it.update.is_some() && it.hash != state.hash);
+        if state.active == "activating"
+            || state.unit_generation < requested && state.error.is_empty()
+            || awaits_update
+        {
             self.starting.insert((unit.clone(), id.clone()));
         }
         let is_latest = self.is_unit_state_current(&unit, &id, state);

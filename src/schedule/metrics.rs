@@ -121,6 +121,8 @@ fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static st
         PlacementAction::Wait { .. } => return "no_room",
         PlacementAction::Finish { .. } => return "finished",
         PlacementAction::Forget { .. } => return "unwanted",
+        PlacementAction::Update { .. } => return "update",
+        PlacementAction::Job { .. } => return "job",
     };
     let from = cluster.placements.get(unit).and_then(|record| record.machine.as_ref());
     let Some(from) = from else { return "new" };

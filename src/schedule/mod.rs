@@ -5,6 +5,7 @@
 //! - [`plan()`] computes placements from a [`ClusterState`] without I/O or clocks; [`incremental`] is its fast path.
 //! - `assignments` turns placements into instructions for each machine.
 //! - [`budget`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
+//! - [`updates`] gives replicas a new unit file in steps, and [`jobs`] starts units on a schedule.
 
 mod assignments;
 pub mod balance;
@@ -21,6 +22,7 @@ pub mod first_seen;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod incremental;
+pub mod jobs;
 mod lease;
 mod metrics;
 mod mirrors;
@@ -32,6 +34,7 @@ mod retry;
 mod runs;
 mod stop_evidence;
 mod thread;
+pub mod updates;
 mod writer;
 
 pub use cluster::{ClusterState, MachineState};

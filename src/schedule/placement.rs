@@ -3,8 +3,10 @@
 use super::cluster::ClusterState;
 use super::finished::is_setup_job;
 use super::plan::PlacementAction;
+use super::{jobs, updates};
 use crate::ids::UnitName;
-use crate::model::unit::PlacementRecord;
+use crate::model::unit::{PlacedVersion, PlacementRecord};
+use crate::model::update::withdrawn_hash;
 
 /// Returns the placement record that results from `action`; `None` deletes the placement.
 pub(super) fn placement_record(
@@ -26,6 +28,14 @@ pub(super) fn placement_record(
         }
         PlacementAction::Wait { unit, reason } => (unit, None, reason),
         PlacementAction::Forget { unit } => return (unit, None),
+        PlacementAction::Update { unit, step } => {
+            let record = updates::apply_step(cluster, &unit, step, generation, since);
+            return (unit, record);
+        }
+        PlacementAction::Job { unit, step } => {
+            let record = jobs::apply_step(cluster, &unit, step, generation, since);
+            return (unit, record);
+        }
         PlacementAction::Finish { unit } => {
             let previous = cluster.placements.get(&unit).cloned();
             let finished = cluster.units.get(&unit).map(|record| record.generation);
@@ -52,8 +62,17 @@ pub(super) fn placement_record(
         unit_generation,
         finished_generation: finished,
         failures,
+        version: placed_version(cluster, &unit),
+        job: cluster.placements.get(&unit).and_then(|previous| previous.job.clone()),
     };
     (unit, Some(record))
+}
+
+/// Returns the version that a replica keeps when it is placed.
+fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
+    let record = cluster.units.get(unit)?;
+    let withdrawn = cluster.placements.get(unit).and_then(|placement| withdrawn_hash(record, placement));
+    Some(PlacedVersion { id: record.version_id()?, withdrawn: withdrawn.cloned() })
 }
 
 pub(super) fn log_placement(
@@ -63,6 +82,11 @@ pub(super) fn log_placement(
 ) {
     let stays = previous.map(|it| &it.machine) == record.map(|it| &it.machine);
     match record {
+        Some(PlacementRecord { version: Some(version), .. })
+            if stays && previous.is_some_and(|it| it.version.as_ref() != Some(version)) =>
+        {
+            tracing::info!(%unit, version = version.id, withdrawn = version.withdrawn, "took an update step");
+        }
         Some(PlacementRecord { finished_generation: Some(_), .. }) if stays => {
             tracing::info!(%unit, "oneshot unit finished")
         }

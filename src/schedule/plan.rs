@@ -9,8 +9,10 @@ use crate::model::failure::FailureHistory;
 
 use super::cluster::ClusterState;
 use super::finished;
+use super::jobs::JobStep;
 use super::planner::{MachineChoice, Planner, UnplacedReasonCache, UnplacedUnits};
 use super::retry::{self, UnitRetry};
+use super::updates::UpdateStep;
 
 /// One change of the schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +43,10 @@ pub enum PlacementAction {
     Finish { unit: UnitName },
     /// Delete a placement that is no longer needed.
     Forget { unit: UnitName },
+    /// Take one step in updating a replica.
+    Update { unit: UnitName, step: UpdateStep },
+    /// Start or end a run of a scheduled job.
+    Job { unit: UnitName, step: JobStep },
 }
 
 impl PlacementAction {
@@ -49,6 +55,8 @@ impl PlacementAction {
             Self::Place { unit, .. }
             | Self::Retry { unit, .. }
             | Self::Wait { unit, .. }
+            | Self::Update { unit, .. }
+            | Self::Job { unit, .. }
             | Self::Finish { unit }
             | Self::Forget { unit } => unit,
         }

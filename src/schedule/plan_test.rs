@@ -31,6 +31,9 @@ fn record(desired: DesiredUnitState, options: UnitOptions) -> UnitRecord {
         job_type: UnitJobType::Start,
         service_template: None,
         replicas_override: None,
+        update: None,
+        history: Vec::new(),
+        run_now: None,
     }
 }
 
@@ -58,6 +61,8 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         unit_generation: 1,
         finished_generation: None,
         failures: Default::default(),
+        version: None,
+        job: None,
     }
 }
 
@@ -84,6 +89,9 @@ fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
                 cluster.placements.remove(unit);
                 continue;
             }
+            PlacementAction::Update { .. } | PlacementAction::Job { .. } => {
+                panic!("plan returned {action:?}")
+            }
             PlacementAction::Finish { unit } => {
                 let requested = cluster.units[unit].generation;
                 cluster.placements.get_mut(unit).unwrap().finished_generation = Some(requested);
@@ -99,6 +107,8 @@ fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
             unit_generation: request,
             finished_generation: None,
             failures: known,
+            version: None,
+            job: None,
         };
         cluster.placements.insert(unit.clone(), record);
     }

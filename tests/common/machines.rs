@@ -127,6 +127,9 @@ pub async fn put_unit(client: &Client, unit: &str, text: &str, desired: DesiredU
         job_type: Default::default(),
         service_template: None,
         replicas_override: None,
+        update: None,
+        history: Vec::new(),
+        run_now: None,
     };
     let value = serde_json::to_string(&record).expect("a record");
     client.put(&model::unit_record_key(&unit), &put(value)).await.expect("a record");

@@ -222,6 +222,9 @@ impl Round {
             job_type: Default::default(),
             service_template: None,
             replicas_override: None,
+            update: None,
+            history: Vec::new(),
+            run_now: None,
         };
         let record = serde_json::to_string(&record).expect("a record");
         root.put(&model::unit_file_key(&hash), &put(text)).await.expect("a text");

@@ -89,6 +89,8 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
             unit_generation: 1,
             finished_generation: None,
             failures: Default::default(),
+            version: None,
+            job: None,
         };
         cluster.running.insert(unit.clone(), [machine].into());
         cluster.placements.insert(unit, record);

@@ -40,6 +40,9 @@ pub fn unit_record(number: usize, options: &str) -> UnitRecord {
         job_type: Default::default(),
         service_template: None,
         replicas_override: None,
+        update: None,
+        history: Vec::new(),
+        run_now: None,
     }
 }
 

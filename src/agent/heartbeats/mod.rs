@@ -2,6 +2,7 @@
 
 mod key_sync;
 mod run_history;
+mod withdrawn;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::chain::format_error_chain;
 use crate::claim::MachineIdClaim;
-use crate::client::{Backoff, Client};
+use crate::client::{Backoff, Client, Mirror};
 use crate::clock::wall_time;
 use crate::config::AgentSettings;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
@@ -51,6 +52,8 @@ pub struct UnitHeartbeatSender {
     id_claim: MachineIdClaim,
     /// The states of the units that the agent runs.
     states: watch::Receiver<UnitStates>,
+    /// This machine's assignments, which say when an update takes a unit out of service discovery.
+    assignments: Mirror,
     files: AgentFiles,
     /// Local, non-cluster units for which the agent also sends heartbeats.
     host_units: Vec<UnitName>,
@@ -117,6 +120,7 @@ impl UnitHeartbeatSender {
             presence_ttl: settings.presence_ttl,
             id_claim: context.id_claim.clone(),
             states: published,
+            assignments: context.assignments.clone(),
             files: context.files.clone(),
             host_units: settings.heartbeat_units.clone(),
             lost_heartbeats,
@@ -425,7 +429,9 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         *host_states = sender.host_unit_states(std::mem::take(host_states)).await;
         let mut wanted = BTreeMap::new();
         let mut interval = if is_complete { MAX_UPDATE_INTERVAL } else { sender.presence_ttl / 3 };
-        for (unit, state) in states.iter().chain(&*host_states) {
+        let withdrawn = sender.assignments.read(withdrawn::withdrawn_copies).unwrap_or_default();
+        let is_listed = |(unit, state): &(&UnitName, &UnitState)| withdrawn.get(*unit) != Some(&state.hash);
+        for (unit, state) in states.iter().filter(is_listed).chain(&*host_states) {
             let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
             let time = sender.epoch.elapsed();
             if heartbeat.statistics.is_publish_due(time) {
@@ -462,6 +468,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         tokio::select! {
             () = wait_for_any_health_change(monitors) => {}
             () = self.sender.id_claim.changed() => self.keys_loaded = false,
+            () = self.sender.assignments.changed() => {}
             // An error means that the agent is shutting down.
             Ok(()) = self.sender.states.changed() => {}
         }

@@ -52,6 +52,8 @@ impl PlanPreview {
             PlacementAction::Wait { unit, reason } => format!("{unit}: pending ({reason})"),
             PlacementAction::Forget { unit } => format!("{unit}: placement removed"),
             PlacementAction::Finish { unit } => format!("{unit}: finished"),
+            PlacementAction::Update { unit, step } => format!("{unit}: {step}"),
+            PlacementAction::Job { unit, step } => format!("{unit}: {step}"),
         };
         Self {
             lines: actions.iter().map(line).collect(),

@@ -11,6 +11,7 @@ use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
 use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
+use crate::model::update::{self, UpdateProgress};
 use crate::model::{
     self, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR,
     REFUSED_MACHINES_DIR, UNITS_DIR, replicas,
@@ -28,6 +29,8 @@ pub(in crate::cli) struct ClusterView {
     pub unit_modified_indexes: BTreeMap<UnitName, u64>,
     /// Placements chosen by the scheduler.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
+    /// Progress of each template's latest update.
+    pub updates: BTreeMap<UnitName, UpdateProgress>,
     /// Machines that are currently registered in the cluster.
     pub machines: BTreeMap<MachineId, MachineInfo>,
     /// Machines that have joined the cluster but are currently offline, with their host names if known.
@@ -114,6 +117,8 @@ impl ClusterView {
         };
         view.unit_modified_indexes = units.files.iter().filter_map(index).collect();
         parse_records(&schedule.files, &mut view.placements, &mut view.parse_errors);
+        view.updates = update::parse_progress(&schedule.files);
+        update::select_replica_versions(&mut view.units, &view.placements, &view.updates);
         for (key, file) in &machines.files {
             match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => {

@@ -13,6 +13,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::machine::{MachineInfo, MachineSettings, effective_metadata};
 use crate::model::tree::DirectoryTree;
 use crate::model::unit::{self, DesiredUnitState, PlacementRecord, UnitRecord};
+use crate::model::update;
 use crate::model::{
     self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR, UNIT_FILES_DIR, UNITS_DIR,
     parse_machine_key, parse_unit_key, replicas,
@@ -38,11 +39,10 @@ impl UnitsSnapshot {
         )?;
         let mut records = parse_entries(&units, parse_unit_key);
         replicas::expand_templates(&mut records);
-        Ok(Self {
-            records,
-            placements: parse_entries(&placements, parse_unit_key),
-            states: parse_unit_states(&machines),
-        })
+        let updates = update::parse_progress(&placements.files);
+        let placements = parse_entries(&placements, parse_unit_key);
+        update::select_replica_versions(&mut records, &placements, &updates);
+        Ok(Self { records, placements, states: parse_unit_states(&machines) })
     }
 
     fn to_fleet_unit(&self, name: &UnitName, record: &UnitRecord, text: &str) -> FleetApiUnit {

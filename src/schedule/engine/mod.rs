@@ -3,6 +3,9 @@
 //! Every write is a compare-and-swap against the state that was used for planning. A scheduler that has lost the lease
 //! therefore cannot overwrite its successor's decisions.
 
+mod budgets;
+mod updates;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,15 +18,14 @@ use crate::claim::MachineIdClaim;
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::budget::{self, Budget, BudgetSlot, DisruptionCause};
+use crate::model::budget::BudgetSlot;
 use crate::model::unit::PlacementRecord;
+use crate::model::update::select_replica_versions;
 use crate::model::{self, REBALANCE_REQUEST_KEY};
 
 use super::StoreReachability;
 use super::assignments::{self, AssignmentChange, AssignmentChanges};
 use super::balance;
-use super::budget_updates;
 use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
@@ -31,14 +33,15 @@ use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
 use super::lease::{self, LeaseReceiver, wait_for_lease_loss};
 use super::metrics::SchedulerMetrics;
-use super::mirrors::{BudgetSnapshot, StoreMirrors};
+use super::mirrors::StoreMirrors;
 use super::placement::{log_placement, placement_record};
 use super::plan::{PlacementAction, plan};
 use super::retry;
-use super::runs::{RunStep, RunWrite, RunWriteTarget};
 use super::stop_evidence;
 use super::thread::run_on_own_thread;
 use super::writer::{ModifiedIndexes, SchedulerWriter};
+use budgets::BudgetApprovedActions;
+use updates::RunningUpdates;
 
 /// Minimum delay between two scheduling passes. Store changes that arrive during the delay are handled together.
 const MIN_SCHEDULING_DELAY: Duration = Duration::from_millis(5);
@@ -107,15 +110,6 @@ impl Scheduler {
     }
 }
 
-/// Scheduler actions that the disruption budgets allow. The budget slots that they need are already reserved in the
-/// store.
-struct BudgetApprovedActions {
-    actions: Vec<PlacementAction>,
-    steps: Vec<RunStep>,
-    /// Time at which to check the budgets again.
-    recheck_at: Option<Instant>,
-}
-
 /// State that the scheduler keeps from acquiring its lease until losing it.
 struct ActiveScheduler<'a> {
     scheduler: &'a Scheduler,
@@ -141,6 +135,7 @@ struct ActiveScheduler<'a> {
     logged_waiting_units: BTreeSet<UnitName>,
     /// The last error about unreadable budgets that was logged.
     budget_error: Option<String>,
+    updates: RunningUpdates,
 }
 
 impl<'a> ActiveScheduler<'a> {
@@ -167,6 +162,7 @@ impl<'a> ActiveScheduler<'a> {
             last_rebalance: None,
             logged_waiting_units: BTreeSet::new(),
             budget_error: None,
+            updates: RunningUpdates::default(),
         }
     }
 
@@ -260,6 +256,7 @@ impl<'a> ActiveScheduler<'a> {
             if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
+        let updates_at = self.advance_updates(cluster, &mut actions).await;
         let mut snapshot = self.mirrors.budget_snapshot_with_voters(&self.scheduler.client).await;
         let wants_balance =
             self.scheduler.rebalance_interval.is_some() || self.mirrors.rebalance_request_index().is_some();
@@ -285,7 +282,8 @@ impl<'a> ActiveScheduler<'a> {
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // The member list cannot be watched.
         let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let next = [recheck_at, retry, next, rebalance_at, slots, members].into_iter().flatten().min();
+        let next =
+            [recheck_at, retry, next, rebalance_at, updates_at, slots, members].into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         next
@@ -323,77 +321,6 @@ impl<'a> ActiveScheduler<'a> {
         (Some(action), None)
     }
 
-    /// Writes the steps of `muster run` commands. Returns whether all writes succeeded.
-    async fn write_run_steps(&mut self, steps: Vec<RunStep>, read_indexes: &mut ModifiedIndexes) -> bool {
-        let now = RecordTime::new(wall_time());
-        let (mut assignment_writes, mut record_writes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
-        for step in steps {
-            let RunWrite { target, key, value } = step.into_write(now);
-            match target {
-                RunWriteTarget::Assignments => assignment_writes.push((key, value)),
-                RunWriteTarget::RunRecords => record_writes.push((key, value)),
-                RunWriteTarget::Budgets => budgets.push((key, value)),
-            }
-        }
-        let StoreMirrors { runs, units, budgets: budget_mirror, .. } = &self.mirrors;
-        let mut written =
-            self.writer.write_if_unchanged(&units.assignments, read_indexes, assignment_writes).await;
-        written.extend(self.writer.write_if_unchanged(runs, read_indexes, record_writes).await);
-        written.extend(self.writer.write_if_unchanged(budget_mirror, read_indexes, budgets).await);
-        written.into_iter().all(|written| written)
-    }
-
-    /// Reserves and releases budget slots.
-    async fn apply_budgets(
-        &mut self,
-        actions: Vec<PlacementAction>,
-        snapshot: &mut BudgetSnapshot,
-        cluster: &ClusterState,
-    ) -> BudgetApprovedActions {
-        let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
-        self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
-        if error.is_none() && budgets.is_empty() && runs.by_id.is_empty() && runs.assignments.is_empty() {
-            return BudgetApprovedActions { actions, steps: Vec::new(), recheck_at: None };
-        }
-        let named = |(name, budget): (&String, &Budget)| {
-            budget.reserved_slots.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
-        };
-        let slot_ages = self
-            .budget_slot_ages
-            .update(budgets.iter().flat_map(named).collect(), self.scheduler.epoch.elapsed());
-        let now = RecordTime::new(wall_time());
-        let planned = actions.len();
-        let updates =
-            budget_updates::apply_budgets(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
-        if updates.actions.len() < planned && self.budget_error != *error {
-            tracing::warn!(
-                error = error.as_deref(),
-                "cannot read the disruption budgets; running units are not moved"
-            );
-            self.budget_error.clone_from(error);
-        }
-        let write = |(name, budget): (&String, &Budget)| {
-            (budget::record_key(name), serde_json::to_string(budget).ok())
-        };
-        let written = self
-            .writer
-            .write_if_unchanged(&self.mirrors.budgets, indexes, updates.budgets.iter().map(write).collect())
-            .await;
-        let retry = written.contains(&false).then(|| Instant::now() + RETRY_DELAY);
-        let names = updates.budgets.keys().zip(written).filter(|(_, written)| *written);
-        let names: BTreeSet<&String> = names.map(|(name, _)| name).collect();
-        let is_reserved = |needed: &BTreeSet<String>| needed.iter().all(|name| names.contains(name));
-        let actions = updates.actions.into_iter().filter(|(_, needed)| is_reserved(needed));
-        let stops = slot_ages.iter().filter(|((_, slot), _)| slot.cause == DisruptionCause::Stop);
-        let left = stops
-            .map(|(_, time)| budget_updates::STOP_GRACE_PERIOD.saturating_sub(*time))
-            .filter(|left| !left.is_zero());
-        let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
-        let steps = updates.run_steps.into_iter().filter(|(_, needed)| is_reserved(needed));
-        let actions = actions.map(|(action, _)| action).collect();
-        BudgetApprovedActions { actions, steps: steps.map(|(step, _)| step).collect(), recheck_at }
-    }
-
     /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.
     async fn write_placements(
         &mut self,
@@ -417,12 +344,17 @@ impl<'a> ActiveScheduler<'a> {
             .write_if_unchanged(&self.mirrors.units.placements, &mut self.cache.modified_indexes, writes)
             .await;
         let all_ok = written.iter().all(|written| *written);
+        let has_versions =
+            records.iter().any(|(_, record)| record.as_ref().is_some_and(|it| it.version.is_some()));
         for ((unit, record), _) in records.into_iter().zip(written).filter(|(_, written)| *written) {
             log_placement(&unit, cluster.placements.get(&unit), record.as_ref());
             match record {
                 Some(record) => drop(cluster.placements.insert(unit, record)),
                 None => drop(cluster.placements.remove(&unit)),
             }
+        }
+        if has_versions {
+            select_replica_versions(&mut cluster.units, &cluster.placements, &cluster.updates);
         }
         all_ok
     }

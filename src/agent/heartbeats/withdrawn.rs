@@ -1,0 +1,18 @@
+//! Finds the units that an update has taken out of service discovery.
+
+use std::collections::BTreeMap;
+
+use crate::ids::UnitName;
+use crate::model;
+use crate::model::tree::{DirectoryTree, VersionedValue};
+use crate::model::unit::AssignmentRecord;
+
+/// Returns, for each affected unit in this machine's `assignments`, the hash of the unit file whose running copy must
+/// have no heartbeat.
+pub(super) fn withdrawn_copies(assignments: &DirectoryTree) -> BTreeMap<UnitName, String> {
+    let withdrawn = |(key, file): (&String, &VersionedValue)| {
+        let hash = serde_json::from_str::<AssignmentRecord>(&file.value).ok()?.withdrawn?;
+        Some((model::parse_assignment_key(key)?.1, hash))
+    };
+    assignments.files.iter().filter_map(withdrawn).collect()
+}

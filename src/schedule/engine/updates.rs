@@ -1,0 +1,114 @@
+//! Reads the replicas' states and heartbeats for updates, and writes the progress of updates.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ActiveScheduler;
+use crate::client::Mirror;
+use crate::ids::{MachineId, UnitName};
+use crate::model::heartbeat_record::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
+use crate::model::tree::DirectoryTree;
+use crate::model::unit::UnitState;
+use crate::model::update::{UpdateProgress, progress_key};
+use crate::model::{self, HEARTBEATS_DIR};
+use crate::schedule::cluster::ClusterState;
+use crate::schedule::plan::PlacementAction;
+use crate::schedule::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
+
+/// Time between two checks of an update's heartbeats and timers.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Replaces [`POLL_INTERVAL`] while all updates wait for a user.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// State that the scheduler keeps only while an update is unfinished.
+#[derive(Default)]
+pub(super) struct RunningUpdates {
+    /// Timers by template and the generation of its record.
+    timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
+    /// The heartbeats that are not stored below their machines.
+    heartbeats: Option<Mirror>,
+}
+
+impl ActiveScheduler<'_> {
+    /// Adds the next steps of updates to `actions`, and writes their progress. Returns the time of the next check.
+    pub(super) async fn advance_updates(
+        &mut self,
+        cluster: &ClusterState,
+        actions: &mut Vec<PlacementAction>,
+    ) -> Option<Instant> {
+        let is_unfinished = !updates::unfinished_updates(cluster).is_empty();
+        let retry_at = Some(Instant::now() + POLL_INTERVAL);
+        // After a store outage, missing states and heartbeats say nothing about a version.
+        if !is_unfinished || !cluster.may_declare_dead {
+            self.updates = RunningUpdates::default();
+            if is_unfinished {
+                return retry_at;
+            }
+        }
+        let Some(UpdatePlan { progress, steps, is_advancing }) = self.plan_updates(cluster, is_unfinished)
+        else {
+            return retry_at;
+        };
+        let planned: Vec<UnitName> = actions.iter().cloned().map(PlacementAction::into_unit).collect();
+        let steps = steps.into_iter().filter(|(unit, _)| !planned.contains(unit));
+        actions.extend(steps.map(|(unit, step)| PlacementAction::Update { unit, step }));
+        let write = |(template, progress): (&UnitName, &Option<UpdateProgress>)| {
+            (progress_key(template), progress.as_ref().and_then(|it| serde_json::to_string(it).ok()))
+        };
+        let (mirror, indexes) = (&self.mirrors.units.placements, &mut self.cache.modified_indexes);
+        let written =
+            self.writer.write_if_unchanged(mirror, indexes, progress.iter().map(write).collect()).await;
+        for ((template, next), _) in progress.iter().zip(&written).filter(|(_, written)| **written) {
+            log_phase_change(template, cluster.updates.get(template), next.as_ref());
+        }
+        if is_advancing || written.contains(&false) {
+            return retry_at;
+        }
+        is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
+    }
+
+    /// Returns `None` until the heartbeats have loaded.
+    fn plan_updates(&mut self, cluster: &ClusterState, needs_heartbeats: bool) -> Option<UpdatePlan> {
+        let RunningUpdates { timers, heartbeats } = &mut self.updates;
+        let now = self.scheduler.epoch.elapsed();
+        if !needs_heartbeats {
+            return Some(updates::plan_updates(cluster, timers, |_, _| ReplicaReport::default(), now));
+        }
+        let heartbeats =
+            heartbeats.get_or_insert_with(|| Mirror::open(&self.scheduler.client, HEARTBEATS_DIR));
+        let (machines, heartbeats) = (self.mirrors.units.machines.lock(), heartbeats.lock());
+        let (machines, heartbeats) = (machines.tree()?, heartbeats.tree()?);
+        Some(updates::plan_updates(
+            cluster,
+            timers,
+            |unit, id| read_report(machines, heartbeats, unit, id),
+            now,
+        ))
+    }
+}
+
+fn read_report(
+    machines: &DirectoryTree,
+    heartbeats: &DirectoryTree,
+    unit: &UnitName,
+    id: &MachineId,
+) -> ReplicaReport {
+    let state = machines.files.get(&model::unit_state_key(id, unit));
+    let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
+    let heartbeat = unit.as_str().parse().ok().and_then(|name| {
+        let own_ttl = || heartbeats.files.get(&heartbeat_key(&name, id));
+        let file = machines.files.get(&machine_heartbeat_key(id, &name)).or_else(own_ttl)?;
+        serde_json::from_str::<HeartbeatRecord>(&file.value).ok()
+    });
+    let has_heartbeat = heartbeat.zip(state.as_ref()).is_some_and(|(beat, state)| beat.pid == state.main_pid);
+    ReplicaReport { state, has_heartbeat }
+}
+
+fn log_phase_change(template: &UnitName, before: Option<&UpdateProgress>, after: Option<&UpdateProgress>) {
+    let Some(after) = after else { return };
+    if before.is_none_or(|before| (before.target, before.phase) != (after.target, after.phase)) {
+        tracing::info!(unit = %template, phase = ?after.phase, failure = %after.failure, "update entered a new phase");
+    }
+}

@@ -1,0 +1,14 @@
+//! Updates of replicas in steps. `replica` describes the state of each replica, `plan` decides the next steps from that,
+//! and `step` turns a step into a placement. None of them does I/O.
+//!
+//! Every decision follows from stored records and from timers that may restart at any moment. A new scheduler therefore
+//! continues an update, at worst after waiting `UpdateHealthy=` once more.
+
+mod plan;
+mod replica;
+mod step;
+
+pub(super) use plan::{UpdatePlan, plan_updates, unfinished_updates};
+pub(super) use replica::{ReplicaReport, ReplicaTimers};
+pub use step::UpdateStep;
+pub(super) use step::apply_step;

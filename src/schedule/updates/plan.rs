@@ -1,0 +1,311 @@
+//! Decides the next steps of updates.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::replica::{Replica, ReplicaHealth, ReplicaReport, ReplicaTimers};
+use super::step::UpdateStep;
+use crate::ids::{MachineId, UnitName};
+use crate::model::replicas;
+use crate::model::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
+use crate::model::update::{self, UpdatePhase, UpdateProgress};
+use crate::model::update_policy::{UpdatePolicy, UpdateStrategy};
+use crate::schedule::cluster::ClusterState;
+
+#[derive(Debug, Default)]
+pub(in crate::schedule) struct UpdatePlan {
+    /// Changed progress records by template; `None` deletes one.
+    pub progress: BTreeMap<UnitName, Option<UpdateProgress>>,
+    pub steps: Vec<(UnitName, UpdateStep)>,
+    /// At least one update is neither finished nor waiting for a user.
+    pub is_advancing: bool,
+}
+
+/// Returns the templates whose latest update still needs the scheduler.
+pub(in crate::schedule) fn unfinished_updates(cluster: &ClusterState) -> Vec<&UnitName> {
+    let is_unfinished = |template: &UnitName, record: &UnitRecord| {
+        let (request, count) = record.update.as_ref().zip(replicas::count(template, record))?;
+        let Some(progress) = cluster.updates.get(template).filter(|it| it.target == request.id) else {
+            return Some(true);
+        };
+        let mut names = replicas::instance_names(template, count + progress.surge);
+        let has_other_version = |name: &UnitName| {
+            cluster.units.get(name).and_then(UnitRecord::version_id).is_some_and(|id| id != progress.stable)
+        };
+        Some(match progress.phase {
+            UpdatePhase::Running | UpdatePhase::Canary | UpdatePhase::Reverting => true,
+            UpdatePhase::Failed => names.any(|name| cluster.is_withdrawn(&name)),
+            UpdatePhase::Done | UpdatePhase::Reverted => {
+                progress.surge > 0
+                    || !progress.waiting_for.is_empty()
+                    || names.any(|name| has_other_version(&name) || cluster.is_withdrawn(&name))
+            }
+        })
+    };
+    let unfinished = cluster.units.iter().filter(|(unit, record)| is_unfinished(unit, record) == Some(true));
+    unfinished.map(|(unit, _)| unit).filter(|unit| !cluster.unreadable_units.contains(*unit)).collect()
+}
+
+/// Plans the next steps of all updates. `report` returns what the store holds about a unit on a machine.
+pub(in crate::schedule) fn plan_updates(
+    cluster: &ClusterState,
+    timers: &mut BTreeMap<(UnitName, u64), ReplicaTimers>,
+    report: impl Fn(&UnitName, &MachineId) -> ReplicaReport,
+    now: Duration,
+) -> UpdatePlan {
+    let mut plan = UpdatePlan::default();
+    let is_obsolete = |template: &&UnitName| {
+        cluster.units.get(*template).is_none_or(|record| record.update.is_none())
+            && !cluster.unreadable_units.contains(*template)
+    };
+    plan.progress.extend(cluster.updates.keys().filter(is_obsolete).map(|template| (template.clone(), None)));
+    let mut earlier_timers = std::mem::take(timers);
+    for template in unfinished_updates(cluster) {
+        let record = &cluster.units[template];
+        let (Some(request), Some(count)) = (&record.update, replicas::count(template, record)) else {
+            continue;
+        };
+        let stored = cluster.updates.get(template);
+        let Some(progress) = stored.filter(|progress| progress.target == request.id) else {
+            plan.progress.insert(template.clone(), Some(first_progress(record, request, stored)));
+            plan.is_advancing = true;
+            continue;
+        };
+        let report_of = |unit: UnitName| {
+            let machine = cluster.placements.get(&unit).and_then(|placement| placement.machine.as_ref());
+            let report = machine.map(|id| report(&unit, id)).unwrap_or_default();
+            (unit, report)
+        };
+        let reports: Vec<_> =
+            replicas::instance_names(template, count + progress.surge).map(report_of).collect();
+        // Each request, such as a start after a stop, restarts the timers.
+        let key = (template.clone(), record.generation);
+        let mut own_timers = earlier_timers.remove(&key).unwrap_or_default();
+        let observed = own_timers.observe(cluster, &request.policy, &reports, now);
+        timers.insert(key, own_timers);
+        let is_extra = |replica: &Replica| {
+            replica.name.instance().and_then(|number| number.parse::<u32>().ok()) > Some(count)
+        };
+        let (extra, regular): (Vec<_>, Vec<_>) = observed.into_iter().partition(is_extra);
+        let update = Update { record, request, progress, regular, extra };
+        let (next, steps) = update.advance();
+        plan.is_advancing |= next.phase != UpdatePhase::Canary
+            && !request.paused
+            && record.desired == DesiredUnitState::Launched;
+        // A new phase is stored before any step follows from it.
+        if (next.phase, next.surge) == (progress.phase, progress.surge) {
+            plan.steps.extend(steps);
+        }
+        if next != *progress {
+            plan.progress.insert(template.clone(), Some(next));
+        }
+    }
+    plan
+}
+
+/// Returns the progress of an update that has just been requested. `before` is that of the previous update.
+fn first_progress(
+    record: &UnitRecord,
+    request: &UpdateRequest,
+    before: Option<&UpdateProgress>,
+) -> UpdateProgress {
+    let stable = update::stable_version(request, before);
+    // A return to the last healthy unit file needs no verification.
+    let is_stable =
+        request.previous.iter().any(|version| version.id == stable && version.hash == record.hash);
+    UpdateProgress {
+        target: request.id,
+        stable: if is_stable { request.id } else { stable },
+        phase: if is_stable { UpdatePhase::Done } else { UpdatePhase::Running },
+        surge: update::surge_count(request, before),
+        waiting_for: "the scheduler".into(),
+        failure: String::new(),
+    }
+}
+
+type Steps = Vec<(UnitName, UpdateStep)>;
+
+/// One template's update and the state of its replicas.
+struct Update<'a> {
+    record: &'a UnitRecord,
+    request: &'a UpdateRequest,
+    progress: &'a UpdateProgress,
+    regular: Vec<Replica>,
+    /// The replicas of `MaxSurge=`.
+    extra: Vec<Replica>,
+}
+
+/// Limits on the replicas that may begin to change their version now.
+struct StepLimits {
+    /// Replicas that must remain available.
+    min_available: usize,
+    max_new_steps: usize,
+}
+
+impl Update<'_> {
+    fn policy(&self) -> &UpdatePolicy {
+        &self.request.policy
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Replica> {
+        self.regular.iter().chain(&self.extra)
+    }
+
+    fn count(&self) -> u32 {
+        u32::try_from(self.regular.len()).unwrap_or(u32::MAX)
+    }
+
+    fn advance(&self) -> (UpdateProgress, Steps) {
+        let mut next = UpdateProgress { waiting_for: String::new(), ..self.progress.clone() };
+        let steps = match next.phase {
+            UpdatePhase::Failed => self.restore_withdrawn_replicas(),
+            UpdatePhase::Running | UpdatePhase::Canary
+                if self.record.desired != DesiredUnitState::Launched =>
+            {
+                next.waiting_for = "the replicas to be started".into();
+                self.restore_withdrawn_replicas()
+            }
+            UpdatePhase::Running | UpdatePhase::Canary => self.roll_out(&mut next),
+            UpdatePhase::Done | UpdatePhase::Reverting | UpdatePhase::Reverted => self.settle(&mut next),
+        };
+        (next, steps)
+    }
+
+    fn restore_withdrawn_replicas(&self) -> Steps {
+        self.all().filter(|it| it.is_withdrawn).map(|it| (it.name.clone(), UpdateStep::Restore)).collect()
+    }
+
+    /// Moves the replicas to the target version, and ends the update once they are verified or one fails.
+    fn roll_out(&self, next: &mut UpdateProgress) -> Steps {
+        let (target, policy, count) = (self.request.id, self.policy(), self.count());
+        let updated = || self.all().filter(|replica| replica.version == target);
+        if let Some(failure) = updated().find_map(Replica::failure) {
+            next.failure = failure;
+            (next.phase, next.waiting_for) = match policy.reverts_on_failure() {
+                true => (UpdatePhase::Reverting, "the scheduler".into()),
+                false => (UpdatePhase::Failed, String::new()),
+            };
+            return Steps::new();
+        }
+        if self.regular.iter().all(|replica| replica.version == target && replica.is_verified) {
+            (next.phase, next.stable, next.waiting_for) = (UpdatePhase::Done, target, "the scheduler".into());
+            return Steps::new();
+        }
+        let is_canary = policy.strategy == UpdateStrategy::Canary && !self.request.promoted;
+        let surge = if is_canary { policy.max_surge(count).min(1) } else { policy.max_surge(count) };
+        next.surge = next.surge.max(surge);
+        let is_canary_healthy = is_canary && updated().any(|replica| replica.is_verified);
+        let keeps_waiting = is_canary && self.progress.phase == UpdatePhase::Canary;
+        next.phase =
+            if is_canary_healthy || keeps_waiting { UpdatePhase::Canary } else { UpdatePhase::Running };
+
+        let is_changing = |it: &&Replica| it.is_withdrawn || it.version == target && !it.is_verified;
+        let step_size = (policy.max_unavailable(count) + policy.max_surge(count)).max(1) as usize;
+        let max_new_steps = match (self.request.paused, is_canary) {
+            (true, _) => 0,
+            (_, true) => usize::from(!self.all().any(|it| it.is_withdrawn || it.version == target)),
+            _ => step_size.saturating_sub(self.all().filter(is_changing).count()),
+        };
+        let min_available = count.saturating_sub(policy.max_unavailable(count)) as usize;
+        let steps = self.change_versions(target, self.all(), StepLimits { min_available, max_new_steps });
+        next.waiting_for = match next.phase {
+            UpdatePhase::Canary => "muster unit resume".into(),
+            _ if self.request.paused => "muster unit resume".into(),
+            _ => self.describe_wait(target, &steps),
+        };
+        steps
+    }
+
+    /// Moves all replicas to the stable version without verifying them, then removes the extra replicas.
+    fn settle(&self, next: &mut UpdateProgress) -> Steps {
+        let (stable, count) = (self.progress.stable, self.count());
+        let is_launched = self.record.desired == DesiredUnitState::Launched;
+        let is_settled = |it: &Replica| it.version == stable && !it.is_withdrawn;
+        if !self.regular.iter().all(is_settled) {
+            let min_available = count.saturating_sub(self.policy().max_unavailable(count).max(1)) as usize;
+            let limits = StepLimits { min_available, max_new_steps: usize::MAX };
+            let steps = self.change_versions(stable, self.regular.iter(), limits);
+            next.waiting_for = self.describe_wait(stable, &steps);
+            return steps;
+        }
+        let is_awaited = |it: &&Replica| it.health != ReplicaHealth::Healthy && it.failure().is_none();
+        if is_launched && self.regular.iter().any(|it| is_awaited(&it)) {
+            next.waiting_for = self.describe_wait(stable, &Steps::new());
+            return Steps::new();
+        }
+        let in_service = || self.extra.iter().filter(|it| it.has_heartbeat || it.is_withdrawn);
+        if in_service().any(|replica| !replica.is_drained) {
+            next.waiting_for = "the extra replicas to leave service discovery".into();
+            let listed = in_service().filter(|replica| !replica.is_withdrawn);
+            return listed.map(|replica| (replica.name.clone(), UpdateStep::Withdraw)).collect();
+        }
+        next.surge = 0;
+        if next.phase == UpdatePhase::Reverting {
+            next.phase = UpdatePhase::Reverted;
+        }
+        Steps::new()
+    }
+
+    /// Returns whether a replica serves requests. A copy of an unproven version counts only once it is verified.
+    fn is_available(&self, replica: &Replica) -> bool {
+        let is_unproven = replica.version == self.request.id
+            && matches!(self.progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
+        replica.health == ReplicaHealth::Healthy
+            && !replica.is_withdrawn
+            && (replica.is_verified || !is_unproven)
+    }
+
+    /// Returns the steps that move `replicas` towards `version`. Unavailable replicas go first.
+    fn change_versions<'a>(
+        &self,
+        version: u64,
+        replicas: impl Iterator<Item = &'a Replica>,
+        mut limits: StepLimits,
+    ) -> Steps {
+        let previous = self.request.previous.iter().find(|previous| previous.id == version);
+        let hash = previous.map_or(&self.record.hash, |previous| &previous.hash);
+        let mut available = self.all().filter(|replica| self.is_available(replica)).count();
+        let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
+        replicas.sort_by_key(|replica| self.is_available(replica));
+        let restart = UpdateStep::Switch { version, restarts: true };
+        let mut step_for = |replica: &Replica| {
+            if replica.version == version {
+                return replica.is_withdrawn.then_some(UpdateStep::Restore);
+            }
+            if replica.hash == *hash {
+                return Some(UpdateStep::Switch { version, restarts: false });
+            }
+            if replica.is_withdrawn {
+                return replica.is_drained.then_some(restart);
+            }
+            let is_available = self.is_available(replica);
+            if limits.max_new_steps == 0 || is_available && available <= limits.min_available {
+                return None;
+            }
+            limits.max_new_steps -= 1;
+            available -= usize::from(is_available);
+            Some(if replica.has_heartbeat { UpdateStep::Withdraw } else { restart })
+        };
+        replicas.into_iter().filter_map(|replica| Some((replica.name.clone(), step_for(replica)?))).collect()
+    }
+
+    /// Completes the sentence "waiting for …" while the replicas move to `version`.
+    fn describe_wait(&self, version: u64, steps: &Steps) -> String {
+        if let Some(replica) = self.all().find(|replica| replica.is_withdrawn) {
+            return format!("{} to leave service discovery", replica.name);
+        }
+        let mut unavailable: Vec<&Replica> = self.all().filter(|it| !self.is_available(it)).collect();
+        unavailable.sort_by_key(|replica| replica.version != version);
+        match (steps.first(), unavailable.first()) {
+            (Some((unit, _)), _) => format!("the budgets to allow a restart of {unit}"),
+            (_, Some(Replica { name, health: ReplicaHealth::Healthy, .. })) => {
+                format!(
+                    "{name} to stay healthy for {}",
+                    humantime::format_duration(self.policy().healthy_time())
+                )
+            }
+            (_, Some(Replica { name, health, .. })) => format!("{name}, which {}", health.cause()),
+            (None, None) => "the scheduler".into(),
+        }
+    }
+}

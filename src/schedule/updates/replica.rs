@@ -1,0 +1,202 @@
+//! The state of each replica during an update, and for how long it has been in that state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::ids::UnitName;
+use crate::model::unit::{PlacementRecord, UnitRecord, UnitState};
+use crate::model::update_policy::UpdatePolicy;
+use crate::schedule::cluster::ClusterState;
+use crate::schedule::first_seen::FirstSeenTracker;
+
+/// Time that an agent gets to delete a withdrawn copy's heartbeat. Agents of version 0.1 never do.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What the store holds about a replica on the machine where it is placed.
+#[derive(Clone, Debug, Default)]
+pub(in crate::schedule) struct ReplicaReport {
+    pub state: Option<UnitState>,
+    /// The replica has a heartbeat, which is from its current main process.
+    pub has_heartbeat: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ReplicaHealth {
+    Healthy,
+    /// The replica is not placed or has not finished starting.
+    Pending(String),
+    /// The replica has a problem that may pass.
+    Unhealthy(String),
+    Failed(String),
+}
+
+impl ReplicaHealth {
+    /// Returns a phrase that continues the replica's name, such as "is starting".
+    pub fn cause(&self) -> &str {
+        match self {
+            Self::Healthy => "is healthy",
+            Self::Pending(cause) | Self::Unhealthy(cause) | Self::Failed(cause) => cause,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Replica {
+    pub name: UnitName,
+    pub version: u64,
+    pub hash: String,
+    pub is_placed: bool,
+    pub health: ReplicaHealth,
+    pub has_heartbeat: bool,
+    /// The copy of the replica's current version has been told to leave service discovery.
+    pub is_withdrawn: bool,
+    /// The withdrawn copy has been out of service discovery for `UpdateDrain=`.
+    pub is_drained: bool,
+    /// The replica has been healthy for `UpdateHealthy=`.
+    pub is_verified: bool,
+    /// The replica has exceeded a time limit for becoming healthy; the value is that limit.
+    pub exceeded_limit: Option<Duration>,
+}
+
+/// A condition of a replica whose duration matters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum TimedCondition {
+    Healthy { main_pid: Option<u32> },
+    Unhealthy,
+    Unverified,
+    Withdrawn,
+    Draining,
+}
+
+/// A replica, the generation of its placement, and one of its conditions.
+type TimerKey = (UnitName, u64, TimedCondition);
+
+/// The timers of one template's replicas.
+#[derive(Debug, Default)]
+pub(in crate::schedule) struct ReplicaTimers {
+    conditions: FirstSeenTracker<TimerKey>,
+    deadlines: FirstSeenTracker<TimerKey>,
+}
+
+impl ReplicaTimers {
+    /// Returns the state of the replicas in `reports`, in the same order. `now` is monotonic.
+    pub(super) fn observe(
+        &mut self,
+        cluster: &ClusterState,
+        policy: &UpdatePolicy,
+        reports: &[(UnitName, ReplicaReport)],
+        now: Duration,
+    ) -> Vec<Replica> {
+        let key = |unit: &UnitName, condition| {
+            (
+                unit.clone(),
+                cluster.placements.get(unit).map_or(0, |placement| placement.generation),
+                condition,
+            )
+        };
+        let mut replicas = Vec::new();
+        let mut conditions = BTreeSet::new();
+        for (unit, report) in reports {
+            let Some(replica) = Replica::new(cluster, unit, report) else { continue };
+            let healthy =
+                TimedCondition::Healthy { main_pid: report.state.as_ref().and_then(|state| state.main_pid) };
+            let current = [
+                (healthy, replica.health == ReplicaHealth::Healthy),
+                (TimedCondition::Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
+                (TimedCondition::Withdrawn, replica.is_withdrawn),
+                (TimedCondition::Draining, replica.is_withdrawn && !replica.has_heartbeat),
+            ];
+            conditions.extend(current.into_iter().filter(|(_, holds)| *holds).map(|(it, _)| key(unit, it)));
+            replicas.push((replica, healthy));
+        }
+        let has_lasted = |ages: &BTreeMap<TimerKey, Duration>, unit: &UnitName, condition, time| {
+            ages.get(&key(unit, condition)).is_some_and(|age| *age >= time)
+        };
+        let ages = self.conditions.update(conditions, now);
+        for (replica, healthy) in &mut replicas {
+            let lasted = |condition, time| has_lasted(&ages, &replica.name, condition, time);
+            let is_drained = lasted(TimedCondition::Draining, policy.drain_time())
+                || lasted(TimedCondition::Withdrawn, policy.drain_time() + WITHDRAW_TIMEOUT);
+            let exceeded =
+                Some(policy.unhealthy_timeout()).filter(|it| lasted(TimedCondition::Unhealthy, *it));
+            replica.is_verified = lasted(*healthy, policy.healthy_time());
+            (replica.is_drained, replica.exceeded_limit) = (is_drained, exceeded);
+        }
+        let unverified = replicas.iter().filter(|(replica, _)| !replica.is_verified);
+        let unverified = unverified.map(|(replica, _)| key(&replica.name, TimedCondition::Unverified));
+        let ages = self.deadlines.update(unverified.collect(), now);
+        let check_deadline = |(mut replica, _): (Replica, _)| {
+            if has_lasted(&ages, &replica.name, TimedCondition::Unverified, policy.deadline()) {
+                replica.exceeded_limit = Some(policy.deadline());
+            }
+            replica
+        };
+        replicas.into_iter().map(check_deadline).collect()
+    }
+}
+
+impl Replica {
+    /// Returns `None` for an instance that has a record of its own, or one that cannot be read.
+    fn new(cluster: &ClusterState, unit: &UnitName, report: &ReplicaReport) -> Option<Self> {
+        let record = cluster.units.get(unit).filter(|_| !cluster.unreadable_units.contains(unit))?;
+        let placement = cluster.placements.get(unit);
+        let health = match placement {
+            _ if cluster.is_finished(unit) => ReplicaHealth::Healthy,
+            Some(placement) if placement.machine.is_some() => placed_health(record, placement, report),
+            Some(placement) => ReplicaHealth::Pending(format!("is pending: {}", placement.reason)),
+            None => ReplicaHealth::Pending("is not placed yet".into()),
+        };
+        Some(Self {
+            name: unit.clone(),
+            version: record.version_id()?,
+            hash: record.hash.clone(),
+            is_placed: placement.is_some(),
+            health,
+            has_heartbeat: report.has_heartbeat,
+            is_withdrawn: cluster.is_withdrawn(unit),
+            is_drained: false,
+            is_verified: false,
+            exceeded_limit: None,
+        })
+    }
+
+    /// Returns why the replica makes an update to its version fail, if it does.
+    pub fn failure(&self) -> Option<String> {
+        let name = &self.name;
+        let limit = self.exceeded_limit.map(humantime::format_duration);
+        match (&self.health, limit) {
+            (ReplicaHealth::Failed(cause), _) => Some(format!("{name} {cause}")),
+            (ReplicaHealth::Healthy, Some(limit)) => {
+                Some(format!("{name} did not stay healthy within {limit}"))
+            }
+            (ReplicaHealth::Pending(cause) | ReplicaHealth::Unhealthy(cause), Some(limit)) => {
+                Some(format!("{name} is not healthy after {limit}: it {cause}"))
+            }
+            (_, None) => None,
+        }
+    }
+}
+
+fn placed_health(record: &UnitRecord, placement: &PlacementRecord, report: &ReplicaReport) -> ReplicaHealth {
+    let Some(state) = &report.state else {
+        return ReplicaHealth::Pending("has not been reported by its machine".into());
+    };
+    let is_current = state.hash == record.hash && state.generation >= placement.generation;
+    let needs_heartbeat = record.options.has_heartbeat;
+    // A stopped unit is not a failure until its machine has handled the latest start request.
+    let is_started = is_current && state.unit_generation >= record.generation && !state.refused;
+    let exit = || state.exit_status.map(|status| format!(", status {status}")).unwrap_or_default();
+    match state.active.as_str() {
+        "active" | "reloading" if is_current && (report.has_heartbeat || !needs_heartbeat) => {
+            ReplicaHealth::Healthy
+        }
+        "active" | "reloading" if is_current => ReplicaHealth::Unhealthy("fails its health check".into()),
+        "failed" if is_started => ReplicaHealth::Failed(format!("failed ({}{})", state.result, exit())),
+        _ if is_started && state.sub.starts_with("auto-restart") => {
+            ReplicaHealth::Failed("exited and is being restarted by systemd".into())
+        }
+        _ if !state.error.is_empty() => ReplicaHealth::Unhealthy(format!("cannot start: {}", state.error)),
+        "inactive" if is_started => ReplicaHealth::Unhealthy("has exited".into()),
+        _ => ReplicaHealth::Pending("is starting".into()),
+    }
+}

@@ -1,0 +1,66 @@
+//! The changes that an update makes to a replica's placement.
+
+use std::fmt;
+
+use crate::ids::UnitName;
+use crate::model::unit::{PlacedVersion, PlacementRecord};
+use crate::schedule::cluster::ClusterState;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UpdateStep {
+    /// Take the running copy out of service discovery.
+    Withdraw,
+    /// Undo `Withdraw`.
+    Restore,
+    /// Run another version. `restarts` is false if both versions have the same unit file.
+    Switch { version: u64, restarts: bool },
+}
+
+impl UpdateStep {
+    /// Returns whether the step takes a running copy out of service, so that disruption budgets apply.
+    pub fn is_disruptive(self) -> bool {
+        matches!(self, Self::Withdraw | Self::Switch { restarts: true, .. })
+    }
+}
+
+impl fmt::Display for UpdateStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Withdraw => "taken out of service discovery for an update",
+            Self::Restore => "returned to service discovery",
+            Self::Switch { .. } => "switched to another version",
+        })
+    }
+}
+
+/// Returns the placement after `step`. A restart counts as a new placement, with `generation` and `since`.
+pub(in crate::schedule) fn apply_step(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    step: UpdateStep,
+    generation: u64,
+    since: &str,
+) -> Option<PlacementRecord> {
+    let placement = cluster.placements.get(unit)?.clone();
+    let record = cluster.units.get(unit);
+    let Some((id, hash)) = record.and_then(|record| Some((record.version_id()?, record.hash.clone()))) else {
+        return Some(placement);
+    };
+    let version = |id, withdrawn| Some(PlacedVersion { id, withdrawn });
+    Some(match step {
+        UpdateStep::Withdraw => PlacementRecord { version: version(id, Some(hash)), ..placement },
+        UpdateStep::Restore => PlacementRecord { version: version(id, None), ..placement },
+        UpdateStep::Switch { version: id, restarts: false } => {
+            PlacementRecord { version: version(id, None), ..placement }
+        }
+        // The old copy stays withdrawn, because it runs until its machine is ready to start the new one.
+        UpdateStep::Switch { version: id, restarts: true } => PlacementRecord {
+            version: version(id, Some(hash)),
+            generation: generation.max(placement.generation + 1),
+            since: since.into(),
+            finished_generation: None,
+            failures: Default::default(),
+            ..placement
+        },
+    })
+}
