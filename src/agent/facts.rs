@@ -61,6 +61,7 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
         registering: false,
         agent_stopped: false,
         leaving: false,
+        can_adopt: true,
     })
 }
 

@@ -50,6 +50,9 @@ pub struct MachineInfo {
     /// Whether the machine is leaving the cluster (`muster leave`). Its units then move to other machines if possible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
+    /// The agent observes adopted units. Agents of earlier releases ignore them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_adopt: bool,
 }
 
 /// Record of a machine that could not register because a running machine has the same id. It is stored at

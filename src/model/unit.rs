@@ -122,6 +122,9 @@ pub struct UnitRecord {
     pub history: Vec<UnitRevision>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_now: Option<u64>,
+    /// Name of the folder that `muster apply` last applied this unit from. Only that folder's `--prune` removes the unit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub folder: Option<String>,
 }
 
 impl UnitRecord {

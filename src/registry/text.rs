@@ -93,6 +93,7 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryE
         update: None,
         history: Vec::new(),
         run_now: None,
+        folder: None,
     };
     Ok(ParsedUnit { text, record })
 }

@@ -30,6 +30,7 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         update: None,
         history: Vec::new(),
         run_now: None,
+        folder: None,
     };
     cluster.units.insert(unit("a.service"), record);
     let placement = PlacementRecord {

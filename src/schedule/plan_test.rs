@@ -34,6 +34,7 @@ fn record(desired: DesiredUnitState, options: UnitOptions) -> UnitRecord {
         update: None,
         history: Vec::new(),
         run_now: None,
+        folder: None,
     }
 }
 

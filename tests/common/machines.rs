@@ -130,6 +130,7 @@ pub async fn put_unit(client: &Client, unit: &str, text: &str, desired: DesiredU
         update: None,
         history: Vec::new(),
         run_now: None,
+        folder: None,
     };
     let value = serde_json::to_string(&record).expect("a record");
     client.put(&model::unit_record_key(&unit), &put(value)).await.expect("a record");

@@ -225,6 +225,7 @@ impl Round {
             update: None,
             history: Vec::new(),
             run_now: None,
+            folder: None,
         };
         let record = serde_json::to_string(&record).expect("a record");
         root.put(&model::unit_file_key(&hash), &put(text)).await.expect("a text");

@@ -43,6 +43,7 @@ pub fn unit_record(number: usize, options: &str) -> UnitRecord {
         update: None,
         history: Vec::new(),
         run_now: None,
+        folder: None,
     }
 }
 
