@@ -68,12 +68,23 @@ pub struct CompletedRequest {
     pub refused: bool,
 }
 
+/// Origin of a unit file that the agent generated from a Quadlet.
+#[derive(Serialize, Deserialize)]
+struct QuadletOrigin {
+    /// The unit's text in the store.
+    source: String,
+    /// SHA-1 of the generated unit file.
+    service_hash: String,
+}
+
 /// Access to the agent's runtime directories.
 #[derive(Clone, Debug)]
 pub struct AgentFiles {
     units_dir: PathBuf,
     completed_requests_dir: PathBuf,
     run_history_dir: PathBuf,
+    /// Holds each container's [`QuadletOrigin`] and the output of pulls. It is created when first needed.
+    quadlets_dir: PathBuf,
     systemd_dir: PathBuf,
     /// `Environment=` line that is added to each drop-in.
     environment: String,
@@ -88,6 +99,7 @@ impl AgentFiles {
             units_dir,
             completed_requests_dir,
             run_history_dir,
+            quadlets_dir: run_dir.join("quadlets"),
             systemd_dir: systemd_dir.into(),
             environment: String::new(),
         };
@@ -162,9 +174,23 @@ impl AgentFiles {
         [self.systemd_dir.join(unit.as_str()), self.unit_path(unit)].map(|path| path.display().to_string())
     }
 
-    /// Returns whether the unit file no longer matches `hash`.
+    /// Returns whether the unit file differs from what the agent installed for the stored text with this `hash`.
     pub fn is_edited(&self, unit: &UnitName, hash: &str) -> bool {
+        let origin = self.read_quadlet_origin(unit);
+        let hash = origin.as_ref().map_or(hash, |origin| &origin.service_hash);
         std::fs::read_to_string(self.unit_path(unit)).is_ok_and(|text| unitfile::hash(&text) != hash)
+    }
+
+    /// Returns the text from which the unit was installed: its Quadlet, or else its unit file.
+    pub fn read_source(&self, unit: &UnitName) -> std::io::Result<String> {
+        match self.read_quadlet_origin(unit) {
+            Some(origin) => Ok(origin.source),
+            None => std::fs::read_to_string(self.unit_path(unit)),
+        }
+    }
+
+    fn read_quadlet_origin(&self, unit: &UnitName) -> Option<QuadletOrigin> {
+        serde_json::from_slice(&std::fs::read(self.quadlets_dir.join(unit.as_str())).ok()?).ok()
     }
 
     /// Returns whether `path` is a symlink into the agent's unit directory.
@@ -174,7 +200,41 @@ impl AgentFiles {
 
     /// Replaces a unit file atomically.
     pub fn write_unit(&self, unit: &UnitName, text: &str) -> Result<(), AgentFileError> {
-        write_atomically(&self.unit_path(unit), text)
+        write_atomically(&self.unit_path(unit), text)?;
+        remove_if_exists(&self.quadlets_dir.join(unit.as_str()))
+    }
+
+    /// Replaces a unit file with `service`, which was generated from the Quadlet text `source`.
+    pub fn write_container(
+        &self,
+        unit: &UnitName,
+        source: &str,
+        service: &str,
+    ) -> Result<(), AgentFileError> {
+        self.create_quadlets_dir()?;
+        let origin = QuadletOrigin { source: source.into(), service_hash: unitfile::hash(service) };
+        let origin = serde_json::to_string(&origin).unwrap_or_default();
+        write_atomically(&self.quadlets_dir.join(unit.as_str()), &origin)?;
+        write_atomically(&self.unit_path(unit), service)
+    }
+
+    fn create_quadlets_dir(&self) -> Result<(), AgentFileError> {
+        std::fs::create_dir_all(&self.quadlets_dir).map_err(file_error("cannot create", &self.quadlets_dir))
+    }
+
+    pub fn pull_output_path(&self, pull_id: &str) -> PathBuf {
+        self.quadlets_dir.join(format!("muster-pull-{pull_id}.log"))
+    }
+
+    /// Installs the service of an image pull. It is not a managed unit, and needs no daemon-reload.
+    pub fn write_pull_service(&self, name: &UnitName, text: &str) -> Result<(), AgentFileError> {
+        self.create_quadlets_dir()?;
+        write_atomically(&self.systemd_dir.join(name.as_str()), text)
+    }
+
+    pub fn remove_pull_service(&self, name: &UnitName, pull_id: &str) -> Result<(), AgentFileError> {
+        remove_if_exists(&self.systemd_dir.join(name.as_str()))?;
+        remove_if_exists(&self.pull_output_path(pull_id))
     }
 
     /// Writes the unit's drop-in, which records the placement generation and the unit file's hash. If `stop_within`
@@ -257,6 +317,7 @@ impl AgentFiles {
             &drop_in,
             &self.completed_request_path(unit),
             &self.run_history_dir.join(unit.as_str()),
+            &self.quadlets_dir.join(unit.as_str()),
             &self.unit_path(unit),
         ] {
             remove_if_exists(path)?;
@@ -369,6 +430,20 @@ mod tests {
         assert!(files.scan_units().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
         assert_eq!(files.read_run_history(&unit), "");
         files.remove_unit(&unit).unwrap();
+    }
+
+    #[test]
+    fn container_keeps_its_source_until_an_ordinary_file_replaces_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
+        let unit: UnitName = "a.service".parse().unwrap();
+        let is_edited = |source: &str| files.is_edited(&unit, &unitfile::hash(source));
+        files.write_container(&unit, "quadlet", "service").unwrap();
+        assert!(files.read_source(&unit).unwrap() == "quadlet" && !is_edited("quadlet"));
+        std::fs::write(files.unit_path(&unit), "edited").unwrap();
+        assert!(files.read_source(&unit).unwrap() == "quadlet" && is_edited("quadlet"));
+        files.write_unit(&unit, "ordinary").unwrap();
+        assert!(files.read_source(&unit).unwrap() == "ordinary" && !is_edited("ordinary"));
     }
 
     #[test]

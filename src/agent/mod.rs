@@ -11,6 +11,7 @@ pub mod api;
 pub mod assignments;
 pub mod certificates;
 pub mod cluster_watchdog;
+mod containers;
 mod drift;
 pub mod driver;
 mod executions;

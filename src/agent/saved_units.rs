@@ -29,7 +29,7 @@ pub struct SavedUnit {
     /// The unit's assignment when it was saved.
     #[serde(rename = "told")]
     pub assignment: AssignmentRecord,
-    /// Contents of the unit file.
+    /// The unit's text in the store, which may be a Quadlet.
     pub text: String,
 }
 

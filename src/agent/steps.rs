@@ -57,6 +57,8 @@ pub struct ObservedUnit {
     /// Whether systemd has loaded any unit file of this name.
     pub loaded: bool,
     pub needs_reload: bool,
+    /// SHA-1 of the Quadlet text that has been fetched and converted for this unit, if any.
+    pub converted_hash: Option<String>,
     pub completed: Option<UnitRequest>,
     /// Whether the agent must leave the unit alone for now. This is the case while a job is running, a retry is pending,
     /// or a local unit may have the same name.
@@ -79,7 +81,7 @@ pub enum RecoveryAction {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UnitStep {
-    /// Fetch the unit file from the store.
+    /// Fetch the unit file from the store. Convert a Quadlet, and pull its images if another version is running.
     Fetch {
         unit: UnitName,
         /// SHA-1 of the unit file.
@@ -146,16 +148,21 @@ pub fn plan_steps(
             Some(UnitAssignment::Unchanged) => {}
             Some(UnitAssignment::Assigned { hash, request, stop_within }) => {
                 let unit = unit.clone();
+                let is_fetched =
+                    fetched_hashes.contains(hash) || actual.converted_hash.as_ref() == Some(hash);
                 if let Some(step) = recovery_step(&unit, request, running, actual) {
                     jobs.push(step);
                 } else if actual.file_hash.as_ref() == Some(hash)
                     && actual.generation == Some(request.generation)
                 {
                     jobs.extend(step_for_request(unit, request, running, actual.completed));
-                } else if actual.file_hash.as_ref().is_some_and(|file| file != hash) && running {
-                    // Stop the unit before replacing its file.
+                } else if actual.file_hash.as_ref().is_some_and(|file| file != hash)
+                    && running
+                    && (is_fetched || !request.launched)
+                {
+                    // Stop the unit before replacing its file, but not before its successor is ready to start.
                     jobs.push(UnitStep::Stop { unit, request: None });
-                } else if fetched_hashes.contains(hash) {
+                } else if is_fetched {
                     let (hash, generation, stop_within) = (hash.clone(), request.generation, *stop_within);
                     files.push(UnitStep::Write { unit: unit.clone(), hash, generation, stop_within });
                     // Timers, paths, sockets and automounts always need a daemon-reload. Otherwise systemd does not look
@@ -524,6 +531,22 @@ mod tests {
         let after =
             plan_one(assigned_here(t), observed_unit(Some("old"), false, Some(unit_request(7, 1, true))));
         assert!(matches!(after[..], [UnitStep::Write { .. }, UnitStep::Reload, UnitStep::Start { .. }]));
+    }
+
+    #[test]
+    fn running_version_stops_only_when_its_successor_is_ready() {
+        let plan = |launched, converted: Option<&str>| {
+            let request = unit_request(8, 2, launched);
+            let desired = UnitAssignment::Assigned { hash: "next".into(), request, stop_within: None };
+            let converted_hash = converted.map(Into::into);
+            plan_one(Some(desired), ObservedUnit { converted_hash, ..observed_unit(Some("old"), true, None) })
+        };
+        let fetch = || UnitStep::Fetch { unit: unit("a.service"), hash: "next".into() };
+        let stop = || UnitStep::Stop { unit: unit("a.service"), request: None };
+        assert_eq!(plan(true, None), [fetch()]);
+        assert_eq!(plan(true, Some("other")), [fetch()]);
+        assert_eq!(plan(true, Some("next")), [stop()]);
+        assert_eq!(plan(false, None), [stop()]);
     }
 
     #[test]

@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use super::options::{self, UnitOptions};
+use super::quadlet;
 use super::unit::PartitionPolicy;
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 use crate::ids::UnitName;
@@ -118,7 +119,8 @@ fn stop_phase_count(entries: &[UnitFileEntry]) -> u32 {
     let count =
         |entry: &UnitFileEntry| 1 + entry.value.split_whitespace().filter(|word| *word == ";").count();
     let commands: usize = entries.iter().filter(is_command).map(count).sum();
-    u32::try_from(commands + 4).unwrap_or(u32::MAX)
+    let generated = if quadlet::is_quadlet(entries) { quadlet::GENERATED_STOP_COMMANDS } else { 0 };
+    u32::try_from(commands + generated + 4).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -140,6 +142,7 @@ mod tests {
         assert_eq!(policy_for("TimeoutStopSec=1\nPrivateNetwork=off").unwrap().1, Some(4));
         assert_eq!(policy_for("TimeoutStopSec=0.3").unwrap().1, Some(2));
         assert_eq!(policy_for("TimeoutStopSec=1\nExecStop=/a 1 ; /b 2 ; /c").unwrap().1, Some(7));
+        assert_eq!(policy_for("TimeoutStopSec=1\n[Container]\nImage=a").unwrap().1, Some(6));
     }
 
     #[test]

@@ -75,6 +75,7 @@ pub async fn read_stored_unit_file(
 pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryError> {
     let validation_error = |error: unitfile::UnitFileError| RegistryError::refused(unit, error);
     unitfile::check_can_start_and_stop(&text).map_err(validation_error)?;
+    model::quadlet::check(unit, &text).map_err(|problem| RegistryError::refused(unit, problem))?;
     let options = UnitOptions::parse(unit, &text).map_err(validation_error)?;
     heartbeat_options::parse_options(unit, &text).map_err(validation_error)?;
     let (partition, stop_within) = partition::parse_policy(unit, &text).map_err(validation_error)?;

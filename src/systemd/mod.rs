@@ -3,6 +3,7 @@
 //! - [`Systemd`] starts, stops, links and watches units. It wraps the real manager ([`systemd1`]) or, in tests and
 //!   `muster demo`, [`fake`].
 //! - [`transient`] and [`persistent_run`] run commands as transient units.
+//! - [`quadlet_generator`] converts podman's Quadlet files to services.
 //! - [`systemctl`] inspects and kills units without the bus.
 //!
 //! The D-Bus API is documented in org.freedesktop.systemd1(5).
@@ -20,6 +21,7 @@ pub mod login1;
 pub mod notify;
 mod path;
 pub mod persistent_run;
+pub mod quadlet_generator;
 mod signals;
 pub mod sockets;
 pub mod systemctl;

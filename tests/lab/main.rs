@@ -13,6 +13,7 @@ macro_rules! step {
 mod budgets;
 mod cloudinit;
 mod commands;
+mod containers;
 mod data_directories;
 mod discovery;
 mod doctor;

@@ -67,6 +67,7 @@ impl UnitDriver {
         // Fetched unit files are cached only until they are written.
         if self.running_jobs.is_empty() {
             self.fetched_unit_files.clear();
+            self.converted_quadlets.clear();
         }
     }
 
@@ -89,6 +90,7 @@ impl UnitDriver {
                 .and_then(|installed| installed.completed.as_ref())
                 .map(|completed| completed.request),
             needs_reload,
+            converted_hash: self.converted_quadlets.get(unit).map(|converted| converted.hash.clone()),
             busy: self.may_have_name_conflict(unit)
                 || self.running_jobs.contains_key(unit)
                 || self.retry_times.contains_key(unit),
@@ -175,15 +177,16 @@ impl UnitDriver {
         &mut self,
         units: Vec<(&UnitName, &String, u64, Option<u64>)>,
     ) -> BTreeSet<UnitName> {
-        let (mut installed, mut to_enable) = (BTreeSet::new(), BTreeSet::new());
         if units.is_empty() {
-            return installed;
+            return BTreeSet::new();
         }
-        let mut written = Vec::new();
+        let (mut written, mut to_enable) = (Vec::new(), BTreeSet::new());
         // The store's endpoints may have changed.
         self.context.files.set_unit_environment(&self.context.machine_id, &self.context.client.endpoints());
         for (unit, hash, generation, stop_within) in units {
-            let Some(text) = self.fetched_unit_files.get(hash) else { continue };
+            let quadlet = self.converted_quadlets.remove(unit).filter(|quadlet| quadlet.hash == *hash);
+            let service = quadlet.as_ref().map(|quadlet| &quadlet.service);
+            let Some(text) = service.or(self.fetched_unit_files.get(hash)) else { continue };
             match self.should_enable_unit(unit, text).await {
                 Ok(needs_enable) => to_enable.extend(needs_enable.then_some(unit)),
                 Err((kind, problem)) => {
@@ -200,7 +203,11 @@ impl UnitDriver {
                     continue;
                 }
             }
-            if let Err(error) = self.context.files.write_unit(unit, text) {
+            let result = match &quadlet {
+                Some(quadlet) => self.context.files.write_container(unit, &quadlet.source, text),
+                None => self.context.files.write_unit(unit, text),
+            };
+            if let Err(error) = result {
                 self.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
                 continue;
             }
@@ -211,6 +218,17 @@ impl UnitDriver {
             );
             written.push(WrittenUnit { unit, generation, stop_within });
         }
+        self.complete_installation(written, to_enable).await
+    }
+
+    /// Links and enables units whose files were just written, and adds their drop-ins. Returns the units for which all
+    /// of that succeeded.
+    async fn complete_installation(
+        &mut self,
+        written: Vec<WrittenUnit<'_>>,
+        to_enable: BTreeSet<&UnitName>,
+    ) -> BTreeSet<UnitName> {
+        let mut installed = BTreeSet::new();
         for WrittenUnit { unit, generation, stop_within } in self.link_units(written).await {
             if to_enable.contains(unit)
                 && let Err(error) = self.context.systemd.enable(&[self.context.files.unit_path(unit)]).await

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 use crate::agent::files::CompletedRequest;
 use crate::agent::start_permission;
 use crate::agent::steps::UnitRequest;
-use crate::agent::unit_text;
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::model::trigger::missing_target_message;
@@ -20,13 +19,14 @@ use crate::model::unit::UnitJobType;
 use crate::systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
 
 use super::UnitDriver;
+use super::fetch::FetchOutcome;
 use super::problems::ProblemKind;
 
 pub(super) enum DriverTaskResult {
     Fetched {
         unit: UnitName,
         hash: String,
-        text: Result<String, String>,
+        outcome: FetchOutcome,
     },
     Job {
         unit: UnitName,
@@ -57,12 +57,12 @@ pub(super) enum DriverTaskResult {
 #[derive(Debug)]
 pub(super) struct RunningJob {
     /// Sequence number of the job, used to recognize the result of a superseded job.
-    number: u64,
+    pub number: u64,
     pub is_start: bool,
     /// If the job starts a timer, path or socket whose target unit is not installed, the name of that target unit.
     pub missing_target: Option<UnitName>,
     /// Handle that aborts the task that waits for the systemd job. The job itself keeps running.
-    task: AbortHandle,
+    pub task: AbortHandle,
 }
 
 pub(super) struct JobReport {
@@ -92,17 +92,6 @@ impl UnitDriver {
                 on_panic(unit)
             })
         }))
-    }
-
-    pub(super) fn spawn_fetch(&mut self, unit: UnitName, hash: String) {
-        let (client, name) = (self.context.client.clone(), unit.clone());
-        let number = self.next_job_number();
-        let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };
-        let task = self.spawn_task(unit.clone(), on_panic, async move {
-            let text = unit_text::fetch_unit_file(&client, &unit, &hash).await;
-            DriverTaskResult::Fetched { unit, hash, text }
-        });
-        self.track_job(name, RunningJob { number, is_start: false, missing_target: None, task });
     }
 
     pub(super) fn spawn_job(&mut self, unit: UnitName, request: Option<UnitRequest>, start: bool) {
@@ -212,14 +201,9 @@ impl UnitDriver {
 
     pub(super) fn handle_task_result(&mut self, outcome: Result<DriverTaskResult, tokio::task::JoinError>) {
         match outcome {
-            Ok(DriverTaskResult::Fetched { unit, hash, text }) => {
+            Ok(DriverTaskResult::Fetched { unit, hash, outcome }) => {
                 self.running_jobs.remove(&unit);
-                match text {
-                    Ok(text) => {
-                        self.fetched_unit_files.insert(hash, text);
-                    }
-                    Err(problem) => self.defer_unit(unit, problem),
-                }
+                self.handle_fetch_outcome(unit, hash, outcome);
             }
             Ok(DriverTaskResult::Job { unit, number, request, start, ended }) => {
                 self.stale_statuses.insert(unit.clone());

@@ -4,6 +4,7 @@
 
 mod apply;
 mod dependencies;
+mod fetch;
 mod install;
 mod jobs;
 mod lost_heartbeats;
@@ -46,6 +47,7 @@ use crate::agent::steps::UnitAssignment;
 use lost_heartbeats::wait_for_heartbeat_losses;
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
+use fetch::{ConvertedQuadlet, UpdateFetch};
 use jobs::{DriverTaskResult, RunningJob};
 use problems::UnitProblems;
 
@@ -91,7 +93,10 @@ pub struct UnitDriver {
     unit_search_path: Vec<PathBuf>,
     /// Units whose status must be read from systemd again.
     stale_statuses: BTreeSet<UnitName>,
+    /// Ordinary unit files that are ready to be installed, by hash.
     fetched_unit_files: BTreeMap<String, String>,
+    converted_quadlets: BTreeMap<UnitName, ConvertedQuadlet>,
+    update_fetches: BTreeMap<UnitName, UpdateFetch>,
     running_jobs: BTreeMap<UnitName, RunningJob>,
     job_counter: u64,
     name_checker: UnitNameChecker,
@@ -129,6 +134,8 @@ impl UnitDriver {
             drifts: BTreeMap::new(),
             unit_search_path: Vec::new(),
             fetched_unit_files: BTreeMap::new(),
+            converted_quadlets: BTreeMap::new(),
+            update_fetches: BTreeMap::new(),
             running_jobs: BTreeMap::new(),
             job_counter: 0,
             recovering: BTreeSet::new(),
@@ -263,6 +270,7 @@ impl UnitDriver {
         if let Err((units, problem)) = checked {
             units.into_iter().for_each(|unit| self.defer_unit(unit, problem.clone()));
         }
+        self.cancel_obsolete_fetches(desired);
         self.apply_steps(desired).await;
     }
 

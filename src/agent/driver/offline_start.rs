@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::agent::containers;
 use crate::agent::saved_units::{SavedUnit, SavedUnits};
 use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::ids::UnitName;
@@ -9,6 +10,7 @@ use crate::model::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::{self, unitfile};
 
 use super::UnitDriver;
+use super::fetch::FetchOutcome;
 
 impl UnitDriver {
     /// Starts the units that were running before the reboot. Does not contact the store, and therefore skips
@@ -31,7 +33,11 @@ impl UnitDriver {
         for (unit, SavedUnit { assignment: assigned, text }) in missing {
             let (hash, generation, request) =
                 (unitfile::hash(text), assigned.generation, assigned.unit_generation);
-            self.fetched_unit_files.insert(hash.clone(), text.clone());
+            let outcome = match containers::convert(unit, text).await {
+                Ok(service) => FetchOutcome::Ready(text.clone(), service),
+                Err(error) => FetchOutcome::ConversionFailed(error),
+            };
+            self.handle_fetch_outcome(unit.clone(), hash.clone(), outcome);
             let unit_request =
                 UnitRequest { generation, request, launched: true, job_type: assigned.job_type };
             desired.insert(
@@ -70,7 +76,7 @@ impl UnitDriver {
                 return false;
             }
             let read = |(unit, assigned): (UnitName, AssignmentRecord)| {
-                let text = std::fs::read_to_string(self.context.files.unit_path(&unit)).ok()?;
+                let text = self.context.files.read_source(&unit).ok()?;
                 Some((unit, SavedUnit { assignment: assigned, text }))
             };
             saved.units = assigned.into_iter().filter_map(read).collect();

@@ -76,6 +76,10 @@ impl UnitProblems {
             .is_some_and(|old| Some(old) != current)
     }
 
+    pub fn forget(&mut self, unit: &UnitName) {
+        self.0.remove(unit);
+    }
+
     pub fn error_message(&self, unit: &UnitName) -> Option<&str> {
         self.0.get(unit).map(|problem| problem.text.as_str())
     }

@@ -62,7 +62,9 @@ fn matching_names(
 fn complete_unit_or_file(word: &OsStr) -> Vec<CompletionCandidate> {
     let is_unit = |path: &Path| {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-        path.is_dir() || name.parse::<UnitName>().is_ok()
+        path.is_dir()
+            || name.parse::<UnitName>().is_ok()
+            || name.ends_with(crate::model::quadlet::CONTAINER_SUFFIX)
     };
     let files = PathCompleter::any().filter(is_unit).complete(word);
     matching_names(word, fetch_unit_names).into_iter().chain(files).collect()

@@ -30,6 +30,7 @@ topics! {
     "backups", "backup";
     "bootstrap", "bootstrap";
     "certificates", "certificates";
+    "containers", "containers";
     "etcd-api", "store";
     "etcdctl", "etcdctl";
     "fleet", "fleet";

@@ -41,7 +41,8 @@ use crate::model::options::MAX_REPLICAS;
 /// Submit, start, stop and inspect units.
 ///
 /// A name without a suffix is a service. A unit is looked up in this order: the store, a local file, a template in the
-/// store, a local template file.
+/// store, a local template file. A Quadlet file such as web.container is the unit web.service; see `muster help
+/// containers`.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
@@ -286,8 +287,12 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
+/// `web.container` names `web.service`.
 pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
     let name = argument.rsplit('/').next().unwrap_or_default();
+    if let Some(stem) = name.strip_suffix(crate::model::quadlet::CONTAINER_SUFFIX) {
+        return format!("{stem}.service").parse().map_err(Failure::usage);
+    }
     if let Some((stem, suffix)) = name.rsplit_once('.')
         && name.parse::<UnitName>().is_err()
         && format!("{name}.service").parse::<UnitName>().is_ok()
@@ -341,6 +346,7 @@ mod tests {
             ("web@1", "web@1.service"),
             ("units/a.timer", "a.timer"),
             ("a.b", "a.b.service"),
+            ("units/web@.container", "web@.service"),
         ] {
             assert_eq!(unit_name(argument).unwrap().as_str(), name);
         }

@@ -96,7 +96,10 @@ fn is_pattern(text: &str) -> bool {
 pub(super) fn parse_pattern(text: &str) -> Result<UnitPatterns, Failure> {
     // The `.service` suffix is optional, as in unit names.
     let texts = match is_pattern(text) {
-        true => vec![text.to_string(), format!("{text}.service")],
+        true => {
+            let stem = text.strip_suffix(model::quadlet::CONTAINER_SUFFIX).unwrap_or(text);
+            vec![text.to_string(), format!("{stem}.service")]
+        }
         false => vec![unit_name(text)?.to_string()],
     };
     let pattern = UnitPatterns::new(&texts);

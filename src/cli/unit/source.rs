@@ -7,6 +7,7 @@ use super::view::ClusterView;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::UnitName;
+use crate::model::quadlet::{self, CONTAINER_SUFFIX, QuadletFiles};
 use crate::model::replicas;
 use crate::model::unit::UnitRecord;
 use crate::model::unitfile;
@@ -14,12 +15,23 @@ use crate::registry::{ParsedUnit, RegistryError, parse_unit, read_record, read_s
 
 /// Reads and validates the file that `argument` names, if it exists.
 pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
-    let exact = PathBuf::from(argument);
-    let named = exact.with_file_name(unit.as_str());
-    match read_unit_file(&exact)? {
-        Some(text) => Ok(Some(parse_unit(unit, text)?)),
-        None => Ok(read_unit_file(&named)?.map(|text| parse_unit(unit, text)).transpose()?),
+    let text = match read_unit_file(Path::new(argument))? {
+        None => read_file_beside(argument, unit)?,
+        found => found,
+    };
+    Ok(text.map(|text| parse_unit(unit, text)).transpose()?)
+}
+
+/// Reads the file for the unit `name` from the directory of the path `argument`. A service may have a `.container` file
+/// instead of a `.service` file.
+fn read_file_beside(argument: &str, name: &UnitName) -> Result<Option<String>, Failure> {
+    let read = |file: &str| read_unit_file(&PathBuf::from(argument).with_file_name(file));
+    if !argument.ends_with(CONTAINER_SUFFIX)
+        && let Some(text) = read(name.as_str())?
+    {
+        return Ok(Some(text));
     }
+    if name.suffix() == "service" { read(&quadlet::file_name(name)) } else { Ok(None) }
 }
 
 /// Returns the text for a new unit, from its file or its template.
@@ -63,17 +75,44 @@ pub(super) fn read_local_template(
     template: &UnitName,
     unit: &UnitName,
 ) -> Result<Option<ParsedUnit>, Failure> {
-    let file = PathBuf::from(argument).with_file_name(template.as_str());
-    Ok(read_unit_file(&file)?.map(|text| parse_unit(unit, text)).transpose()?)
+    Ok(read_file_beside(argument, template)?.map(|text| parse_unit(unit, text)).transpose()?)
 }
 
+/// Returns the text to store for a unit file. A Quadlet's text includes the files that it names.
 fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
+    let Some(text) = read_text(path).map_err(Failure::new)? else { return Ok(None) };
+    let refuse = |problem: String| Failure::new(format!("{}: {problem}", path.display()));
+    check_quadlet_kind(path, &text).map_err(refuse)?;
+    quadlet::bundle(text, |name| read_text(&path.with_file_name(name))).map(Some).map_err(refuse)
+}
+
+/// Rejects the Quadlet files that are not units of their own, and `.container` files that would lose settings.
+fn check_quadlet_kind(path: &Path, text: &str) -> Result<(), String> {
+    let name = path.to_string_lossy();
+    // Older releases stored a service file named `a.image` as `a.image.service`.
+    let is_service = text.lines().any(|line| line.trim_start().starts_with("ExecStart="));
+    if name.ends_with(CONTAINER_SUFFIX) {
+        if matches!(QuadletFiles::parse(text), Ok(None)) {
+            return Err("the file has no [Container] section with Image= or Rootfs=".into());
+        }
+        if path.with_extension("container.d").is_dir() {
+            return Err(format!("drop-ins are not supported; merge {name}.d into the file"));
+        }
+    } else if quadlet::is_companion_file(&name) && !is_service {
+        return Err("this file is not a unit; it is submitted with each .container file that names it".into());
+    } else if [".build", ".kube", ".pod"].iter().any(|suffix| name.ends_with(suffix)) && !is_service {
+        return Err("this kind of Quadlet file is not supported; see `muster help containers`".into());
+    }
+    Ok(())
+}
+
+fn read_text(path: &Path) -> Result<Option<String>, String> {
     if !path.is_file() {
         return Ok(None);
     }
     let read =
         std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| unitfile::decode(&bytes));
-    read.map(Some).map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))
+    read.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
 pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
@@ -86,14 +125,45 @@ pub(super) fn parse_startable_unit(argument: &str, view: &ClusterView) -> Result
     let unit = unit_name(argument)?;
     let has_replicas = |record: &UnitRecord| replicas::count(&unit, record).is_some();
     let stored_has_replicas = || view.units.get(&unit).is_some_and(has_replicas);
-    let file_has_replicas = || {
-        read_local_unit(argument, &unit).is_ok_and(|text| text.is_some_and(|text| has_replicas(&text.record)))
-    };
-    if unit.is_template() && !stored_has_replicas() && !file_has_replicas() {
+    let file_has_replicas =
+        || read_local_unit(argument, &unit).map(|text| text.is_some_and(|text| has_replicas(&text.record)));
+    if unit.is_template() && !stored_has_replicas() && !file_has_replicas()? {
         let example = unit.as_str().replace('@', "@1");
         return Err(Failure::usage(format!(
             "{unit} is a template: specify an instance, such as {example}, or add Replicas= to the unit file"
         )));
     }
     Ok(unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_file_is_found_by_each_of_its_names() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
+        let read = |name: &str| {
+            let argument = directory.path().join(name).display().to_string();
+            let found = read_local_unit(&argument, &unit_name(&argument).unwrap());
+            found.map(|parsed| parsed.unwrap().text).map_err(|failure| failure.message)
+        };
+        write("web.container", "[Container]\nImage=a\nVolume=d.volume:/d\n");
+        write("d.volume", "[Volume]\n");
+        for name in ["web", "web.service", "web.container"] {
+            assert!(read(name).unwrap().ends_with("\n[d.volume/Volume]\n"), "{name}");
+        }
+        assert!(read("d.volume").unwrap_err().contains("is not a unit"));
+        write("web.service", "[Service]\nExecStart=/a\n");
+        assert!(read("web").unwrap().starts_with("[Service]"));
+        assert!(read("web.container").unwrap().starts_with("[Container]"));
+    }
+
+    #[test]
+    fn container_examples_are_valid() {
+        let argument = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/examples/container/cache@.container");
+        let parsed = read_local_unit(argument, &unit_name(argument).unwrap()).unwrap().unwrap();
+        assert!(parsed.record.options.quadlet && parsed.text.contains("[backend.network/Network]"));
+    }
 }

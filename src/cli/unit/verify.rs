@@ -1,4 +1,4 @@
-//! Verifies unit files with systemd-analyze(1), if installed, before they are stored.
+//! Verifies unit files before they are stored, with systemd-analyze(1) and podman's generator if they are installed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,6 +11,8 @@ use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::ids::UnitName;
 use crate::model::lint;
+use crate::model::quadlet::{self, QuadletFiles};
+use crate::systemd::quadlet_generator::{self, GeneratorError};
 
 /// Timeout for systemd-analyze. If it expires, the unit files are stored unverified, and any errors appear later on the
 /// machines.
@@ -51,10 +53,31 @@ pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> R
     if texts.is_empty() {
         return Ok(());
     }
+    let mut files_to_analyze = Vec::new();
     for (unit, text) in texts {
         lint::check_unit_file(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
         print_warnings(unit, lint::compatibility_warnings(text));
+        if let Ok(Some(files)) = QuadletFiles::parse(text) {
+            verify_quadlet(unit, &files).await?;
+            files_to_analyze.push((unit.clone(), quadlet::text_for_analysis(text)));
+        } else {
+            files_to_analyze.push((unit.clone(), text.clone()));
+        }
     }
+    analyze_unit_files(&files_to_analyze).await
+}
+
+/// Fails if this computer's podman rejects the files. If there is no podman here, only the machines check them.
+async fn verify_quadlet(unit: &UnitName, files: &QuadletFiles) -> Result<(), Failure> {
+    match quadlet_generator::generate(&files.generator_input(unit)).await {
+        Ok(_) | Err(GeneratorError::NotInstalled) => {}
+        Err(error @ GeneratorError::Rejected(_)) => return Err(Failure::new(format!("{unit}: {error}"))),
+        Err(error @ GeneratorError::Io(_)) => print_warnings(unit, vec![format!("not verified: {error}")]),
+    }
+    Ok(())
+}
+
+async fn analyze_unit_files(texts: &[(UnitName, String)]) -> Result<(), Failure> {
     let folder = PrivateTempDir::new()?;
     let files: Vec<_> =
         texts.iter().map(|(unit, text)| folder.write(unit, text)).collect::<Result<_, _>>()?;

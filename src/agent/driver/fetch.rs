@@ -1,0 +1,121 @@
+//! Prepares a new version of a unit while the old version keeps running: fetches its text, converts a Quadlet, and
+//! pulls the images.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::agent::steps::UnitAssignment;
+use crate::agent::{containers, unit_text};
+use crate::ids::UnitName;
+use crate::model::quadlet::{ContainerService, OLD_VERSION_KEPT_SUFFIX};
+use crate::systemd::UnitStatus;
+use crate::systemd::quadlet_generator::GeneratorError;
+
+use super::UnitDriver;
+use super::jobs::{DriverTaskResult, RunningJob, TASK_PANIC_MESSAGE};
+use super::problems::ProblemKind;
+
+/// Delay before a rejected Quadlet or a failed pull is tried again. Registries limit the rate of requests. A new request
+/// for the unit ends the delay.
+const CONTAINER_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+pub(super) enum FetchOutcome {
+    /// The unit's text, and its service if the text is a Quadlet.
+    Ready(String, Option<ContainerService>),
+    Cancelled,
+    ReadFailed(String),
+    ConversionFailed(GeneratorError),
+    PullFailed(String),
+}
+
+/// A Quadlet that is ready to be installed. Unlike an ordinary text, it is valid for one unit only.
+pub(super) struct ConvertedQuadlet {
+    /// Hash of `source`.
+    pub hash: String,
+    pub source: String,
+    pub service: String,
+}
+
+/// A running or failed fetch of the successor of a running version. It may include a pull, which can take minutes.
+pub(super) struct UpdateFetch {
+    hash: String,
+    cancel: CancellationToken,
+}
+
+impl UnitDriver {
+    pub(super) fn spawn_fetch(&mut self, unit: UnitName, hash: String) {
+        let (client, name) = (self.context.client.clone(), unit.clone());
+        let (systemd, files) = (self.context.systemd.clone(), self.context.files.clone());
+        // Without a running version, the service pulls its own images. That saves a podman command at each failover.
+        let is_update = self.managed.get(&unit).is_some_and(|installed| installed.hash != hash)
+            && self.statuses.get(&unit).is_some_and(UnitStatus::is_running);
+        let cancel = CancellationToken::new();
+        self.update_fetches.remove(&unit);
+        if is_update {
+            self.update_fetches
+                .insert(unit.clone(), UpdateFetch { hash: hash.clone(), cancel: cancel.clone() });
+        }
+        let number = self.next_job_number();
+        let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };
+        let task = self.spawn_task(unit.clone(), on_panic, async move {
+            let prepare = async {
+                let text = unit_text::fetch_unit_file(&client, &unit, &hash).await;
+                let text = text.map_err(FetchOutcome::ReadFailed)?;
+                let service =
+                    containers::convert(&unit, &text).await.map_err(FetchOutcome::ConversionFailed)?;
+                if let Some(service) = service.as_ref().filter(|_| is_update) {
+                    let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;
+                    pulled.map_err(FetchOutcome::PullFailed)?;
+                }
+                Ok(FetchOutcome::Ready(text, service))
+            };
+            let (Ok(outcome) | Err(outcome)) = prepare.await;
+            let outcome = if cancel.is_cancelled() { FetchOutcome::Cancelled } else { outcome };
+            DriverTaskResult::Fetched { unit, hash, outcome }
+        });
+        self.track_job(name, RunningJob { number, is_start: false, missing_target: None, task });
+    }
+
+    /// Cancels the pulls of versions that are no longer to be started, and forgets their errors, so that a rollback or a
+    /// stop does not wait for them.
+    pub(super) fn cancel_obsolete_fetches(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
+        self.update_fetches.retain(|unit, fetch| {
+            let is_wanted = matches!(
+                desired.get(unit),
+                Some(UnitAssignment::Assigned { hash, request, .. }) if *hash == fetch.hash && request.launched
+            );
+            if !is_wanted {
+                fetch.cancel.cancel();
+                self.problems.forget(unit);
+                self.retry_times.remove(unit);
+            }
+            is_wanted || self.running_jobs.contains_key(unit)
+        });
+    }
+
+    pub(super) fn handle_fetch_outcome(&mut self, unit: UnitName, hash: String, outcome: FetchOutcome) {
+        if matches!(outcome, FetchOutcome::Ready(..) | FetchOutcome::Cancelled) {
+            self.update_fetches.remove(&unit);
+        }
+        let (kind, problem) = match outcome {
+            FetchOutcome::Ready(text, None) => return drop(self.fetched_unit_files.insert(hash, text)),
+            FetchOutcome::Ready(source, Some(service)) => {
+                let converted = ConvertedQuadlet { hash, source, service: service.text };
+                return drop(self.converted_quadlets.insert(unit, converted));
+            }
+            FetchOutcome::Cancelled => return,
+            FetchOutcome::ReadFailed(problem) => return self.defer_unit(unit, problem),
+            FetchOutcome::ConversionFailed(error @ GeneratorError::Io(_)) => {
+                return self.retry_later(unit, ProblemKind::MachineFault, error.to_string());
+            }
+            FetchOutcome::ConversionFailed(error) => (ProblemKind::Refusal, error.to_string()),
+            FetchOutcome::PullFailed(problem) => (ProblemKind::Transient, problem),
+        };
+        let suffix = if self.update_fetches.contains_key(&unit) { OLD_VERSION_KEPT_SUFFIX } else { "" };
+        self.retry_later(unit.clone(), kind, format!("{problem}{suffix}"));
+        self.retry_times.insert(unit, Instant::now() + CONTAINER_RETRY_DELAY);
+    }
+}

@@ -1,0 +1,201 @@
+//! Stores a `.container` file and its companion files as one text, so that one hash identifies a version of them all.
+//!
+//! The text is the `.container` file, followed by the sections of each companion file. Their names begin with the
+//! file's name: `[Volume]` of `data.volume` becomes `[data.volume/Volume]`.
+
+use std::collections::BTreeMap;
+
+use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+
+/// Kinds of companion files, as `(file name suffix, main section)`.
+const COMPANION_KINDS: [(&str, &str); 3] =
+    [(".image", "Image"), (".network", "Network"), (".volume", "Volume")];
+
+/// Maximum number of companion files of one container. Each one adds a podman command to the container's start.
+pub(super) const MAX_COMPANION_FILES: usize = 32;
+
+/// The files in a stored Quadlet text.
+#[derive(Clone, Debug, Default)]
+pub struct QuadletFiles {
+    pub(super) container: Vec<UnitFileEntry>,
+    /// Entries of each companion file by file name, with their original section names.
+    pub(super) companions: BTreeMap<String, Vec<UnitFileEntry>>,
+}
+
+impl QuadletFiles {
+    /// Splits a stored text into its files. Returns `None` if the text is an ordinary unit file.
+    pub fn parse(text: &str) -> Result<Option<Self>, UnitFileError> {
+        let entries = unitfile::parse(text)?;
+        if !super::is_quadlet(&entries) {
+            return Ok(None);
+        }
+        let mut files = Self::default();
+        // A file may consist of an empty section, which has no entries.
+        for (file, _) in lines_with_headers(text).filter_map(|(_, header)| split_section_name(header?)) {
+            files.companions.entry(file.into()).or_default();
+        }
+        for entry in entries {
+            match split_section_name(&entry.section) {
+                Some((file, section)) => {
+                    let original = UnitFileEntry { section: section.into(), ..entry.clone() };
+                    files.companions.entry(file.into()).or_default().push(original);
+                }
+                None => files.container.push(entry),
+            }
+        }
+        Ok(Some(files))
+    }
+
+    /// Returns the entries of all files, each with the name of its companion file, if it is in one.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (Option<&str>, &UnitFileEntry)> {
+        let companions = self
+            .companions
+            .iter()
+            .flat_map(|(file, entries)| entries.iter().map(move |entry| (Some(file.as_str()), entry)));
+        self.container.iter().map(|entry| (None, entry)).chain(companions)
+    }
+
+    /// Returns the names of the companion files that any of the files refers to.
+    pub(super) fn references(&self) -> impl Iterator<Item = &str> {
+        self.entries()
+            .filter_map(|(_, entry)| referenced_source(entry))
+            .filter(|name| is_companion_file(name))
+    }
+}
+
+/// Returns whether `name` is the name of a `.volume`, `.network` or `.image` file.
+pub fn is_companion_file(name: &str) -> bool {
+    main_section(name).is_some()
+}
+
+/// Returns the section that describes the object of a companion file, such as `Volume` for `data.volume`.
+pub(super) fn main_section(file: &str) -> Option<&'static str> {
+    COMPANION_KINDS.iter().find(|(suffix, _)| file.ends_with(suffix)).map(|(_, section)| *section)
+}
+
+/// Returns whether `name` is a file name that can be part of a section name and of a service name.
+pub(super) fn is_plain_file_name(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
+
+/// Returns the image, network, volume or relative path that an entry names. Absolute paths are not returned.
+pub(super) fn referenced_source(entry: &UnitFileEntry) -> Option<&str> {
+    let value = entry.value.trim_matches('"');
+    let source = match (&*entry.section, entry.key.as_str()) {
+        ("Container" | "Volume", "Image") => value,
+        ("Container", "Network") => value.split(':').next()?,
+        // A value without a colon is only a path in the container.
+        ("Container", "Volume") => value.split_once(':')?.0,
+        ("Container", "Mount") => {
+            value.split(',').find_map(|field| field.strip_prefix("source=").or(field.strip_prefix("src=")))?
+        }
+        _ => return None,
+    };
+    (!source.starts_with(['/', '%'])).then_some(source)
+}
+
+/// Appends the companion files that a Quadlet text names and does not yet contain. `read` returns the text of a file,
+/// or `None` if there is no such file. Any other text is returned unchanged.
+///
+/// # Errors
+/// A companion file cannot be read or parsed. A missing file is reported later, by [`super::check`].
+pub fn bundle(
+    mut text: String,
+    mut read: impl FnMut(&str) -> Result<Option<String>, String>,
+) -> Result<String, String> {
+    while let Ok(Some(files)) = QuadletFiles::parse(&text)
+        && files.companions.len() <= MAX_COMPANION_FILES
+        && let Some(name) = files.references().find(|name| !files.companions.contains_key(*name))
+        && is_plain_file_name(name)
+        && let Some(companion) = read(name)?
+    {
+        unitfile::parse(&companion).map_err(|error| format!("{name}: {error}"))?;
+        text.push_str(if text.ends_with('\n') { "\n" } else { "\n\n" });
+        text.push_str(&rename_sections(&companion, |section| Some(format!("{name}/{section}"))));
+        if lines_with_headers(&companion).all(|(_, header)| header.is_none()) {
+            return Err(format!("{name} has no [{}] section", main_section(name).unwrap_or_default()));
+        }
+    }
+    Ok(text)
+}
+
+/// Returns a service file with the same lines as the Quadlet text, so that systemd-analyze(1) can check the sections
+/// that belong to systemd.
+pub fn text_for_analysis(text: &str) -> String {
+    let is_podmans =
+        |section: &str| matches!(section, "Container" | "Quadlet") || split_section_name(section).is_some();
+    let hidden = rename_sections(text, |section| is_podmans(section).then(|| "X-Podman".into()));
+    format!("{hidden}\n[Service]\nExecStart=/bin/true\n")
+}
+
+fn rename_sections(text: &str, new_name: impl Fn(&str) -> Option<String>) -> String {
+    let rename = |(line, header): (&str, Option<&str>)| match header.and_then(&new_name) {
+        Some(name) => format!("[{name}]\n"),
+        None => format!("{line}\n"),
+    };
+    lines_with_headers(text).map(rename).collect()
+}
+
+/// Returns the lines of a unit file, each with the name of the section that it opens, if any.
+fn lines_with_headers(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
+    let mut is_continued = false;
+    text.trim_start_matches('\u{feff}').lines().map(move |line| {
+        if line.trim_start().starts_with(['#', ';']) {
+            return (line, None);
+        }
+        let is_continuation = std::mem::replace(&mut is_continued, unitfile::has_line_continuation(line));
+        let header = line.trim().strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        (line, header.filter(|_| !is_continuation))
+    })
+}
+
+/// Splits a section name such as `data.volume/Volume` into the file name and the section in that file.
+fn split_section_name(name: &str) -> Option<(&str, &str)> {
+    name.split_once('/').filter(|(file, _)| is_companion_file(file))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bundle_with(text: &str, files: &[(&str, &str)]) -> Result<String, String> {
+        let read = |name: &str| Ok(files.iter().find(|file| file.0 == name).map(|file| file.1.to_string()));
+        bundle(text.into(), read)
+    }
+
+    #[test]
+    fn named_files_are_appended_once() {
+        let container = "[Container]\nImage=a\nVolume=d.volume:/d:ro\nMount=type=volume,src=d.volume,dst=/e\n\
+            Volume=/srv/x.volume:/x\nNetwork=n.network:ip=10.0.0.2";
+        let files = [
+            ("d.volume", "\u{feff}[Volume]\r\nDriver=image\r\nImage=i.image\r\nLabel=a=\\\r\n[b]\r\n"),
+            ("n.network", "[Network]"),
+            ("i.image", "[Image]\nImage=b\n"),
+            ("unused.volume", "[Volume]"),
+        ];
+        let text = bundle_with(container, &files).unwrap();
+        let appended = "\n\n[d.volume/Volume]\nDriver=image\nImage=i.image\nLabel=a=\\\n[b]\n\n\
+            [n.network/Network]\n\n[i.image/Image]\nImage=b\n";
+        assert_eq!(text, format!("{container}{appended}"));
+        assert_eq!(bundle_with(&text, &files).unwrap(), text);
+        let parsed = QuadletFiles::parse(&text).unwrap().unwrap();
+        let sizes: Vec<_> = parsed.companions.iter().map(|(name, it)| (name.as_str(), it.len())).collect();
+        assert_eq!(sizes, [("d.volume", 3), ("i.image", 1), ("n.network", 0)]);
+        assert_eq!(parsed.container.len(), 5);
+    }
+
+    #[test]
+    fn invalid_companion_is_named() {
+        let error_for = |text| bundle_with("[Container]\nNetwork=n.network", &[("n.network", text)]);
+        assert!(error_for("[Network]\nx").unwrap_err().starts_with("n.network: line 2: "));
+        assert_eq!(error_for("").unwrap_err(), "n.network has no [Network] section");
+    }
+
+    #[test]
+    fn other_texts_and_other_directories_are_left_alone() {
+        for text in ["[Service]\nImage=a.image", "[Container]\nVolume=../a.volume:/a", "nonsense"] {
+            assert_eq!(bundle(text.into(), |name| Err(format!("read {name}"))).as_deref(), Ok(text));
+        }
+    }
+}

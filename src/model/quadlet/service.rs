@@ -1,0 +1,278 @@
+//! Builds the input of podman's generator, and one self-contained service from its output.
+//!
+//! The generator makes a service of each companion file. Their commands become `ExecStartPre=` lines of the container's
+//! service instead. Containers that share a volume or network thus share no unit, and can be updated one at a time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::bundle::{QuadletFiles, main_section};
+use super::last_value;
+use crate::ids::UnitName;
+use crate::model::options::expand_specifiers;
+use crate::model::unitfile::{self, UnitFileEntry};
+
+/// Number of stop commands that the generator adds to a container's service: `ExecStop=` and `ExecStopPost=`.
+pub const GENERATED_STOP_COMMANDS: usize = 2;
+
+/// Time after which a pull that precedes an update is given up.
+pub const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// End of the error in the state of a running container whose new version cannot be converted or pulled.
+pub const OLD_VERSION_KEPT_SUFFIX: &str = "; the previous version keeps running";
+
+/// Keys of `[Unit]` that the container's service takes over from its companion files.
+pub(super) const DEPENDENCY_KEYS: [&str; 4] = ["After", "Requires", "RequiresMountsFor", "Wants"];
+
+/// Keys of `[Service]` that give podman its environment and credentials. The container's service takes them over from
+/// its companion files, and the pull service from the container's service.
+pub(super) const ENVIRONMENT_KEYS: [&str; 6] = [
+    "Environment",
+    "EnvironmentFile",
+    "ImportCredential",
+    "LoadCredential",
+    "LoadCredentialEncrypted",
+    "SetCredentialEncrypted",
+];
+
+/// Flags of `podman run` that `podman pull` needs too, and that take a value.
+const PULL_FLAGS: [&str; 7] =
+    ["--arch", "--authfile", "--cert-dir", "--decryption-key", "--os", "--platform", "--variant"];
+
+/// Lines that precede every container's own. A container's process that dies of SIGTERM exits with status 143.
+const CONTAINER_DEFAULTS: &str = "[Container]\n\
+    PodmanArgs=--env MUSTER_GENERATION --env MUSTER_MACHINE --env MUSTER_ENDPOINTS\n\
+    [Service]\nSuccessExitStatus=143\n";
+
+/// The result of converting a Quadlet for one unit.
+#[derive(Clone, Debug)]
+pub struct ContainerService {
+    /// Unit file to install.
+    pub text: String,
+    /// Names of the images that the service needs. A container with `Rootfs=` may need none.
+    pub images: Vec<String>,
+    /// `[Service]` lines that pull these images.
+    pull_directives: String,
+}
+
+impl ContainerService {
+    /// Returns a oneshot service that pulls the images with the container's credentials. It writes podman's output to
+    /// the file `output_path`.
+    pub fn pull_service(&self, unit: &UnitName, output_path: &str) -> String {
+        format!(
+            "[Unit]\nDescription=Muster image pull for {unit}\nCollectMode=inactive-or-failed\n\
+             [Service]\nType=oneshot\nTimeoutStartSec={}\nTimeoutStopSec=5\nStandardOutput=truncate:{output_path}\n{}",
+            PULL_TIMEOUT.as_secs(),
+            expand_specifiers(unit, &self.pull_directives)
+        )
+    }
+}
+
+impl QuadletFiles {
+    /// Returns the files to pass to the generator, by name. They are written from the parsed entries, so that the
+    /// generator sees what was checked, without a byte order mark or carriage returns.
+    pub fn generator_input(&self, unit: &UnitName) -> BTreeMap<String, String> {
+        let companion = |(name, entries): (&String, &Vec<UnitFileEntry>)| {
+            (name.clone(), format!("[{}]\n{}", main_section(name).unwrap_or_default(), render(entries)))
+        };
+        let container = format!("{CONTAINER_DEFAULTS}{}", render(&self.container));
+        self.companions.iter().map(companion).chain([(super::file_name(unit), container)]).collect()
+    }
+
+    /// Combines the services that the generator wrote, given by name, into the service of `unit`.
+    ///
+    /// # Errors
+    /// A service is missing or does not have the expected form.
+    pub fn assemble_service(
+        &self,
+        unit: &UnitName,
+        generated: &BTreeMap<String, String>,
+    ) -> Result<ContainerService, String> {
+        let read = |name: &str| {
+            let text =
+                generated.get(name).ok_or_else(|| format!("podman's generator did not write {name}"))?;
+            unitfile::parse(text).map_err(|error| format!("cannot parse the generated {name}: {error}"))
+        };
+        let policy = last_value(&self.container, "Container", "Pull").unwrap_or("missing");
+        let (mut entries, mut pulls) = (Vec::new(), Vec::new());
+        let mut companions: Vec<_> = self.companions.iter().collect();
+        // A volume may be made from an image.
+        companions.sort_by_key(|(name, _)| !name.ends_with(".image"));
+        for (name, source) in companions {
+            let service = read(&companion_service_name(name))?;
+            let mut command = last_value(&service, "Service", "ExecStart").unwrap_or_default().to_string();
+            let image = last_value(source, "Image", "ImageTag").or(last_value(source, "Image", "Image"));
+            if let Some(image) = image {
+                let podman = podman_prefix(&command, " image pull ")?;
+                // `Pull=never` restricts only `podman run`. With `Policy=`, podman decides whether to pull.
+                let policy = match last_value(source, "Image", "Policy") {
+                    Some(_) => "always",
+                    None if policy == "never" => "missing",
+                    None => policy,
+                };
+                command = apply_pull_policy(policy, podman, image, &command);
+                pulls.push((image, command.clone()));
+            }
+            entries.extend(service.into_iter().filter(|it| is_dependency(it) || is_environment(it)));
+            let (section, key) = ("Service".into(), "ExecStartPre".into());
+            entries.push(UnitFileEntry { section, key, value: command, line: 0 });
+        }
+        let service = read(unit.as_str())?;
+        if let Some(image) = last_value(&self.container, "Container", "Image")
+            && !self.companions.contains_key(image)
+        {
+            let run = last_value(&service, "Service", "ExecStart").unwrap_or_default();
+            let podman = podman_prefix(run, " run --name")?;
+            let pull = format!("{podman} image pull {}{image}", self.pull_flags());
+            pulls.push((image, apply_pull_policy(policy, podman, image, &pull)));
+        }
+        entries.extend(service);
+        entries.retain_mut(|entry| self.detach_from_generator(entry));
+        let environment = entries.iter().filter(|entry| is_environment(entry));
+        let environment = environment.map(|entry| format!("{}={}\n", entry.key, entry.value));
+        let commands = pulls.iter().map(|(_, command)| format!("ExecStart={command}\n"));
+        Ok(ContainerService {
+            text: format!("# Generated by Muster from {}\n{}", super::file_name(unit), render(&entries)),
+            images: pulls.iter().map(|(image, _)| expand_specifiers(unit, image)).collect(),
+            pull_directives: environment.chain(commands).collect(),
+        })
+    }
+
+    /// Removes references to the generator's input and to the companions' services from an entry, because neither is
+    /// installed. Returns false if nothing remains of the entry.
+    fn detach_from_generator(&self, entry: &mut UnitFileEntry) -> bool {
+        let is_companion =
+            |word: &str| self.companions.keys().any(|name| companion_service_name(name) == word);
+        if &*entry.section != "Unit" {
+            return true;
+        }
+        if entry.key != "Description" && entry.value.split_whitespace().any(is_companion) {
+            let others: Vec<&str> =
+                entry.value.split_whitespace().filter(|word| !is_companion(word)).collect();
+            entry.value = others.join(" ");
+            return !entry.value.is_empty();
+        }
+        entry.key != "SourcePath"
+    }
+
+    /// Returns the words of the container's `PodmanArgs=` that affect a pull, each followed by a space.
+    fn pull_flags(&self) -> String {
+        let arguments =
+            self.container.iter().filter(|it| &*it.section == "Container" && it.key == "PodmanArgs");
+        let mut words = arguments.flat_map(|entry| entry.value.split_whitespace());
+        let mut flags = String::new();
+        while let Some(word) = words.next() {
+            let flag = word.split('=').next().unwrap_or_default();
+            if PULL_FLAGS.contains(&word) {
+                flags.push_str(&format!("{word} {} ", words.next().unwrap_or_default()));
+            } else if PULL_FLAGS.contains(&flag) || flag == "--tls-verify" {
+                flags.push_str(&format!("{word} "));
+            }
+        }
+        flags
+    }
+}
+
+/// Returns the name of the service that the generator writes for a companion file: `data-volume.service`.
+fn companion_service_name(file: &str) -> String {
+    let (stem, kind) = file.rsplit_once('.').unwrap_or_default();
+    format!("{stem}-{kind}.service")
+}
+
+/// Returns podman's path and global flags, which precede `subcommand` in a generated command line.
+fn podman_prefix<'a>(command: &'a str, subcommand: &str) -> Result<&'a str, String> {
+    let prefix = command.split_once(subcommand).map(|(prefix, _)| prefix);
+    prefix.ok_or_else(|| format!("podman's generator wrote a command without \"{}\"", subcommand.trim()))
+}
+
+/// Returns a command line that runs `pull` as the value of `Pull=` demands. `podman pull` of podman 5.4 has no flag for
+/// that.
+fn apply_pull_policy(policy: &str, podman: &str, image: &str, pull: &str) -> String {
+    let exists = format!("{podman} image exists \"$$0\"");
+    let script = match policy {
+        "always" => return pull.into(),
+        "newer" => format!("\"$$@\" || {exists}"),
+        "never" => format!("{exists} || ! echo \"Error: the image is missing, and Pull=never is set\""),
+        _ => format!("{exists} || exec \"$$@\""),
+    };
+    format!("/bin/sh -c '{script}' {image} {pull}")
+}
+
+fn is_dependency(entry: &UnitFileEntry) -> bool {
+    &*entry.section == "Unit" && DEPENDENCY_KEYS.contains(&entry.key.as_str())
+}
+
+fn is_environment(entry: &UnitFileEntry) -> bool {
+    &*entry.section == "Service" && ENVIRONMENT_KEYS.contains(&entry.key.as_str())
+}
+
+fn render(entries: &[UnitFileEntry]) -> String {
+    let mut text = String::new();
+    for section in entries.chunk_by(|one, next| one.section == next.section) {
+        text.extend(section.first().map(|entry| format!("[{}]\n", entry.section)));
+        text.extend(section.iter().map(|entry| format!("{}={}\n", entry.key, entry.value)));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unit() -> UnitName {
+        "web@1.service".parse().unwrap()
+    }
+
+    fn assemble(source: &str, generated: &[(&str, &str)]) -> Result<ContainerService, String> {
+        let generated = generated.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect();
+        QuadletFiles::parse(source).unwrap().unwrap().assemble_service(&unit(), &generated)
+    }
+
+    #[test]
+    fn generator_gets_one_clean_file_for_each_source_file() {
+        let source = "\u{feff}[Container]\r\nImage=a\r\n[d.volume/Volume]\r\n";
+        let input = QuadletFiles::parse(source).unwrap().unwrap().generator_input(&unit());
+        assert_eq!(input["d.volume"], "[Volume]\n");
+        assert_eq!(input["web@1.container"], format!("{CONTAINER_DEFAULTS}[Container]\nImage=a\n"));
+    }
+
+    #[test]
+    fn companions_become_commands_of_the_service() {
+        let source =
+            "[Container]\nImage=z.image\nPull=never\n[d.volume/Volume]\n[z.image/Image]\nImage=r/a:%i";
+        // Shortened output of podman 5.4.
+        let generated = [
+            ("d-volume.service", "[Service]\nExecStart=podman volume create d\nType=oneshot"),
+            ("z-image.service", "[Service]\nLoadCredential=a:/a\nExecStart=podman image pull r/a:%i"),
+            (
+                "web@1.service",
+                "[Unit]\nSourcePath=/tmp/a\nRequires=z-image.service\nAfter=d-volume.service db.service\n\
+                 [Service]\nExecStart=podman run --name a r/a:%i",
+            ),
+        ];
+        let service = assemble(source, &generated).unwrap();
+        let pull = r#"/bin/sh -c 'podman image exists "$$0" || exec "$$@"' r/a:%i podman image pull r/a:%i"#;
+        let expected = format!(
+            "# Generated by Muster from web@1.container\n[Service]\nLoadCredential=a:/a\nExecStartPre={pull}\n\
+             ExecStartPre=podman volume create d\n[Unit]\nAfter=db.service\n\
+             [Service]\nExecStart=podman run --name a r/a:%i\n"
+        );
+        assert_eq!(service.text, expected);
+        assert_eq!(service.images, ["r/a:1"]);
+        let directives = format!("LoadCredential=a:/a\nExecStart={}\n", pull.replace("%i", "1"));
+        assert!(service.pull_service(&unit(), "/out").ends_with(&directives));
+        assert!(assemble(source, &generated[1..]).unwrap_err().ends_with("did not write d-volume.service"));
+    }
+
+    #[test]
+    fn pull_uses_the_flags_of_the_container() {
+        let source =
+            "[Container]\nImage=a\nPull=always\nPodmanArgs=--authfile /a --rm --tls-verify=false --os=b";
+        let generated = [("web@1.service", "[Service]\nExecStart=podman --root /r run --name a a")];
+        assert_eq!(
+            assemble(source, &generated).unwrap().pull_directives,
+            "ExecStart=podman --root /r image pull --authfile /a --tls-verify=false --os=b a\n"
+        );
+        assert!(assemble("[Container]\nRootfs=/r", &generated).unwrap().images.is_empty());
+    }
+}

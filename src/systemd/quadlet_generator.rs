@@ -1,0 +1,119 @@
+//! Runs podman's systemd generator on a private directory, to convert Quadlet files to services.
+//!
+//! The files never go into podman's own directories. There, one invalid file disables all of the host's Quadlets, and
+//! each change needs a daemon-reload.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+
+const GENERATOR_PATHS: [&str; 2] = [
+    "/usr/local/lib/systemd/system-generators/podman-system-generator",
+    "/usr/lib/systemd/system-generators/podman-system-generator",
+];
+
+const GENERATOR_TIMEOUT: Duration = Duration::from_secs(30);
+
+const MAX_CONCURRENT_GENERATORS: usize = 4;
+
+#[derive(Debug, thiserror::Error)]
+pub enum GeneratorError {
+    #[error("podman's Quadlet generator is not installed")]
+    NotInstalled,
+    /// The generator found an error in the files. Holds its messages.
+    #[error("podman rejects the file: {0}")]
+    Rejected(String),
+    #[error("cannot run podman's Quadlet generator: {0}")]
+    Io(io::Error),
+}
+
+/// Converts Quadlet files to services. Both maps hold texts by file name.
+pub async fn generate(files: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, GeneratorError> {
+    static PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_GENERATORS);
+    let generator = GENERATOR_PATHS.into_iter().find(|path| Path::new(path).exists());
+    let generator = generator.ok_or(GeneratorError::NotInstalled)?;
+    let _permit = PERMITS.acquire().await;
+    let directory = WorkDirectory::create(files).map_err(GeneratorError::Io)?;
+    let mut command = Command::new(generator);
+    command.arg("-no-kmsg-log").arg(directory.output()).env("QUADLET_UNIT_DIRS", directory.input());
+    let run = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    let result = tokio::time::timeout(GENERATOR_TIMEOUT, run).await;
+    let output = result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(GeneratorError::Io)?;
+    let services = directory.read_services().map_err(GeneratorError::Io)?;
+    // Some versions of the generator skip an invalid file and still exit with status 0.
+    if output.status.success() && services.len() >= files.len() {
+        return Ok(services);
+    }
+    let log =
+        String::from_utf8_lossy(&output.stderr).replace(&format!("{}/", directory.input().display()), "");
+    Err(match error_messages(&log) {
+        messages if messages.is_empty() => GeneratorError::Io(io::Error::other(output.status.to_string())),
+        messages => GeneratorError::Rejected(messages),
+    })
+}
+
+/// Joins the generator's log lines, without their `quadlet-generator[PID]: ` prefix and without warnings.
+fn error_messages(log: &str) -> String {
+    let messages = log.lines().map(|line| line.split_once("]: ").map_or(line, |(_, message)| message));
+    messages.filter(|message| !message.starts_with("Warning: ")).collect::<Vec<_>>().join("; ")
+}
+
+/// A temporary directory with the generator's input and output, removed on drop.
+struct WorkDirectory(PathBuf);
+
+impl WorkDirectory {
+    fn create(files: &BTreeMap<String, String>) -> io::Result<Self> {
+        let directory = Self(nix::unistd::mkdtemp(&std::env::temp_dir().join("muster-quadlet-XXXXXX"))?);
+        std::fs::create_dir(directory.input())?;
+        std::fs::create_dir(directory.output())?;
+        for (name, text) in files {
+            std::fs::write(directory.input().join(name), text)?;
+        }
+        Ok(directory)
+    }
+
+    fn input(&self) -> PathBuf {
+        self.0.join("in")
+    }
+
+    fn output(&self) -> PathBuf {
+        self.0.join("out")
+    }
+
+    /// Reads the generated services. Skips the links that the generator makes for `[Install]`.
+    fn read_services(&self) -> io::Result<BTreeMap<String, String>> {
+        let mut services = BTreeMap::new();
+        for entry in std::fs::read_dir(self.output())? {
+            let entry = entry?;
+            if entry.file_type()?.is_file() {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                services.insert(name, std::fs::read_to_string(entry.path())?);
+            }
+        }
+        Ok(services)
+    }
+}
+
+impl Drop for WorkDirectory {
+    fn drop(&mut self) {
+        // Ignore errors: the system cleans up temporary files eventually.
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_omit_prefixes_and_warnings() {
+        let log = "quadlet-generator[579]: Warning: a.container specifies the image \"x\" which not a fully\n\
+            quadlet-generator[579]: converting \"a.container\": unsupported key 'Imag'\n";
+        assert_eq!(error_messages(log), "converting \"a.container\": unsupported key 'Imag'");
+    }
+}

@@ -1,0 +1,134 @@
+//! Quadlet files as units, on machines with podman.
+
+use std::time::Duration;
+
+use crate::common::lab::{Lab, Machine, wait_for};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+const WEB: &str = "[Container]
+Image=localhost/web:1
+Volume=data.volume:/data
+Network=app.network
+PublishPort=808%i:80
+RunInit=true
+Exec=sh -c 'echo serving; exec httpd -f -p 80 -h /www'
+[Install]
+WantedBy=multi-user.target
+[X-Muster]
+Replicas=2
+MaxPerMachine=1
+Heartbeat=yes
+HealthCheck=http://127.0.0.1:808%i/";
+
+/// Starts a registry on the machine's loopback address, with the account me:secret and the image `app:2`.
+const REGISTRY: &str = r#"
+echo 'me:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW' >/etc/docker/registry/htpasswd
+sed -i 's/addr: :5000/addr: 127.0.0.1:5000/' /etc/docker/registry/config.yml
+systemctl start docker-registry
+curl --silent --retry 60 --retry-delay 1 --retry-connrefused http://127.0.0.1:5000/
+lab-image 127.0.0.1:5000/app:2
+podman push --quiet --tls-verify=false --creds me:secret 127.0.0.1:5000/app:2
+podman rmi 127.0.0.1:5000/app:2"#;
+
+#[test]
+fn quadlet_files_run_as_units() {
+    let lab = Lab::up_with_releases(2, "trixie+podman");
+    for machine in lab.machines() {
+        machine.ok(&["lab-image", "localhost/web:1"]);
+    }
+    step!(invalid_files_are_refused(lab.machine(1)));
+    step!(replicas_run_with_their_volume_and_network(&lab));
+    step!(edited_service_is_drift(&lab));
+    step!(destroy_keeps_only_the_volume(&lab));
+    step!(old_version_runs_until_the_image_is_pulled(lab.machine(1)));
+}
+
+fn invalid_files_are_refused(m1: Machine<'_>) {
+    for (line, reason) in
+        [("Imag=x", "unsupported key 'Imag'"), ("Volume=lost.volume:/a", "lost.volume was not found")]
+    {
+        m1.write("/root/bad.container", &format!("[Container]\nImage=localhost/web:1\n{line}"));
+        let output = m1.run(&["muster", "unit", "submit", "/root/bad.container"]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && error.contains(reason), "{error}");
+    }
+    assert!(!m1.succeeds(&["muster", "unit", "cat", "bad"]));
+}
+
+fn replicas_run_with_their_volume_and_network(lab: &Lab) {
+    let m1 = lab.machine(1);
+    m1.write("/root/web@.container", WEB);
+    m1.write("/root/data.volume", "[Volume]\r\nLabel=app=web\r");
+    m1.write("/root/app.network", "[Network]");
+    let started = m1.ok(&["muster", "unit", "start", "--wait", "3m", "/root/web@.container"]);
+    assert_eq!(started, "web@.service: 2 active");
+    assert!(m1.ok(&["muster", "unit", "cat", "web@"]).contains("[data.volume/Volume]\nLabel=app=web\n"));
+    let host = lab.machine_running("web@1.service");
+    wait_for("the page", TIMEOUT, || page(host, 8081) == "localhost/web:1");
+    let inspected = host.ok(&["podman", "inspect", "systemd-web_1"]);
+    for expected in ["\"systemd-data\"", "\"systemd-app\"", "\"MUSTER_GENERATION="] {
+        assert!(inspected.contains(expected), "no {expected} in {inspected}");
+    }
+    wait_for("the container's output", TIMEOUT, || {
+        m1.ok(&["muster", "unit", "logs", "web@1.container"]).lines().any(|line| line.ends_with(": serving"))
+    });
+    wait_for("both heartbeats", TIMEOUT, || {
+        let listed = m1.ok(&["muster", "heartbeat", "ls"]);
+        listed.contains("web@1.service") && listed.contains("web@2.service")
+    });
+}
+
+fn edited_service_is_drift(lab: &Lab) {
+    let host = lab.machine_running("web@1.service");
+    host.ok(&["muster", "unit", "drift"]);
+    host.ok(&["echo '# edited' >>/run/muster/units/web@1.service && systemctl daemon-reload"]);
+    wait_for("drift", TIMEOUT, || host.run(&["muster", "unit", "drift"]).status.code() == Some(2));
+}
+
+fn destroy_keeps_only_the_volume(lab: &Lab) {
+    lab.machine(1).ok(&["muster", "unit", "destroy", "--wait", "3m", "web@.container"]);
+    for machine in lab.machines() {
+        assert_eq!(machine.ok(&["podman", "ps", "--all", "--quiet"]), "");
+        assert_eq!(machine.ok(&["find", "/run/muster", "/run/systemd/system", "-name", "web@*"]), "");
+        assert_eq!(machine.ok(&["podman", "volume", "ls", "--quiet"]), "systemd-data");
+    }
+}
+
+fn old_version_runs_until_the_image_is_pulled(m1: Machine<'_>) {
+    m1.ok(&["sh", "-ec", REGISTRY]);
+    m1.write("/etc/registry.json", r#"{"auths":{}}"#);
+    let replace = |image: &str, wait: &str| {
+        let text = format!(
+            "[Container]\nImage={image}\nNetwork=host\nRunInit=true\nExec=httpd -f -p 8090 -h /www\n\
+             PodmanArgs=--tls-verify=false\n\
+             [Service]\nLoadCredential=registry:/etc/registry.json\nEnvironment=REGISTRY_AUTH_FILE=%d/registry\n\
+             [X-Fleet]\nMachineID=m1"
+        );
+        m1.write("/root/app.container", &text);
+        m1.ok(&["muster", "unit", "start", "--replace", wait, "/root/app"]);
+    };
+    let has_error = || m1.ok(&["muster", "unit", "ls"]).contains("cannot pull 127.0.0.1:5000/app:2");
+    let invocation = || m1.ok(&["systemctl", "show", "--value", "-p", "InvocationID", "app"]);
+    replace("localhost/web:1", "--wait=3m");
+    let first_invocation = invocation();
+
+    replace("127.0.0.1:5000/app:2", "--no-block");
+    wait_for("the pull to fail", TIMEOUT, has_error);
+    assert!(m1.ok(&["muster", "unit", "ls"]).contains("authentication required"));
+    wait_for("the old page", TIMEOUT, || page(m1, 8090) == "localhost/web:1");
+
+    replace("localhost/web:1", "--wait=3m");
+    wait_for("the error to clear", TIMEOUT, || !has_error());
+    assert_eq!(invocation(), first_invocation, "the old version was restarted");
+
+    m1.write("/etc/registry.json", r#"{"auths":{"127.0.0.1:5000":{"auth":"bWU6c2VjcmV0"}}}"#);
+    replace("127.0.0.1:5000/app:2", "--wait=3m");
+    wait_for("the new page", TIMEOUT, || page(m1, 8090) == "127.0.0.1:5000/app:2");
+    assert_eq!(m1.ok(&["find", "/run/muster", "/run/systemd/system", "-name", "muster-pull-*"]), "");
+}
+
+fn page(machine: Machine<'_>, port: u16) -> String {
+    let output = machine.run(&["curl", "--silent", "--max-time", "5", &format!("http://127.0.0.1:{port}/")]);
+    String::from_utf8_lossy(&output.stdout).trim().into()
+}
