@@ -28,6 +28,7 @@ const PURE_MODULES: &[&str] = &[
     "schedule/explain",
     "schedule/changed_units",
     "schedule/runs",
+    "schedule/jobs",
     "schedule/updates/",
     "agent/assignments",
     "agent/host_units",

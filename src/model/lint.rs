@@ -1,5 +1,6 @@
 //! Checks that apply only to newly submitted unit files. Stored units are exempt, so that a stricter release keeps them working.
 
+use super::job;
 use super::options::{self, MUSTER_SECTION, UnitOptions};
 use super::start_check;
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
@@ -25,7 +26,7 @@ pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
         }
     }
     let policy = entries.iter().rfind(|entry| entry.key == "OnPartition");
-    if policy.is_some_and(|entry| entry.value == "stop") {
+    if policy.map_or(!job::schedule_entries(&entries).is_empty(), |entry| entry.value == "stop") {
         start_check::validate_sandbox_options(&entries)
     } else {
         Ok(())

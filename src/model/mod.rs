@@ -34,6 +34,7 @@ pub mod socket;
 pub mod specifiers;
 pub mod start_check;
 pub mod store_nodes;
+pub mod timer_services;
 pub mod token;
 pub mod tree;
 pub mod trigger;

@@ -1,6 +1,7 @@
 //! Units that start another unit: timers, path units, sockets and automounts.
 
-use super::{specifiers, unitfile};
+use super::specifiers;
+use super::unitfile::{self, UnitFileEntry};
 use crate::ids::UnitName;
 
 const MISSING_TARGET_TEXT: &str = ", which it triggers, is not on the same machine";
@@ -34,6 +35,18 @@ pub fn triggered_unit(unit: &UnitName, text: &str, host: &specifiers::HostSpecif
     }
 }
 
+/// Returns the service that the timer `unit` starts. Returns `None` for other unit types, and if the name is a template
+/// or depends on the machine.
+pub fn timer_service(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<UnitName> {
+    if unit.suffix() != "timer" || unit.is_template() {
+        return None;
+    }
+    let named = entries.iter().find(|it| &*it.section == "Timer" && it.key == "Unit" && !it.value.is_empty());
+    let name =
+        specifiers::expand(named.map_or("%N.service", |it| &it.value), unit, &Default::default()).ok()?;
+    name.parse().ok().filter(|name: &UnitName| name.suffix() == "service" && !name.is_template())
+}
+
 /// Returns drop-in lines that add `OnActiveSec=` to a timer that has only `OnUnitActiveSec=` or `OnUnitInactiveSec=`.
 /// Without them, the timer would never elapse on a machine where its service has not run since boot.
 pub fn initial_timer_directives(text: &str) -> String {
@@ -56,6 +69,11 @@ pub fn initial_timer_directives(text: &str) -> String {
 /// Returns the error message that an agent reports if `unit`, such as a timer, triggers a unit that is not on the same
 /// machine.
 pub fn missing_target_message(unit: &UnitName, target: &UnitName) -> String {
+    if unit.suffix() == "timer" && target.suffix() == "service" {
+        return format!(
+            "{target}{MISSING_TARGET_TEXT}; submit it, and if needed give it MachineOf={unit} in [X-Fleet]"
+        );
+    }
     format!(
         "{target}{MISSING_TARGET_TEXT}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}"
     )

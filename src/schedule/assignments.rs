@@ -16,6 +16,7 @@ use crate::model::update::withdrawn_hash;
 
 use super::cluster::ClusterState;
 use super::constraints::{self, UnitConstraints, UnitsOnMachine};
+use super::jobs::job_assignment;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentChange {
@@ -88,7 +89,9 @@ pub fn plan_assignments_for_units<'a>(
             return None;
         }
         let Some(record) = record else { continue };
-        if record.options.global {
+        // Only a full round plans the runs of jobs.
+        let was_job = cluster.placements.get(unit).is_some_and(|placement| placement.job.is_some());
+        if record.options.global || record.options.job.is_scheduled() || was_job {
             return None;
         }
         let placement = cluster.placements.get(unit);
@@ -260,6 +263,9 @@ fn assignment_for_placement(
     triggered: &OnceCell<BTreeSet<UnitName>>,
 ) -> AssignmentRecord {
     let assigned = new_assignment(record, generation);
+    if let Some(placement) = cluster.placements.get(unit).filter(|_| record.options.job.is_scheduled()) {
+        return job_assignment(placement, assigned);
+    }
     // A finished unit stays loaded, and must not start again after a reboot.
     let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { assigned.desired };
     let triggered = desired == DesiredUnitState::Loaded
@@ -375,6 +381,8 @@ fn stale_assignment_action(
     let leaving = match record {
         // A global unit depends on the machine's metadata, which is unknown while the machine is absent.
         Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
+        // A job has no old copy to keep running: its run ends with its placement.
+        Some(record) if record.options.job.is_scheduled() => revoked(),
         Some(record) if !record.options.global => {
             match cluster
                 .placements

@@ -47,7 +47,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         }
         coverage.members.insert(unit.to_string());
         if record.desired < DesiredUnitState::Launched
-            || !is_unit_running(cluster, unit) && !cluster.is_finished(unit)
+            || !is_unit_running(cluster, unit) && !cluster.is_finished(unit) && !cluster.is_loaded_job(unit)
         {
             coverage.down.insert(unit.to_string());
         }

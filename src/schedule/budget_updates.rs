@@ -198,7 +198,11 @@ fn can_release_slot(
                 cluster.units.get(unit).is_some_and(|record| cluster.should_schedule(unit, record))
             });
             machine.is_none_or(is_idle)
-                && wanted.is_none_or(|unit| is_unit_running(cluster, &unit) || cluster.is_finished(&unit))
+                && wanted.is_none_or(|unit| {
+                    is_unit_running(cluster, &unit)
+                        || cluster.is_finished(&unit)
+                        || cluster.is_loaded_job(&unit)
+                })
         }
     }
 }

@@ -12,7 +12,7 @@ pub type ChangedUnits = BTreeMap<UnitName, BTreeSet<MachineId>>;
 
 impl ClusterState {
     /// Updates the cluster state by parsing only the keys of the `changed` units. The result is the same as after
-    /// parsing all keys. `changed` must not contain templates.
+    /// parsing all keys. `changed` must not contain templates, nor timers and their services.
     pub fn reread_units(
         &mut self,
         entries: &ClusterEntries<'_>,
@@ -83,6 +83,7 @@ impl ClusterState {
         put(unit, &mut partial.placements, &mut self.placements);
         put(unit, &mut partial.running, &mut self.running);
         put(unit, &mut partial.finished, &mut self.finished);
+        put(unit, &mut partial.job_states, &mut self.job_states);
         put(unit, &mut partial.failed, &mut self.failed);
         put(unit, &mut partial.refused, &mut self.refused);
         put(unit, &mut partial.reported_by, &mut self.reported_by);

@@ -11,7 +11,7 @@ use crate::model::reboot::{self, RebootPhase, RebootRecord};
 use crate::model::tree::VersionedValue;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
 use crate::model::update::{self, UpdateProgress};
-use crate::model::{self, MachineKey, replicas};
+use crate::model::{self, MachineKey, replicas, timer_services};
 
 /// Snapshot of machines, units, placements and assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +35,9 @@ pub struct ClusterState {
     /// The `oneshot` services that have succeeded. Each value has the machine that ran the service and the generation of
     /// the unit record at that time.
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
+    /// For each scheduled job, the machine that it is placed on and the state that this machine reports. Jobs never
+    /// appear in `finished` or `failed`.
+    pub job_states: BTreeMap<UnitName, (MachineId, UnitState)>,
     /// Units that have failed on the machine that the scheduler chose for them.
     pub failed: BTreeMap<UnitName, UnitFailure>,
     /// Units that their assigned machine refused to load. Each value has that machine and the reason that it gave.
@@ -100,6 +103,11 @@ impl ClusterState {
         is_reported || placement.finished_generation == Some(record.generation)
     }
 
+    /// Returns whether `unit` is a scheduled job that its machine has loaded. Such a job is available between its runs.
+    pub fn is_loaded_job(&self, unit: &UnitName) -> bool {
+        self.job_states.get(unit).is_some_and(|(_, state)| !state.refused)
+    }
+
     /// Returns whether the unit has failed on `machine`, or `machine` has refused to load it. Only failures since the
     /// last user request for the unit, such as a restart, count.
     pub fn has_failed_on(&self, unit: &UnitName, machine: &MachineId) -> bool {
@@ -151,6 +159,7 @@ impl ClusterState {
         let mut cluster = Self::default();
         cluster.read_machines(entries);
         let errors = cluster.read_units(entries);
+        timer_services::link_to_timers(&mut cluster.units);
         (cluster, errors)
     }
 
@@ -175,7 +184,8 @@ impl ClusterState {
     }
 
     /// Parses the records, placements, assignments and reported states of the units in `entries`. This also works for a
-    /// subset of the units, because a unit depends only on its own keys, its template and the machines.
+    /// subset of the units, because a unit depends only on its own keys, its template and the machines. The caller
+    /// links timers to their services.
     pub(super) fn read_units(&mut self, entries: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
         let mut errors = BTreeMap::new();
         parse_records(entries.units, &mut self.units, &mut errors);
@@ -197,7 +207,11 @@ impl ClusterState {
         for (unit, placement) in &self.placements {
             let Some(id) = &placement.machine else { continue };
             let is_unreported = self.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
-            if is_unreported && self.machines.get(id).is_some_and(|machine| !machine.agent_stopped) {
+            // A job's run counts from the scheduler's decision until its result is recorded.
+            let is_mid_run = placement.job.as_ref().is_some_and(|job| job.current.is_some());
+            if is_mid_run
+                || is_unreported && self.machines.get(id).is_some_and(|machine| !machine.agent_stopped)
+            {
                 self.starting.insert((unit.clone(), id.clone()));
             }
         }
@@ -223,8 +237,13 @@ impl ClusterState {
             self.starting.insert((unit.clone(), id.clone()));
         }
         let is_latest = self.is_unit_state_current(&unit, &id, state);
+        let is_job = self.units.get(&unit).is_some_and(|record| record.options.job.is_scheduled());
+        if is_job && self.placements.get(&unit).is_some_and(|it| it.machine.as_ref() == Some(&id)) {
+            self.job_states.insert(unit.clone(), (id.clone(), state.clone()));
+        }
         match state.active.as_str() {
             _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.error.clone()))),
+            "inactive" | "failed" if is_job => {}
             _ if state.heartbeat_lost_at.is_some() && is_latest => self.record_failure(unit, id, state),
             "active" | "reloading" | "activating" => {
                 self.running.entry(unit).or_default().insert(id);

@@ -1,25 +1,322 @@
-//! Starts and ends the runs of scheduled jobs.
+//! Decides when the runs of scheduled jobs start, and records how they end. Does no I/O.
+//!
+//! A job is placed like any other unit, but its assignment is `launched` only during a run. A run starts with one
+//! conditional write of the placement, which raises its generation and advances the next due time. Two schedulers
+//! therefore cannot both start it, and the agent, which acts once on each generation, cannot repeat it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
 
 use super::cluster::ClusterState;
-use crate::ids::UnitName;
-use crate::model::unit::PlacementRecord;
+use super::constraints;
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+use crate::model::failure::FailureHistory;
+use crate::model::job::{
+    ArmedSchedule, CurrentRun, FinishedRun, JobState, MAX_HISTORY_RUNS, MAX_OUTPUT_BYTES, PendingRepeat,
+    RunCause, RunOutcome, RunStart,
+};
+use crate::model::unit::{
+    AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord, UnitState,
+};
 
+/// Longest time between two checks of the jobs. It bounds how late a run is after the wall clock has jumped.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Time after which a run fails if its machine still reports that it cannot start the service.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A change of a job's state. The variants hold the new state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum JobStep {}
+pub enum JobStep {
+    /// Start the run in `current`. Its generation is filled in when the placement is written.
+    Start(Box<JobState>),
+    Update(Box<JobState>),
+    /// Delete the state, because the unit no longer has a schedule.
+    Clear,
+}
 
 impl std::fmt::Display for JobStep {
-    fn fmt(&self, _: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match *self {}
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(match self {
+            Self::Start(_) => "run started",
+            Self::Update(_) => "job state updated",
+            Self::Clear => "schedule removed",
+        })
     }
 }
 
-/// Returns the placement after `step`. `generation` and `since` are for a step that counts as a new placement.
-pub(super) fn apply_step(
-    _cluster: &ClusterState,
-    _unit: &UnitName,
-    step: JobStep,
-    _generation: u64,
-    _since: &str,
-) -> Option<PlacementRecord> {
-    match step {}
+#[derive(Debug, Default)]
+pub(super) struct JobPlan {
+    pub steps: Vec<(UnitName, JobStep)>,
+    /// Time after which the jobs must be planned again even if nothing changes.
+    pub recheck_after: Option<Duration>,
 }
+
+/// Plans the next step of each job. Skips the units in `replanned`, whose placements change in this round.
+pub(super) fn plan_jobs(cluster: &ClusterState, replanned: &BTreeSet<UnitName>, now: Timestamp) -> JobPlan {
+    let mut plan = JobPlan::default();
+    for (unit, placement) in &cluster.placements {
+        let Some(record) = cluster.units.get(unit) else { continue };
+        let is_job = record.options.job.is_scheduled();
+        if !is_job && placement.job.is_none()
+            || replanned.contains(unit)
+            || !cluster.should_schedule(unit, record)
+        {
+            continue;
+        }
+        if !is_job {
+            plan.steps.push((unit.clone(), JobStep::Clear));
+            continue;
+        }
+        let job = Job { cluster, unit, record, placement, now }.next_state();
+        plan.recheck_after = plan.recheck_after.into_iter().chain(time_to_next_check(&job, now)).min();
+        if placement.job.as_ref() != Some(&job) {
+            let starts = job.current.is_some() && current_run(placement).is_none();
+            let step = if starts { JobStep::Start(Box::new(job)) } else { JobStep::Update(Box::new(job)) };
+            plan.steps.push((unit.clone(), step));
+        }
+    }
+    plan
+}
+
+/// Returns the placement record after `step`. `generation` is the generation for new placements.
+pub(super) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: u64) -> PlacementRecord {
+    match step {
+        JobStep::Clear => PlacementRecord { job: None, ..previous.clone() },
+        JobStep::Update(job) => PlacementRecord { job: Some(*job), ..previous.clone() },
+        JobStep::Start(mut job) => {
+            let generation = generation.max(previous.generation.saturating_add(1));
+            job.current.iter_mut().for_each(|run| run.generation = generation);
+            PlacementRecord { job: Some(*job), generation, ..previous.clone() }
+        }
+    }
+}
+
+/// Adapts the assignment of a job: `launched` during a run, and `loaded` otherwise.
+pub(super) fn job_assignment(placement: &PlacementRecord, assigned: AssignmentRecord) -> AssignmentRecord {
+    let idle =
+        AssignmentRecord { desired: DesiredUnitState::Loaded, job_type: UnitJobType::Start, ..assigned };
+    match current_run(placement).filter(|run| run.generation == placement.generation) {
+        Some(run) => AssignmentRecord {
+            desired: DesiredUnitState::Launched,
+            hash: run.hash.clone(),
+            unit_generation: run.unit_generation,
+            stop_seconds: run.stop_seconds,
+            ..idle
+        },
+        None => idle,
+    }
+}
+
+/// Logs the start or end of a run, or a new due time.
+pub(super) fn log_job_change(unit: &UnitName, before: &PlacementRecord, after: &JobState) {
+    match (current_run(before), &after.current, after.history.last()) {
+        (None, Some(run), _) => {
+            tracing::info!(%unit, run = run.start.number, machine = %run.start.machine, "starting a run of the job");
+        }
+        (Some(_), None, Some(run)) => {
+            tracing::info!(%unit, run = run.start.number, outcome = ?run.outcome, exit = run.exit, "run of the job ended");
+        }
+        _ => {
+            tracing::info!(%unit, next = after.next_due().map(|due| due.to_string()), "updated the job's schedule")
+        }
+    }
+}
+
+/// Returns the time until the job may need a step without any change in the store. A run that is already due waits for
+/// such a change.
+fn time_to_next_check(job: &JobState, now: Timestamp) -> Option<Duration> {
+    let times = job.next_due().into_iter().chain(job.repeat.as_ref().map(|repeat| repeat.not_before));
+    let waits = times.filter_map(|time| Duration::try_from(now.duration_until(time.into())).ok());
+    let timeout = job.current.as_ref().map(|_| MAX_CHECK_INTERVAL);
+    waits.filter(|wait| !wait.is_zero()).chain(timeout).min().map(|wait| wait.min(MAX_CHECK_INTERVAL))
+}
+
+/// One job, with everything that its next step depends on.
+struct Job<'a> {
+    cluster: &'a ClusterState,
+    unit: &'a UnitName,
+    record: &'a UnitRecord,
+    placement: &'a PlacementRecord,
+    now: Timestamp,
+}
+
+impl Job<'_> {
+    fn next_state(&self) -> JobState {
+        let mut job = self.placement.job.clone().unwrap_or_default();
+        let calendars = &self.record.options.job.schedule;
+        let armed =
+            job.schedule.take().filter(|armed| armed.calendars == *calendars && armed.problem.is_empty());
+        job.schedule = (self.record.desired == DesiredUnitState::Launched)
+            .then(|| armed.unwrap_or_else(|| ArmedSchedule::after(calendars, self.now)));
+        job.repeat.take_if(|repeat| self.was_stopped_after(repeat.unit_generation));
+        let Some(run) = &job.current else {
+            self.start_if_due(&mut job);
+            return job;
+        };
+        if let Some(finished) = self.finished_run(run) {
+            job.current = None;
+            job.repeat = self.repeat_after(&finished);
+            job.history.push(finished);
+            job.history.drain(..job.history.len().saturating_sub(MAX_HISTORY_RUNS));
+        }
+        job
+    }
+
+    /// Returns whether a user has stopped the job since version `unit_generation` of its record.
+    fn was_stopped_after(&self, unit_generation: u64) -> bool {
+        self.record.desired < DesiredUnitState::Launched && self.record.generation != unit_generation
+    }
+
+    /// Returns the state that the job's machine reports.
+    fn state(&self) -> Option<&UnitState> {
+        let (machine, state) = self.cluster.job_states.get(self.unit)?;
+        (self.placement.machine.as_ref() == Some(machine)).then_some(state)
+    }
+
+    /// Returns the job's machine if a run can start there at once: the machine has loaded the current unit file, and no
+    /// other machine still has the job.
+    fn ready_machine(&self) -> Option<(&MachineId, &str)> {
+        let (id, state) = (self.placement.machine.as_ref()?, self.state()?);
+        let machine = self.cluster.machines.get(id)?;
+        let is_loaded = !state.refused
+            && state.generation == self.placement.generation
+            && state.unit_generation == self.record.generation;
+        let is_alone = self.cluster.reported_by.get(self.unit).is_none_or(|machines| machines.len() == 1);
+        let stays = !machine.agent_stopped && constraints::eviction_reason(machine).is_none();
+        (is_loaded && is_idle(state) && is_alone && stays).then_some((id, &machine.hostname))
+    }
+
+    fn start_if_due(&self, job: &mut JobState) {
+        let Some((machine, hostname)) = self.ready_machine() else { return };
+        let now = RecordTime::new(self.now);
+        let due = job.next_due().filter(|due| *due <= now);
+        // Any later request for the unit withdraws `run-now`. An old request thus cannot revive after an unload, which
+        // deletes the job's state.
+        let run_now =
+            self.record.run_now.filter(|at| *at == self.record.generation && job.run_now != Some(*at));
+        let cause = match &job.repeat {
+            repeat if due.is_some() || run_now.is_some() => {
+                let repeated = repeat.as_ref().map(|repeat| repeat.cause).unwrap_or_default();
+                RunCause { due: due.or(repeated.due), run_now: run_now.or(repeated.run_now), retry: None }
+            }
+            Some(repeat) if repeat.not_before <= now => repeat.cause,
+            _ => return,
+        };
+        if due.is_some() {
+            job.schedule = Some(ArmedSchedule::after(&self.record.options.job.schedule, self.now));
+        }
+        let number = job.history.last().map_or(0, |run| run.start.number).saturating_add(1);
+        (job.run_now, job.repeat) = (run_now.or(job.run_now), None);
+        job.current = Some(CurrentRun {
+            start: RunStart {
+                number,
+                machine: machine.clone(),
+                hostname: hostname.into(),
+                started: now,
+                cause,
+            },
+            generation: 0,
+            unit_generation: self.record.generation,
+            hash: self.record.hash.clone(),
+            stop_seconds: self
+                .record
+                .stop_seconds
+                .filter(|_| self.record.on_partition == PartitionPolicy::Stop),
+        });
+    }
+
+    /// Returns the result of `run`, or `None` while it is in progress.
+    fn finished_run(&self, run: &CurrentRun) -> Option<FinishedRun> {
+        let elapsed = run.start.started.seconds_until(self.now);
+        let ended = |outcome, problem: &str| FinishedRun {
+            start: run.start.clone(),
+            seconds: elapsed,
+            outcome,
+            exit: None,
+            signal: None,
+            problem: problem.into(),
+            log: Vec::new(),
+        };
+        let idle = self.state().filter(|state| is_idle(state));
+        if let Some(state) = idle.filter(|state| state.generation == run.generation) {
+            return Some(with_reported_result(ended(RunOutcome::Failed, &state.error), state));
+        }
+        if self.was_stopped_after(run.unit_generation) {
+            return Some(ended(RunOutcome::Stopped, ""));
+        }
+        if self.placement.generation != run.generation {
+            let is_absent = !self.cluster.machines.contains_key(&run.start.machine);
+            let problem = if is_absent { "its machine was lost" } else { &self.placement.reason };
+            return Some(ended(RunOutcome::Interrupted, problem));
+        }
+        // The machine has not started the run. It can no longer fetch a unit file that has been replaced.
+        let state = idle?;
+        if run.hash != self.record.hash {
+            return Some(ended(RunOutcome::Interrupted, "its unit file was replaced before it started"));
+        }
+        // Generation 0 means that the machine starts the run again after a reboot or an outage, at any time after
+        // `started`.
+        let is_stuck = !state.error.is_empty() && state.generation != 0 && elapsed >= START_TIMEOUT.as_secs();
+        is_stuck.then(|| ended(RunOutcome::Failed, &state.error))
+    }
+
+    /// Returns the repeat that `run` needs: at once after an interruption, and with backoff after a failure if
+    /// `OnFailure=restart` allows another retry.
+    fn repeat_after(&self, run: &FinishedRun) -> Option<PendingRepeat> {
+        let (options, cause) = (&self.record.options, run.start.cause);
+        let retries = cause.retry.unwrap_or_default();
+        let (cause, delay) = match run.outcome {
+            RunOutcome::Interrupted => (cause, Duration::ZERO),
+            RunOutcome::Failed if !options.on_failure.is_give_up() && retries < options.failure_limit() => {
+                let failures = FailureHistory { count: retries + 1, ..FailureHistory::default() };
+                (RunCause { retry: Some(failures.count), ..cause }, failures.restart_delay())
+            }
+            _ => return None,
+        };
+        let was_stopped =
+            current_run(self.placement).is_some_and(|run| self.was_stopped_after(run.unit_generation));
+        let not_before = RecordTime::new(self.now.checked_add(delay).ok()?);
+        (!was_stopped).then_some(PendingRepeat { cause, not_before, unit_generation: self.record.generation })
+    }
+}
+
+fn current_run(placement: &PlacementRecord) -> Option<&CurrentRun> {
+    placement.job.as_ref()?.current.as_ref()
+}
+
+fn is_idle(state: &UnitState) -> bool {
+    matches!(state.active.as_str(), "inactive" | "failed")
+}
+
+/// Completes the failed run `run` with the final state that its machine has reported, which may turn it into a success.
+fn with_reported_result(mut run: FinishedRun, state: &UnitState) -> FinishedRun {
+    // The report is late if the agent or the scheduler was away. The machine's own time is then more accurate.
+    let reported_end = state.since.parse::<Timestamp>().ok().filter(|end| *end >= run.start.started.into());
+    run.seconds =
+        reported_end.map_or(run.seconds, |end| run.start.started.seconds_until(end).min(run.seconds));
+    let mut bytes = 0;
+    let fitting = state.log.iter().rev().take_while(|line| {
+        bytes += line.len();
+        bytes <= MAX_OUTPUT_BYTES
+    });
+    run.log = state.log[state.log.len() - fitting.count()..].to_vec();
+    let status = state.exit_status.filter(|status| *status != 0);
+    match state.result.as_str() {
+        _ if !state.error.is_empty() => {}
+        _ if state.finished => (run.outcome, run.exit) = (RunOutcome::Succeeded, Some(0)),
+        "exit-code" if status.is_some() => run.exit = status,
+        "signal" | "core-dump" if status.is_some() => run.signal = status,
+        "exit-code" => run.problem = "a command other than ExecStart= failed".into(),
+        "" | "success" => run.problem = "systemd did not run the service".into(),
+        result => run.problem = result.into(),
+    }
+    run
+}
+
+#[cfg(test)]
+#[path = "jobs_test.rs"]
+mod tests;

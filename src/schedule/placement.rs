@@ -1,5 +1,9 @@
 //! Converts planned actions into placement records.
 
+use std::time::Duration;
+
+use jiff::Timestamp;
+
 use super::cluster::ClusterState;
 use super::finished::is_setup_job;
 use super::plan::PlacementAction;
@@ -7,6 +11,19 @@ use super::{jobs, updates};
 use crate::ids::UnitName;
 use crate::model::unit::{PlacedVersion, PlacementRecord};
 use crate::model::update::withdrawn_hash;
+
+/// Adds the steps of scheduled jobs to `actions`, which must not be written yet. Returns the time after which the jobs
+/// must be planned again.
+pub(super) fn add_job_steps(
+    cluster: &ClusterState,
+    actions: &mut Vec<PlacementAction>,
+    now: Timestamp,
+) -> Option<Duration> {
+    let replanned = actions.iter().cloned().map(PlacementAction::into_unit).collect();
+    let plan = jobs::plan_jobs(cluster, &replanned, now);
+    actions.extend(plan.steps.into_iter().map(|(unit, step)| PlacementAction::Job { unit, step }));
+    plan.recheck_after
+}
 
 /// Returns the placement record that results from `action`; `None` deletes the placement.
 pub(super) fn placement_record(
@@ -33,7 +50,7 @@ pub(super) fn placement_record(
             return (unit, record);
         }
         PlacementAction::Job { unit, step } => {
-            let record = jobs::apply_step(cluster, &unit, step, generation, since);
+            let record = cluster.placements.get(&unit).map(|it| jobs::apply_step(it, step, generation));
             return (unit, record);
         }
         PlacementAction::Finish { unit } => {
@@ -80,6 +97,11 @@ pub(super) fn log_placement(
     previous: Option<&PlacementRecord>,
     record: Option<&PlacementRecord>,
 ) {
+    if let Some((previous, job)) = previous.zip(record.and_then(|record| record.job.as_ref()))
+        && previous.job.as_ref() != Some(job)
+    {
+        return jobs::log_job_change(unit, previous, job);
+    }
     let stays = previous.map(|it| &it.machine) == record.map(|it| &it.machine);
     match record {
         Some(PlacementRecord { version: Some(version), .. })

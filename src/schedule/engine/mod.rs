@@ -34,7 +34,7 @@ use super::incremental::IncrementalPlanner;
 use super::lease::{self, LeaseReceiver, wait_for_lease_loss};
 use super::metrics::SchedulerMetrics;
 use super::mirrors::StoreMirrors;
-use super::placement::{log_placement, placement_record};
+use super::placement::{add_job_steps, log_placement, placement_record};
 use super::plan::{PlacementAction, plan};
 use super::retry;
 use super::stop_evidence;
@@ -257,6 +257,7 @@ impl<'a> ActiveScheduler<'a> {
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
         let updates_at = self.advance_updates(cluster, &mut actions).await;
+        let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let mut snapshot = self.mirrors.budget_snapshot_with_voters(&self.scheduler.client).await;
         let wants_balance =
             self.scheduler.rebalance_interval.is_some() || self.mirrors.rebalance_request_index().is_some();
@@ -286,7 +287,8 @@ impl<'a> ActiveScheduler<'a> {
             [recheck_at, retry, next, rebalance_at, updates_at, slots, members].into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
-        next
+        // A job that waits for its time does not disable the incremental planner.
+        next.into_iter().chain(jobs_at).min()
     }
 
     /// Returns the next rebalancing move, if any, and the time at which to check again. There is a move only if

@@ -5,4 +5,4 @@ mod tail;
 mod wakeup;
 
 pub use query::{JournalEntries, JournalError, JournalQuery, JournalReadMode};
-pub use tail::{last_lines, last_process_output};
+pub use tail::{last_lines, last_process_output, process_output_since};
