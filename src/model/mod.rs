@@ -4,6 +4,7 @@
 //! Values are JSON, so that operators can also read and write them with `muster kv`. Functions named `…_key` and `…_dir`
 //! build paths, and `parse_…_key` functions take them apart.
 
+pub mod adoption;
 pub mod affinity;
 pub mod budget;
 pub mod builtin_roles;
