@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use super::capacity::{CapacitySettings, PerResource};
 use super::listen::{ListenAddress, parse_listen};
 use super::lists::string_list;
 use super::{
@@ -36,6 +37,8 @@ pub struct AgentFragment {
     /// Maximum number of rebalancing moves per minute.
     pub rebalance_moves: Option<u32>,
     pub metadata: Option<BTreeMap<String, String>>,
+    pub reserve: Option<PerResource>,
+    pub overcommit: Option<PerResource>,
     #[serde(default, deserialize_with = "string_list")]
     pub beats: Option<Vec<String>>,
     pub listen: Option<String>,
@@ -69,6 +72,7 @@ pub struct AgentSettings {
     pub rebalance_interval: Option<Duration>,
     /// Labels by which units and users select machines.
     pub metadata: BTreeMap<String, String>,
+    pub capacity: CapacitySettings,
     /// Local systemd units for which the agent sends heartbeats.
     pub heartbeat_units: Vec<UnitName>,
     /// Network address on which the agent serves its API, in addition to the local Unix socket.
@@ -114,6 +118,7 @@ impl TryFrom<AgentFragment> for AgentSettings {
             may_run_scheduler: fragment.engine.unwrap_or(true),
             lease_ttl: validate_ttl("lease_ttl", fragment.lease_ttl, 5)?,
             metadata,
+            capacity: CapacitySettings::new(fragment.reserve, fragment.overcommit)?,
             heartbeat_units: parse_unit_names(fragment.beats.unwrap_or_default())?,
             listen: parse_secure_listener(fragment.listen.as_deref(), fragment.tls)?,
             machine_watchdog: fragment.machine_watchdog.unwrap_or_default(),

@@ -7,6 +7,7 @@
 //! variables override files.
 
 mod agent;
+mod capacity;
 mod client;
 mod dns;
 #[cfg(test)]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::RecordTime;
+use super::resources::ResourceAmounts;
 use crate::ids::MachineId;
 
 /// Facts about a machine, which its agent publishes at `/muster/machines/ID/info`. The key expires when the machine goes
@@ -23,6 +24,9 @@ pub struct MachineInfo {
     pub metadata: BTreeMap<String, String>,
     #[serde(default)]
     pub resources: MachineResources,
+    /// Version of podman, such as `5.4.2`, or `unknown`. Present only if podman's Quadlet generator is installed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub podman: Option<String>,
     /// Version of the agent.
     #[serde(default)]
     pub version: String,
@@ -78,6 +82,10 @@ pub struct MachineResources {
     /// Processors that the agent may use.
     pub cpus: u64,
     pub memory_bytes: u64,
+    /// Amounts that units may claim: the totals minus `agent.reserve`, times `agent.overcommit`. `None` means unknown,
+    /// for example because the agent is of an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allocatable: Option<ResourceAmounts>,
 }
 
 /// `/muster/settings/ID`: settings that users apply to a machine. The settings persist while the machine is offline.

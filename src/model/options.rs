@@ -121,6 +121,11 @@ impl UnitOptions {
         let entries = unitfile::parse(text)?;
         let mut options = Self::from_entries(unit, &entries)?;
         options.resources = ResourceOptions::parse(&entries)?;
+        let ResourceOptions { priority, preempt, .. } = options.resources;
+        if options.global && (priority != 0 || preempt) {
+            let other = if preempt { "Preempt" } else { "Priority" };
+            return Err(OptionsError::Exclusive { one: "Global", other }.into());
+        }
         options.job = JobOptions::parse(unit, &entries)?;
         options.quadlet = quadlet::is_quadlet(&entries);
         options.parse_update_options(&entries)?;
@@ -552,6 +557,7 @@ mod tests {
         ] {
             assert!(matches!(options(pair), Err(UnitFileError::Options(_))), "{pair:?} was accepted");
         }
+        assert!(options("Global=true\n[X-Muster]\nPriority=1").is_err());
         assert!(options("Global=true\nConflicts=a").is_ok());
     }
 

@@ -11,6 +11,7 @@ use super::RecordTime;
 use super::failure::FailureHistory;
 use super::job::JobState;
 use super::options::UnitOptions;
+use super::resources::ResourceAmounts;
 use super::update_policy::UpdatePolicy;
 
 /// Desired state of a unit, as in fleet.
@@ -220,11 +221,26 @@ pub struct PlacementRecord {
     pub finished_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
     pub failures: FailureHistory,
+    /// The claim that the scheduler last admitted. A larger claim in the unit record must fit on the machine first.
+    #[serde(default, skip_serializing_if = "ResourceAmounts::is_zero")]
+    pub claim: ResourceAmounts,
+    /// Set if the unit had to give up a machine for a unit of higher priority. It must stop there even if it has no
+    /// other machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preempted: Option<Preemption>,
     /// Set for the replicas of a template that has been updated in steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<PlacedVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobState>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preemption {
+    /// The machine that the unit had to leave.
+    pub machine: MachineId,
+    /// The unit that needed the room.
+    pub by: UnitName,
 }
 
 /// Special value for a unit's maximum stop time. It means that the unit may keep running forever on a partitioned

@@ -14,6 +14,7 @@ use crate::model::trigger::is_trigger;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
 use crate::model::update::withdrawn_hash;
 
+use super::claims::{self, StartGate};
 use super::cluster::ClusterState;
 use super::constraints::{self, UnitConstraints, UnitsOnMachine};
 use super::jobs::job_assignment;
@@ -122,6 +123,7 @@ fn diff_assignments(
         pairs.iter().for_each(|(id, unit)| by_unit.entry(unit).or_default().push(id));
         by_unit
     });
+    let gate = StartGate::new(cluster);
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
         let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
         let mut evidence = Vec::new();
@@ -131,6 +133,7 @@ fn diff_assignments(
             Some(_) if before.flatten().is_some() && !cluster.machines.contains_key(id) => {
                 return None;
             }
+            Some(record) if gate.must_wait(id, unit, record) => return None,
             Some(record) => Some(match before.flatten() {
                 Some(before) => record.clone().with_previous_stop_time(before),
                 None => record.clone(),
@@ -383,6 +386,7 @@ fn stale_assignment_action(
         Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
         // A job has no old copy to keep running: its run ends with its placement.
         Some(record) if record.options.job.is_scheduled() => revoked(),
+        Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
         Some(record) if !record.options.global => {
             match cluster
                 .placements

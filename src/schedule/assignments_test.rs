@@ -41,6 +41,8 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         unit_generation: 3,
         finished_generation: None,
         failures: Default::default(),
+        claim: Default::default(),
+        preempted: None,
         version: None,
         job: None,
     };

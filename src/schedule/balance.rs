@@ -32,6 +32,7 @@ pub fn plan_all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
             {
                 placement.machine = Some(machine.clone());
                 cluster.running.remove(unit);
+                cluster.reported_by.remove(unit);
             }
         }
     }
@@ -100,6 +101,8 @@ impl<'a> Balancer<'a> {
         let reason = format!("rebalanced: {} had {load} units, {} had {target_load}", name(from), name(to));
         let id = planner.machines.ids[to];
         planner.remove_unit(unit);
+        // The scheduler waits for each move to complete before it plans the next.
+        planner.remove_copies(unit);
         planner.place_on_machine(unit, id);
         self.movable_units[from].retain(|other| *other != unit);
         self.is_stale = !planner.units[unit].record.options.replaces.is_empty()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use tokio::sync::OnceCell;
 
+use super::claims;
 use super::cluster::{ClusterEntries, ClusterState};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
@@ -69,11 +70,13 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
     coverage
 }
 
-/// Returns whether a unit is running on some machine, has finished starting and is not about to stop for an update.
+/// Returns whether a unit is running on some machine, has finished starting and is not about to stop for an update or a
+/// preemption.
 pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     let machines = cluster.running.get(unit);
-    machines.is_some_and(|all| all.iter().any(|id| !cluster.starting.contains(&(unit.clone(), id.clone()))))
-        && !cluster.is_withdrawn(unit)
+    machines.into_iter().flatten().any(|id| {
+        !cluster.starting.contains(&(unit.clone(), id.clone())) && !claims::is_preempted_on(cluster, unit, id)
+    }) && !cluster.is_withdrawn(unit)
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.
@@ -84,7 +87,13 @@ pub fn newly_covered_machines(cluster: &ClusterState, budget: &Budget) -> Vec<Ma
     counted.map(|(id, _)| id.clone()).collect()
 }
 
-/// Reads the current cluster state from the store, without assignments.
+/// Parses the budgets directory. Returns `None` if a budget is invalid.
+pub fn parse_budgets(all: &DirectoryTree) -> Option<BTreeMap<String, Budget>> {
+    let files = all.files.iter().filter_map(|(key, file)| Some((parse_budget_key(key)?, file)));
+    files.map(|(name, file)| Some((name.into(), serde_json::from_str(&file.value).ok()?))).collect()
+}
+
+/// Reads the current cluster state from the store, without assignments and budgets.
 pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
     let (units, placements, machines, settings, reboots) = tokio::try_join!(
         client.read_tree(UNITS_DIR),
@@ -102,6 +111,13 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
         reboots: &reboots.files,
     });
     Ok(cluster)
+}
+
+/// Like [`read_cluster`], but includes the budgets, which a dry run needs to predict preemptions.
+pub async fn read_cluster_for_forecast(client: &Client) -> Result<ClusterState, ClientError> {
+    let cluster = read_cluster(client).await?;
+    let budgets = parse_budgets(&client.read_tree(BUDGETS_DIR).await?);
+    Ok(ClusterState { budgets, ..cluster })
 }
 
 /// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes

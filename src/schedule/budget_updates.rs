@@ -132,8 +132,8 @@ impl BudgetsWorkingCopy {
     }
 }
 
-/// Returns the disruption budget slot that `action` must reserve. Only an action that moves or updates a running unit on an
-/// online machine needs one.
+/// Returns the disruption budget slot that `action` must reserve. Only an action that moves, updates or preempts a
+/// running unit on an online machine needs one.
 fn required_budget_slot(
     cluster: &ClusterState,
     action: &PlacementAction,
@@ -141,6 +141,7 @@ fn required_budget_slot(
 ) -> Option<BudgetSlot> {
     let (unit, to, reason) = match action {
         PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason.as_str()),
+        PlacementAction::Preempt { unit, reason, .. } => (unit, None, reason.as_str()),
         PlacementAction::Update { unit, step } if step.is_disruptive() => (unit, None, "update"),
         _ => return None,
     };
@@ -157,7 +158,8 @@ fn required_budget_slot(
     let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
     is_running.then(|| BudgetSlot {
         unit_or_machine: unit.to_string(),
-        cause: DisruptionCause::Move,
+        // A preempted unit may never run again, so its slot must expire. It counts as down once its placement is written.
+        cause: if action.is_preemption() { DisruptionCause::Stop } else { DisruptionCause::Move },
         machine: Some(from.clone()),
         since: now,
         reason: reason.into(),

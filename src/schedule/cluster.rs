@@ -6,8 +6,10 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use crate::ids::{MachineId, UnitName};
+use crate::model::budget::Budget;
 use crate::model::machine::{self, MachineInfo, MachineSettings};
 use crate::model::reboot::{self, RebootPhase, RebootRecord};
+use crate::model::resources::ResourceAmounts;
 use crate::model::tree::VersionedValue;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
 use crate::model::update::{self, UpdateProgress};
@@ -51,6 +53,8 @@ pub struct ClusterState {
     pub rebooting: BTreeSet<MachineId>,
     /// Machines that hold a reboot lock; `None` until the locks and reboot records have loaded.
     pub reboot_lock_holders: Option<BTreeSet<MachineId>>,
+    /// Disruption budgets by name, which limit preemption. `None` if they are unknown; no unit is preempted then.
+    pub budgets: Option<BTreeMap<String, Budget>>,
     /// Stored assignments; `None` for an invalid record.
     pub assignments: BTreeMap<MachineId, BTreeMap<UnitName, Option<AssignmentRecord>>>,
     /// Whether the scheduler may treat a machine without a registration as dead. This is false for a while after a store
@@ -78,6 +82,10 @@ pub struct MachineState {
     /// Configured metadata, merged with the values set at run time.
     pub metadata: BTreeMap<String, String>,
     pub addresses: Vec<String>,
+    /// Amounts that units may claim; `None` if the machine announces none.
+    pub allocatable: Option<ResourceAmounts>,
+    /// Podman's Quadlet generator is installed.
+    pub has_quadlet: bool,
     /// The machine accepts no new units.
     pub cordon: bool,
     /// The agent has stopped or is still registering, so it cannot start units.
@@ -352,6 +360,8 @@ impl MachineState {
             hostname: info.hostname.clone(),
             metadata: machine::effective_metadata(info, settings),
             addresses: info.addresses.clone(),
+            allocatable: info.resources.allocatable,
+            has_quadlet: info.podman.is_some(),
             cordon: settings.cordon,
             agent_stopped: info.agent_stopped || info.registering,
             leaving: info.leaving,

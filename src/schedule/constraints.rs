@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::ids::{MachineId, UnitName};
 use crate::model::lookup;
 use crate::model::options::{UnitOptions, UnitPatterns};
+use crate::model::resources::Resource;
 
 use super::cluster::MachineState;
 
@@ -35,6 +36,8 @@ pub enum UnmetConstraint {
         /// The key and its accepted values, as `key=a or b`.
         wanted: String,
     },
+    /// The unit is a Quadlet file, and the machine lacks podman's Quadlet generator.
+    MissingQuadlet,
     /// The unit conflicts with a unit on the machine. Either of the two may declare the `Conflicts=`.
     Conflict {
         with: UnitName,
@@ -55,6 +58,14 @@ pub enum UnmetConstraint {
     /// A unit on the machine names this one in `Replaces=`.
     ReplacedBy {
         unit: UnitName,
+    },
+    /// The machine has less of a resource free than the unit claims. For several machines, `free` and `allocatable`
+    /// describe the one with the most room.
+    NoRoom {
+        resource: Resource,
+        needed: u64,
+        free: u64,
+        allocatable: u64,
     },
     /// The machine takes no new units.
     Cordoned,
@@ -80,7 +91,7 @@ pub fn unschedulable_reason(machine: &MachineState) -> Option<UnmetConstraint> {
         .or(machine.agent_stopped.then_some(UnmetConstraint::AgentStopped))
 }
 
-/// Checks `MachineID=` and `MachineMetadata=`, which do not depend on other units.
+/// Checks `MachineID=`, `MachineMetadata=` and the need for Quadlet, which do not depend on other units.
 pub fn unmet_machine_constraint(
     options: &UnitOptions,
     id: &MachineId,
@@ -94,7 +105,10 @@ pub fn unmet_machine_constraint(
         .machine_metadata
         .iter()
         .find(|(key, values)| machine.metadata.get(*key).is_none_or(|actual| !values.contains(actual)));
-    lacking.map(|(key, values)| missing_metadata_reason(key, values))
+    let lacks_quadlet = options.quadlet && !machine.has_quadlet;
+    lacking
+        .map(|(key, values)| missing_metadata_reason(key, values))
+        .or(lacks_quadlet.then_some(UnmetConstraint::MissingQuadlet))
 }
 
 pub(super) fn missing_metadata_reason(key: &str, values: &[String]) -> UnmetConstraint {

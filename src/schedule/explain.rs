@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::MachineState;
+use super::cluster::{ClusterState, MachineState};
 use super::constraints::UnmetConstraint;
+use crate::model::unit::Preemption;
 
 /// Maximum number of machines that an explanation lists by name. Further machines are only counted, as in "and 5 more".
 const MAX_LISTED_MACHINES: usize = 8;
@@ -101,6 +102,11 @@ pub fn eviction_message(machine: &MachineState, constraint: &UnmetConstraint) ->
     describe_constraint(constraint, &[&machine.hostname], 1, false).1
 }
 
+pub fn preemption_message(cluster: &ClusterState, Preemption { machine, by }: &Preemption) -> String {
+    let hostname = cluster.machines.get(machine).map_or(machine.short(), |state| &state.hostname);
+    format!("preempted on {hostname} by {by}")
+}
+
 /// Returns `(is_cluster_wide, text)`, where `text` explains that the machines in `hostnames` fail `constraint`. A
 /// cluster-wide text lists no machines, as in "no machine has rack=7".
 fn describe_constraint(
@@ -124,6 +130,12 @@ fn describe_constraint(
         UnmetConstraint::MissingMetadata { wanted } => {
             format!("{machines} {} {wanted}", pluralize(several, "lacks", "lack"))
         }
+        UnmetConstraint::MissingQuadlet if is_everywhere => {
+            return (true, "no machine has podman with Quadlet".into());
+        }
+        UnmetConstraint::MissingQuadlet => {
+            format!("{machines} {} podman with Quadlet", pluralize(several, "lacks", "lack"))
+        }
         UnmetConstraint::Conflict { with, stopped } => {
             let freed = if *stopped {
                 " (not started; run `muster unit unload` on it to free the machine)"
@@ -144,6 +156,11 @@ fn describe_constraint(
         }
         UnmetConstraint::ReplacedBy { unit } => {
             format!("{machines} {} {unit}, which replaces it", pluralize(several, "has", "have"))
+        }
+        UnmetConstraint::NoRoom { resource, needed, free, allocatable } => {
+            let [needed, free, allocatable] = [needed, free, allocatable].map(|it| resource.format(*it));
+            let has = pluralize(several, "has only", "have at most");
+            format!("needs {}={needed}, but {machines} {has} {free} of {allocatable} free", resource.option())
         }
         UnmetConstraint::AgentStopped => {
             format!("{machines} {} a stopped agent", pluralize(several, "has", "have"))

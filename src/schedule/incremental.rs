@@ -3,12 +3,15 @@
 //! The result is the same as that of [`plan`](super::plan()). The fast path applies only if all other placements are up
 //! to date and no placement constraint involves a changed unit.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::{UnitOptions, UnitPatterns};
+use crate::model::resources::{ResourceAmounts, ResourceOptions};
 use crate::model::unit::DesiredUnitState;
 
+use super::claims::{self, FreeAmounts};
 use super::cluster::ClusterState;
 use super::constraints::{self, UnitConstraints, UnitsOnMachine};
 use super::plan::PlacementAction;
@@ -22,6 +25,12 @@ pub struct IncrementalPlanner {
     /// Number of units on each machine.
     loads: BTreeMap<MachineId, usize>,
     machines_by_load: BTreeSet<(usize, MachineId)>,
+    /// Free amounts of the machines that announce their capacity.
+    free: BTreeMap<MachineId, FreeAmounts>,
+    /// The claims of non-global units that `free` includes.
+    claims: BTreeMap<UnitName, Vec<(MachineId, ResourceAmounts)>>,
+    /// Whether a unit that requires room is pending. Any change of `free` may then place it or change its reason.
+    has_pending_claim: bool,
     /// Units that have placement constraints or preferences. A change to such a unit may affect other units.
     constrained_units: BTreeSet<UnitName>,
     /// All `Conflicts=` and `Replaces=` patterns.
@@ -37,6 +46,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         machine_id, machine_metadata, machine_of, conflicts, replaces, global, affinity, ..
     } = options;
     let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();
+    let has_none = has_none && !options.quadlet;
     has_none && conflicts.is_empty() && replaces.is_empty() && !global && affinity.is_none()
 }
 
@@ -92,7 +102,29 @@ impl IncrementalPlanner {
             planner.loads.insert(id.clone(), load);
             planner.machines_by_load.insert((load, id.clone()));
         }
-        Some(planner)
+        planner.with_claims(cluster)
+    }
+
+    /// Adds the claims of all units. Returns `None` while a preemption is incomplete or a pending unit may preempt,
+    /// because the state of any other unit can then matter.
+    fn with_claims(mut self, cluster: &ClusterState) -> Option<Self> {
+        for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
+            let resources = &record.options.resources;
+            if resources.requires_room() && !self.placed.contains_key(unit) {
+                if resources.preempt {
+                    return None;
+                }
+                self.has_pending_claim = true;
+            }
+            self.set_claims(unit, claims::claims_of_unit(cluster, unit));
+        }
+        let claimed = claims::claimed_by_machine(cluster);
+        for (id, machine) in &cluster.machines {
+            let Some(mut free) = machine.allocatable.as_ref().map(FreeAmounts::new) else { continue };
+            free.replace_claim(&ResourceAmounts::default(), &claimed.get(id).copied().unwrap_or_default());
+            self.free.insert(id.clone(), free);
+        }
+        claims::machines_with_preempted_copy(cluster).is_empty().then_some(self)
     }
 
     /// Returns the actions for the `changed` units, or `None` if a full plan is needed.
@@ -106,6 +138,9 @@ impl IncrementalPlanner {
         }
         for unit in changed.clone() {
             self.sync_placement(cluster, unit);
+            if self.set_claims(unit, claims::claims_of_unit(cluster, unit)) && self.has_pending_claim {
+                return None;
+            }
         }
         let is_wanted = |unit: &UnitName| {
             cluster.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive)
@@ -115,21 +150,63 @@ impl IncrementalPlanner {
             changed.clone().filter(|unit| cluster.placements.contains_key(*unit) && !is_wanted(unit));
         let mut actions: Vec<PlacementAction> =
             unwanted.map(|unit| PlacementAction::Forget { unit: unit.clone() }).collect();
-        for unit in
-            changed.filter(|unit| is_wanted(unit) && !self.placed.contains_key(*unit)).collect::<Vec<_>>()
-        {
-            let accepts_units = |id: &MachineId| {
-                cluster
-                    .machines
-                    .get(id)
-                    .is_some_and(|machine| constraints::unschedulable_reason(machine).is_none())
-            };
-            let (load, id) = self.machines_by_load.iter().find(|(_, id)| accepts_units(id))?.clone();
+        let mut unplaced: Vec<_> = changed
+            .filter(|unit| is_wanted(unit) && !self.placed.contains_key(*unit))
+            .map(|unit| (unit, &cluster.units[unit].options.resources))
+            .collect();
+        unplaced.sort_by_key(|(_, resources)| Reverse(resources.priority));
+        for (unit, resources) in unplaced {
+            let (load, id) = self.least_loaded_machine(cluster, resources)?.clone();
+            if !resources.claim.is_zero() {
+                if self.has_pending_claim {
+                    return None;
+                }
+                self.set_claims(unit, vec![(id.clone(), resources.claim)]);
+            }
             self.record_placement(unit, &id);
             let reason = format!("least loaded ({load})");
             actions.push(PlacementAction::Place { unit: unit.clone(), machine: id, reason });
         }
         Some(actions)
+    }
+
+    /// Returns the machine that the full planner would choose for a unit without constraints, and the machine's load.
+    fn least_loaded_machine(
+        &self,
+        cluster: &ClusterState,
+        resources: &ResourceOptions,
+    ) -> Option<&(usize, MachineId)> {
+        let mut machines = self.machines_by_load.iter().filter(|(_, id)| {
+            cluster
+                .machines
+                .get(id)
+                .is_some_and(|machine| constraints::unschedulable_reason(machine).is_none())
+        });
+        if resources.claim.is_zero() {
+            return machines.next();
+        }
+        let has_room =
+            |id: &MachineId| self.free.get(id).is_some_and(|free| free.has_room_for(&resources.claim));
+        let with_room = machines.clone().find(|(_, id)| has_room(id));
+        with_room
+            .or_else(|| machines.clone().find(|(_, id)| !self.free.contains_key(id)))
+            .or_else(|| machines.next().filter(|_| !resources.enforced))
+    }
+
+    /// Replaces the claims of a unit. Returns whether they have changed.
+    fn set_claims(&mut self, unit: &UnitName, claims: Vec<(MachineId, ResourceAmounts)>) -> bool {
+        let (previous, none) = (self.claims.remove(unit).unwrap_or_default(), ResourceAmounts::default());
+        let released = previous.iter().map(|(id, claim)| (id, claim, &none));
+        for (id, old, new) in released.chain(claims.iter().map(|(id, claim)| (id, &none, claim))) {
+            if let Some(free) = self.free.get_mut(id) {
+                free.replace_claim(old, new);
+            }
+        }
+        let has_changed = previous != claims;
+        if !claims.is_empty() {
+            self.claims.insert(unit.clone(), claims);
+        }
+        has_changed
     }
 
     /// Returns whether the changed `unit` can be planned without examining other units. Returns false if the change may
@@ -149,7 +226,11 @@ impl IncrementalPlanner {
                 .is_some_and(|machine| constraints::eviction_reason(machine).is_none()),
             None => placement.is_none() && !cluster.running.contains_key(unit),
         };
-        let needs_full_plan = cluster.unreadable_units.contains(unit)
+        let is_resized = placement
+            .zip(cluster.units.get(unit))
+            .is_some_and(|(placement, record)| placement.claim != record.options.resources.claim);
+        let needs_full_plan = is_resized
+            || cluster.unreadable_units.contains(unit)
             || cluster.finished.contains_key(unit)
             || cluster.failed.contains_key(unit)
             || cluster.refused.contains_key(unit)

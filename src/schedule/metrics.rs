@@ -119,6 +119,8 @@ fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static st
         PlacementAction::Place { unit, .. } => unit,
         PlacementAction::Retry { .. } => return "failure",
         PlacementAction::Wait { .. } => return "no_room",
+        PlacementAction::Preempt { .. } => return "preempted",
+        PlacementAction::Resize { .. } => return "resized",
         PlacementAction::Finish { .. } => return "finished",
         PlacementAction::Forget { .. } => return "unwanted",
         PlacementAction::Update { .. } => return "update",

@@ -12,6 +12,7 @@ pub mod balance;
 pub mod budget;
 mod budget_updates;
 pub mod changed_units;
+pub mod claims;
 pub mod cluster;
 mod cluster_cache;
 pub mod constraints;
@@ -19,6 +20,7 @@ pub mod engine;
 mod explain;
 mod finished;
 pub mod first_seen;
+mod forecast;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod incremental;
@@ -39,6 +41,7 @@ mod writer;
 
 pub use cluster::{ClusterState, MachineState};
 pub use engine::Scheduler;
+pub use forecast::forecast;
 pub use metrics::SchedulerMetrics;
 pub use mirrors::UnitMirrors;
 pub use plan::{PlacementAction, plan};

@@ -8,8 +8,8 @@ use super::cluster::ClusterState;
 use super::finished::is_setup_job;
 use super::plan::PlacementAction;
 use super::{jobs, updates};
-use crate::ids::UnitName;
-use crate::model::unit::{PlacedVersion, PlacementRecord};
+use crate::ids::{MachineId, UnitName};
+use crate::model::unit::{PlacedVersion, PlacementRecord, Preemption};
 use crate::model::update::withdrawn_hash;
 
 /// Adds the steps of scheduled jobs to `actions`, which must not be written yet. Returns the time after which the jobs
@@ -36,7 +36,7 @@ pub(super) fn placement_record(
     let previous = |unit: &UnitName| {
         cluster.placements.get(unit).map(|previous| previous.failures.clone()).unwrap_or_default()
     };
-    let mut failures = None;
+    let (mut failures, mut preempted) = (None, None);
     let (unit, machine, reason) = match action {
         PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason),
         PlacementAction::Retry { unit, machine, reason, failures: previous } => {
@@ -44,6 +44,14 @@ pub(super) fn placement_record(
             (unit, Some(machine), reason)
         }
         PlacementAction::Wait { unit, reason } => (unit, None, reason),
+        PlacementAction::Preempt { unit, preemption, reason } => {
+            preempted = Some(preemption);
+            (unit, None, reason)
+        }
+        PlacementAction::Resize { unit, claim } => {
+            let previous = cluster.placements.get(&unit).cloned();
+            return (unit, previous.map(|previous| PlacementRecord { claim, ..previous }));
+        }
         PlacementAction::Forget { unit } => return (unit, None),
         PlacementAction::Update { unit, step } => {
             let record = updates::apply_step(cluster, &unit, step, generation, since);
@@ -71,6 +79,12 @@ pub(super) fn placement_record(
     let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(unit_generation);
     let since = since.into();
     let failures = failures.unwrap_or_else(|| previous(&unit));
+    let claim = match machine {
+        Some(_) => cluster.units.get(&unit).map(|record| record.options.resources.claim),
+        // A copy that keeps running on the previous machine still has the previous claim.
+        None => cluster.placements.get(&unit).map(|previous| previous.claim),
+    };
+    let preempted = preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref()));
     let record = PlacementRecord {
         machine,
         generation,
@@ -79,6 +93,8 @@ pub(super) fn placement_record(
         unit_generation,
         finished_generation: finished,
         failures,
+        claim: claim.unwrap_or_default(),
+        preempted,
         version: placed_version(cluster, &unit),
         job: cluster.placements.get(&unit).and_then(|previous| previous.job.clone()),
     };
@@ -92,6 +108,21 @@ fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersi
     Some(PlacedVersion { id: record.version_id()?, withdrawn: withdrawn.cloned() })
 }
 
+/// Returns the stored preemption if it still matters once the unit is placed on `machine`: the unit remains pending, or
+/// it has yet to stop on the machine that it had to leave.
+fn ongoing_preemption(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+) -> Option<Preemption> {
+    let previous = cluster.placements.get(unit)?;
+    let preemption = previous.preempted.as_ref().filter(|preemption| machine != Some(&preemption.machine))?;
+    let may_run =
+        cluster.reported_by.get(unit).is_some_and(|machines| machines.contains(&preemption.machine))
+            || cluster.assignments.get(&preemption.machine).is_some_and(|units| units.contains_key(unit));
+    (may_run || machine.is_none() && previous.machine.is_none()).then(|| preemption.clone())
+}
+
 pub(super) fn log_placement(
     unit: &UnitName,
     previous: Option<&PlacementRecord>,
@@ -103,7 +134,18 @@ pub(super) fn log_placement(
         return jobs::log_job_change(unit, previous, job);
     }
     let stays = previous.map(|it| &it.machine) == record.map(|it| &it.machine);
+    let was_placed = previous.is_some_and(|previous| previous.machine.is_some());
     match record {
+        Some(PlacementRecord { machine: None, preempted: Some(Preemption { machine, by }), .. })
+            if was_placed =>
+        {
+            tracing::info!(%unit, %machine, %by, "preempted unit");
+        }
+        Some(PlacementRecord { machine: Some(_), claim, .. })
+            if stays && previous.is_some_and(|it| it.claim != *claim) =>
+        {
+            tracing::info!(%unit, %claim, "recorded the unit's new claim");
+        }
         Some(PlacementRecord { version: Some(version), .. })
             if stays && previous.is_some_and(|it| it.version.as_ref() != Some(version)) =>
         {

@@ -1,18 +1,25 @@
 //! Plans unit placements as a pure, deterministic function of the cluster state.
 //!
 //! Valid placements are kept; units are never moved for balance. An unplaced unit goes to an eligible machine where it
-//! already runs, or else to the least loaded one, with ties broken by id. A unit that fits nowhere waits, with a
-//! recorded reason.
+//! already runs, or else to the least loaded one, with ties broken by id. Units are placed by descending priority.
+//! A unit that fits nowhere preempts others if it may, or else waits, with a recorded reason.
+
+use std::borrow::Cow;
+use std::cell::LazyCell;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::failure::FailureHistory;
+use crate::model::resources::ResourceAmounts;
+use crate::model::unit::Preemption;
 
 use super::cluster::ClusterState;
-use super::finished;
 use super::jobs::JobStep;
-use super::planner::{MachineChoice, Planner, UnplacedReasonCache, UnplacedUnits};
+use super::planner::{MachineChoice, Planner, Preemptor, UnplacedReasonCache, UnplacedUnits};
 use super::retry::{self, UnitRetry};
 use super::updates::UpdateStep;
+use super::{explain, finished};
 
 /// One change of the schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +46,10 @@ pub enum PlacementAction {
         /// Human-readable list of the unmet constraints.
         reason: String,
     },
+    /// Take a unit off its machine and stop it there, to free room for a unit of higher priority.
+    Preempt { unit: UnitName, preemption: Preemption, reason: String },
+    /// Record the changed claim of a unit that stays on its machine.
+    Resize { unit: UnitName, claim: ResourceAmounts },
     /// Record that a `oneshot` service has run to completion.
     Finish { unit: UnitName },
     /// Delete a placement that is no longer needed.
@@ -50,6 +61,10 @@ pub enum PlacementAction {
 }
 
 impl PlacementAction {
+    pub fn is_preemption(&self) -> bool {
+        matches!(self, Self::Preempt { .. })
+    }
+
     pub fn into_unit(self) -> UnitName {
         match self {
             Self::Place { unit, .. }
@@ -57,6 +72,8 @@ impl PlacementAction {
             | Self::Wait { unit, .. }
             | Self::Update { unit, .. }
             | Self::Job { unit, .. }
+            | Self::Preempt { unit, .. }
+            | Self::Resize { unit, .. }
             | Self::Finish { unit }
             | Self::Forget { unit } => unit,
         }
@@ -69,15 +86,25 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut unplaced = planner.keep_valid_placements();
     planner.add_global_units();
     unplaced.extend(planner.evict_if_global_unit_missing());
+    unplaced.extend(planner.evict_outgrown_units());
     let mut actions = plan_placement_deletions(cluster, &planner);
-    actions.extend(planner.place_units(&mut unplaced));
+    let mut preemptor = Preemptor::default();
+    actions.extend(planner.place_units(&mut unplaced, &mut preemptor));
+    if actions.iter().any(PlacementAction::is_preemption) {
+        // The next plan hands out the freed room. Until then, no unit may be reported as fitting nowhere.
+        return actions;
+    }
     // A finished unit that fits nowhere else keeps its placement.
     unplaced.retain(|unit, _| !cluster.is_finished(planner.units[*unit].name));
     let idle_globals =
         planner.global_units().into_iter().filter(|unit| planner.units[*unit].machines.is_empty());
     let mut reasons = UnplacedReasonCache::new(&planner);
     for (unit, eviction) in unplaced.into_iter().chain(idle_globals.map(|unit| (unit, None))) {
-        actions.extend(planner.plan_pending_reason(unit, reasons.unplaced_reason(unit), eviction.as_deref()));
+        let mut reason = Cow::Borrowed(reasons.unplaced_reason(unit));
+        if let Some(obstacle) = preemptor.obstacles.get(&unit) {
+            reason = format!("{reason}; cannot preempt: {obstacle}").into();
+        }
+        actions.extend(planner.plan_pending_reason(unit, &reason, eviction.as_deref()));
     }
     let retries = retry::failed_unit_retries(cluster).chain(retry::refused_unit_retries(cluster));
     actions.extend(retries.filter_map(|retry| planner.plan_retry(retry)));
@@ -86,7 +113,22 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
         planner.find_unit_by_name(unit).and_then(|unit| unit.placed_on).is_none_or(|to| to == *id)
     });
     actions.extend(unmoved.map(|(unit, _)| PlacementAction::Finish { unit: unit.clone() }));
+    let resizes = plan_resizes(&planner, &actions);
+    actions.extend(resizes);
     actions
+}
+
+/// Returns actions that record changed claims. Skips units whose placement one of `actions` already writes.
+fn plan_resizes(planner: &Planner<'_>, actions: &[PlacementAction]) -> Vec<PlacementAction> {
+    let written: LazyCell<BTreeSet<UnitName>, _> =
+        LazyCell::new(|| actions.iter().cloned().map(PlacementAction::into_unit).collect());
+    let resized = planner.units.iter().filter(|unit| {
+        unit.stored.is_some_and(|stored| stored.claim != unit.claim())
+            && unit.is_on_stored_machine()
+            && !unit.machines.is_empty()
+            && !written.contains(unit.name)
+    });
+    resized.map(|unit| PlacementAction::Resize { unit: unit.name.clone(), claim: unit.claim() }).collect()
 }
 
 /// Returns actions that delete the placement records of units that no longer need to be scheduled. Also deletes the
@@ -133,16 +175,26 @@ impl<'a> Planner<'a> {
         Some(PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures })
     }
 
-    /// Places the units that fit on a machine, and removes them from `unplaced`.
-    fn place_units(&mut self, unplaced: &mut UnplacedUnits) -> Vec<PlacementAction> {
+    /// Places the units that fit on a machine, and removes them from `unplaced`. Frees room for the others if they may
+    /// preempt.
+    fn place_units(
+        &mut self,
+        unplaced: &mut UnplacedUnits,
+        preemptor: &mut Preemptor<'a>,
+    ) -> Vec<PlacementAction> {
         let mut actions = Vec::new();
         let mut pending: Vec<usize> = unplaced.keys().copied().collect();
+        pending.sort_by_key(|unit| Reverse(self.units[*unit].priority()));
         loop {
             let before = unplaced.len();
             pending.retain(|&unit| {
                 let Some(choice) =
                     self.best_machine(unit, self.eligible_machines(unit), &self.failed_machines(unit))
                 else {
+                    if let Some((machine, victims)) = preemptor.free_room_for(self, unit) {
+                        actions.extend(victims.into_iter().map(|victim| self.preempt(victim, machine, unit)));
+                        return false;
+                    }
                     // Try the unit again in the next pass only if it has `MachineOf=`. Placing other units cannot
                     // satisfy any other rule.
                     return !self.units[unit].record.options.machine_of.is_empty();
@@ -154,6 +206,13 @@ impl<'a> Planner<'a> {
                 return actions;
             }
         }
+    }
+
+    fn preempt(&self, victim: usize, machine: usize, by: usize) -> PlacementAction {
+        let preemption =
+            Preemption { machine: self.machines.ids[machine].clone(), by: self.units[by].name.clone() };
+        let reason = explain::preemption_message(self.cluster, &preemption);
+        PlacementAction::Preempt { unit: self.units[victim].name.clone(), preemption, reason }
     }
 
     /// Places a unit. Returns no action if the stored placement already names the chosen machine.

@@ -4,6 +4,8 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
+use crate::model::resources::{Resource, ResourceAmounts, ResourceOptions};
+use crate::schedule::claims::claimed_by_machine;
 
 const UNITS: [&str; 8] = [
     "a.service",
@@ -18,9 +20,24 @@ const UNITS: [&str; 8] = [
 const MACHINES: [&str; 4] = ["m1", "m2", "m3", "m4"];
 
 prop_compose! {
-    fn some_options()(kind in 0..10, other in 0..UNITS.len(), role in 0..2usize) -> UnitOptions {
-        let role = ["x", "y"][role];
+    fn some_resources()(
+        cpu_millis in 0..3u64, memory_bytes in 0..5u64, priority in -1..3, preempt in any::<bool>(), kind in 0..6,
+    ) -> ResourceOptions {
+        let claim = ResourceAmounts { cpu_millis, memory_bytes };
         match kind {
+            0 => ResourceOptions::default(),
+            1 => ResourceOptions { claim, ..ResourceOptions::default() },
+            _ => ResourceOptions { claim, enforced: true, priority, preempt: preempt && !claim.is_zero() },
+        }
+    }
+}
+
+prop_compose! {
+    fn some_options()(
+        kind in 0..16, other in 0..UNITS.len(), role in 0..2usize, resources in some_resources(),
+    ) -> UnitOptions {
+        let role = ["x", "y"][role];
+        let options = match kind {
             0 => conflicts("web@*.service"),
             1 => conflicts(UNITS[other]),
             2 => with_role(role),
@@ -29,35 +46,46 @@ prop_compose! {
             5 => UnitOptions { machine_id: Some(MACHINES[other % MACHINES.len()].into()), ..UnitOptions::default() },
             6 => with_affinity(&[("MaxPerMachine", "1"), ("Spread", "role")]),
             7 => with_affinity(&[("Prefer", "role=x:2"), ("Avoid", "role=y")]),
+            8 => UnitOptions { global: other % 2 == 0, ..quadlet() },
             _ => UnitOptions::default(),
-        }
+        };
+        UnitOptions { resources, ..options }
     }
 }
 
 prop_compose! {
     fn some_cluster()(
-        units in prop::collection::btree_map(0..UNITS.len(), (some_options(), 0..3usize), 0..UNITS.len()),
-        present in prop::collection::btree_map(0..MACHINES.len(), (any::<bool>(), any::<bool>()), 0..=MACHINES.len()),
+        units in prop::collection::btree_map(0..UNITS.len(), (some_options(), 0..5usize), 0..UNITS.len()),
+        present in prop::collection::btree_map(0..MACHINES.len(), (any::<bool>(), prop::bool::weighted(0.3), any::<bool>(), 0..7u64), 0..=MACHINES.len()),
         schedule in prop::collection::btree_map(0..UNITS.len(), (0..=MACHINES.len(), 1..5u64), 0..UNITS.len()),
         may_declare_dead in any::<bool>(),
     ) -> ClusterState {
         let mut all = cluster(&[]);
         all.may_declare_dead = may_declare_dead;
+        all.budgets = Some(BTreeMap::new());
         for (n, (options, desired)) in units {
-            let desired = [DesiredUnitState::Inactive, DesiredUnitState::Loaded, DesiredUnitState::Launched][desired];
+            let desired = [DesiredUnitState::Inactive, DesiredUnitState::Loaded, DesiredUnitState::Launched][desired.min(2)];
             all.units.insert(unit(UNITS[n]), record(desired, options));
         }
-        for (n, (role, cordon)) in present {
+        for (n, (role, cordon, has_quadlet, memory_bytes)) in present {
             let metadata = BTreeMap::from([("role".into(), if role { "x" } else { "y" }.into())]);
             let hostname = MACHINES[n].to_string();
             let (leaving, drained) = (!role && cordon, role && cordon);
-            let rest = MachineState::default();
+            let allocatable = (memory_bytes > 0).then_some(ResourceAmounts { cpu_millis: 3, memory_bytes });
+            let rest = MachineState { has_quadlet, allocatable, ..MachineState::default() };
             let on = MachineState { hostname, metadata, cordon, leaving, drained, ..rest };
             all.machines.insert(machine(MACHINES[n]), on);
         }
         for (n, (on, generation)) in schedule {
             let mut entry = placed("m1", generation);
             entry.machine = MACHINES.get(on).map(|name| machine(name));
+            // In generation 1, the unit's whole claim is new.
+            if let Some(record) = all.units.get(&unit(UNITS[n])).filter(|_| generation > 1) {
+                entry.claim = record.options.resources.claim;
+            }
+            if generation % 2 == 1 {
+                all.reported_by.insert(unit(UNITS[n]), entry.machine.iter().cloned().collect());
+            }
             all.placements.insert(unit(UNITS[n]), entry);
         }
         all
@@ -65,7 +93,7 @@ prop_compose! {
 }
 
 /// Plans and applies until there is nothing left to do.
-fn settled(mut cluster: ClusterState) -> ClusterState {
+pub(super) fn settled(mut cluster: ClusterState) -> ClusterState {
     for round in 0..20 {
         let actions = plan(&cluster);
         if actions.is_empty() {
@@ -121,6 +149,65 @@ proptest! {
     }
 
     #[test]
+    fn no_unit_that_requires_room_is_placed_beyond_the_capacity(cluster in some_cluster()) {
+        let cluster = settled(ClusterState { reported_by: BTreeMap::new(), ..cluster });
+        let mut after = cluster.clone();
+        for (number, memory_bytes) in [3, 1, 2, 1, 2].into_iter().enumerate() {
+            let claim = ResourceAmounts { cpu_millis: number as u64 % 2, memory_bytes };
+            let resources = ResourceOptions { claim, enforced: true, ..ResourceOptions::default() };
+            after.units.insert(unit(&format!("new{number}.service")), launched(UnitOptions { resources, ..UnitOptions::default() }));
+        }
+        let after = settled(after);
+        let claimed = claimed_by_machine(&after);
+        for (unit, placement) in after.placements.iter().filter(|(unit, _)| !cluster.units.contains_key(*unit)) {
+            let claim = after.units[unit].options.resources.claim;
+            let fits = |id: &MachineId, more: ResourceAmounts| after.machines[id].allocatable.is_none_or(|capacity| {
+                let claimed = claimed.get(id).copied().unwrap_or_default();
+                Resource::ALL.into_iter().all(|it| claim.get(it) == 0 || claimed.get(it) + more.get(it) <= capacity.get(it))
+            });
+            let is_open = |id: &&MachineId| constraints::unschedulable_reason(&after.machines[*id]).is_none();
+            match &placement.machine {
+                Some(id) => prop_assert!(fits(id, ResourceAmounts::default()), "{unit} overfills {id}"),
+                None => prop_assert!(!after.machines.keys().filter(is_open).any(|id| fits(id, claim)), "{unit} fits"),
+            }
+        }
+    }
+
+    #[test]
+    fn preemption_takes_only_lower_priorities_and_each_unit_once_per_machine(
+        cluster in some_cluster(),
+        newcomers in prop::collection::vec((1..5u64, 0..4), 1..4),
+    ) {
+        let mut cluster = settled(cluster);
+        for (number, (memory_bytes, priority)) in newcomers.into_iter().enumerate() {
+            let claim = ResourceAmounts { cpu_millis: 1, memory_bytes };
+            let resources = ResourceOptions { claim, enforced: true, priority, preempt: true };
+            cluster.units.insert(unit(&format!("new{number}.service")), launched(UnitOptions { resources, ..UnitOptions::default() }));
+        }
+        let mut seen = BTreeSet::new();
+        for action in crate::schedule::forecast(&cluster) {
+            let PlacementAction::Preempt { unit, preemption, .. } = action else { continue };
+            let [victim, winner] = [&unit, &preemption.by].map(|unit| &cluster.units[unit].options);
+            prop_assert!(winner.resources.preempt && winner.resources.priority > victim.resources.priority);
+            prop_assert!(victim.resources.enforced && !victim.global, "{unit} is exempt");
+            prop_assert!(seen.insert((unit, preemption.machine)), "a unit is preempted twice");
+        }
+        settled(cluster);
+    }
+
+    #[test]
+    fn changed_capacities_move_nothing(cluster in some_cluster(), memory_bytes in 0..3u64) {
+        let mut cluster = settled(cluster);
+        for machine in cluster.machines.values_mut() {
+            machine.allocatable = Some(ResourceAmounts { cpu_millis: 1, memory_bytes });
+        }
+        for action in plan(&cluster) {
+            let (PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. }) = &action else { continue };
+            prop_assert!(cluster.placements.get(unit).is_none_or(|entry| entry.machine.is_none()), "{action:?}");
+        }
+    }
+
+    #[test]
     fn adding_a_machine_and_a_unit_moves_nothing(cluster in some_cluster()) {
         let before = settled(cluster);
         // Adding a machine and a unit moves no placed unit.
@@ -147,7 +234,7 @@ proptest! {
             match change_kind {
                 0 => drop(cluster.units.remove(&changed)),
                 1 => drop(cluster.units.insert(changed.clone(), launched(options))),
-                2 => drop(cluster.units.insert(changed.clone(), launched(UnitOptions::default()))),
+                2 => drop(cluster.units.insert(changed.clone(), launched(UnitOptions { resources: options.resources, ..UnitOptions::default() }))),
                 _ => drop(cluster.units.insert(changed.clone(), record(DesiredUnitState::Inactive, UnitOptions::default()))),
             }
             let full_plan = plan(&cluster);

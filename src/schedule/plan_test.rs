@@ -8,9 +8,12 @@ use crate::model::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, Uni
 use crate::schedule::cluster::MachineState;
 use crate::schedule::constraints;
 use crate::schedule::incremental::IncrementalPlanner;
+use crate::schedule::placement::placement_record;
 
 #[path = "plan_random_test.rs"]
 mod random;
+#[path = "plan_resources_test.rs"]
+mod resources;
 
 fn unit(name: &str) -> UnitName {
     name.parse().unwrap()
@@ -46,6 +49,10 @@ fn conflicts(pattern: &str) -> UnitOptions {
     UnitOptions { conflicts: vec![pattern.into()], ..UnitOptions::default() }
 }
 
+fn quadlet() -> UnitOptions {
+    UnitOptions { quadlet: true, ..UnitOptions::default() }
+}
+
 fn with_role(role: &str) -> UnitOptions {
     UnitOptions {
         machine_metadata: BTreeMap::from([("role".into(), vec![role.into()])]),
@@ -62,6 +69,8 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         unit_generation: 1,
         finished_generation: None,
         failures: Default::default(),
+        claim: Default::default(),
+        preempted: None,
         version: None,
         job: None,
     }
@@ -78,40 +87,10 @@ fn cluster(machines: &[&str]) -> ClusterState {
 /// Applies a plan as the engine would.
 fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
     for action in actions {
-        let mut known = Default::default();
-        let (unit, machine, reason) = match action {
-            PlacementAction::Place { unit, machine, reason } => (unit, Some(machine.clone()), reason),
-            PlacementAction::Retry { unit, machine, reason, failures } => {
-                known = failures.clone();
-                (unit, Some(machine.clone()), reason)
-            }
-            PlacementAction::Wait { unit, reason } => (unit, None, reason),
-            PlacementAction::Forget { unit } => {
-                cluster.placements.remove(unit);
-                continue;
-            }
-            PlacementAction::Update { .. } | PlacementAction::Job { .. } => {
-                panic!("plan returned {action:?}")
-            }
-            PlacementAction::Finish { unit } => {
-                let requested = cluster.units[unit].generation;
-                cluster.placements.get_mut(unit).unwrap().finished_generation = Some(requested);
-                continue;
-            }
+        match placement_record(action.clone(), cluster, index, "") {
+            (unit, Some(record)) => cluster.placements.insert(unit, record),
+            (unit, None) => cluster.placements.remove(&unit),
         };
-        let request = cluster.units[unit].generation;
-        let record = PlacementRecord {
-            machine,
-            generation: index,
-            reason: reason.clone(),
-            since: String::new(),
-            unit_generation: request,
-            finished_generation: None,
-            failures: known,
-            version: None,
-            job: None,
-        };
-        cluster.placements.insert(unit.clone(), record);
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster::ids::{MachineId, UnitName};
 use muster::model;
+use muster::model::resources::ResourceAmounts;
 use muster::model::tree::VersionedValue;
 use muster::model::unit::PlacementRecord;
 use muster::schedule::balance::next_move;
@@ -17,6 +18,9 @@ use crate::machines::{hostname, machine_id};
 use crate::progress::{begin_step, milliseconds, report};
 use crate::workload::{UNITS_PER_MACHINE, UNPLACEABLE, unit_name, unit_record};
 
+/// What each machine offers. The units of [`claim_options`] take about 85 % of its memory.
+const ALLOCATABLE: ResourceAmounts = ResourceAmounts { cpu_millis: 16_000, memory_bytes: 30 << 30 };
+
 const MAX_RUNS: usize = 9;
 /// CPU time after which a case is not repeated.
 const MAX_REPEAT_TIME: Duration = Duration::from_millis(500);
@@ -28,7 +32,8 @@ pub fn measure(size: usize) {
     report_median("from scratch", || assert_eq!(plan(&cluster).len(), cluster.units.len()));
     let actions = plan(&cluster);
     apply(&mut cluster, actions);
-    measure_one_more_unit(&cluster);
+    measure_one_more_unit("one more unit", &cluster, "");
+    measure_resources(size);
 
     let mut shrunk = cluster.clone();
     shrunk.machines.retain(|id, _| *id >= machine_id(size.div_ceil(10)));
@@ -50,6 +55,34 @@ pub fn measure(size: usize) {
     report_median("rebalance an even cluster", || assert!(next_move(&cluster).is_none()));
 }
 
+/// Returns resource options that vary with `number`: 16 CPU claims, 1,000 memory claims and 5 priorities.
+fn claim_options(number: usize) -> String {
+    let (millis, mebibytes) = (100 * (1 + number % 16), 100 + 5 * (number * 7919 % 1000));
+    format!("[X-Muster]\nCPU={millis}m\nMemory={mebibytes}M\nPriority={}\n", number % 5)
+}
+
+fn measure_resources(size: usize) {
+    let budgets = Some(BTreeMap::new());
+    let mut cluster = ClusterState { may_declare_dead: true, budgets, ..ClusterState::default() };
+    add_machines(&mut cluster, size);
+    for number in 0..size * UNITS_PER_MACHINE {
+        add_units(&mut cluster, 1, &claim_options(number));
+    }
+    report_median("with resources: from scratch", || assert_eq!(plan(&cluster).len(), cluster.units.len()));
+    let actions = plan(&cluster);
+    apply(&mut cluster, actions);
+    // A pending unit with a claim would make every further claim need a full plan.
+    cluster.units.retain(|unit, _| cluster.placements.contains_key(unit));
+    report_median("with resources: full plan without changes", || assert!(plan(&cluster).is_empty()));
+    measure_one_more_unit("with resources: one more unit", &cluster, "[X-Muster]\nCPU=100m\nMemory=100M\n");
+
+    let text = "[X-Muster]\nMemory=29G\nPriority=9\nPreempt=yes\n";
+    cluster.units.insert("db.service".parse().expect("valid unit name"), unit_record(0, text));
+    report_median("with resources: one unit that preempts", || {
+        assert!(plan(&cluster).iter().any(PlacementAction::is_preemption))
+    });
+}
+
 fn report_median(name: &'static str, mut work: impl FnMut()) {
     begin_step(name);
     let mut times = Vec::new();
@@ -66,7 +99,11 @@ fn add_machines(cluster: &mut ClusterState, count: usize) {
     for number in (cluster.machines.len()..).take(count) {
         cluster.machines.insert(
             machine_id(number),
-            MachineState { hostname: hostname(number), ..MachineState::default() },
+            MachineState {
+                hostname: hostname(number),
+                allocatable: Some(ALLOCATABLE),
+                ..MachineState::default()
+            },
         );
     }
 }
@@ -89,9 +126,12 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
             unit_generation: 1,
             finished_generation: None,
             failures: Default::default(),
+            claim: cluster.units[&unit].options.resources.claim,
+            preempted: None,
             version: None,
             job: None,
         };
+        cluster.reported_by.insert(unit.clone(), [machine.clone()].into());
         cluster.running.insert(unit.clone(), [machine].into());
         cluster.placements.insert(unit, record);
     }
@@ -107,7 +147,8 @@ fn stored_keys(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] 
     let schedule =
         cluster.placements.iter().map(|(unit, record)| (model::placement_key(unit), file(text(record))));
     let info = |id: &MachineId| {
-        let text = format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b"}}"#);
+        let resources = format!(r#"{{"cpus":16,"memory_bytes":0,"allocatable":{}}}"#, text(&ALLOCATABLE));
+        let text = format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b","resources":{resources}}}"#);
         (model::machine_info_key(id), file(text))
     };
     let state = |(unit, machines): (&UnitName, &BTreeSet<MachineId>)| {
@@ -120,7 +161,7 @@ fn stored_keys(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] 
 }
 
 /// Measures the incremental path: parsing one new unit record and placing the unit.
-fn measure_one_more_unit(cluster: &ClusterState) {
+fn measure_one_more_unit(name: &'static str, cluster: &ClusterState, options: &str) {
     let [mut units, schedule, machines] = stored_keys(cluster);
     let empty = BTreeMap::new();
     fn trees<'a>(
@@ -140,9 +181,9 @@ fn measure_one_more_unit(cluster: &ClusterState) {
     let (mut cached, mut errors) = ClusterState::read(&trees([&units, &schedule, &machines], &empty));
     cached.may_declare_dead = true;
     let mut planner = IncrementalPlanner::new(&cached).expect("no action is pending");
-    report_median("one more unit", || {
-        let unit = unit_name(units.len());
-        let value = serde_json::to_string(&unit_record(units.len(), "")).expect("encode the record");
+    report_median(name, || {
+        let unit: UnitName = format!("more@{}.service", units.len()).parse().expect("valid unit name");
+        let value = serde_json::to_string(&unit_record(units.len(), options)).expect("encode the record");
         units.insert(model::unit_record_key(&unit), VersionedValue { value, modified_index: 2 });
         cached.reread_units(
             &trees([&units, &schedule, &machines], &empty),

@@ -1,4 +1,4 @@
-//! The agent's HTTP API: fleet's API for cluster units, and this machine's journal, unit status and metrics.
+//! The agent's HTTP API: fleet's API for cluster units, and this machine's journal, unit status, resource usage and metrics.
 
 mod certificate_check;
 mod clients;
@@ -11,11 +11,11 @@ pub use server::AgentApiServer;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio_util::bytes::Bytes;
 
-use crate::agent::AgentMetrics;
+use crate::agent::{AgentMetrics, facts};
 use crate::client::{Client, ClientError};
 use crate::config::ClientSettings;
 use crate::serve::{self, HttpBody, HttpServer};
@@ -69,6 +69,9 @@ impl AgentApi {
                 if let Some(metrics) = api.metrics.as_ref().filter(|_| request.uri().path() == "/metrics") {
                     return api.metrics_response(metrics, &request).await.map(HttpBody::from);
                 }
+                if request.method() == Method::GET && request.uri().path() == "/muster/v1/usage" {
+                    return api.usage_response(&request).await.map(HttpBody::from);
+                }
                 match journal::handle_request(&api, &request).await {
                     Some(response) => response,
                     None => api.handle_fleet_request(&request).await.map(HttpBody::from),
@@ -78,15 +81,27 @@ impl AgentApi {
         match never.await {}
     }
 
+    /// Returns an error response if the caller's certificate is known to be invalid. An unreachable store is no error.
+    async fn reject_invalid_certificate(&self, request: &Request<Bytes>) -> Option<Response<String>> {
+        let outcome = self.clients.certificate_checker.verify(clients::client_certificate(request)?).await;
+        outcome.err().filter(|api_error| api_error.status == StatusCode::FORBIDDEN).map(|it| it.response())
+    }
+
+    /// Serves the CPU and memory that this machine uses now, to the same callers as `/metrics`.
+    async fn usage_response(&self, request: &Request<Bytes>) -> Response<String> {
+        if let Some(rejection) = self.reject_invalid_certificate(request).await {
+            return rejection;
+        }
+        match facts::measure_usage().await {
+            Some(usage) => serve::json_response(StatusCode::OK, &serde_json::json!(usage)),
+            None => fleet::AgentApiError::internal("cannot read /proc/stat or /proc/meminfo").response(),
+        }
+    }
+
     /// Serves `/metrics`, even while the store is unreachable.
     async fn metrics_response(&self, metrics: &AgentMetrics, request: &Request<Bytes>) -> Response<String> {
-        if let Some(certificate) = clients::client_certificate(request) {
-            let outcome = self.clients.certificate_checker.verify(certificate).await;
-            if let Err(api_error) = outcome
-                && api_error.status == StatusCode::FORBIDDEN
-            {
-                return api_error.response();
-            }
+        if let Some(rejection) = self.reject_invalid_certificate(request).await {
+            return rejection;
         }
         match metrics.encode_text() {
             Ok(text) => serve::text_response(StatusCode::OK, text),

@@ -29,7 +29,7 @@ use crate::model::{self, RecordTime};
 use crate::repeats::LogThrottle;
 use crate::schedule::StoreReachability;
 
-use super::facts;
+use super::facts::{self, PodmanProbe};
 use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
 use tracked_client::ReachabilityClient;
@@ -43,6 +43,7 @@ pub type UnitStates = BTreeMap<UnitName, UnitState>;
 pub struct MachinePresence {
     store: ReachabilityClient,
     info: MachineInfo,
+    podman: PodmanProbe,
     ttl: Duration,
     states: watch::Receiver<UnitStates>,
     /// Channel that tells other tasks about this machine's registration. It holds `None` while the machine is
@@ -70,7 +71,8 @@ impl MachinePresence {
         states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        Self { store: ReachabilityClient { client, reachability, epoch }, info, ttl, states, registered }
+        let store = ReachabilityClient { client, reachability, epoch };
+        Self { store, info, podman: PodmanProbe::default(), ttl, states, registered }
     }
 
     /// Keeps this machine registered in the store until `stop` is cancelled. Then records that the agent has stopped,
@@ -172,6 +174,7 @@ impl MachinePresence {
                 () = wait_for_change(&mut states) => {}
                 () = wait_for_change(&mut expiry) => {
                     self.info.addresses = facts::routable_addresses();
+                    self.info.podman = self.podman.version().await;
                     info_watch.get_or_insert_with(|| self.store.client.watch(&info_key, false, None));
                 }
                 event = watched => if let Err(error) = event {
@@ -187,6 +190,8 @@ impl MachinePresence {
     /// Registers this machine by creating its directory in the store. If the directory already exists and no other
     /// machine owns it, reuses the directory.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
+        // The first record must have the version, or the scheduler would move this machine's containers away.
+        self.info.podman = self.podman.version().await;
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         let outage_log = LogThrottle::log_once_until_reset();
         loop {

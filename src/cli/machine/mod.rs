@@ -1,9 +1,11 @@
 //! `muster machine`.
 
 mod remove;
+mod resources;
 mod set;
 mod show;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -14,8 +16,12 @@ use crate::cli::terminal::table;
 use crate::cli::unit::{ClusterView, DryRunArgs};
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
+use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::machine::{self, MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::resources::ResourceAmounts;
+
+use resources::{MachineUsage, claimed_amounts, fetch_usage, format_amounts};
 
 /// Text in the NOTE column of `muster machine ls` for an offline machine. [`needs_attention`] searches rows for this
 /// text.
@@ -34,6 +40,9 @@ pub struct Args {
 #[derive(Subcommand, Debug)]
 enum MachineSubcommand {
     /// List the cluster's machines, including absent ones
+    ///
+    /// `-o wide` adds the CPUs and memory that units may claim (CAPACITY), that they have claimed, and that the whole
+    /// machine uses now.
     #[command(visible_alias = "list")]
     Ls,
     /// Show details of machines and their units
@@ -100,11 +109,12 @@ async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(Mach
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?)?;
+    let settings = context.client_settings()?;
+    let client = Client::new(&settings)?;
     match args.command {
-        MachineSubcommand::Ls => block_on(list_machines(&client, context.output)),
+        MachineSubcommand::Ls => block_on(list_machines(&client, &settings, context.output)),
         MachineSubcommand::Status(names) => {
-            block_on(show::print_machine_status(&client, &names.machines, context.output))
+            block_on(show::print_machine_status(&client, &settings, &names.machines, context.output))
         }
         MachineSubcommand::Cordon(names) => block_on(set::set_cordon(&client, &names.machines, true)),
         MachineSubcommand::Uncordon(names) => block_on(set::set_cordon(&client, &names.machines, false)),
@@ -121,7 +131,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
 }
 
-async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
+async fn list_machines(client: &Client, settings: &ClientSettings, format: Format) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
     match format {
         Format::Json => {
@@ -141,11 +151,30 @@ async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
                 "MEMORY",
                 "VERSION",
                 "BOOT",
+                "CAPACITY",
+                "CLAIMED",
+                "USED",
             ];
-            out!("{}", table::render_untruncated(&header, &machine_rows(&view, true)));
+            let usage = fetch_usage(settings, &view, view.machines.keys()).await;
+            out!("{}", table::render_untruncated(&header, &wide_rows(&view, &usage)));
         }
     }
     Ok(())
+}
+
+/// Returns the rows of `muster machine ls -o wide`.
+fn wide_rows(view: &ClusterView, usage: &MachineUsage) -> Vec<Vec<String>> {
+    let claimed = claimed_amounts(view);
+    let mut rows = machine_rows(view, true);
+    for row in &mut rows {
+        // The first cell has the full machine ID.
+        let Some(info) = row[0].parse::<MachineId>().ok().and_then(|id| view.machines.get(&id)) else {
+            continue;
+        };
+        let used = usage.get(&info.id).and_then(|usage| usage.as_ref().ok());
+        row.extend([info.resources.allocatable.as_ref(), claimed.get(&info.id), used].map(format_amounts));
+    }
+    rows
 }
 
 pub(super) const COLUMNS: [&str; 7] =
@@ -165,7 +194,8 @@ pub(super) fn needs_attention(row: &[String]) -> bool {
 }
 
 pub(super) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
-    let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info));
+    let claimed = claimed_amounts(view);
+    let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info, &claimed));
     present.chain(view.absent_machines.keys().map(|id| absent_machine_json(view, id))).collect()
 }
 
@@ -268,13 +298,19 @@ fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
     view.active_unit_counts.get(id).copied().unwrap_or(0)
 }
 
-fn present_machine_json(view: &ClusterView, id: &MachineId, info: &MachineInfo) -> serde_json::Value {
+fn present_machine_json(
+    view: &ClusterView,
+    id: &MachineId,
+    info: &MachineInfo,
+    claimed: &BTreeMap<MachineId, ResourceAmounts>,
+) -> serde_json::Value {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let mut document = json!(info);
     document["present"] = json!(true);
     document["metadata"] = json!(machine::effective_metadata(info, &settings));
     document["settings"] = json!(settings);
     document["units"] = json!(active_unit_count(view, id));
+    document["claimed"] = json!(claimed.get(id));
     document["refused"] = json!(machines_with_duplicate_id(view, id));
     document
 }
@@ -297,6 +333,22 @@ mod tests {
             "m2 at 10.0.0.2 (boot two) has the same machine-id and was refused at 2026-01-31T12:00:00Z\n"
         ));
         assert_eq!(machines_to_json(&view)[0]["refused"][0]["boot_id"], "two");
+    }
+
+    #[test]
+    fn a_machine_of_an_older_release_shows_claims_but_no_capacity() {
+        let info =
+            r#"{"id":"abcd","hostname":"m1","boot_id":"b","resources":{"cpus":2,"memory_bytes":1024}}"#;
+        let options = r#"{"global":true,"resources":{"claim":{"cpu_millis":250}}}"#;
+        let unit = format!(
+            r#"{{"a.service":{{"hash":"h","options":{options},"desired":"launched","generation":1}}}}"#
+        );
+        let view = ClusterView {
+            machines: serde_json::from_str(&format!("{{\"abcd\":{info}}}")).unwrap(),
+            units: serde_json::from_str(&unit).unwrap(),
+            ..ClusterView::default()
+        };
+        assert_eq!(wide_rows(&view, &MachineUsage::new())[0][11..], ["unknown", "0.25 CPU, 0", "unknown"]);
     }
 
     #[test]

@@ -1,5 +1,10 @@
 //! `muster machine status`.
 
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
+use super::resources::{MachineUsage, claimed_amounts, fetch_usage, format_amounts};
 use super::{
     absent_machine_json, format_duplicate_id_note, machines_with_duplicate_id, present_machine_json,
     resolve_machines,
@@ -8,33 +13,49 @@ use crate::cli::terminal::say::strip_controls;
 use crate::cli::unit::{ClusterView, table, unit_rows};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
+use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::machine;
+use crate::model::resources::ResourceAmounts;
 
 pub(super) async fn print_machine_status(
     client: &Client,
+    settings: &ClientSettings,
     names: &[String],
     format: Format,
 ) -> Result<(), Failure> {
     let machines = resolve_machines(client, names).await?;
     let view = ClusterView::load(client).await?;
+    let claimed = claimed_amounts(&view);
+    let usage = fetch_usage(settings, &view, machines.iter().map(|(id, _)| id)).await;
     if format == Format::Json {
         let all: Vec<_> = machines
             .iter()
             .map(|(id, _)| match view.machines.get(id) {
-                Some(info) => present_machine_json(&view, id, info),
+                Some(info) => {
+                    let mut document = present_machine_json(&view, id, info, &claimed);
+                    document["used"] = json!(usage.get(id).and_then(|usage| usage.as_ref().ok()));
+                    document
+                }
                 None => absent_machine_json(&view, id),
             })
             .collect();
         jsonln!(serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
-    let blocks: Vec<String> = machines.iter().map(|(id, name)| format_status(&view, id, name)).collect();
+    let blocks: Vec<String> =
+        machines.iter().map(|(id, name)| format_status(&view, id, name, &claimed, &usage)).collect();
     out!("{}", blocks.join("\n"));
     Ok(())
 }
 
-fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
+fn format_status(
+    view: &ClusterView,
+    id: &MachineId,
+    name: &str,
+    claimed: &BTreeMap<MachineId, ResourceAmounts>,
+    usage: &MachineUsage,
+) -> String {
     let mut lines = vec![name.to_string()];
     let mut add_line =
         |label: &str, text: String| lines.push(format!("  {label:<11}{}", strip_controls(&text)));
@@ -65,6 +86,20 @@ fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
             }
             let (cpus, memory) = (info.resources.cpus, info.resources.memory_bytes >> 20);
             add_line("Resources:", format!(" {cpus} CPUs, {memory} MiB"));
+            let capacity = info.resources.allocatable.as_ref();
+            let is_overcommitted =
+                claimed.get(id).zip(capacity).is_some_and(|(claimed, all)| claimed.exceeds(all));
+            let note = if is_overcommitted { " (more than the capacity)" } else { "" };
+            add_line("Capacity:", format!(" {}", format_amounts(capacity)));
+            add_line("Claimed:", format!(" {}{note}", format_amounts(claimed.get(id))));
+            match usage.get(id) {
+                Some(Ok(used)) => add_line("Used:", format!(" {used}")),
+                Some(Err(error)) => add_line("Used:", format!(" unknown: {error}")),
+                None => {}
+            }
+            if let Some(version) = &info.podman {
+                add_line("Podman:", format!(" {version}"));
+            }
             add_line("Muster:", format!(" {}", info.version));
             add_line("Boot:", format!(" {}", info.boot_id));
         }

@@ -117,6 +117,7 @@ fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec<(St
         {
             placement.machine = Some(machine.clone());
             cluster.running.insert(unit.clone(), [machine.clone()].into());
+            cluster.reported_by.remove(&unit);
             moves.push((unit.to_string(), machine));
         }
     }

@@ -11,7 +11,7 @@ use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::{replicas, unitfile};
 use crate::registry;
 use crate::schedule::budget;
-use crate::schedule::{ClusterState, PlacementAction, plan};
+use crate::schedule::{ClusterState, PlacementAction, forecast};
 
 /// Exit status of a dry run that finds changes.
 const CHANGES_FOUND_EXIT_STATUS: u8 = 2;
@@ -50,14 +50,23 @@ impl PlanPreview {
                 format!("{unit}: to {} ({reason})", name(machine))
             }
             PlacementAction::Wait { unit, reason } => format!("{unit}: pending ({reason})"),
+            PlacementAction::Preempt { unit, reason, .. } => format!("{unit}: stopped ({reason})"),
+            PlacementAction::Resize { unit, claim } => format!("{unit}: now claims {claim}"),
             PlacementAction::Forget { unit } => format!("{unit}: placement removed"),
             PlacementAction::Finish { unit } => format!("{unit}: finished"),
             PlacementAction::Update { unit, step } => format!("{unit}: {step}"),
             PlacementAction::Job { unit, step } => format!("{unit}: {step}"),
         };
+        // A preempted unit that has to wait is an intended result.
+        let is_preempted = |unit: &UnitName| {
+            actions
+                .iter()
+                .any(|action| matches!(action, PlacementAction::Preempt { unit: other, .. } if other == unit))
+        };
+        let is_unplaceable = |action: &PlacementAction| matches!(action, PlacementAction::Wait { unit, .. } if !is_preempted(unit));
         Self {
             lines: actions.iter().map(line).collect(),
-            has_unplaceable_unit: actions.iter().any(|action| matches!(action, PlacementAction::Wait { .. })),
+            has_unplaceable_unit: actions.iter().any(is_unplaceable),
         }
     }
 
@@ -193,7 +202,7 @@ impl DryRunArgs {
 
 /// Loads the cluster state that the scheduler plans with.
 pub(super) async fn load_cluster(client: &Client) -> Result<ClusterState, Failure> {
-    let cluster = budget::read_cluster(client).await?;
+    let cluster = budget::read_cluster_for_forecast(client).await?;
     Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 
@@ -203,10 +212,10 @@ fn actions_caused_by_change(
     cluster: &ClusterState,
     change: impl FnOnce(&mut ClusterState),
 ) -> Vec<PlacementAction> {
-    let baseline = plan(cluster);
+    let baseline = forecast(cluster);
     let mut cluster = cluster.clone();
     change(&mut cluster);
-    plan(&cluster).into_iter().filter(|action| !baseline.contains(action)).collect()
+    forecast(&cluster).into_iter().filter(|action| !baseline.contains(action)).collect()
 }
 
 /// Describes what `muster unit start` would do to each unit in `arguments`, without changing anything.

@@ -405,8 +405,8 @@ impl<'a> ActiveScheduler<'a> {
         }
     }
 
-    /// Adds three facts to `cluster`: how long each machine's lease key has been missing, how old each unit failure is,
-    /// and which machines hold reboot locks. Returns false if the lease keys have not loaded yet.
+    /// Adds to `cluster` how long each machine's lease key has been missing, how old each unit failure is, which machines
+    /// hold reboot locks, and the budgets. Returns false if the lease keys have not loaded yet.
     fn add_ages_and_lock_holders(&mut self, cluster: &mut ClusterState) -> bool {
         for (unit, message) in &self.cache.record_errors {
             if !self.logged_unreadable_units.contains(unit) {
@@ -424,6 +424,7 @@ impl<'a> ActiveScheduler<'a> {
             cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.age = age);
         }
         cluster.reboot_lock_holders = self.mirrors.reboot_lock_holders();
+        cluster.budgets = self.mirrors.budgets.read(super::budget::parse_budgets).flatten();
         true
     }
 }

@@ -19,6 +19,7 @@ pub struct MachineIndex<'a> {
     pub schedulable: MachineSet,
     /// Machines that accept no new units, by reason.
     pub unschedulable: BTreeMap<UnmetConstraint, MachineSet>,
+    pub with_quadlet: MachineSet,
     by_metadata: BTreeMap<&'a str, MachinesByMetadataValue<'a>>,
     by_short_hostname: BTreeMap<String, Vec<usize>>,
 }
@@ -37,6 +38,9 @@ impl<'a> MachineIndex<'a> {
             index.ids.push(id);
             index.states.push(machine);
             index.all.insert(number);
+            if machine.has_quadlet {
+                index.with_quadlet.insert(number);
+            }
             match constraints::unschedulable_reason(machine) {
                 Some(reason) => index.unschedulable.entry(reason).or_default().insert(number),
                 None => index.schedulable.insert(number),

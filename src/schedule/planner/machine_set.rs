@@ -25,6 +25,12 @@ impl MachineSet {
         self.0[machine / WORD_BITS] |= 1 << (machine % WORD_BITS);
     }
 
+    pub fn remove(&mut self, machine: usize) {
+        if let Some(word) = self.0.get_mut(machine / WORD_BITS) {
+            *word &= !(1 << (machine % WORD_BITS));
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
     }

@@ -6,17 +6,22 @@
 //! - `machine_index` and `patterns` index the inputs, which are constant during a plan.
 //! - `state` holds the tentative placements and the counts derived from them.
 //! - `rules` finds the eligible machines, `ranking` chooses one, and `reasons` explains why there is none.
+//! - `room_index` and `room` compare claims with free CPU and memory, and `preemption` frees room.
 
 mod machine_index;
 mod machine_set;
 mod patterns;
+mod preemption;
 mod ranking;
 mod reasons;
+mod room;
+mod room_index;
 mod rules;
 mod state;
 #[cfg(test)]
 mod work_test;
 
+pub(super) use preemption::Preemptor;
 pub(super) use ranking::MachineChoice;
 pub(super) use reasons::UnplacedReasonCache;
 pub(super) use rules::UnplacedUnits;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::machine_set::{MachineCounts, MachineSet};
 use super::state::Planner;
+use crate::model::resources::Resource;
 
 pub struct MachineChoice {
     pub machine: usize,
@@ -30,9 +31,11 @@ impl Planner<'_> {
     ///
     /// 1. already runs the unit,
     /// 2. is not in `failed`,
-    /// 3. spreads the instances best according to `Spread=`,
-    /// 4. has the lowest load,
-    /// 5. has the lowest id.
+    /// 3. announces its capacity, if the unit requires room,
+    /// 4. spreads the instances best according to `Spread=`,
+    /// 5. has room for a claim that is not enforced, or else is not known to be full,
+    /// 6. has the lowest load,
+    /// 7. has the lowest id.
     pub fn best_machine(
         &self,
         unit: usize,
@@ -45,10 +48,18 @@ impl Planner<'_> {
         let prefer = |preferred: MachineSet, all| if preferred.is_empty() { all } else { preferred };
         let candidates = prefer(candidates.intersection(&running), candidates);
         let mut candidates = prefer(candidates.difference(failed), candidates);
+        let resources = &planned.record.options.resources;
+        if resources.requires_room() {
+            candidates = prefer(candidates.intersection(&self.room.known), candidates);
+        }
         let narrow = |key: &String| {
             self.spread_counts(unit, key).map_or(0, |counts| counts.retain_lowest(&mut candidates))
         };
         let spread_counts = planned.record.options.affinity.spread_keys.iter().map(narrow).collect();
+        if !resources.enforced && !resources.claim.is_zero() {
+            let with_room = candidates.intersection(&self.machines_with_room(unit));
+            candidates = prefer(with_room, prefer(candidates.difference(&self.room.known), candidates));
+        }
         let least_loaded = |(penalty, mut machines): (i64, MachineSet)| {
             Some((self.loads.retain_lowest(&mut machines) as i64 + penalty, machines.first()?))
         };
@@ -58,13 +69,20 @@ impl Planner<'_> {
     }
 
     /// Returns the least loaded machine in `targets` to which `unit` can move from its current machine `from`. The new
-    /// machine must be at least as good as `from` under the unit's `Spread=`, `Prefer=` and `Avoid=` options.
+    /// machine must be at least as good as `from` under the unit's `Spread=`, `Prefer=` and `Avoid=` options. If `from`
+    /// has room for the unit's claim, the new machine must be known to have room too.
     pub fn rebalance_target(&mut self, unit: usize, from: usize, targets: &MachineSet) -> Option<usize> {
+        let claim = self.units[unit].claim();
+        let fits_now = self.room.free[from]
+            .is_some_and(|free| Resource::ALL.into_iter().all(|it| claim.get(it) == 0 || free.get(it) >= 0));
         self.remove_unit(unit);
         let affinity = &self.units[unit].record.options.affinity;
         // `tied` has the machines that equal `from` in all criteria so far.
         let mut tied = self.eligible_machines(unit).intersection(targets);
         tied.remove_all(&self.failed_machines(unit));
+        if fits_now && !claim.is_zero() {
+            tied = tied.intersection(&self.machines_with_room(unit));
+        }
         let mut acceptable = MachineSet::default();
         for counts in affinity.spread_keys.iter().filter_map(|key| self.spread_counts(unit, key)) {
             let current = counts.get(from);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::machine_set::MachineSet;
 use super::state::Planner;
 use crate::ids::{MachineId, UnitName};
+use crate::model::resources::Resource;
 use crate::model::unit::DesiredUnitState;
 use crate::schedule::constraints::{self, UnmetConstraint};
 use crate::schedule::{explain, finished};
@@ -17,10 +18,13 @@ pub type UnplacedUnits = BTreeMap<usize, Option<String>>;
 pub(super) enum PlacementRule<'a> {
     MachineId(&'a str),
     Metadata(&'a str, &'a [String]),
+    Quadlet,
     Conflicts,
     MaxPerMachine(u32),
     MachineOf(&'a UnitName),
     Replaces,
+    /// The machine must have this amount free.
+    Room(Resource, u64),
 }
 
 /// Result of applying a unit's rules to a set of machines.
@@ -66,10 +70,13 @@ impl<'a> Planner<'a> {
         let cluster = self.cluster;
         let (mut placed, mut unplaced) = (Vec::new(), UnplacedUnits::new());
         for (unit, planned) in self.units.iter().enumerate().filter(|(_, unit)| !unit.record.options.global) {
-            let record = cluster.placements.get(planned.name);
+            let record = planned.stored;
             match record.and_then(|record| Some((record.generation, unit, record.machine.as_ref()?))) {
                 Some(placement) => placed.push(placement),
-                None => drop(unplaced.insert(unit, None)),
+                None => {
+                    let preemption = record.and_then(|record| record.preempted.as_ref());
+                    unplaced.insert(unit, preemption.map(|it| explain::preemption_message(cluster, it)));
+                }
             }
         }
         placed.sort();
@@ -153,6 +160,9 @@ impl<'a> Planner<'a> {
         for (key, values) in &options.machine_metadata {
             outcome.require(PlacementRule::Metadata(key, values), &self.machines.with_metadata(key, values));
         }
+        if options.quadlet {
+            outcome.require(PlacementRule::Quadlet, &self.machines.with_quadlet);
+        }
         let mut conflicting = self.conflicts.machines_with_pattern_for(unit);
         conflicting.insert_all(&self.conflicts.machines_with_match_for(unit));
         outcome.exclude(PlacementRule::Conflicts, &conflicting);
@@ -198,6 +208,13 @@ impl<'a> Planner<'a> {
             &mutual.iter().filter(|machine| self.replacing_unit_index(unit, *machine).is_none()).collect(),
         );
         outcome.exclude(PlacementRule::Replaces, &replaced);
+        // A placed unit stays on a full machine; `evict_outgrown_units` handles a claim that has grown.
+        if kind == PlacementKind::New && options.resources.requires_room() {
+            for resource in Resource::ALL {
+                let rule = PlacementRule::Room(resource, options.resources.claim.get(resource));
+                outcome.exclude(rule, &self.machines_lacking(unit, resource));
+            }
+        }
         outcome
     }
 
@@ -227,6 +244,7 @@ impl<'a> Planner<'a> {
         Some(match rule {
             PlacementRule::MachineId(name) => UnmetConstraint::OtherMachine { wanted: name.into() },
             PlacementRule::Metadata(key, values) => constraints::missing_metadata_reason(key, values),
+            PlacementRule::Quadlet => UnmetConstraint::MissingQuadlet,
             PlacementRule::Conflicts => {
                 let other = self.units_by_machine[machine]
                     .iter()
@@ -241,6 +259,9 @@ impl<'a> Planner<'a> {
                 let placed =
                     target.is_some_and(|target| target.placed_on.is_some() || !target.machines.is_empty());
                 UnmetConstraint::MissingUnit { unit: name.clone(), placed }
+            }
+            PlacementRule::Room(resource, needed) => {
+                self.lack_of_room(resource, needed, &MachineSet::from_iter([machine]))?
             }
             PlacementRule::Replaces => UnmetConstraint::ReplacedBy {
                 unit: self.units[self.replacing_unit_index(unit, machine)?].name.clone(),

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::machine_index::MachineIndex;
 use super::machine_set::{CountChange, MachineCounts, MachineSet};
 use super::patterns::PatternIndex;
+use super::room_index::RoomIndex;
 use crate::ids::{MachineId, UnitName};
-use crate::model::unit::UnitRecord;
+use crate::model::resources::ResourceAmounts;
+use crate::model::unit::{PlacementRecord, UnitRecord};
+use crate::schedule::claims;
 use crate::schedule::cluster::ClusterState;
 
 /// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
@@ -18,6 +21,7 @@ pub struct Planner<'a> {
     pub units: Vec<PlannedUnit<'a>>,
     /// Number of units on each machine.
     pub loads: MachineCounts,
+    pub(super) room: RoomIndex,
     /// The units on each machine.
     pub(super) units_by_machine: Vec<BTreeSet<usize>>,
     /// The units with `Replaces=` on each machine.
@@ -30,12 +34,37 @@ pub struct Planner<'a> {
 pub struct PlannedUnit<'a> {
     pub name: &'a UnitName,
     pub record: &'a UnitRecord,
+    /// The unit's placement before this plan. It is `None` for a global unit.
+    pub stored: Option<&'a PlacementRecord>,
     /// The machine on which the unit is placed, which may be offline. It is `None` for global and unplaced units.
     pub placed_on: Option<&'a MachineId>,
     /// The online machines on which the unit is placed. Only a global unit can have more than one.
     pub machines: MachineSet,
     /// Index of the unit's template in `Planner::templates`, or `None` if the unit is not an instance of a template.
     template_index: Option<usize>,
+    /// Machines that report a copy of the unit. Such a copy takes `copy_claim` until the unit is placed on that machine.
+    pub(super) copies: MachineSet,
+    pub(super) copy_claim: ResourceAmounts,
+}
+
+impl PlannedUnit<'_> {
+    pub fn claim(&self) -> ResourceAmounts {
+        self.record.options.resources.claim
+    }
+
+    pub fn priority(&self) -> i32 {
+        self.record.options.resources.priority
+    }
+
+    /// Returns whether the plan leaves the unit on the machine that its stored placement names.
+    pub fn is_on_stored_machine(&self) -> bool {
+        self.placed_on.is_some()
+            && self.stored.is_some_and(|stored| stored.machine.as_ref() == self.placed_on)
+    }
+
+    pub(super) fn copy_claim_on(&self, machine: usize) -> ResourceAmounts {
+        if self.copies.contains(machine) { self.copy_claim } else { ResourceAmounts::default() }
+    }
 }
 
 /// Number of instances of one template on each machine. Global instances are not counted.
@@ -53,6 +82,7 @@ impl<'a> Planner<'a> {
     /// Creates a planner in which no unit is placed.
     pub fn new(cluster: &'a ClusterState) -> Self {
         let (mut units, mut templates, mut template_numbers) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let machines = MachineIndex::new(&cluster.machines);
         for (name, record) in cluster.units_to_schedule() {
             let template = name.instance().map(|_| {
                 let number = *template_numbers.entry((name.prefix(), name.suffix())).or_insert_with(|| {
@@ -64,18 +94,31 @@ impl<'a> Planner<'a> {
                 }
                 number
             });
+            let stored = cluster.placements.get(name).filter(|_| !record.options.global);
+            let copies = stored.filter(|stored| !stored.claim.is_zero()).into_iter();
+            let copies = copies.flat_map(|stored| claims::machines_with_copy(cluster, name, stored));
             units.push(PlannedUnit {
                 name,
                 record,
+                stored,
+                copies: machines.machine_set_from_ids(copies),
+                copy_claim: stored.map(|stored| stored.claim).unwrap_or_default(),
                 placed_on: None,
                 machines: MachineSet::default(),
                 template_index: template,
             });
         }
         let names: Vec<&UnitName> = units.iter().map(|unit| unit.name).collect();
+        let mut room = RoomIndex::new(&machines.states, units.iter().map(PlannedUnit::claim));
+        for unit in &units {
+            for machine in unit.copies.iter() {
+                room.replace_claim(machine, &ResourceAmounts::default(), &unit.copy_claim);
+            }
+        }
         Self {
             cluster,
-            machines: MachineIndex::new(&cluster.machines),
+            machines,
+            room,
             loads: MachineCounts::default(),
             units_by_machine: vec![BTreeSet::new(); cluster.machines.len()],
             units_with_replaces: vec![BTreeSet::new(); cluster.machines.len()],
@@ -142,10 +185,23 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Frees the room of an unplaced unit's copies, as if they had stopped.
+    pub fn remove_copies(&mut self, unit: usize) {
+        let planned = &mut self.units[unit];
+        for machine in std::mem::take(&mut planned.copies).iter() {
+            self.room.replace_claim(machine, &planned.copy_claim, &ResourceAmounts::default());
+        }
+    }
+
     fn update_counts(&mut self, unit: usize, machine: usize, change: CountChange) {
         let single = MachineSet::from_iter([machine]);
         self.loads.update(&single, change);
         self.conflicts.update(unit, &single, change);
+        let (claim, copy_claim) = (self.units[unit].claim(), self.units[unit].copy_claim_on(machine));
+        match change {
+            CountChange::Increment => self.room.replace_claim(machine, &copy_claim, &claim),
+            CountChange::Decrement => self.room.replace_claim(machine, &claim, &copy_claim),
+        }
         let options = &self.units[unit].record.options;
         let Some(template) = self.units[unit].template_index.filter(|_| !options.global) else { return };
         let instances = &mut self.templates[template];

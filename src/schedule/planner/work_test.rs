@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::rules::EVALUATIONS;
+use crate::model::resources::ResourceAmounts;
 use crate::schedule::placement::placement_record;
 use crate::schedule::{ClusterState, MachineState, PlacementAction, balance, plan};
 
@@ -13,9 +14,10 @@ fn add_machines(cluster: &mut ClusterState, numbers: std::ops::Range<usize>) {
     for number in numbers {
         let (hostname, metadata) =
             (format!("m{number}"), [("rack".into(), format!("r{}", number % 5))].into());
+        let allocatable = Some(ResourceAmounts { cpu_millis: 4000, memory_bytes: 8 << 30 });
         cluster.machines.insert(
             hostname.parse().unwrap(),
-            MachineState { hostname, metadata, ..MachineState::default() },
+            MachineState { hostname, metadata, allocatable, ..MachineState::default() },
         );
     }
 }
@@ -75,10 +77,25 @@ fn units_with_the_same_obstacles_share_one_explanation() {
         (json!({"conflicts": ["web@*"]}), UNITS - MACHINES),
         (json!({"machine_metadata": {"rack": ["none"]}}), UNITS),
         (json!({"taste": {"max_per_machine": 2, "spread": ["rack"]}}), UNITS - 2 * MACHINES),
+        (
+            json!({"resources": {"claim": {"memory_bytes": 2_u64 << 30}, "enforced": true}}),
+            UNITS - 4 * MACHINES,
+        ),
     ] {
         let cluster = cluster(|_| options.clone());
         assert_eq!(count_waits(&within_evaluations(2 * UNITS + 1, || plan(&cluster))), waiting);
     }
+}
+
+#[test]
+fn replicas_that_cannot_preempt_search_the_machines_once() {
+    let resources = json!({"claim": {"cpu_millis": 2000}, "enforced": true, "preempt": true});
+    let cluster =
+        ClusterState { budgets: Some(Default::default()), ..cluster(|_| json!({"resources": resources})) };
+    assert_eq!(
+        count_waits(&within_evaluations(3 * UNITS + MACHINES, || plan(&cluster))),
+        UNITS - 2 * MACHINES
+    );
 }
 
 #[test]

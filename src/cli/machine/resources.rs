@@ -1,0 +1,66 @@
+//! Capacity, claims and use of machines, for `muster machine ls` and `muster machine status`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, timeout_at};
+
+use crate::cli::terminal::this_machine;
+use crate::cli::unit::ClusterView;
+use crate::client::AgentClient;
+use crate::config::ClientSettings;
+use crate::ids::MachineId;
+use crate::model::resources::ResourceAmounts;
+use crate::schedule::{ClusterState, MachineState, claims};
+
+const MAX_CONCURRENT_REQUESTS: usize = 128;
+
+/// Time within which all agents together must report their usage.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// CPU and memory in use on each machine, or the reason why that is unknown.
+pub(super) type MachineUsage = BTreeMap<MachineId, Result<ResourceAmounts, String>>;
+
+/// Returns the sum of the claims on each present machine, as the scheduler counts it.
+pub(super) fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmounts> {
+    let machines = view.machines.iter().map(|(id, info)| {
+        (id.clone(), MachineState::new(info, &view.settings.get(id).cloned().unwrap_or_default()))
+    });
+    let reported_by =
+        view.states.iter().map(|(unit, states)| (unit.clone(), states.keys().cloned().collect()));
+    let claimed = claims::claimed_by_machine(&ClusterState {
+        machines: machines.collect(),
+        units: view.units.clone(),
+        placements: view.placements.clone(),
+        reported_by: reported_by.collect(),
+        ..ClusterState::default()
+    });
+    view.machines.keys().map(|id| (id.clone(), claimed.get(id).copied().unwrap_or_default())).collect()
+}
+
+/// Asks the agents of the present machines among `ids` what their machines use now. Usage is not in the store, because
+/// an idle cluster would have to write it again and again.
+pub(super) async fn fetch_usage(
+    settings: &ClientSettings,
+    view: &ClusterView,
+    ids: impl Iterator<Item = &MachineId>,
+) -> MachineUsage {
+    let agents = AgentClient::new(settings, &view.machines, this_machine::machine_id_or_local(None).ok());
+    let deadline = Instant::now() + USAGE_TIMEOUT;
+    let request = async |id: &MachineId| {
+        let agents = agents.as_ref().map_err(ToString::to_string)?;
+        let response = agents.get(id, "usage", &[]).await?.read_to_end().await?;
+        serde_json::from_str::<ResourceAmounts>(&response).map_err(|error| error.to_string())
+    };
+    let fetch = async |id: MachineId| {
+        let usage = timeout_at(deadline, request(&id)).await;
+        (id, usage.unwrap_or_else(|_| Err("the agent did not respond in time".into())))
+    };
+    let present = ids.filter(|id| view.machines.contains_key(*id)).cloned();
+    stream::iter(present).map(fetch).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await
+}
+
+pub(super) fn format_amounts(amounts: Option<&ResourceAmounts>) -> String {
+    amounts.map_or("unknown".into(), ToString::to_string)
+}

@@ -1,0 +1,167 @@
+//! The settings `agent.reserve` and `agent.overcommit`, which decide how much of a machine units may claim.
+
+use serde::Deserialize;
+
+use super::error::ConfigError;
+use crate::model::resources::{Resource, ResourceAmounts, scale_decimal};
+
+/// Shares and factors are stored in thousandths.
+const PER_MILLE: u64 = 1000;
+const MAX_OVERCOMMIT: u64 = 100;
+const DEFAULT_CPU_RESERVE: Reserve = Reserve::PerMille(50);
+const DEFAULT_MEMORY_RESERVE: Reserve = Reserve::PerMille(100);
+
+/// An unvalidated setting with one value for all resources, or a table with the keys `cpu` and `memory`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(
+    untagged,
+    deny_unknown_fields,
+    expecting = "expected a number, a percentage or { cpu = …, memory = … }"
+)]
+pub enum PerResource {
+    All(NumberOrText),
+    Each { cpu: Option<NumberOrText>, memory: Option<NumberOrText> },
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(untagged)]
+pub enum NumberOrText {
+    Number(f64),
+    #[serde(deserialize_with = "deserialize_amount_text")]
+    Text(String),
+}
+
+/// Rejects a table in text form, so that the value of an environment variable is parsed again as TOML.
+fn deserialize_amount_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    if text.starts_with('{') { Err(serde::de::Error::custom("expected an amount")) } else { Ok(text) }
+}
+
+impl PerResource {
+    fn text(&self, resource: Resource) -> Option<String> {
+        let value = match (self, resource) {
+            (Self::All(value), _) => value,
+            (Self::Each { cpu, .. }, Resource::Cpu) => cpu.as_ref()?,
+            (Self::Each { memory, .. }, Resource::Memory) => memory.as_ref()?,
+        };
+        Some(match value {
+            NumberOrText::Number(number) => number.to_string(),
+            NumberOrText::Text(text) => text.clone(),
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Reserve {
+    Amount(u64),
+    /// A share of the machine's total.
+    PerMille(u64),
+}
+
+/// Validated `agent.reserve` and `agent.overcommit`. Both arrays are indexed by [`Resource`].
+#[derive(Clone, Debug)]
+pub struct CapacitySettings {
+    reserve: [Reserve; 2],
+    overcommit_per_mille: [u64; 2],
+}
+
+impl CapacitySettings {
+    pub(super) fn new(
+        reserve: Option<PerResource>,
+        overcommit: Option<PerResource>,
+    ) -> Result<Self, ConfigError> {
+        let mut settings = Self {
+            reserve: [DEFAULT_CPU_RESERVE, DEFAULT_MEMORY_RESERVE],
+            overcommit_per_mille: [PER_MILLE; 2],
+        };
+        for resource in Resource::ALL {
+            if let Some(given) = &reserve
+                && let Some(text) = given.text(resource)
+            {
+                settings.reserve[resource as usize] =
+                    parse_reserve(given, resource, &text).map_err(|problem| {
+                        ConfigError::for_key("agent", "reserve", format!("\"{text}\": {problem}"))
+                    })?;
+            }
+            if let Some(text) = overcommit.as_ref().and_then(|given| given.text(resource)) {
+                let factor = scale_decimal(&text, PER_MILLE)
+                    .filter(|factor| (PER_MILLE..=MAX_OVERCOMMIT * PER_MILLE).contains(factor));
+                let problem = format!("\"{text}\": expected a factor from 1 to {MAX_OVERCOMMIT}");
+                settings.overcommit_per_mille[resource as usize] =
+                    factor.ok_or_else(|| ConfigError::for_key("agent", "overcommit", problem))?;
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Returns the amounts that units may claim on a machine that has `total`.
+    pub fn allocatable(&self, total: &ResourceAmounts) -> ResourceAmounts {
+        ResourceAmounts::from_fn(|resource| {
+            let total = total.get(resource);
+            let reserved = match self.reserve[resource as usize] {
+                Reserve::Amount(amount) => amount,
+                Reserve::PerMille(share) => total.saturating_mul(share) / PER_MILLE,
+            };
+            total.saturating_sub(reserved).saturating_mul(self.overcommit_per_mille[resource as usize])
+                / PER_MILLE
+        })
+    }
+}
+
+fn parse_reserve(given: &PerResource, resource: Resource, text: &str) -> Result<Reserve, &'static str> {
+    match text.strip_suffix('%') {
+        Some(percent) => {
+            let share = scale_decimal(percent, PER_MILLE / 100).filter(|share| *share <= PER_MILLE);
+            share.map(Reserve::PerMille).ok_or("expected a percentage from 0% to 100%")
+        }
+        None if matches!(given, PerResource::All(_)) && text != "0" => {
+            Err("expected a percentage, or a table such as { cpu = 0.5, memory = \"2G\" }")
+        }
+        None => resource.parse(text).map(Reserve::Amount),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{AgentFragment, AgentSettings};
+
+    /// Returns the allocatable amounts of a machine with 4 CPUs and 10G.
+    fn allocatable(text: &str) -> Option<String> {
+        let settings = AgentSettings::try_from(toml::from_str::<AgentFragment>(text).ok()?).ok()?;
+        Some(
+            settings
+                .capacity
+                .allocatable(&ResourceAmounts { cpu_millis: 4000, memory_bytes: 10 << 30 })
+                .to_string(),
+        )
+    }
+
+    #[test]
+    fn the_reserve_is_subtracted_before_the_factor_applies() {
+        for (text, expected) in [
+            ("", "3.8 CPU, 9G"),
+            ("reserve = 0", "4 CPU, 10G"),
+            ("reserve = '50%'\novercommit = 1.5", "3 CPU, 7.5G"),
+            ("reserve = { cpu = 1, memory = '2G' }\novercommit = { cpu = 4 }", "12 CPU, 8G"),
+            ("reserve = { memory = '1T' }", "3.8 CPU, 0"),
+        ] {
+            assert_eq!(allocatable(text).as_deref(), Some(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn invalid_reserves_and_factors_are_rejected() {
+        for bad in [
+            "reserve = '2G'",
+            "reserve = '101%'",
+            "reserve = { disk = '1G' }",
+            "reserve = { cpu = -1 }",
+            "overcommit = 0.5",
+            "overcommit = 101",
+            "overcommit = nan",
+        ] {
+            assert_eq!(allocatable(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Accounting of claims: which unit takes how much room on which machine.
+//!
+//! A unit claims room on the machine where it is placed, and on each other machine that still reports a copy of it. A
+//! preempted copy claims nothing, so that the preempting unit can be placed at once. [`StartGate`] then delays that
+//! unit's start until the copy is gone.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cluster::ClusterState;
+use super::constraints::{self, UnitConstraints, UnitsOnMachine};
+use crate::ids::{MachineId, UnitName};
+use crate::model::resources::{Resource, ResourceAmounts};
+use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
+
+/// A machine's allocatable amounts minus its claims. An amount is negative if the machine is over-committed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FreeAmounts([i128; 2]);
+
+impl FreeAmounts {
+    pub fn new(allocatable: &ResourceAmounts) -> Self {
+        Self(Resource::ALL.map(|resource| allocatable.get(resource).into()))
+    }
+
+    pub fn get(&self, resource: Resource) -> i128 {
+        self.0[resource as usize]
+    }
+
+    pub fn replace_claim(&mut self, old: &ResourceAmounts, new: &ResourceAmounts) {
+        for resource in Resource::ALL {
+            self.0[resource as usize] += i128::from(old.get(resource)) - i128::from(new.get(resource));
+        }
+    }
+
+    pub fn has_room_for(&self, claim: &ResourceAmounts) -> bool {
+        Resource::ALL.into_iter().all(|it| claim.get(it) == 0 || self.get(it) >= claim.get(it).into())
+    }
+}
+
+/// Returns the machines that report a copy of the unit which has not been preempted. Each copy claims `placement.claim`.
+pub(super) fn machines_with_copy<'a>(
+    cluster: &'a ClusterState,
+    unit: &UnitName,
+    placement: &'a PlacementRecord,
+) -> impl Iterator<Item = &'a MachineId> + use<'a> {
+    let preempted = placement.preempted.as_ref().map(|preemption| &preemption.machine);
+    cluster.reported_by.get(unit).into_iter().flatten().filter(move |id| Some(*id) != preempted)
+}
+
+/// Returns the claims of a non-global unit, each with its machine.
+pub(super) fn claims_of_unit(cluster: &ClusterState, unit: &UnitName) -> Vec<(MachineId, ResourceAmounts)> {
+    let record = cluster
+        .units
+        .get(unit)
+        .filter(|record| cluster.should_schedule(unit, record) && !record.options.global);
+    let Some((record, placement)) = record.zip(cluster.placements.get(unit)) else { return Vec::new() };
+    let placed = placement.machine.iter().map(|id| (id, record.options.resources.claim));
+    let copies =
+        machines_with_copy(cluster, unit, placement).filter(|id| placement.machine.as_ref() != Some(*id));
+    let claims = placed.chain(copies.map(|id| (id, placement.claim)));
+    claims.filter(|(_, claim)| !claim.is_zero()).map(|(id, claim)| (id.clone(), claim)).collect()
+}
+
+/// Returns the sum of the claims on each machine, including those of global units. Omits machines without claims.
+pub fn claimed_by_machine(cluster: &ClusterState) -> BTreeMap<MachineId, ResourceAmounts> {
+    let claiming =
+        || cluster.units_to_schedule().filter(|(_, record)| !record.options.resources.claim.is_zero());
+    let mut claims: Vec<_> =
+        cluster.units_to_schedule().flat_map(|(unit, _)| claims_of_unit(cluster, unit)).collect();
+    if claiming().any(|(_, record)| record.options.global) {
+        claims.extend(claims_of_global_units(cluster));
+    }
+    let mut sums: BTreeMap<MachineId, ResourceAmounts> = BTreeMap::new();
+    for (id, claim) in claims {
+        let sum = sums.entry(id).or_default();
+        *sum = ResourceAmounts::from_fn(|resource| sum.get(resource).saturating_add(claim.get(resource)));
+    }
+    sums
+}
+
+fn claims_of_global_units(cluster: &ClusterState) -> Vec<(MachineId, ResourceAmounts)> {
+    let rules: Vec<_> = cluster
+        .units_to_schedule()
+        .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
+        .collect();
+    let (mut globals, mut placed) = (UnitsOnMachine::new(), BTreeMap::<_, UnitsOnMachine<'_>>::new());
+    for (unit, rules) in &rules {
+        if rules.options.global {
+            globals.insert(unit, rules);
+        } else if let Some(id) = cluster.placements.get(*unit).and_then(|record| record.machine.as_ref()) {
+            placed.entry(id).or_default().insert(unit, rules);
+        }
+    }
+    let mut claims = Vec::new();
+    for (id, machine) in &cluster.machines {
+        let here =
+            constraints::global_units_on(id, machine, &placed.remove(id).unwrap_or_default(), &globals);
+        claims.extend(here.values().map(|rules| (id.clone(), rules.options.resources.claim)));
+    }
+    claims
+}
+
+/// Returns whether the unit has been preempted on machine `id`, and must therefore stop there.
+pub(super) fn is_preempted_on(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+    let preemption = cluster.placements.get(unit).and_then(|placement| placement.preempted.as_ref());
+    preemption.is_some_and(|preemption| preemption.machine == *id)
+}
+
+/// Returns the machines that still report a preempted unit.
+pub(super) fn machines_with_preempted_copy(cluster: &ClusterState) -> BTreeSet<&MachineId> {
+    let machines = cluster.placements.iter().filter_map(|(unit, placement)| {
+        let id = &placement.preempted.as_ref()?.machine;
+        cluster.reported_by.get(unit)?.contains(id).then_some(id)
+    });
+    machines.collect()
+}
+
+/// Delays assignments that would start a unit before its room is free.
+pub(super) struct StartGate<'a> {
+    cluster: &'a ClusterState,
+    machines_with_preempted_copy: OnceCell<BTreeSet<&'a MachineId>>,
+}
+
+impl<'a> StartGate<'a> {
+    pub fn new(cluster: &'a ClusterState) -> Self {
+        Self { cluster, machines_with_preempted_copy: OnceCell::new() }
+    }
+
+    /// Returns whether the assignment `wanted` must wait. It waits if it starts a unit file that is new on the machine,
+    /// and either its claim has not been admitted or a preempted unit is still stopping there.
+    pub fn must_wait(&self, id: &MachineId, unit: &UnitName, wanted: &AssignmentRecord) -> bool {
+        let cluster = self.cluster;
+        let record = cluster.units.get(unit).filter(|record| record.options.resources.requires_room());
+        let Some(record) = record.filter(|record| !record.options.global) else { return false };
+        let Some(placement) = cluster.placements.get(unit) else { return false };
+        wanted.desired == DesiredUnitState::Launched
+            && !is_assigned(cluster, id, unit, &wanted.hash)
+            && (record.options.resources.claim.exceeds(&placement.claim)
+                || self
+                    .machines_with_preempted_copy
+                    .get_or_init(|| machines_with_preempted_copy(cluster))
+                    .contains(id))
+    }
+}
+
+/// Returns whether machine `id` has been told to load or run the unit file with this hash.
+pub(super) fn is_assigned(cluster: &ClusterState, id: &MachineId, unit: &UnitName, hash: &str) -> bool {
+    let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit)?.as_ref());
+    assigned.is_some_and(|assigned| assigned.hash == hash && assigned.desired > DesiredUnitState::Inactive)
+}

@@ -1,0 +1,217 @@
+//! Chooses the units that give way to a unit with `Preempt=yes`.
+//!
+//! A unit preempts only units of strictly lower priority, so preemptions cannot form a cycle. A plan only takes the
+//! victims off their machine. The next plan places the waiting unit like any other, and before its victims because of its
+//! priority. No write therefore depends on the success of another.
+
+use std::cell::OnceCell;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::machine_set::MachineSet;
+use super::rules::{PlacementKind, PlacementRule};
+use super::state::Planner;
+use crate::ids::UnitName;
+use crate::model::resources::{Resource, ResourceAmounts};
+use crate::model::unit::DesiredUnitState;
+use crate::schedule::budget::budget_members;
+use crate::schedule::cluster::ClusterState;
+use crate::schedule::finished;
+
+/// Maximum number of units for which one plan frees room. Each search visits the units of all full machines.
+const MAX_PREEMPTIONS_PER_PLAN: usize = 16;
+
+/// The state of all preemption searches in one plan.
+#[derive(Default)]
+pub struct Preemptor<'a> {
+    preemption_count: usize,
+    /// All victims so far. They count as unavailable in the disruption budgets.
+    victims: Vec<usize>,
+    budgets: OnceCell<Vec<BudgetAllowance<'a>>>,
+    colocated: OnceCell<BTreeSet<&'a UnitName>>,
+    /// Searches without a result, so that replicas do not repeat them. Each value explains the failure.
+    failed_searches: BTreeMap<SearchKey, String>,
+    /// For each unit that has found no victims, the reason.
+    pub obstacles: BTreeMap<usize, String>,
+}
+
+/// A unit's claim, its priority and the full machines. The last two fields are the claim and machines of its old copies.
+type SearchKey = (ResourceAmounts, i32, MachineSet, ResourceAmounts, MachineSet);
+
+struct BudgetAllowance<'a> {
+    name: &'a str,
+    /// Members whose loss counts against `remaining`.
+    available: BTreeSet<String>,
+    /// Number of further members that may become unavailable.
+    remaining: usize,
+}
+
+impl<'a> Preemptor<'a> {
+    /// Chooses a machine for an unplaced unit that fits nowhere, and returns it with the units that must leave it. The
+    /// machine takes no other unit in this plan.
+    pub fn free_room_for(&mut self, planner: &mut Planner<'a>, unit: usize) -> Option<(usize, Vec<usize>)> {
+        let planned = &planner.units[unit];
+        let options = &planned.record.options.resources;
+        let may_preempt = options.preempt
+            && planned.record.desired == DesiredUnitState::Launched
+            && self.preemption_count < MAX_PREEMPTIONS_PER_PLAN
+            && !planner.cluster.is_finished(planned.name);
+        if !may_preempt {
+            return None;
+        }
+        // Room is the last rule, so these machines meet all other rules.
+        let mut full = MachineSet::default();
+        for (rule, machines) in
+            planner.apply_rules(unit, &planner.machines.schedulable, PlacementKind::New).excluded
+        {
+            if matches!(rule, PlacementRule::Room(..)) {
+                full.insert_all(&machines);
+            }
+        }
+        full.first()?;
+        let key = (options.claim, options.priority, full, planned.copy_claim, planned.copies.clone());
+        let result = match self.failed_searches.get(&key) {
+            Some(obstacle) => Err(obstacle.clone()),
+            None => self.search(planner, unit, &key.2),
+        };
+        match result {
+            Ok((machine, victims)) => {
+                self.preemption_count += 1;
+                self.victims.extend(&victims);
+                planner.machines.schedulable.remove(machine);
+                Some((machine, victims))
+            }
+            Err(obstacle) => {
+                self.obstacles.insert(unit, obstacle.clone());
+                self.failed_searches.insert(key, obstacle);
+                None
+            }
+        }
+    }
+
+    /// Prefers the machine whose most important victim has the lowest priority, and then the one with the fewest victims.
+    fn search(
+        &self,
+        planner: &Planner<'a>,
+        unit: usize,
+        full: &MachineSet,
+    ) -> Result<(usize, Vec<usize>), String> {
+        if planner.cluster.budgets.is_none() {
+            return Err("the disruption budgets cannot be read".into());
+        }
+        let (mut victims_by_machine, mut blocking_budget) = (BTreeMap::new(), None);
+        for machine in full.iter() {
+            match self.victims_on(planner, unit, machine) {
+                Ok(victims) => drop(victims_by_machine.insert(machine, victims)),
+                Err(budget) => blocking_budget = blocking_budget.or(budget),
+            }
+        }
+        let cost = |victims: &Vec<usize>| {
+            (victims.iter().map(|victim| planner.units[*victim].priority()).max(), victims.len())
+        };
+        let lowest = victims_by_machine.values().map(cost).min();
+        let cheapest = victims_by_machine.iter().filter(|(_, victims)| Some(cost(victims)) == lowest);
+        let cheapest = cheapest.map(|(machine, _)| *machine).collect();
+        let choice = planner.best_machine(unit, cheapest, &planner.failed_machines(unit));
+        choice.and_then(|choice| victims_by_machine.remove_entry(&choice.machine)).ok_or_else(|| {
+            match blocking_budget {
+                Some(name) => format!("blocked by budget {name}"),
+                None => {
+                    format!("units below Priority={} would not free enough", planner.units[unit].priority())
+                }
+            }
+        })
+    }
+
+    /// Returns units on `machine` that together free enough room, and of which none is superfluous.
+    ///
+    /// # Errors
+    /// There are no such units. The value names a budget if the search would have succeeded without budgets.
+    fn victims_on(
+        &self,
+        planner: &Planner<'a>,
+        unit: usize,
+        machine: usize,
+    ) -> Result<Vec<usize>, Option<&'a str>> {
+        #[cfg(test)]
+        super::rules::EVALUATIONS.set(super::rules::EVALUATIONS.get() + 1);
+        let shortfalls = Resource::ALL.map(|resource| planner.shortfall(unit, machine, resource));
+        let is_lacking = |victims: &[usize], resource: Resource| {
+            let freed = victims.iter().map(|victim| i128::from(planner.units[*victim].claim().get(resource)));
+            freed.sum::<i128>() < shortfalls[resource as usize]
+        };
+        let is_enough = |victims: &[usize]| !Resource::ALL.into_iter().any(|it| is_lacking(victims, it));
+        let candidates = self.candidates_on(planner, unit, machine);
+        if !is_enough(&candidates) {
+            return Err(None);
+        }
+        let (mut victims, mut blocking_budget) = (Vec::new(), None);
+        for candidate in candidates {
+            let claim = planner.units[candidate].claim();
+            if Resource::ALL.into_iter().any(|it| claim.get(it) > 0 && is_lacking(&victims, it)) {
+                victims.push(candidate);
+                if let Some(name) = self.exceeded_budget(planner, &victims) {
+                    victims.pop();
+                    blocking_budget = blocking_budget.or(Some(name));
+                }
+            }
+        }
+        if !is_enough(&victims) {
+            return Err(blocking_budget);
+        }
+        // A large victim can make earlier ones unnecessary. Spare the most important ones first.
+        for position in (0..victims.len()).rev() {
+            let spared = victims.remove(position);
+            if !is_enough(&victims) {
+                victims.insert(position, spared);
+            }
+        }
+        Ok(victims)
+    }
+
+    /// Returns the units on `machine` that `unit` may preempt: by ascending priority, then stopped ones, then the most
+    /// recently placed. Units that `MachineOf=` links are exempt, because their partners would have to stop too.
+    fn candidates_on(&self, planner: &Planner<'a>, unit: usize, machine: usize) -> Vec<usize> {
+        let colocated = self.colocated.get_or_init(|| finished::colocated_units(planner.cluster));
+        let may_give_way = |other: &usize| {
+            let other = &planner.units[*other];
+            other.priority() < planner.units[unit].priority()
+                && other.record.options.resources.requires_room()
+                && other.is_on_stored_machine()
+                && !colocated.contains(other.name)
+        };
+        let mut candidates: Vec<usize> =
+            planner.units_by_machine[machine].iter().copied().filter(may_give_way).collect();
+        candidates.sort_by_key(|other| {
+            let other = &planner.units[*other];
+            (other.priority(), other.record.desired, Reverse(other.stored.map(|stored| stored.generation)))
+        });
+        candidates
+    }
+
+    /// Returns a disruption budget that does not allow `victims` to stop in addition to the earlier victims.
+    fn exceeded_budget(&self, planner: &Planner<'a>, victims: &[usize]) -> Option<&'a str> {
+        let is_exceeded = |budget: &&BudgetAllowance<'a>| {
+            let is_counted =
+                |victim: &&usize| budget.available.contains(planner.units[**victim].name.as_str());
+            self.victims.iter().chain(victims).filter(is_counted).count() > budget.remaining
+        };
+        self.budgets
+            .get_or_init(|| budget_allowances(planner.cluster))
+            .iter()
+            .find(is_exceeded)
+            .map(|it| it.name)
+    }
+}
+
+fn budget_allowances(cluster: &ClusterState) -> Vec<BudgetAllowance<'_>> {
+    let mut allowances = Vec::new();
+    for (name, budget) in cluster.budgets.iter().flatten() {
+        let covered = budget_members(cluster, name, budget);
+        let unavailable = budget.unavailable_members(&covered);
+        let remaining =
+            budget.max_unavailable.to_count(covered.members.len()).saturating_sub(unavailable.len());
+        allowances.push(BudgetAllowance { name, available: &covered.members - &unavailable, remaining });
+    }
+    allowances
+}

@@ -1,0 +1,81 @@
+//! Checks the claims of units against the free CPU and memory of machines.
+
+use super::machine_set::MachineSet;
+use super::state::Planner;
+use crate::model::resources::Resource;
+use crate::schedule::claims;
+use crate::schedule::constraints::UnmetConstraint;
+
+impl Planner<'_> {
+    /// Returns how much of a resource `machine` lacks for an unplaced unit. The unit may reuse the room of its old copy,
+    /// and lacks nothing if it claims no more than that copy.
+    pub(super) fn shortfall(&self, unit: usize, machine: usize, resource: Resource) -> i128 {
+        let planned = &self.units[unit];
+        let growth =
+            planned.claim().get(resource).saturating_sub(planned.copy_claim_on(machine).get(resource));
+        let free = self.room.free[machine].filter(|_| growth > 0);
+        free.map_or(0, |free| (i128::from(growth) - free.get(resource)).max(0))
+    }
+
+    /// Returns the machines that are known to have too little of a resource for an unplaced unit.
+    pub(super) fn machines_lacking(&self, unit: usize, resource: Resource) -> MachineSet {
+        let planned = &self.units[unit];
+        let mut lacking = self.room.machines_with_less_than(resource, planned.claim().get(resource));
+        for machine in planned.copies.iter().filter(|machine| self.shortfall(unit, *machine, resource) == 0) {
+            lacking.remove(machine);
+        }
+        lacking
+    }
+
+    /// Returns the machines that are known to have room for an unplaced unit.
+    pub(super) fn machines_with_room(&self, unit: usize) -> MachineSet {
+        let lacking = Resource::ALL.map(|resource| self.machines_lacking(unit, resource));
+        lacking.iter().fold(self.room.known.clone(), |machines, lacking| machines.difference(lacking))
+    }
+
+    /// Describes the lack of room on `machines` with the numbers of the machine that has the most.
+    pub(super) fn lack_of_room(
+        &self,
+        resource: Resource,
+        needed: u64,
+        machines: &MachineSet,
+    ) -> Option<UnmetConstraint> {
+        let amounts = machines.iter().filter_map(|machine| {
+            let free = u64::try_from(self.room.free[machine]?.get(resource)).unwrap_or(0);
+            Some((free, self.machines.states[machine].allocatable?.get(resource)))
+        });
+        amounts.max().map(|(free, allocatable)| UnmetConstraint::NoRoom {
+            resource,
+            needed,
+            free,
+            allocatable,
+        })
+    }
+
+    /// Removes each unit whose new unit file claims more than its machine has left. Returns these units, each with the
+    /// cause. A unit whose claim has not grown always stays, however full its machine is.
+    pub fn evict_outgrown_units(&mut self) -> Vec<(usize, Option<String>)> {
+        let mut evicted = Vec::new();
+        for unit in 0..self.units.len() {
+            if let Some(machine) = self.outgrown_machine(unit) {
+                self.remove_unit(unit);
+                let hostname = &self.machines.states[machine].hostname;
+                evicted.push((unit, Some(format!("its larger claim does not fit on {hostname}"))));
+            }
+        }
+        evicted
+    }
+
+    fn outgrown_machine(&self, unit: usize) -> Option<usize> {
+        let (cluster, planned) = (self.cluster, &self.units[unit]);
+        let id = planned.placed_on.filter(|_| planned.record.options.resources.requires_room())?;
+        let machine = planned.machines.first()?;
+        let (free, admitted) = (self.room.free[machine]?, planned.stored?.claim);
+        let is_outgrown = |it: Resource| planned.claim().get(it) > admitted.get(it) && free.get(it) < 0;
+        // A scheduler of an older release assigns units without recording their claims. Those units stay too.
+        let must_leave = Resource::ALL.into_iter().any(is_outgrown)
+            && !claims::is_assigned(cluster, id, planned.name, &planned.record.hash)
+            && !cluster.is_finished(planned.name);
+        must_leave.then_some(machine)
+    }
+}
