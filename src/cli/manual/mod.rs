@@ -22,6 +22,7 @@ const DAEMON_COMMANDS: [&str; 6] = ["agent", "dns", "guard", "rebootd", "store",
 const REBOOTS_DOC: &str = include_str!("../../../contrib/doc/reboots.md");
 const HEARTBEATS_DOC: &str = include_str!("../../../contrib/doc/heartbeats.md");
 const UNITS_DOC: &str = include_str!("../../../contrib/doc/units.md");
+const RESOURCES_DOC: &str = include_str!("../../../contrib/doc/resources.md");
 const ETCDCTL_DOC: &str = include_str!("../../../contrib/doc/etcdctl.md");
 const FLEET_DOC: &str = include_str!("../../../contrib/doc/fleet.md");
 const SETTINGS_DOC: &str = include_str!("../../../contrib/doc/settings.md");
@@ -57,6 +58,7 @@ const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
         "cluster options in unit files",
         &[
             (UNITS_DOC, &["Unit files", "Replicas", "Units that fail", "Units that must not run twice"]),
+            (RESOURCES_DOC, &["Claims", "Capacity", "Preemption"]),
             (HEARTBEATS_DOC, &["Sending heartbeats", "Recovery actions"]),
         ],
     ),
