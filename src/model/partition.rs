@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use super::job;
 use super::options::{self, UnitOptions};
 use super::quadlet;
 use super::unit::PartitionPolicy;
@@ -38,7 +39,10 @@ pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Largest accepted `TimeoutStopSec=`.
 const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Parses `OnPartition=`. For `stop`, also returns the maximum number of seconds that the unit takes to stop.
+/// Stop deadline of a scheduled job without `TimeoutStopSec=`. `muster-guard-end.service` enforces it.
+const DEFAULT_JOB_STOP_SECONDS: u64 = 30;
+
+/// Parses `OnPartition=`, which defaults to `stop` for scheduled jobs and to `keep` otherwise. For `stop`, also returns the maximum number of seconds that the unit takes to stop.
 ///
 /// # Errors
 /// The file is invalid, or the unit cannot be guaranteed to stop in bounded time.
@@ -47,11 +51,13 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
     let policy_entry = entries
         .iter()
         .rfind(|entry| &*entry.section == options::MUSTER_SECTION && entry.key == "OnPartition");
-    let Some(policy_entry) = policy_entry else { return Ok((PartitionPolicy::Keep, None)) };
+    let schedule = job::schedule_entries(&entries).first().copied();
+    let Some(policy_entry) = policy_entry.or(schedule) else { return Ok((PartitionPolicy::Keep, None)) };
     let value_error = UnitFileEntry::error;
     match policy_entry.value.as_str() {
         "keep" => return Ok((PartitionPolicy::Keep, None)),
         "stop" => {}
+        _ if Some(policy_entry) == schedule => {}
         _ => return Err(value_error(policy_entry, "expected keep or stop".into())),
     }
     if unit.suffix() != "service" {
@@ -82,16 +88,18 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
     };
     for key in ["KillMode", "SendSIGKILL", "FinalKillSignal"] {
         if let Some(entry) = service(key).rfind(is_valid).filter(may_leave_processes) {
-            return Err(value_error(
-                entry,
-                "not allowed with OnPartition=stop, because processes could keep running after the unit stops".into(),
-            ));
+            let default = if schedule.is_some() { " (the default with Schedule=)" } else { "" };
+            let reason = "because processes could keep running after the unit stops";
+            return Err(value_error(entry, format!("not allowed with OnPartition=stop{default}, {reason}")));
         }
     }
     let mut limits = entries.iter().filter(|entry| {
         &*entry.section == "Service" && matches!(entry.key.as_str(), "TimeoutStopSec" | "TimeoutSec")
     });
     let Some(limit) = limits.next_back() else {
+        if schedule.is_some() {
+            return Ok((PartitionPolicy::Stop, Some(DEFAULT_JOB_STOP_SECONDS)));
+        }
         let problem = "requires TimeoutStopSec= in [Service], which determines how long other machines wait for the unit to stop";
         return Err(value_error(policy_entry, problem.into()));
     };
@@ -175,6 +183,17 @@ mod tests {
                 (PartitionPolicy::Keep, None)
             );
         }
+    }
+
+    #[test]
+    fn scheduled_job_defaults_to_stop() {
+        let policy = |more: &str| {
+            let text = format!("[X-Muster]\nSchedule=daily\n{more}\n[Service]\nType=oneshot");
+            parse_policy(&"a.service".parse().unwrap(), &text).unwrap()
+        };
+        assert_eq!(policy(""), (PartitionPolicy::Stop, Some(DEFAULT_JOB_STOP_SECONDS)));
+        assert_eq!(policy("[Service]\nTimeoutStopSec=2"), (PartitionPolicy::Stop, Some(8)));
+        assert_eq!(policy("OnPartition=keep"), (PartitionPolicy::Keep, None));
     }
 
     #[test]

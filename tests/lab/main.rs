@@ -27,6 +27,7 @@ mod hardening;
 mod harness;
 mod heartbeats;
 mod install;
+mod jobs;
 mod locks;
 mod logs;
 mod monitoring;

@@ -35,10 +35,10 @@ pub(super) enum DriverTaskResult {
         start: bool,
         ended: JobReport,
     },
-    /// The last journal lines of a failed unit, and the time of the failure.
+    /// The last journal lines of a unit that has failed or ended, and their [`UnitDriver::output_id`].
     FailureOutput {
         unit: UnitName,
-        since_us: u64,
+        output_id: u64,
         lines: Vec<String>,
     },
     RecoveryEnded {
@@ -165,24 +165,32 @@ impl UnitDriver {
         self.track_job(name, RunningJob { number, is_start: start, missing_target: None, task });
     }
 
-    /// Starts reading the last journal lines of units that have just failed.
+    /// Starts reading the last journal lines of units that have just failed, and of scheduled jobs whose run has just
+    /// ended.
     pub(super) fn read_failure_output(&mut self) {
-        let has_failed = |unit: &UnitName| {
-            let status = self.statuses.get(unit).filter(|status| status.active == "failed")?;
-            self.managed.contains_key(unit).then_some(status.since_us)
-        };
-        self.failure_output.retain(|unit, (since, _)| has_failed(unit) == Some(*since));
+        let mut known = std::mem::take(&mut self.failure_output);
+        known.retain(|unit, (id, _)| self.output_id(unit) == Some(*id));
+        self.failure_output = known;
         let new = self.statuses.keys().filter(|unit| !self.failure_output.contains_key(*unit));
         let new: Vec<(UnitName, u64)> =
-            new.filter_map(|unit| Some((unit.clone(), has_failed(unit)?))).collect();
-        for (unit, since_us) in new {
-            self.failure_output.insert(unit.clone(), (since_us, None));
+            new.filter_map(|unit| Some((unit.clone(), self.output_id(unit)?))).collect();
+        for (unit, output_id) in new {
+            let run_start = self.run_start_time(&unit);
+            if run_start.is_none() && self.statuses.get(&unit).is_some_and(|status| status.active != "failed")
+            {
+                self.failure_output.insert(unit, (output_id, Some(Vec::new())));
+                continue;
+            }
+            self.failure_output.insert(unit.clone(), (output_id, None));
             let (systemd, readers) = (self.context.systemd.clone(), self.journal_permits.clone());
-            let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, since_us, lines: Vec::new() };
+            let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, output_id, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
                 let _permit = readers.acquire().await;
-                let lines = systemd.last_lines(&unit).await;
-                DriverTaskResult::FailureOutput { unit, since_us, lines }
+                let lines = match run_start {
+                    Some(time) => crate::systemd::journal::process_output_since(&unit, time).await,
+                    None => systemd.last_lines(&unit).await,
+                };
+                DriverTaskResult::FailureOutput { unit, output_id, lines }
             });
         }
     }
@@ -213,8 +221,8 @@ impl UnitDriver {
                     self.handle_job_end(unit, request, start, &ended, missing_target);
                 }
             }
-            Ok(DriverTaskResult::FailureOutput { unit, since_us, lines }) => {
-                self.failure_output.insert(unit, (since_us, Some(lines)));
+            Ok(DriverTaskResult::FailureOutput { unit, output_id, lines }) => {
+                self.failure_output.insert(unit, (output_id, Some(lines)));
             }
             Ok(DriverTaskResult::RecoveryEnded { unit, request, problem }) => {
                 self.recovering.remove(&unit);

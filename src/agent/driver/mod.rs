@@ -12,6 +12,7 @@ mod offline_start;
 mod problems;
 mod publish;
 mod recovery_program;
+mod run_output;
 mod triggers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +107,8 @@ pub struct UnitDriver {
     retry_times: BTreeMap<UnitName, Instant>,
     problems: UnitProblems,
     pending_moves: PendingMoves,
-    /// Failure time and last journal lines of each failed unit. The lines are `None` while they are being read.
+    /// Last journal lines of each unit that has failed or ended, with their [`Self::output_id`]. The lines are `None`
+    /// while they are being read.
     failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
     journal_permits: Arc<Semaphore>,
     jobs: JoinSet<DriverTaskResult>,
@@ -161,6 +163,7 @@ impl UnitDriver {
                 driver.needs_reload.extend(units);
             }
         }
+        driver.read_failure_output();
         driver.publish_states();
         Ok(driver)
     }

@@ -37,6 +37,7 @@ topics! {
     "glossary", "glossary";
     "heartbeats", "heartbeats";
     "install", "install";
+    "jobs", "jobs";
     "keys", "keys";
     "locks", "locks";
     "members", "members";

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use super::failures::{label_failures_by_unit, unprocessed_units_error_mapper};
 use super::progress::AwaitedUnitState;
 use super::source;
+use super::timer_service::find_missing_service;
 use super::verify::{verify_new_files, verify_unit_texts};
 use super::view::ClusterView;
 use super::{WaitArgs, combine_failures, names, unit_name, unit_names, wait};
@@ -49,6 +50,7 @@ pub(super) async fn submit_units(
                     )));
                 }
                 Some(text) => {
+                    ensure_timer_service(client, argument, &text.record).await?;
                     replace_unit_file(client, &unit, &text, |_| {}).await?;
                     warn_outdated_instances(&view, &unit, &text);
                     "replaced"
@@ -81,6 +83,9 @@ pub(super) async fn start_units(
         if cached.is_none() && view.parse_errors.contains_key(&unit) {
             cached = registry::read_record(client, &unit).await?;
         }
+        if let Some(stored) = &cached {
+            ensure_timer_service(client, argument, &stored.record).await?;
+        }
         match &cached {
             None => {
                 let mut text = source::find_unit_text(client, argument, &unit).await?;
@@ -91,6 +96,7 @@ pub(super) async fn start_units(
             }
             Some(stored) => match changed_unit_file(client, argument, &unit, stored, replace).await? {
                 Some(text) if replace => {
+                    ensure_timer_service(client, argument, &text.record).await?;
                     // Replace and start in one request, so that the unit starts only once.
                     let generation = replace_unit_file(client, &unit, &text, launch).await?;
                     return Ok((unit, AwaitedUnitState::Started(generation)));
@@ -333,6 +339,17 @@ async fn ensure_socket_service_template(
     Ok(())
 }
 
+/// Submits the service that `timer` starts, if the store lacks it and it is found next to the timer's file. Does nothing
+/// for other units.
+async fn ensure_timer_service(client: &Client, argument: &str, timer: &UnitRecord) -> Result<(), Failure> {
+    let Some((service, text)) = find_missing_service(client, argument, timer).await? else { return Ok(()) };
+    require_known_machine(client, &service, &text.record.options).await?;
+    if create_unit(client, &service, text).await?.is_some() {
+        errln!("{service}: submitted with its timer");
+    }
+    Ok(())
+}
+
 /// Submits the unit named by `argument` unless it is already stored.
 pub(super) async fn submit_unit_if_missing(client: &Client, argument: &str) -> Result<UnitName, Failure> {
     let unit = unit_name(argument)?;
@@ -370,6 +387,7 @@ async fn submit_new_unit(
 ) -> Result<Option<u64>, Failure> {
     require_known_machine(client, unit, &text.record.options).await?;
     ensure_socket_service_template(client, argument, unit, &text).await?;
+    ensure_timer_service(client, argument, &text.record).await?;
     Ok(create_unit(client, unit, text).await?)
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
+use super::job_status::job_state;
 use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use super::view::{ClusterView, LiveClusterView};
 use crate::cli::Failure;
@@ -108,7 +109,7 @@ pub(in crate::cli) async fn drain(
 /// Returns the started, non-global units on `machine`.
 fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName> {
     let needs_drain = |unit: &UnitName| {
-        if view.is_finished(unit) {
+        if view.is_finished(unit) || is_unscheduled_job(view, unit) {
             return is_unit_running_on(view, unit, machine);
         }
         view.units
@@ -121,6 +122,11 @@ fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName>
     };
     let here = view.placements.iter().filter(|(unit, record)| is_here(unit, record));
     here.map(|(unit, _)| unit.clone()).filter(needs_drain).collect()
+}
+
+/// Returns whether `unit` is a stopped job, which runs only by `muster unit run-now`.
+fn is_unscheduled_job(view: &ClusterView, unit: &UnitName) -> bool {
+    job_state(view, unit).is_some_and(|job| job.schedule.is_none())
 }
 
 fn is_unit_running_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
@@ -143,7 +149,7 @@ enum DrainState {
 }
 
 fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> DrainState {
-    if view.is_finished(unit) {
+    if view.is_finished(unit) || is_unscheduled_job(view, unit) {
         return if is_unit_running_on(view, unit, machine) {
             DrainState::Pending("still running its job".into())
         } else {
@@ -151,7 +157,10 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
         };
     }
     if view.placed_on(unit) == Some(machine) {
-        return DrainState::Pending("not placed elsewhere yet".into());
+        let is_mid_run = job_state(view, unit).is_some_and(|job| job.current.is_some());
+        return DrainState::Pending(
+            if is_mid_run { "still running its job" } else { "not placed elsewhere yet" }.into(),
+        );
     }
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use super::job_status::{has_job_failed, job_note, job_state};
 use super::view::{ClusterView, LiveClusterView};
 use super::{combine_failures, names};
 use crate::cli::terminal::say;
@@ -11,6 +12,7 @@ use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitPatterns;
 use crate::model::replicas;
+use crate::model::timer_services::timer_of;
 use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
 
 /// One row of the list: a unit on one machine, or an unplaced unit.
@@ -41,6 +43,9 @@ impl UnitRow {
             let is_unplaced = view.placements.get(&self.unit).is_some_and(has_reason);
             return view.parse_errors.contains_key(&self.unit) || should_run && (is_lost || is_unplaced);
         };
+        if let Some(job) = job_state(view, &self.unit) {
+            return should_run && has_job_failed(job) || !state.error.is_empty();
+        }
         let is_here = record.is_some_and(|record| record.options.global)
             || view.placed_on(&self.unit) == self.machine.as_ref();
         let has_ended = state.active == "inactive" && !state.finished;
@@ -267,6 +272,13 @@ fn explain_unit_state(
             }
             None => pending_reason(view, unit),
         };
+    }
+    if let Some(note) = job_note(view, unit) {
+        return note;
+    }
+    let timer = || timer_of(&view.units, unit).filter(|_| record.desired == DesiredUnitState::Loaded);
+    if let Some(timer) = (state.active != "failed").then(timer).flatten() {
+        return format!("triggered by {timer}");
     }
     let is_up_to_date = state.unit_generation >= record.generation;
     match state.active.as_str() {

@@ -5,6 +5,8 @@ mod drain;
 mod drift;
 mod edit;
 mod failures;
+mod job_status;
+mod jobs;
 mod lifecycle;
 mod list;
 mod logs;
@@ -16,6 +18,7 @@ mod scale;
 mod show;
 mod source;
 mod temp_dir;
+mod timer_service;
 mod verify;
 mod view;
 mod wait;
@@ -70,6 +73,10 @@ enum UnitSubcommand {
     Edit(EditUnitArgs),
     /// Set a template's number of replicas and wait for them
     Scale(ScaleArgs),
+    /// Run a scheduled job now, wait for it and exit with its status
+    RunNow(jobs::RunNowArgs),
+    /// List the last runs of a scheduled job and its next due time
+    Runs(jobs::RunsArgs),
     /// Stop units and delete them from the store
     #[command(visible_alias = "rm")]
     Destroy(UnitActionArgs),
@@ -261,6 +268,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             UnitSubcommand::Scale(args) => {
                 scale::scale(&client, &args.template, args.count, &args.caution, args.how).await
             }
+            UnitSubcommand::RunNow(args) => jobs::run_now(&client, &args, context.output).await,
+            UnitSubcommand::Runs(args) => jobs::list_runs(&client, &args, context.output).await,
             UnitSubcommand::Destroy(args) => change::destroy_units(&client, &args.names()?, args.how).await,
             UnitSubcommand::Ls(args) => {
                 let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, args.all)?;

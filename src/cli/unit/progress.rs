@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::job_status::{is_job, job_start_text, job_state};
 use super::view::ClusterView;
 use crate::ids::{MachineId, UnitName};
+use crate::model::timer_services::timer_of;
 use crate::model::trigger::parse_missing_target;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
 
@@ -53,6 +55,11 @@ pub(super) fn unit_operation_status(
     match goal {
         AwaitedUnitState::Removed(_) if is_replica => {
             Reached("now managed as a replica of its template".into())
+        }
+        AwaitedUnitState::Removed(_)
+            if view.unlinked_records.contains_key(unit) && timer_of(&view.units, unit).is_some() =>
+        {
+            Reached("stays loaded while its timer is loaded".into())
         }
         AwaitedUnitState::Started(generation) => unit_start_status(view, unit, generation),
         AwaitedUnitState::Loaded(generation) => unit_load_status(view, unit, generation),
@@ -123,6 +130,7 @@ fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Un
             return Failed(format!("another client changed the desired state to {}", record.desired));
         }
         Some(record) if record.options.global => return global_unit_start_status(view, unit, generation),
+        Some(_) if is_job(view, unit) => return job_start_status(view, unit, generation),
         Some(record) => record.job_type == UnitJobType::Reload,
         None => return Failed("destroyed by another client".into()),
     };
@@ -153,6 +161,24 @@ fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Un
     }
 }
 
+/// Returns the status of arming a scheduled job. A run in progress delays loading a new request, so it is not awaited.
+fn job_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
+    if job_state(view, unit).is_none_or(|job| job.current.is_none()) {
+        match unit_state_at_generation(view, unit, generation) {
+            Ok((name, state)) if !state.error.is_empty() => {
+                return Failed(format!("on {name}: {}", state.error));
+            }
+            Ok(_) => {}
+            Err(progress) => return progress,
+        }
+    }
+    match job_start_text(view, unit) {
+        Some(Ok(text)) => Reached(text),
+        Some(Err(problem)) => Failed(problem),
+        None => Pending("waiting for the scheduler".into()),
+    }
+}
+
 /// Returns the unit that the timer, path or socket unit `trigger` is waiting for. A trigger cannot start until the unit
 /// that it activates is installed on the same machine.
 ///
@@ -168,7 +194,10 @@ fn unit_awaited_by_trigger(view: &ClusterView, trigger: &UnitName, state: &UnitS
         !matches!(unit_state_at_generation(view, &target, 0), Err(Failed(_) | Blocked(_)))
     } else {
         // A unit with `MachineOf=` is placed up to one scheduling round after its trigger.
+        let follows_target =
+            view.units.get(trigger).is_some_and(|it| it.options.machine_of.contains(&target));
         record.options.machine_of.contains(trigger) && placement.generation < state.generation
+            || follows_target && placement.machine.is_some()
     };
     is_coming.then_some(target)
 }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::view::ClusterView;
-use super::{combine_failures, names, source};
+use super::{combine_failures, job_status, names, source};
 use crate::cli::terminal::say::{self, strip_controls};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
@@ -73,7 +73,11 @@ pub(super) async fn print_unit_status(
         out!("{}", blocks.join("\n"));
     }
     combine_failures(unknown)?;
-    if units.iter().all(|unit| replica_count(&view, unit).is_some() || is_active(&view, unit)) {
+    if units.iter().all(|unit| {
+        replica_count(&view, unit).is_some()
+            || is_active(&view, unit)
+            || job_status::is_healthy_job(&view, unit)
+    }) {
         Ok(())
     } else {
         Err(Failure::with_code(NOT_ACTIVE_EXIT_STATUS, ""))
@@ -190,6 +194,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
         }
         None => add_line("Desired:", "none (destroyed)".into()),
     }
+    job_status::status_lines(view, unit).into_iter().for_each(|(name, text)| add_line(name, text));
     let mut status_texts = Vec::new();
     for (id, state) in view.states.get(unit).into_iter().flatten() {
         add_line("Machine:", format!("{}: {}", view.machine_name(id), format_state(state)));

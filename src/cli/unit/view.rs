@@ -14,7 +14,7 @@ use crate::model::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState
 use crate::model::update::{self, UpdateProgress};
 use crate::model::{
     self, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR,
-    REFUSED_MACHINES_DIR, UNITS_DIR, replicas,
+    REFUSED_MACHINES_DIR, UNITS_DIR, replicas, timer_services,
 };
 use crate::registry::StoredUnit;
 use crate::schedule::UnitMirrors;
@@ -27,6 +27,8 @@ pub(in crate::cli) struct ClusterView {
     /// Store index at which each unit's record was last modified, used for compare-and-swap. Replicas of a template are
     /// not listed, because they have no records of their own.
     pub unit_modified_indexes: BTreeMap<UnitName, u64>,
+    /// The stored records of the units whose entry in `units` has the additions of [`timer_services`].
+    pub unlinked_records: BTreeMap<UnitName, UnitRecord>,
     /// Placements chosen by the scheduler.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
     /// Progress of each template's latest update.
@@ -119,6 +121,7 @@ impl ClusterView {
         parse_records(&schedule.files, &mut view.placements, &mut view.parse_errors);
         view.updates = update::parse_progress(&schedule.files);
         update::select_replica_versions(&mut view.units, &view.placements, &view.updates);
+        view.unlinked_records = timer_services::link_to_timers(&mut view.units);
         for (key, file) in &machines.files {
             match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => {
@@ -152,7 +155,7 @@ impl ClusterView {
     /// Returns a unit's record together with the store index of its last modification, for use in compare-and-swap.
     pub(super) fn stored_unit(&self, unit: &UnitName) -> Option<StoredUnit> {
         Some(StoredUnit {
-            record: self.units.get(unit)?.clone(),
+            record: self.unlinked_records.get(unit).or(self.units.get(unit))?.clone(),
             index: *self.unit_modified_indexes.get(unit)?,
         })
     }

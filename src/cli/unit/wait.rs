@@ -15,7 +15,7 @@ use crate::ids::UnitName;
 use crate::model::SCHEDULER_LEASE_KEY;
 
 /// Exit status after Ctrl-C, as shells report it.
-const INTERRUPTED_EXIT_STATUS: u8 = 130;
+pub(super) const INTERRUPTED_EXIT_STATUS: u8 = 130;
 
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -109,7 +109,7 @@ fn unprinted_failure_text(unit: &UnitName, previous: &str, reason: &str) -> Opti
 }
 
 /// Returns a hint to append to a timeout message if no agent holds the scheduler's lease, and otherwise an empty string.
-async fn no_scheduler_hint(client: &Client) -> String {
+pub(super) async fn no_scheduler_hint(client: &Client) -> String {
     match client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await {
         Err(error) if error.is_not_found() => {
             "; no scheduler is active: check that muster-agent is running".into()
