@@ -269,9 +269,10 @@ fn unit_state_at_generation<'a>(
         return Err(Pending(format!("placed on {name}")));
     };
     if state.unit_generation < generation || state.generation < placement.generation {
-        let message = format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state));
-        let keeps_old_version = state.error.ends_with(crate::model::quadlet::OLD_VERSION_KEPT_SUFFIX);
-        return Err(if keeps_old_version { Retrying(message) } else { Pending(message) });
+        if state.error.ends_with(crate::model::quadlet::OLD_VERSION_KEPT_SUFFIX) {
+            return Err(Retrying(format!("not updated on {name}, will be retried: {}", state.error)));
+        }
+        return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));
     }
     if state.refused {
         let message = view.rejection_text(id, state);
