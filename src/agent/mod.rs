@@ -3,7 +3,8 @@
 //! - [`assignments`] and [`steps`] are pure functions that decide what to do; [`driver`] does it.
 //! - [`presence`] keeps the machine registered and publishes unit states.
 //! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
-//! - `heartbeats` sends unit heartbeats, `executions` runs `muster run` commands, and [`api`] serves HTTP.
+//! - `heartbeats` sends unit heartbeats and observes adopted units.
+//! - `executions` runs `muster run` commands, and [`api`] serves HTTP.
 //!
 //! The agent never stops a unit because it exits, crashes, is upgraded or cannot reach the store.
 
@@ -52,7 +53,7 @@ use crate::systemd::{Systemd, notify};
 use driver::{DriverContext, LostHeartbeats, UnitDriver};
 use executions::RunExecutor;
 use files::{AgentFileError, AgentFiles};
-use heartbeats::UnitHeartbeatSender;
+use heartbeats::{AdoptionObserver, UnitHeartbeatSender};
 pub use metrics::AgentMetrics;
 use presence::{MachinePresence, UnitStates};
 use saved_units::SavedUnits;
@@ -110,6 +111,7 @@ pub async fn run(
     };
     let executor = RunExecutor::new(&context, &info.boot_id);
     let heartbeats = UnitHeartbeatSender::new(&context, settings, published.clone(), losses);
+    let adopted = AdoptionObserver::new(&context, info.since.clone(), ttl);
     let mut driver = UnitDriver::new(context).await?;
     let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence =
@@ -142,7 +144,7 @@ pub async fn run(
         shutdown.cancel();
         outcome
     };
-    let (outcome, ()) = heartbeats.run_until(async { tokio::join!(keep_presence, work) }).await;
+    let (outcome, ()) = heartbeats.run_until(adopted, async { tokio::join!(keep_presence, work) }).await;
     Ok(outcome?)
 }
 

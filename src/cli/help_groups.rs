@@ -4,7 +4,7 @@ use clap::Command;
 
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Cluster", &["init", "join", "leave", "status", "doctor", "token", "cert", "install"]),
-    ("Units and machines", &["unit", "machine", "heartbeat", "run", "ssh"]),
+    ("Units and machines", &["unit", "apply", "machine", "heartbeat", "run", "ssh"]),
     ("Reboots", &["reboot", "budget"]),
     ("Store", &["kv", "lock", "elect", "member", "user", "role", "backup", "restore"]),
     ("Services started by systemd", &["store", "agent", "rebootd", "dns", "guard", "watchdog"]),

@@ -102,6 +102,7 @@ enum Command {
     Guard(guard::Args),
     Watchdog(watchdog::Args),
     Unit(unit::Args),
+    Apply(unit::apply::Args),
     Run(run::Args),
     Ssh(ssh::Args),
     /// List and manage the cluster's machines
@@ -198,6 +199,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Guard(args) => guard::run(args, context),
         Command::Watchdog(args) => watchdog::run(args, context),
         Command::Unit(args) => unit::run(args, context),
+        Command::Apply(args) => unit::apply::run(&args, context),
         Command::Run(args) => run::run(args, context),
         Command::Ssh(args) => ssh::run(&args, context),
         Command::Machine(args) => machine::run(args, context),

@@ -88,6 +88,17 @@ pub struct BudgetMembers {
     /// The budget's units that are not running and its machines that are offline. Both planned and unplanned outages are
     /// included.
     pub down: BTreeSet<String>,
+    /// Members that are adopted units, by the id of their machine. They cannot move, so a slot for the machine covers
+    /// them.
+    pub adopted: BTreeMap<String, Vec<String>>,
+}
+
+impl BudgetMembers {
+    /// Returns the members that `slot` makes unavailable.
+    pub fn affected_by(&self, slot: &BudgetSlot) -> Vec<&String> {
+        let adopted = self.adopted.get(&slot.unit_or_machine).into_iter().flatten();
+        self.members.get(&slot.unit_or_machine).into_iter().chain(adopted).collect()
+    }
 }
 
 impl MaxUnavailable {
@@ -164,11 +175,7 @@ impl Budget {
     /// Returns the units and machines that count against the budget, because they are down or are reserved for a planned
     /// disruption.
     pub fn unavailable_members(&self, covered: &BudgetMembers) -> BTreeSet<String> {
-        let reserved = self
-            .reserved_slots
-            .iter()
-            .map(|slot| &slot.unit_or_machine)
-            .filter(|member| covered.members.contains(*member));
+        let reserved = self.reserved_slots.iter().flat_map(|slot| covered.affected_by(slot));
         covered.down.iter().chain(reserved).cloned().collect()
     }
 
@@ -179,13 +186,13 @@ impl Budget {
     /// Returns a human-readable message if the limit would be exceeded. The budget is then unchanged.
     pub fn reserve_slots(&mut self, covered: &BudgetMembers, slots: &[BudgetSlot]) -> Result<bool, String> {
         let counted: Vec<&BudgetSlot> =
-            slots.iter().filter(|slot| covered.members.contains(&slot.unit_or_machine)).collect();
+            slots.iter().filter(|slot| !covered.affected_by(slot).is_empty()).collect();
         if counted.is_empty() {
             return Ok(false);
         }
         let unavailable = self.unavailable_members(covered);
         let mut unavailable_after = unavailable.clone();
-        unavailable_after.extend(counted.iter().map(|slot| slot.unit_or_machine.clone()));
+        unavailable_after.extend(counted.iter().flat_map(|slot| covered.affected_by(slot)).cloned());
         let limit = self.max_unavailable.to_count(covered.members.len());
         // Reserving a member that is already unavailable is always allowed.
         if unavailable_after.len() > limit && unavailable_after != unavailable {
@@ -233,7 +240,7 @@ mod tests {
 
     fn budget_members(members: &[&str], down: &[&str]) -> BudgetMembers {
         let set = |list: &[&str]| list.iter().map(|text| text.to_string()).collect();
-        BudgetMembers { members: set(members), down: set(down) }
+        BudgetMembers { members: set(members), down: set(down), ..BudgetMembers::default() }
     }
 
     fn budget_with_limit(limit: &str) -> Budget {
@@ -290,6 +297,19 @@ mod tests {
             Ok(false),
             "it is not counted"
         );
+    }
+
+    #[test]
+    fn slot_of_a_machine_covers_its_adopted_units() {
+        let adopted = ["m1", "m2"].map(|id| (id.to_string(), vec![format!("a on {id}")])).into();
+        let covered = BudgetMembers { adopted, ..budget_members(&["a on m1", "a on m2"], &[]) };
+        let mut budget = budget_with_limit("1");
+        assert_eq!(budget.reserve_slots(&covered, &[slot("m1", DisruptionCause::Reboot)]), Ok(true));
+        assert_eq!(
+            budget.reserve_slots(&covered, &[slot("m2", DisruptionCause::Run)]).unwrap_err(),
+            "at most 1 of 2 may be unavailable, currently unavailable: a on m1"
+        );
+        assert_eq!(budget.reserve_slots(&covered, &[slot("m3", DisruptionCause::Reboot)]), Ok(false));
     }
 
     #[test]

@@ -53,6 +53,15 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
             coverage.down.insert(unit.to_string());
         }
     }
+    for adopted in &cluster.adopted {
+        let named = adopted.record.iter().flat_map(|record| &record.budgets).any(|known| known == name);
+        if named || patterns.matches(&adopted.unit) {
+            let member = adopted.budget_member_name();
+            coverage.down.extend((!adopted.is_healthy()).then(|| member.clone()));
+            coverage.adopted.entry(adopted.machine.to_string()).or_default().push(member.clone());
+            coverage.members.insert(member);
+        }
+    }
     for (id, machine) in &cluster.machines {
         if budget.covers_machine(id, &machine.metadata) {
             coverage.members.insert(id.to_string());

@@ -118,7 +118,7 @@ impl BudgetsWorkingCopy {
         let mut changed = BTreeMap::new();
         for (name, coverage) in &self.members {
             let Some(budget) = self.budgets.get(name) else { continue };
-            if !slots.iter().any(|slot| coverage.members.contains(&slot.unit_or_machine)) {
+            if slots.iter().all(|slot| coverage.affected_by(slot).is_empty()) {
                 continue;
             }
             let mut updated = budget.clone();

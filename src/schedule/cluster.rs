@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use crate::ids::{MachineId, UnitName};
+use crate::model::adoption::{self, AdoptedUnit};
 use crate::model::budget::Budget;
 use crate::model::machine::{self, MachineInfo, MachineSettings};
 use crate::model::reboot::{self, RebootPhase, RebootRecord};
@@ -22,6 +23,8 @@ pub struct ClusterState {
     pub machines: BTreeMap<MachineId, MachineState>,
     /// Unit records, including those derived for replicas.
     pub units: BTreeMap<UnitName, UnitRecord>,
+    /// Units of the hosts that the cluster only observes. They matter for budgets, not for placement.
+    pub adopted: Vec<AdoptedUnit>,
     /// The current placements.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
     /// Progress of each template's latest update.
@@ -164,7 +167,8 @@ impl ClusterState {
     /// Parses the cluster state, and returns an error for each unit with an invalid record. Ignores keys without a valid
     /// unit name, and machines without machine info.
     pub fn read(entries: &ClusterEntries<'_>) -> (Self, BTreeMap<UnitName, String>) {
-        let mut cluster = Self::default();
+        let adopted = adoption::adopted_units(entries.settings, entries.machines);
+        let mut cluster = Self { adopted, ..Self::default() };
         cluster.read_machines(entries);
         let errors = cluster.read_units(entries);
         timer_services::link_to_timers(&mut cluster.units);

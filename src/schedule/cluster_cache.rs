@@ -114,6 +114,7 @@ impl ClusterCache {
             };
             let reboot = entries.reboots.get(key).and_then(|file| RebootingMachine::parse(key, file));
             if reboot.as_ref() != self.reboots.get(key)
+                || model::adoption::is_adoption_key(key)
                 || model::update::parse_progress_key(key).is_some()
                 || machine.is_some_and(|id| self.has_machine_changed(entries, &id))
             {

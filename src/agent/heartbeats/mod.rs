@@ -1,5 +1,6 @@
-//! Sends heartbeats for managed units with `Heartbeat=`, and for host units listed in the agent's settings.
+//! Sends heartbeats for managed units with `Heartbeat=`, adopted units, and host units listed in the agent's settings.
 
+mod adopted;
 mod key_sync;
 mod run_history;
 mod withdrawn;
@@ -37,6 +38,7 @@ use super::driver::{DriverContext, LostHeartbeat, LostHeartbeats};
 use super::files::AgentFiles;
 use super::presence::UnitStates;
 use super::report;
+pub(super) use adopted::AdoptionObserver;
 use key_sync::{DesiredHeartbeat, HeartbeatKeys};
 use run_history::{RunHistory, UnitRun};
 
@@ -131,12 +133,19 @@ impl UnitHeartbeatSender {
 
     /// Sends unit heartbeats until the future `other` completes. Afterwards, deletes the heartbeat keys if the machine
     /// is shutting down. If only the agent exits, the keys stay in the store for the next agent process.
-    pub async fn run_until<T>(self, other: impl Future<Output = T>) -> T {
+    pub async fn run_until<T>(self, adopted: AdoptionObserver, other: impl Future<Output = T>) -> T {
         let (systemd, host_units) = (self.systemd.clone(), self.host_units.clone());
         let (heartbeats, host_states, keys) = Default::default();
         let backoff = Backoff::for_ttl_refresh(self.presence_ttl);
-        let mut rounds =
-            AgentHeartbeatLoop { sender: self, heartbeats, host_states, keys, keys_loaded: false, backoff };
+        let mut rounds = AgentHeartbeatLoop {
+            sender: self,
+            adopted,
+            heartbeats,
+            host_states,
+            keys,
+            keys_loaded: false,
+            backoff,
+        };
         let ended = tokio::select! {
             ended = other => ended,
             never = run_heartbeat_loop(&mut rounds, &systemd, &host_units) => match never {},
@@ -412,6 +421,7 @@ impl UnitHeartbeatSender {
 /// State of the loop that periodically writes the heartbeats of this machine's units.
 struct AgentHeartbeatLoop {
     sender: UnitHeartbeatSender,
+    adopted: AdoptionObserver,
     heartbeats: UnitHeartbeats,
     host_states: UnitStates,
     keys: HeartbeatKeys,
@@ -423,7 +433,7 @@ struct AgentHeartbeatLoop {
 
 impl HeartbeatLoop for AgentHeartbeatLoop {
     async fn run_round(&mut self) -> Instant {
-        let Self { sender, heartbeats, host_states, keys, keys_loaded, backoff } = self;
+        let Self { sender, adopted, heartbeats, host_states, keys, keys_loaded, backoff } = self;
         let states = sender.states.borrow_and_update().clone();
         let is_complete = sender.load_unit_options(&states, heartbeats).await;
         *host_states = sender.host_unit_states(std::mem::take(host_states)).await;
@@ -445,12 +455,13 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             }
             wanted.insert(key, entry);
         }
+        let has_adoptions_loaded = adopted.observe(&mut wanted, sender.epoch.elapsed()).await;
         let next = Instant::now() + interval.min(sender.report_losses_and_get_delay(&states, heartbeats));
         // Send no requests while this machine does not own its machine id. Each retry then only checks the ownership
         // again.
-        let is_valid = sender.id_claim.is_valid();
+        let is_valid = has_adoptions_loaded && sender.id_claim.is_valid();
         *keys_loaded = *keys_loaded || is_valid && sender.load_keys(keys).await;
-        if is_valid && *keys_loaded && sender.write_keys(keys, &wanted).await {
+        if is_valid && *keys_loaded && sender.write_keys(keys, &wanted).await && adopted.publish().await {
             backoff.reset();
             return keys.next_refresh(&wanted).map_or(next, |due| next.min(sender.epoch + due));
         }
@@ -467,6 +478,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             .collect();
         tokio::select! {
             () = wait_for_any_health_change(monitors) => {}
+            () = self.adopted.changed() => {}
             () = self.sender.id_claim.changed() => self.keys_loaded = false,
             () = self.sender.assignments.changed() => {}
             // An error means that the agent is shutting down.

@@ -335,6 +335,11 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
     if let Err(error) = budget::remove_machine(store, id).await {
         progress!("cannot remove this machine from budgets, which still count it: {error}");
     }
+    if let Err(error) = crate::cli::unit::records::release_machine_units(store, id).await {
+        progress!(
+            "cannot release this machine's adopted units: {error}; run `muster unit release UNIT --machine {id}`"
+        );
+    }
     report_revocation(store.revoke_own_certificates().await)
 }
 

@@ -1,5 +1,6 @@
 //! Completion candidates fetched from the cluster: names and keys.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
 use crate::ids::UnitName;
+use crate::model::adoption::{self, ADOPTIONS_DIR};
 use crate::model::budget::BUDGETS_DIR;
 use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
@@ -79,10 +81,14 @@ fn complete_machine_or_unit(word: &OsStr) -> Vec<CompletionCandidate> {
 
 async fn fetch_unit_names(client: &Client) -> Result<Vec<String>, Failure> {
     let stored = read_tree(client, UNITS_DIR).await?;
+    let adopted = read_tree(client, ADOPTIONS_DIR).await.unwrap_or_default();
+    let adopted: BTreeSet<UnitName> =
+        adopted.files.keys().filter_map(|key| Some(adoption::parse_record_key(key)?.1)).collect();
     Ok(stored
         .files
         .keys()
         .filter_map(|key| model::parse_unit_key(key))
+        .chain(adopted)
         .map(|unit| unit.to_string())
         .collect())
 }

@@ -9,6 +9,7 @@ use super::Finding;
 use crate::cli::journal::strip_controls;
 use crate::cli::terminal::tree::read_tree;
 use crate::client::Client;
+use crate::model::adoption::{self, ADOPTIONS_DIR, AdoptionRecord};
 use crate::model::budget::{BUDGETS_DIR, Budget, parse_budget_key};
 use crate::model::machine::MachineSettings;
 use crate::model::unit::{PlacementRecord, UnitRecord};
@@ -84,6 +85,8 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
         read::<PlacementRecord>(value)
     } else if parse_machine_settings_key(key).is_some() {
         read::<MachineSettings>(value)
+    } else if adoption::parse_record_key(key).is_some() {
+        read::<AdoptionRecord>(value)
     } else if parse_budget_key(key).is_some() {
         read::<Budget>(value)
     } else if key == REBALANCE_REQUEST_KEY || parse_lease_guard_key(key).is_some() {
@@ -93,8 +96,12 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the direct child of `directory` that equals or contains `key`.
+/// Returns the direct child of `directory` that equals or contains `key`. A key among the adoption records stands for
+/// itself, so that removing it keeps the others.
 fn top_level_key(directory: &str, key: &str) -> String {
+    if key.starts_with(&format!("{ADOPTIONS_DIR}/")) {
+        return key.into();
+    }
     let rest = key.strip_prefix(directory).unwrap_or(key).trim_start_matches('/');
     format!("{directory}/{}", rest.split('/').next().unwrap_or_default())
 }

@@ -6,11 +6,14 @@
 
 use std::fmt::Arguments;
 use std::io::{ErrorKind, IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::cli::Failure;
 
 /// Exit status that shells report for a process killed by SIGPIPE.
 const BROKEN_PIPE_STATUS: u8 = 141;
+
+static IS_TEXT_SENT_TO_STDERR: AtomicBool = AtomicBool::new(false);
 
 /// Output format selected by `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,8 +85,17 @@ fn write_stderr(text: &str) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
+/// Makes `out!` and `outln!` print to standard error from now on, so that progress does not follow a JSON document.
+pub(in crate::cli) fn send_text_to_stderr() {
+    IS_TEXT_SENT_TO_STDERR.store(true, Ordering::Relaxed);
+}
+
 /// Prints text to standard output, with terminal control sequences removed. Returns the same errors as [`verbatim`].
 pub(in crate::cli) fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
+    if IS_TEXT_SENT_TO_STDERR.load(Ordering::Relaxed) {
+        print_error(text);
+        return Ok(());
+    }
     verbatim(&strip_controls_per_line(&text.to_string()))
 }
 

@@ -153,7 +153,10 @@ fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &Parse
 
 /// Fails if a unit name starts with `_`, is reserved, or is known to conflict with a unit installed locally on a
 /// machine. Returns the cluster view that was loaded for this check.
-async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<ClusterView, Failure> {
+pub(super) async fn require_allowed_names(
+    client: &Client,
+    units: &[UnitName],
+) -> Result<ClusterView, Failure> {
     units.iter().try_for_each(reject_leading_underscore)?;
     let reserved_error = |unit: &UnitName| {
         Some(Failure::new(format!("unit name {unit} is reserved: {}", reserved_name_reason(unit)?)))
@@ -166,7 +169,7 @@ async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<Cl
 
 /// Checks that the unit's `MachineID=` option names a machine in the cluster. A value of 8 or 32 hexadecimal digits is
 /// accepted without this check, because it may be the ID of a machine that joins later.
-async fn require_known_machine(
+pub(super) async fn require_known_machine(
     client: &Client,
     unit: &UnitName,
     options: &UnitOptions,

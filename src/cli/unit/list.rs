@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::job_status::{has_job_failed, job_note, job_state};
 use super::view::{ClusterView, LiveClusterView};
-use super::{combine_failures, names};
+use super::{adopt, combine_failures, names};
 use crate::cli::terminal::say;
 use crate::cli::terminal::{screen::RefreshingScreen, table};
 use crate::cli::{Failure, Format};
@@ -19,7 +19,7 @@ use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitStat
 #[derive(Debug, Serialize)]
 pub(in crate::cli) struct UnitRow {
     pub unit: UnitName,
-    /// Desired state; `None` if the unit was destroyed or its record is unreadable.
+    /// Desired state; `None` if the unit is adopted, was destroyed, or its record is unreadable.
     pub desired: Option<DesiredUnitState>,
     pub machine: Option<MachineId>,
     pub hostname: Option<String>,
@@ -28,11 +28,18 @@ pub(in crate::cli) struct UnitRow {
     pub state: Option<UnitState>,
     /// Explains why the unit is not in its desired state.
     pub note: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub adopted: bool,
 }
 
 impl UnitRow {
     /// Whether the unit has failed, or should run but is neither running nor starting.
     pub fn needs_attention(&self, view: &ClusterView) -> bool {
+        if self.adopted {
+            return view
+                .adoptions_of(&self.unit)
+                .any(|it| self.machine.as_ref() == Some(&it.machine) && !it.is_healthy());
+        }
         let record = view.units.get(&self.unit);
         let should_run = self.desired == Some(DesiredUnitState::Launched)
             && !self.unit.is_template()
@@ -203,8 +210,25 @@ pub(in crate::cli) fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
     }
     for (unit, why) in &view.parse_errors {
         let (unit, note) = (unit.clone(), why.clone());
-        rows.push(UnitRow { unit, desired: None, machine: None, hostname: None, state: None, note });
+        rows.push(UnitRow {
+            unit,
+            desired: None,
+            machine: None,
+            hostname: None,
+            state: None,
+            note,
+            adopted: false,
+        });
     }
+    rows.extend(view.adopted.iter().map(|adopted| UnitRow {
+        unit: adopted.unit.clone(),
+        desired: None,
+        machine: Some(adopted.machine.clone()),
+        hostname: view.machines.get(&adopted.machine).map(|info| info.hostname.clone()),
+        state: adopted.report.as_ref().map(|report| report.state.clone()),
+        note: adopt::note(view, adopted),
+        adopted: true,
+    }));
     rows.sort_by(|a, b| (&a.unit, &a.machine).cmp(&(&b.unit, &b.machine)));
     rows
 }
@@ -224,6 +248,7 @@ fn row_from_unit_state(
         hostname: view.machines.get(id).map(|info| info.hostname.clone()),
         state: Some(state.clone()),
         note: note_cell(view, unit, record, id, state),
+        adopted: false,
     }
 }
 
@@ -314,7 +339,15 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
         None => pending_reason(view, unit),
     };
     let hostname = machine.as_ref().and_then(|id| view.machines.get(id)).map(|info| info.hostname.clone());
-    UnitRow { unit: unit.clone(), desired: Some(record.desired), machine, hostname, state: None, note }
+    UnitRow {
+        unit: unit.clone(),
+        desired: Some(record.desired),
+        machine,
+        hostname,
+        state: None,
+        note,
+        adopted: false,
+    }
 }
 
 fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {

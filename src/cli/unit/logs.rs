@@ -227,7 +227,9 @@ fn add_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitNam
 }
 
 fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
-    view.units.contains_key(unit) || view.states.contains_key(unit)
+    view.units.contains_key(unit)
+        || view.states.contains_key(unit)
+        || view.adoptions_of(unit).next().is_some()
 }
 
 /// Resolves machine names to IDs. Returns all online machines if `named` is empty.
@@ -243,6 +245,7 @@ fn machines_hosting_units(view: &ClusterView, units: &[UnitName]) -> BTreeSet<Ma
     let mut all = BTreeSet::new();
     for unit in units {
         all.extend(view.placed_on(unit).cloned());
+        all.extend(view.adoptions_of(unit).map(|adopted| adopted.machine.clone()));
         all.extend(view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned()));
         all.extend(view.assigned_machines.get(unit).into_iter().flatten().cloned());
     }

@@ -1,5 +1,7 @@
 //! `muster unit`.
 
+mod adopt;
+pub(in crate::cli) mod apply;
 mod change;
 mod drain;
 mod drift;
@@ -14,6 +16,7 @@ mod names;
 mod preview;
 mod progress;
 mod rebalance;
+pub(in crate::cli) mod records;
 mod scale;
 mod show;
 mod source;
@@ -80,6 +83,8 @@ enum UnitSubcommand {
     /// Stop units and delete them from the store
     #[command(visible_alias = "rm")]
     Destroy(UnitActionArgs),
+    Adopt(adopt::AdoptArgs),
+    Release(adopt::ReleaseArgs),
     /// List units with their machine, state and problems
     #[command(visible_alias = "list")]
     Ls(ListUnitsArgs),
@@ -93,6 +98,21 @@ enum UnitSubcommand {
     Status(UnitNamesArgs),
     #[command(visible_alias = "journal")]
     Logs(logs::Args),
+}
+
+impl UnitSubcommand {
+    /// Returns the arguments that must name cluster units rather than adopted ones.
+    fn cluster_unit_arguments(&self) -> &[String] {
+        match self {
+            Self::Submit(args) => &args.units,
+            Self::Start(args) => &args.units,
+            Self::Stop(args) | Self::Restart(args) | Self::Reload(args) => &args.units,
+            Self::Load(args) | Self::Unload(args) | Self::Destroy(args) => &args.units,
+            Self::Edit(args) => std::slice::from_ref(&args.unit),
+            Self::Cat(args) => &args.units,
+            _ => &[],
+        }
+    }
 }
 
 #[derive(clap::Args, Debug)]
@@ -235,7 +255,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     block_on(async {
+        adopt::refuse_adopted_units(&client, args.command.cluster_unit_arguments()).await?;
         match args.command {
+            UnitSubcommand::Adopt(args) => adopt::adopt_units(&client, args, context.output).await,
+            UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
             UnitSubcommand::Submit(args) => {
                 change::submit_units(&client, &expand_all_braces(&args.units)?, args.replace).await
             }

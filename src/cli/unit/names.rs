@@ -89,7 +89,8 @@ pub(super) async fn expand_replicas(client: &Client, units: &[UnitName]) -> Resu
 }
 
 fn is_pattern(text: &str) -> bool {
-    text.contains(['*', '?', '['])
+    // The directories of a path can have any characters.
+    text.rsplit('/').next().unwrap_or(text).contains(['*', '?', '['])
 }
 
 /// Compiles a pattern or unit name into a matcher.

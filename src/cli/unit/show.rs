@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::view::ClusterView;
-use super::{combine_failures, job_status, names, source};
+use super::{adopt, combine_failures, job_status, names, source};
 use crate::cli::terminal::say::{self, strip_controls};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
@@ -51,7 +51,7 @@ pub(super) async fn print_unit_status(
     let units = names::resolve_units(client, arguments).await?;
     let view = ClusterView::load(client).await?;
     let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
-        units.into_iter().partition(|unit| is_cluster_unit(&view, unit));
+        units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_only_adopted(&view, unit));
     let unknown = unknown.iter().map(source::unknown_unit_error).collect();
     // Show a template together with its replicas.
     let with_replicas = |unit: UnitName| {
@@ -98,6 +98,7 @@ async fn fetch_systemd_status(
     let agents = AgentClient::new(settings, &view.machines, local_id)?;
     let locations = |unit: &UnitName| {
         let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned());
+        let machines = machines.chain(view.adoptions_of(unit).map(|adopted| adopted.machine.clone()));
         machines.map(|machine| (unit.clone(), machine)).collect::<Vec<_>>()
     };
     let locations = units.iter().flat_map(locations).filter(|(_, machine)| agents.has_address(machine));
@@ -132,8 +133,12 @@ fn replica_count(view: &ClusterView, unit: &UnitName) -> Option<u32> {
     replicas::count(unit, view.units.get(unit)?)
 }
 
-/// Returns whether the unit is running on at least one machine and has not failed on any.
+/// Returns whether the unit is running on at least one machine and has not failed on any. An adopted unit must be
+/// healthy on all its machines.
 fn is_active(view: &ClusterView, unit: &UnitName) -> bool {
+    if is_only_adopted(view, unit) {
+        return view.adoptions_of(unit).all(|adopted| adopted.is_healthy());
+    }
     let states = || view.states.get(unit).into_iter().flat_map(|states| states.values());
     states().any(|state| matches!(state.active.as_str(), "active" | "reloading"))
         && states().all(|state| state.active != "failed")
@@ -143,6 +148,30 @@ fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.contains_key(unit) || view.states.contains_key(unit) || view.parse_errors.contains_key(unit)
 }
 
+fn is_only_adopted(view: &ClusterView, unit: &UnitName) -> bool {
+    !is_cluster_unit(view, unit) && view.adoptions_of(unit).next().is_some()
+}
+
+fn format_adopted_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdStatusTexts) -> String {
+    let (mut text, mut details) = (format!("{unit}\n  Desired:  none (adopted)\n"), String::new());
+    let mut add_line = |name: &str, value: &str| text += &format!("  {name:<10}{}\n", strip_controls(value));
+    for adopted in view.adoptions_of(unit) {
+        let state = adopted.report.as_ref().map_or("unknown".into(), |report| format_state(&report.state));
+        add_line("Machine:", &format!("{}: {state}", view.machine_name(&adopted.machine)));
+        if let Some(options) = adopted.record.as_ref().map(adopt::format_options).filter(|it| !it.is_empty())
+        {
+            add_line("Options:", &options);
+        }
+        if !adopted.is_healthy() {
+            add_line("Problem:", adopt::note(view, adopted).trim_start_matches("adopted; "));
+        }
+        if let Some(status) = systemd_texts.get(&(unit.clone(), adopted.machine.clone())) {
+            details += &format!("\nOn {}:\n{}\n", view.machine_name(&adopted.machine), status.trim_end());
+        }
+    }
+    text + &details
+}
+
 fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
     json!({
         "unit": unit,
@@ -150,10 +179,14 @@ fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
         "schedule": view.placements.get(unit),
         "states": view.states.get(unit),
         "error": view.parse_errors.get(unit),
+        "adopted": view.adoptions_of(unit).map(adopt::to_json).collect::<Vec<_>>(),
     })
 }
 
 fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdStatusTexts) -> String {
+    if is_only_adopted(view, unit) {
+        return format_adopted_status(view, unit, systemd_texts);
+    }
     let mut lines = vec![unit.to_string()];
     let mut add_line =
         |name: &str, text: String| lines.push(format!("  {name:<10}{}", strip_controls(&text)));

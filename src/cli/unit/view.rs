@@ -7,6 +7,7 @@ use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
 use crate::cli::terminal::tree::read_tree;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
+use crate::model::adoption::{self, ADOPTIONS_DIR, AdoptedUnit};
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
 use crate::model::tree::{DirectoryTree, VersionedValue};
@@ -29,6 +30,8 @@ pub(in crate::cli) struct ClusterView {
     pub unit_modified_indexes: BTreeMap<UnitName, u64>,
     /// The stored records of the units whose entry in `units` has the additions of [`timer_services`].
     pub unlinked_records: BTreeMap<UnitName, UnitRecord>,
+    /// Units of the hosts that the cluster only observes.
+    pub adopted: Vec<AdoptedUnit>,
     /// Placements chosen by the scheduler.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
     /// Progress of each template's latest update.
@@ -111,7 +114,8 @@ impl ClusterView {
         settings: &DirectoryTree,
         assignments: &DirectoryTree,
     ) -> Self {
-        let mut view = Self::default();
+        let mut view =
+            Self { adopted: adoption::adopted_units(&settings.files, &machines.files), ..Self::default() };
         parse_records(&units.files, &mut view.units, &mut view.parse_errors);
         replicas::expand_templates(&mut view.units);
         let index = |(key, file): (&String, &VersionedValue)| {
@@ -248,6 +252,10 @@ impl ClusterView {
         self.states.get(unit)?.iter().find(is_running).map(|(id, _)| id)
     }
 
+    pub fn adoptions_of<'a>(&'a self, unit: &'a UnitName) -> impl Iterator<Item = &'a AdoptedUnit> {
+        self.adopted.iter().filter(move |adopted| adopted.unit == *unit)
+    }
+
     pub fn placed_on(&self, unit: &UnitName) -> Option<&MachineId> {
         self.placements.get(unit)?.machine.as_ref()
     }
@@ -255,20 +263,27 @@ impl ClusterView {
 
 /// Watches the store and provides current [`ClusterView`] snapshots. The snapshots omit machine settings, offline
 /// machines and machines with duplicate IDs.
-pub(super) struct LiveClusterView(UnitMirrors);
+pub(super) struct LiveClusterView {
+    units: UnitMirrors,
+    adoptions: Mirror,
+}
 
 impl LiveClusterView {
     pub fn open(client: &Client) -> Self {
-        Self(UnitMirrors::open(client))
+        Self { units: UnitMirrors::open(client), adoptions: Mirror::open(client, ADOPTIONS_DIR) }
     }
 
     pub async fn changed(&mut self) {
-        self.0.changed().await;
+        tokio::select! {
+            () = self.units.changed() => {}
+            () = self.adoptions.changed() => {}
+        }
     }
 
     /// Returns the current snapshot, or `None` while the store has not been read.
     pub fn view(&self) -> Option<ClusterView> {
-        ClusterView::from_mirrors(&self.0, &DirectoryTree::default())
+        // Do not wait for the adoption records: a role may lack permission to read them.
+        ClusterView::from_mirrors(&self.units, &self.adoptions.read(DirectoryTree::clone).unwrap_or_default())
     }
 }
 

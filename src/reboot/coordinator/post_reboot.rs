@@ -7,6 +7,8 @@ use tokio::time::Instant;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::model;
+use crate::model::adoption;
+use crate::model::machine::MachineInfo;
 use crate::model::reboot::RebootPhase;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, UnitState};
 use crate::reboot::host::RebootHost;
@@ -118,6 +120,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(reason) = self.describe_unstarted_unit().await? {
             return Ok(Some(reason.into()));
         }
+        if let Some(reason) = self.describe_unhealthy_adopted_unit().await? {
+            return Ok(Some(reason.into()));
+        }
         if let Some(argv) = &self.settings.health_command
             && let Err(reason) = self.run_configured_command("health", argv, &reboot.record.reason).await
         {
@@ -153,6 +158,28 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
         }
         Ok(None)
+    }
+
+    /// Describes an adopted unit of this machine that is not healthy yet, if any.
+    async fn describe_unhealthy_adopted_unit(&self) -> Result<Option<String>, RebootError> {
+        let records = self.client.read_tree(&adoption::records_dir(&self.id)).await;
+        let records = records.map_err(RebootError::store("read this machine's adopted units"))?.files;
+        if records.is_empty() {
+            return Ok(None);
+        }
+        let machine = self.client.read_tree(&model::machine_dir(&self.id)).await;
+        let mut machine = machine.map_err(RebootError::store("read the state of adopted units"))?.files;
+        // The registration of the agent that ran before the reboot may not have expired yet.
+        let info_key = model::machine_info_key(&self.id);
+        let info =
+            machine.get(&info_key).and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
+        let boot_id = self.host.boot_id()?;
+        if info.is_some_and(|info| info.agent_stopped || info.boot_id != boot_id) {
+            machine.clear();
+        }
+        Ok(adoption::adopted_units(&records, &machine).iter().find_map(|adopted| {
+            Some(format!("adopted unit {} is not healthy ({})", adopted.unit, adopted.problem()?))
+        }))
     }
 
     /// Finishes a reboot: records which triggers it has handled, deletes the request, releases the lock and deletes the

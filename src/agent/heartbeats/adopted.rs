@@ -1,0 +1,241 @@
+//! Observes this machine's adopted units: checks their health, reports their state and derives their heartbeats. It only
+//! reads from systemd.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::sync::broadcast::{self, error::RecvError};
+
+use super::key_sync::DesiredHeartbeat;
+use crate::agent::driver::DriverContext;
+use crate::agent::report;
+use crate::claim::MachineIdClaim;
+use crate::client::{Client, ClientError, DeleteOptions, Mirror, PutOptions, WriteOp};
+use crate::clock::wall_time;
+use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
+use crate::heartbeat::rounds::wait_for_any_health_change;
+use crate::heartbeat::statistics::HeartbeatStatistics;
+use crate::heartbeat::supervise::{UnitHealth, unit_health};
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+use crate::model::adoption::{self, AdoptionRecord, AdoptionReport, MAX_ADOPTED_UNITS_PER_MACHINE};
+use crate::model::heartbeat_record::{HeartbeatRecord, HeartbeatSource, ServiceInfo, machine_heartbeat_key};
+use crate::model::tree::{DirectoryTree, VersionedValue};
+use crate::model::unit::UnitState;
+use crate::systemd::{Systemd, UnitChange};
+
+pub(in crate::agent) struct AdoptionObserver {
+    client: Client,
+    systemd: Systemd,
+    me: MachineId,
+    /// `since` of this agent's machine info.
+    agent_since: String,
+    presence_ttl: Duration,
+    id_claim: MachineIdClaim,
+    records: Mirror,
+    changes: broadcast::Receiver<UnitChange>,
+    units: BTreeMap<UnitName, ObservedUnit>,
+    /// Reports from the last observation, by key.
+    reports: BTreeMap<String, String>,
+    /// Reports known to be in the store, by key; `None` if they must be read again.
+    stored_reports: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Default)]
+struct ObservedUnit {
+    /// Store index of the adoption record.
+    record_index: u64,
+    /// Why the adoption record is invalid, if it is.
+    record_error: Option<String>,
+    service_info: ServiceInfo,
+    health: Option<HealthMonitor>,
+    statistics: HeartbeatStatistics,
+}
+
+impl ObservedUnit {
+    fn health(&self, state: &UnitState) -> UnitHealth {
+        let passes_checks = self.health.as_ref().is_none_or(HealthMonitor::is_healthy);
+        unit_health(&state.active).with_check_result(passes_checks && self.record_error.is_none())
+    }
+
+    fn heartbeat(&mut self, state: &UnitState, ttl: Duration, now: Duration) -> DesiredHeartbeat {
+        let health = self.health(state);
+        self.statistics.observe(health == UnitHealth::Healthy, state.main_pid, ttl, now);
+        let record = HeartbeatRecord {
+            since: RecordTime::new(state.since.parse().unwrap_or_else(|_| wall_time())),
+            ttl: ttl.as_secs(),
+            source: HeartbeatSource::Agent,
+            pid: state.main_pid,
+            service_info: self.service_info.clone(),
+            counters: self.statistics.values_to_publish(None, now).0,
+        };
+        let failing = self.health.as_ref().filter(|monitor| !monitor.is_healthy());
+        DesiredHeartbeat {
+            unhealthy_seconds: failing.map_or(0, |monitor| monitor.unhealthy_for().as_secs()),
+            health,
+            value: serde_json::to_string(&record).unwrap_or_default(),
+            ttl: ttl.as_secs(),
+            has_own_ttl: false,
+        }
+    }
+}
+
+impl AdoptionObserver {
+    pub fn new(context: &DriverContext, agent_since: String, presence_ttl: Duration) -> Self {
+        Self {
+            client: context.client.clone(),
+            systemd: context.systemd.clone(),
+            me: context.machine_id.clone(),
+            agent_since,
+            presence_ttl,
+            id_claim: context.id_claim.clone(),
+            records: Mirror::open(&context.client, &adoption::records_dir(&context.machine_id)),
+            changes: context.systemd.subscribe_to_changes(),
+            units: BTreeMap::new(),
+            reports: BTreeMap::new(),
+            stored_reports: None,
+        }
+    }
+
+    /// Reads the state of the adopted units and adds their heartbeats to `wanted`. Returns false until the adoption
+    /// records have loaded. The caller must not write heartbeats then, or an agent restart would delete these.
+    pub(super) async fn observe(
+        &mut self,
+        wanted: &mut BTreeMap<String, DesiredHeartbeat>,
+        now: Duration,
+    ) -> bool {
+        let Some(records) = self.records.read(records_by_unit) else { return false };
+        self.units
+            .retain(|unit, it| records.get(unit).is_some_and(|file| file.modified_index == it.record_index));
+        for (unit, file) in &records {
+            if !self.units.contains_key(unit) {
+                self.units.insert(unit.clone(), self.start_observing(unit, file));
+            }
+        }
+        self.reports.clear();
+        if records.is_empty() {
+            return true;
+        }
+        let names: Vec<UnitName> = records.into_keys().collect();
+        let statuses = self.systemd.status(&names).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the state of adopted units; they count as unhealthy");
+            Vec::new()
+        });
+        for (unit, observed) in &mut self.units {
+            let mut state = match statuses.iter().find(|status| status.name == *unit) {
+                Some(status) => report::unit_state(status, None, None, load_problem(&status.load)),
+                None => report::unknown_state(""),
+            };
+            state.unit_generation = observed.record_index;
+            state.error = observed.record_error.clone().unwrap_or(state.error);
+            if let Ok(name) = unit.as_str().parse() {
+                let heartbeat = observed.heartbeat(&state, self.presence_ttl, now);
+                wanted.insert(machine_heartbeat_key(&self.me, &name), heartbeat);
+            }
+            let healthy = observed.health(&state) == UnitHealth::Healthy;
+            let report = AdoptionReport { state, healthy, agent_since: self.agent_since.clone() };
+            let value = serde_json::to_string(&report).unwrap_or_default();
+            self.reports.insert(adoption::report_key(&self.me, unit), value);
+        }
+        true
+    }
+
+    fn start_observing(&self, unit: &UnitName, file: &VersionedValue) -> ObservedUnit {
+        let observed = ObservedUnit { record_index: file.modified_index, ..ObservedUnit::default() };
+        let options = serde_json::from_str::<AdoptionRecord>(&file.value)
+            .map_err(|error| format!("cannot parse the adoption record: {error}"))
+            .and_then(|record| record.heartbeat_options());
+        let options = match options {
+            Ok(options) => options,
+            Err(error) => return ObservedUnit { record_error: Some(error), ..observed },
+        };
+        let checker = (!options.checks.is_empty()).then(|| HealthChecker {
+            systemd: Some((self.systemd.clone(), unit.clone())),
+            bus: None,
+            checks: options.checks,
+            interval: self.presence_ttl / 3,
+            thresholds: HealthThresholds::default(),
+        });
+        ObservedUnit {
+            service_info: options.service_info,
+            health: checker.map(HealthMonitor::spawn),
+            ..observed
+        }
+    }
+
+    /// Writes the reports of the last observation to the store. Returns whether all writes succeeded.
+    pub(super) async fn publish(&mut self) -> bool {
+        let stored = self.stored_reports.take();
+        match self.write_reports(stored, &self.reports).await {
+            Ok(is_written) => self.stored_reports = is_written.then(|| self.reports.clone()),
+            Err(error) => tracing::debug!(%error, "cannot report the state of adopted units; retrying"),
+        }
+        self.stored_reports.is_some()
+    }
+
+    /// Returns false, without writing, if this machine's registration may have expired.
+    async fn write_reports(
+        &self,
+        stored: Option<BTreeMap<String, String>>,
+        wanted: &BTreeMap<String, String>,
+    ) -> Result<bool, ClientError> {
+        let stored = match stored {
+            Some(stored) => stored,
+            None => {
+                let files = self.client.read_tree(&adoption::reports_dir(&self.me)).await?.files;
+                files.into_iter().map(|(key, file)| (key, file.value)).collect()
+            }
+        };
+        let changed = wanted.iter().filter(|(key, value)| stored.get(*key) != Some(*value));
+        let puts = changed.map(|(key, value)| {
+            WriteOp::Put(key.clone(), PutOptions { value: Some(value.clone()), ..PutOptions::default() })
+        });
+        let released = stored.keys().filter(|key| !wanted.contains_key(*key));
+        let deletes = released.map(|key| WriteOp::Delete(key.clone(), DeleteOptions::default()));
+        let writes: Vec<WriteOp> = puts.chain(deletes).collect();
+        if writes.is_empty() {
+            return Ok(true);
+        }
+        if !self.id_claim.is_valid() {
+            return Ok(false);
+        }
+        self.client.write_all(&writes).await.into_iter().try_for_each(|outcome| outcome.map(drop))?;
+        Ok(true)
+    }
+
+    /// Waits until the adopted units or their states may have changed. Cancel-safe.
+    pub(super) async fn changed(&mut self) {
+        loop {
+            let has_units = !self.units.is_empty();
+            let monitors = self.units.values_mut().filter_map(|unit| unit.health.as_mut()).collect();
+            tokio::select! {
+                () = wait_for_any_health_change(monitors) => return,
+                // A restore from a backup reloads the records, and may have reverted the reports too.
+                () = self.records.changed() => break,
+                () = self.id_claim.changed() => break,
+                change = self.changes.recv(), if has_units => match change {
+                    Ok(UnitChange::Unit(unit)) if !self.units.contains_key(&unit) => {}
+                    Ok(_) | Err(RecvError::Lagged(_)) => return,
+                    Err(RecvError::Closed) => std::future::pending().await,
+                },
+            }
+        }
+        self.stored_reports = None;
+    }
+}
+
+fn records_by_unit(tree: &DirectoryTree) -> BTreeMap<UnitName, VersionedValue> {
+    let record =
+        |(key, file): (&String, &VersionedValue)| Some((adoption::parse_record_key(key)?.1, file.clone()));
+    tree.files.iter().filter_map(record).take(MAX_ADOPTED_UNITS_PER_MACHINE).collect()
+}
+
+/// Describes a load state in which systemd cannot start the unit. Returns an empty string for other states.
+fn load_problem(load: &str) -> &'static str {
+    match load {
+        "not-found" => "the machine has no such unit",
+        "masked" => "the unit is masked",
+        "bad-setting" | "error" => "systemd cannot load the unit file",
+        _ => "",
+    }
+}

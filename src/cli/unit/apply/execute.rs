@@ -1,0 +1,187 @@
+//! Carries out the plan of `muster apply` within the budgets.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::plan::{ApplyAction, ApplyPlan, ApplyStep, running_units_of_record, units_of_record};
+use crate::cli::terminal::tree::read_tree;
+use crate::cli::unit::view::ClusterView;
+use crate::cli::unit::wait::DEFAULT_TIMEOUT;
+use crate::cli::unit::{DryRunArgs, WaitArgs, change, combine_failures, lifecycle, scale};
+use crate::cli::{Failure, budget};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::ids::UnitName;
+use crate::model::RecordTime;
+use crate::model::budget::{BUDGETS_DIR, Budget, BudgetSlot, DisruptionCause, parse_budget_key};
+use crate::model::unit::DesiredUnitState;
+use crate::registry::RegistryError;
+use crate::schedule::ClusterState;
+use crate::schedule::budget::{BudgetError, budget_members};
+
+const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
+const BUDGET_REASON: &str = "muster apply";
+
+/// Returns the running units that `step` restarts all at once.
+fn restarted_units(view: &ClusterView, step: &ApplyStep) -> Vec<UnitName> {
+    match step.action {
+        ApplyAction::Update if !step.has_update_policy => running_units_of_record(view, &step.unit),
+        _ => Vec::new(),
+    }
+}
+
+/// Fails if the plan cannot be carried out within the budgets, however long the command waits.
+pub(super) async fn check_budgets(
+    client: &Client,
+    plan: &ApplyPlan,
+    view: &ClusterView,
+    cluster: &ClusterState,
+) -> Result<(), Failure> {
+    let pruned = plan.pruned_units().iter().flat_map(|unit| units_of_record(view, unit)).collect();
+    let restarts = plan.changes().map(|step| (format!("update {}", step.unit), restarted_units(view, step)));
+    let groups: Vec<(String, Vec<UnitName>)> = restarts.chain([("prune".into(), pruned)]).collect();
+    let slot = |unit: &UnitName| BudgetSlot {
+        unit_or_machine: unit.to_string(),
+        cause: DisruptionCause::Stop,
+        machine: None,
+        since: RecordTime::new(wall_time()),
+        reason: BUDGET_REASON.into(),
+    };
+    for (key, file) in &read_tree(client, BUDGETS_DIR).await?.files {
+        let Some(name) = parse_budget_key(key) else { continue };
+        let budget: Budget = serde_json::from_str(&file.value)
+            .map_err(|cause| BudgetError::Unreadable { name: name.into(), cause })?;
+        let mut members = budget_members(cluster, name, &budget);
+        let down = std::mem::take(&mut members.down);
+        for (action, units) in &groups {
+            let slots: Vec<BudgetSlot> =
+                units.iter().filter(|it| !down.contains(it.as_str())).map(slot).collect();
+            let mut unused = Budget { reserved_slots: Vec::new(), ..budget.clone() };
+            if unused.reserve_slots(&members, &slots).is_err() {
+                let count =
+                    slots.iter().filter(|slot| members.members.contains(&slot.unit_or_machine)).count();
+                let limit = budget.max_unavailable.to_count(members.members.len());
+                return Err(Failure::new(format!(
+                    "cannot {action}: {count} running unit(s) would stop at once, but budget {name} allows {limit}; \
+                     use --force to override"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Prunes first, so that a renamed unit never runs under both names. Then applies the other changes in rounds: each round
+/// takes the steps for which the budgets have room, and waits for their units. Stops after a round that fails.
+pub(super) async fn execute(
+    client: &Client,
+    plan: &ApplyPlan,
+    view: &ClusterView,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let mut pending: Vec<&ApplyStep> =
+        plan.changes().filter(|step| step.action != ApplyAction::Prune).collect();
+    let outcome = async {
+        let pruned: Vec<String> = plan.pruned_units().iter().map(UnitName::to_string).collect();
+        if !pruned.is_empty() {
+            change::destroy_units(client, &pruned, wait_args).await?;
+        }
+        while !pending.is_empty() {
+            let round = reserve_round(client, &pending, view, wait_args).await?;
+            pending.retain(|step| !round.contains(step));
+            apply_steps(client, &round, wait_args).await?;
+        }
+        Ok::<(), Failure>(())
+    }
+    .await;
+    let mut failures: Vec<Failure> = outcome.err().into_iter().collect();
+    if !pending.is_empty() {
+        let names: Vec<&str> = pending.iter().map(|step| step.unit.as_str()).collect();
+        failures.push(Failure::new(format!("not applied: {}", names.join(" "))));
+    }
+    failures.extend(record_folder(client, plan, view).await.err());
+    combine_failures(failures)
+}
+
+/// Reserves budget slots for as many steps as possible, and returns those steps. Waits until there is at least one.
+async fn reserve_round<'a>(
+    client: &Client,
+    pending: &[&'a ApplyStep],
+    view: &ClusterView,
+    wait_args: WaitArgs,
+) -> Result<Vec<&'a ApplyStep>, Failure> {
+    let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
+    let mut is_wait_reported = false;
+    loop {
+        let (mut round, mut refusal) = (Vec::new(), None);
+        for step in pending {
+            let units = restarted_units(view, step);
+            match budget::reserve_slots(client, &units, BUDGET_REASON, wait_args.force || units.is_empty())
+                .await
+            {
+                Ok(()) => round.push(*step),
+                Err(failure) => refusal = refusal.or(Some((&step.unit, failure))),
+            }
+        }
+        let Some((unit, failure)) = refusal.filter(|_| round.is_empty()) else { return Ok(round) };
+        let reason = failure.message.trim_start_matches("nothing was changed: ");
+        if Instant::now() >= deadline {
+            return Err(Failure::new(format!("{unit}: timed out: {reason}")));
+        }
+        if !std::mem::replace(&mut is_wait_reported, true) {
+            errln!("{unit}: waiting for {}", reason.trim_end_matches("; use --force to override"));
+        }
+        tokio::time::sleep(BUDGET_RETRY_DELAY).await;
+    }
+}
+
+async fn apply_steps(client: &Client, steps: &[&ApplyStep], wait_args: WaitArgs) -> Result<(), Failure> {
+    let files = |is_selected: &dyn Fn(&ApplyStep) -> bool| -> Vec<String> {
+        steps.iter().filter(|step| is_selected(step)).filter_map(|step| step.file.clone()).collect()
+    };
+    let has_new_text = |step: &ApplyStep| matches!(step.action, ApplyAction::Create | ApplyAction::Update);
+    let stored = files(&|step| step.desired < DesiredUnitState::Launched && has_new_text(step));
+    if !stored.is_empty() {
+        change::submit_units(client, &stored, true).await?;
+    }
+    // An activated unit follows its trigger's placement, so only the wait for the trigger can end.
+    let loaded = files(&|step| step.desired == DesiredUnitState::Loaded);
+    if !loaded.is_empty() {
+        lifecycle::load_units(client, &loaded, WaitArgs { no_block: true, ..wait_args }).await?;
+    }
+    let started =
+        files(&|step| step.desired == DesiredUnitState::Launched && step.action != ApplyAction::Scale);
+    if !started.is_empty() {
+        change::start_units(client, &started, true, wait_args).await?;
+    }
+    for step in steps {
+        if let Some(count) = step.scale_to {
+            scale::scale(client, step.unit.as_str(), count, &DryRunArgs::default(), wait_args).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Marks the stored units of the folder as belonging to it, which allows a later `--prune` to remove them.
+async fn record_folder(client: &Client, plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
+    let is_marked = |step: &&ApplyStep| {
+        let folder = view.units.get(&step.unit).and_then(|record| record.folder.as_ref());
+        step.action != ApplyAction::Create && folder == Some(&plan.folder_name)
+    };
+    let units: BTreeSet<&UnitName> =
+        plan.steps.iter().filter(|step| !is_marked(step)).map(|step| &step.unit).collect();
+    let mark = async |unit: &&UnitName| match crate::cli::unit::records::set_unit_folder(
+        client,
+        unit,
+        &plan.folder_name,
+    )
+    .await
+    {
+        // The unit was not created, because an earlier step failed.
+        Err(RegistryError::UnknownUnit(_)) => Ok(()),
+        outcome => outcome.map_err(Failure::from),
+    };
+    combine_failures(change::run_concurrently(&Vec::from_iter(units), mark).await.1)
+}

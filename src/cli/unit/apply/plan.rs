@@ -1,0 +1,340 @@
+//! Compares a folder of unit files with the stored units. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::folder::{FolderFile, UnitFolder};
+use crate::cli::unit::view::ClusterView;
+use crate::ids::UnitName;
+use crate::model::specifiers::HostSpecifiers;
+use crate::model::unit::{DesiredUnitState, UnitRecord};
+use crate::model::{replicas, trigger, unitfile};
+
+const PLAN_ID_DIGITS: usize = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ApplyAction {
+    Prune,
+    Create,
+    /// Replace the stored unit file.
+    Update,
+    /// Raise the desired state of a unit whose file is unchanged.
+    Start,
+    /// Undo `muster unit scale`.
+    Scale,
+    Unchanged,
+}
+
+impl ApplyAction {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Prune => "prune",
+            Self::Create => "create",
+            Self::Update => "update",
+            Self::Start => "start",
+            Self::Scale => "scale",
+            Self::Unchanged => "unchanged",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct ApplyStep {
+    pub unit: UnitName,
+    pub action: ApplyAction,
+    /// Lowest desired state that the unit has afterwards.
+    pub desired: DesiredUnitState,
+    pub file: Option<String>,
+    pub stored_hash: Option<String>,
+    pub hash: Option<String>,
+    /// Replica count to restore, if `muster unit scale` has overridden the file's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scale_to: Option<u32>,
+    /// The scheduler updates the replicas in steps and reserves their budget slots.
+    #[serde(skip)]
+    pub has_update_policy: bool,
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct ApplyPlan {
+    /// Name that marks the stored units as belonging to this folder.
+    pub folder_name: String,
+    pub steps: Vec<ApplyStep>,
+    /// Units of this folder whose files are gone. Empty with `--prune`, which turns them into steps.
+    pub orphans: Vec<UnitName>,
+    /// None of the folder's files belongs to it yet, so another folder may have the same name.
+    pub is_folder_unfamiliar: bool,
+}
+
+impl ApplyPlan {
+    /// `same_text` has the units whose file differs from the stored one only in line endings or a byte order mark.
+    pub fn new(
+        folder: &UnitFolder,
+        folder_name: &str,
+        view: &ClusterView,
+        same_text: &BTreeSet<UnitName>,
+        prune: bool,
+    ) -> Self {
+        let triggers = triggers_by_target(folder);
+        let step = |(unit, file): (&UnitName, &FolderFile)| {
+            let mut step = file_step(unit, file, view, triggers.get(unit), same_text.contains(unit));
+            let previous = stored_record(view, unit).and_then(|record| record.folder.as_deref());
+            let previous = previous.filter(|previous| *previous != folder_name);
+            step.notes.extend(previous.map(|previous| format!("taken over from folder {previous}")));
+            step
+        };
+        let mut steps: Vec<ApplyStep> = folder.files.iter().map(step).collect();
+        let is_own = |unit: &&UnitName| {
+            stored_record(view, unit).is_some_and(|record| record.folder.as_deref() == Some(folder_name))
+        };
+        let mut orphans: Vec<UnitName> = view
+            .units
+            .keys()
+            .filter(is_own)
+            .filter(|unit| !folder.files.contains_key(*unit))
+            .cloned()
+            .collect();
+        if prune {
+            steps.extend(orphans.drain(..).map(|unit| prune_step(view, unit)));
+        }
+        steps.sort_by(|a, b| (a.action, &a.unit).cmp(&(b.action, &b.unit)));
+        let is_folder_unfamiliar = !folder.files.keys().any(|unit| is_own(&unit));
+        Self { folder_name: folder_name.into(), steps, orphans, is_folder_unfamiliar }
+    }
+
+    pub fn changes(&self) -> impl Iterator<Item = &ApplyStep> {
+        self.steps.iter().filter(|step| step.action != ApplyAction::Unchanged)
+    }
+
+    pub fn pruned_units(&self) -> Vec<UnitName> {
+        self.changes()
+            .filter(|step| step.action == ApplyAction::Prune)
+            .map(|step| step.unit.clone())
+            .collect()
+    }
+
+    /// Returns the number for `--if-plan`. It covers the changes and both versions of each changed file, but not paths or
+    /// machines, so that a plan from one checkout is valid in another.
+    pub fn id(&self) -> String {
+        let line = |step: &ApplyStep| {
+            let ApplyStep { unit, action, desired, stored_hash, hash, scale_to, .. } = step;
+            let [from, to] = [stored_hash, hash].map(|hash| hash.as_deref().unwrap_or_default());
+            let scale = scale_to.map(|count| count.to_string()).unwrap_or_default();
+            format!("{} {unit} {desired} {from} {to} {scale}\n", action.as_str())
+        };
+        let lines: String = self.changes().map(line).collect();
+        unitfile::hash(&format!("{}\n{lines}", self.folder_name)).chars().take(PLAN_ID_DIGITS).collect()
+    }
+}
+
+/// Returns a unit's own record. A replica has none.
+pub(super) fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
+    view.units.get(unit).filter(|_| view.unit_modified_indexes.contains_key(unit))
+}
+
+/// Returns the units that share the record of `unit`: its replicas, or else the unit itself.
+pub(super) fn units_of_record(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+    match view.units.get(unit).and_then(|record| replicas::count(unit, record)) {
+        Some(count) => {
+            replicas::instance_names(unit, count).filter(|it| stored_record(view, it).is_none()).collect()
+        }
+        None => vec![unit.clone()],
+    }
+}
+
+pub(super) fn running_units_of_record(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+    units_of_record(view, unit).into_iter().filter(|unit| view.running_on(unit).is_some()).collect()
+}
+
+/// Maps each unit that a timer, path, socket or automount unit of the folder activates to that trigger.
+fn triggers_by_target(folder: &UnitFolder) -> BTreeMap<UnitName, UnitName> {
+    let pair = |(unit, file): (&UnitName, &FolderFile)| {
+        Some((trigger::triggered_unit(unit, &file.parsed.text, &HostSpecifiers::new())?, unit.clone()))
+    };
+    folder.files.iter().filter_map(pair).collect()
+}
+
+fn file_step(
+    unit: &UnitName,
+    file: &FolderFile,
+    view: &ClusterView,
+    trigger: Option<&UnitName>,
+    has_same_text: bool,
+) -> ApplyStep {
+    let (record, stored) = (&file.parsed.record, stored_record(view, unit));
+    let count = replicas::count(unit, record);
+    let (desired, role) = match (trigger, count) {
+        (_, None) if unit.is_template() => (DesiredUnitState::Inactive, Some("template, only stored".into())),
+        (Some(trigger), _) => {
+            // A timer loads its service by itself.
+            let is_timer_service = trigger.suffix() == "timer" && unit.suffix() == "service";
+            let desired =
+                if is_timer_service { DesiredUnitState::Inactive } else { DesiredUnitState::Loaded };
+            (desired, Some(format!("activated by {trigger}")))
+        }
+        (None, count) => (DesiredUnitState::Launched, count.map(|count| format!("{count} replica(s)"))),
+    };
+    // Replacing a file with another `Replicas=` ends the override by itself.
+    let stored_count = stored
+        .filter(|stored| stored.options.replicas == record.options.replicas)
+        .and_then(|stored| replicas::count(unit, stored));
+    let scale_to = count.filter(|count| stored_count.is_some_and(|stored| stored != *count));
+    let action = match stored {
+        None => ApplyAction::Create,
+        Some(stored) if stored.hash != record.hash && !has_same_text => ApplyAction::Update,
+        Some(stored) if stored.desired < desired => ApplyAction::Start,
+        Some(_) if scale_to.is_some() => ApplyAction::Scale,
+        Some(_) => ApplyAction::Unchanged,
+    };
+    let mut notes: Vec<String> = role.into_iter().collect();
+    notes.extend(scale_to.and(stored_count).map(|count| format!("was scaled to {count} by hand")));
+    let has_update_policy = record.options.update.is_some();
+    match action {
+        ApplyAction::Update if has_update_policy => notes.push("as its Update= options say".into()),
+        ApplyAction::Update if !running_units_of_record(view, unit).is_empty() => {
+            notes.push("restarts".into())
+        }
+        ApplyAction::Unchanged => notes.extend(failure_note(view, unit)),
+        _ => {}
+    }
+    let (stored_hash, hash) = (stored.map(|stored| stored.hash.clone()), Some(record.hash.clone()));
+    let file = Some(file.path.clone());
+    ApplyStep {
+        unit: unit.clone(),
+        action,
+        desired,
+        file,
+        stored_hash,
+        hash,
+        scale_to,
+        has_update_policy,
+        notes,
+    }
+}
+
+fn failure_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+    let units = units_of_record(view, unit);
+    let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
+    let (id, _) = states.find(|(_, state)| state.active == "failed")?;
+    Some(format!("failed on {}; run `muster unit start {unit}` to retry", view.machine_name(id)))
+}
+
+fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
+    let is_running = !running_units_of_record(view, &unit).is_empty();
+    ApplyStep {
+        action: ApplyAction::Prune,
+        desired: DesiredUnitState::Inactive,
+        file: None,
+        stored_hash: view.units.get(&unit).map(|record| record.hash.clone()),
+        hash: None,
+        scale_to: None,
+        has_update_policy: false,
+        notes: is_running.then(|| "stops".into()).into_iter().collect(),
+        unit,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::parse_unit;
+
+    const SERVICE: &str = "[Service]\nExecStart=/bin/true\n";
+    const REPLICAS: &str = "[Service]\nExecStart=/bin/true\n[X-Muster]\nReplicas=2\n";
+
+    fn folder(files: &[(&str, &str)]) -> UnitFolder {
+        let file = |(name, text): &(&str, &str)| {
+            let unit: UnitName = name.parse().unwrap();
+            let parsed = parse_unit(&unit, text.to_string()).unwrap();
+            (unit, FolderFile { path: name.to_string(), parsed })
+        };
+        UnitFolder { files: files.iter().map(file).collect(), skipped: Vec::new() }
+    }
+
+    /// Returns the cluster after `files` have been applied as the folder `prod`.
+    fn applied(files: &[(&str, &str)]) -> ClusterView {
+        let (folder, mut view) = (folder(files), ClusterView::default());
+        for step in ApplyPlan::new(&folder, "prod", &view, &BTreeSet::new(), false).steps {
+            let record = folder.files[&step.unit].parsed.record.clone();
+            let record = UnitRecord { desired: step.desired, folder: Some("prod".into()), ..record };
+            view.unit_modified_indexes.insert(step.unit.clone(), 1);
+            view.units.insert(step.unit, record);
+        }
+        replicas::expand_templates(&mut view.units);
+        view
+    }
+
+    fn plan(files: &[(&str, &str)], view: &ClusterView, name: &str) -> ApplyPlan {
+        ApplyPlan::new(&folder(files), name, view, &BTreeSet::new(), true)
+    }
+
+    fn changes(plan: &ApplyPlan) -> Vec<String> {
+        plan.changes()
+            .map(|step| format!("{} {} {}", step.action.as_str(), step.unit, step.desired))
+            .collect()
+    }
+
+    #[test]
+    fn templates_and_triggered_services_are_not_started() {
+        let timer = "[Timer]\nOnCalendar=daily\nUnit=job.service\n";
+        let files = [
+            ("a@.service", SERVICE),
+            ("b@.service", REPLICAS),
+            ("job.service", SERVICE),
+            ("p.path", "[Path]\nPathExists=/a\n"),
+            ("p.service", SERVICE),
+            ("t.timer", timer),
+        ];
+        assert_eq!(
+            changes(&plan(&files, &ClusterView::default(), "prod")),
+            [
+                "create a@.service inactive",
+                "create b@.service launched",
+                "create job.service inactive",
+                "create p.path launched",
+                "create p.service loaded",
+                "create t.timer launched"
+            ]
+        );
+        assert_eq!(changes(&plan(&files, &applied(&files), "prod")), [""; 0]);
+    }
+
+    #[test]
+    fn changes_by_hand_are_undone() {
+        let files = [("a.service", SERVICE), ("b@.service", REPLICAS)];
+        let mut view = applied(&files);
+        view.units.get_mut(&"a.service".parse().unwrap()).unwrap().desired = DesiredUnitState::Loaded;
+        view.units.get_mut(&"b@.service".parse().unwrap()).unwrap().replicas_override = Some(5);
+        assert_eq!(
+            changes(&plan(&files, &view, "prod")),
+            ["start a.service launched", "scale b@.service launched"]
+        );
+    }
+
+    #[test]
+    fn prune_removes_only_records_of_the_same_folder() {
+        let mut view =
+            applied(&[("a.service", SERVICE), ("b@.service", REPLICAS), ("hand.service", SERVICE)]);
+        view.units.get_mut(&"hand.service".parse().unwrap()).unwrap().folder = None;
+        let kept = [("a.service", SERVICE)];
+        assert_eq!(changes(&plan(&kept, &view, "prod")), ["prune b@.service inactive"]);
+        assert_eq!(changes(&plan(&kept, &view, "test")), [""; 0]);
+        let without_prune = ApplyPlan::new(&folder(&kept), "prod", &view, &BTreeSet::new(), false);
+        assert_eq!((without_prune.changes().count(), without_prune.orphans.len()), (0, 1));
+        assert!(!without_prune.is_folder_unfamiliar);
+        assert!(plan(&[("other.service", SERVICE)], &view, "prod").is_folder_unfamiliar);
+    }
+
+    #[test]
+    fn plan_id_depends_on_both_versions_of_a_file() {
+        let id = |stored: &str, new: &str| {
+            let (stored, new) = (format!("{SERVICE}#{stored}"), format!("{SERVICE}#{new}"));
+            plan(&[("a.service", &new)], &applied(&[("a.service", &stored)]), "prod").id()
+        };
+        assert_eq!(id("1", "2"), id("1", "2"));
+        assert!(id("1", "2") != id("1", "3") && id("1", "2") != id("0", "2"));
+    }
+}

@@ -1,0 +1,48 @@
+//! Keeps commands and APIs for cluster units away from adopted units.
+
+use crate::client::{Client, ClientError, DeleteOptions, PutOptions};
+use crate::ids::{MachineId, UnitName};
+use crate::model::adoption::{self, ADOPTIONS_DIR};
+use crate::registry::{RegistryError, read_raw_record, read_record};
+
+/// Fails if one of `units` is adopted on some machine. A name that also has a unit record passes, so that users can
+/// destroy that record.
+pub async fn require_not_adopted(client: &Client, units: &[UnitName]) -> Result<(), RegistryError> {
+    let records = match client.read_tree(ADOPTIONS_DIR).await {
+        // A role can be limited to unit records. Agents refuse the names of host units in any case.
+        Err(error) if error.is_denied() => return Ok(()),
+        records => records?.files,
+    };
+    for (_, unit) in records.keys().filter_map(|key| adoption::parse_record_key(key)) {
+        if units.contains(&unit) && read_raw_record(client, &unit).await?.is_none() {
+            return Err(RegistryError::Refused(format!(
+                "{unit} is adopted, so Muster only observes it; use systemctl on its machine, or run `muster unit \
+                 release {unit}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Releases all adopted units of a machine that is removed from the cluster.
+pub async fn release_machine_units(client: &Client, id: &MachineId) -> Result<(), ClientError> {
+    for key in client.read_tree(&adoption::records_dir(id)).await?.files.keys() {
+        match client.delete(key, &DeleteOptions::default()).await {
+            Err(error) if !error.is_not_found() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Sets the folder in a unit's record. The record keeps its generation, so no machine acts on the change.
+pub async fn set_unit_folder(client: &Client, unit: &UnitName, folder: &str) -> Result<(), RegistryError> {
+    let mut stored =
+        read_record(client, unit).await?.ok_or_else(|| RegistryError::UnknownUnit(unit.clone()))?;
+    stored.record.folder = Some(folder.into());
+    let value =
+        serde_json::to_string(&stored.record).map_err(|error| RegistryError::Corrupt(error.to_string()))?;
+    let put = PutOptions { value: Some(value), prev_index: Some(stored.index), ..PutOptions::default() };
+    client.put(&crate::model::unit_record_key(unit), &put).await?;
+    Ok(())
+}
