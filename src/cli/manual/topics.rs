@@ -27,6 +27,7 @@ macro_rules! topics {
 
 topics! {
     "access", "auth";
+    "adoption", "adopt";
     "backups", "backup";
     "bootstrap", "bootstrap";
     "certificates", "certificates";
@@ -34,6 +35,7 @@ topics! {
     "etcd-api", "store";
     "etcdctl", "etcdctl";
     "fleet", "fleet";
+    "folders", "apply";
     "glossary", "glossary";
     "heartbeats", "heartbeats";
     "install", "install";
