@@ -229,7 +229,14 @@ impl IncrementalPlanner {
         let is_resized = placement
             .zip(cluster.units.get(unit))
             .is_some_and(|(placement, record)| placement.claim != record.options.resources.claim);
+        // A copy left over from an earlier placement starts to claim room as soon as the unit is placed again.
+        let has_leftover_copy = placement.is_none()
+            && cluster.reported_by.contains_key(unit)
+            && cluster.units.get(unit).is_some_and(|record| {
+                record.desired > DesiredUnitState::Inactive && !record.options.resources.claim.is_zero()
+            });
         let needs_full_plan = is_resized
+            || has_leftover_copy
             || cluster.unreadable_units.contains(unit)
             || cluster.finished.contains_key(unit)
             || cluster.failed.contains_key(unit)
