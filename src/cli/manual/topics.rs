@@ -49,6 +49,7 @@ topics! {
     "production", "production";
     "reboots", "reboots";
     "recipes", "recipes";
+    "resources", "resources";
     "runs", "run";
     "security", "security";
     "services", "services";
