@@ -9,6 +9,7 @@ use crate::model::unitfile;
 use crate::systemd::quadlet_generator::{self, GeneratorError};
 use crate::systemd::{JobResult, Systemd};
 
+use super::facts;
 use super::files::AgentFiles;
 
 /// Maximum length of podman's error message in a unit's state.
@@ -19,7 +20,8 @@ pub(super) async fn convert(unit: &UnitName, text: &str) -> Result<Option<Contai
     let Ok(Some(files)) = QuadletFiles::parse(text) else { return Ok(None) };
     // The names of companion files become paths, and a client other than `muster` may have stored the text.
     quadlet::check(unit, text).map_err(GeneratorError::Rejected)?;
-    let generated = quadlet_generator::generate(&files.generator_input(unit)).await?;
+    let generator = facts::quadlet_generator().ok_or(GeneratorError::NotInstalled)?;
+    let generated = quadlet_generator::generate(&generator, &files.generator_input(unit)).await?;
     files.assemble_service(unit, &generated).map(Some).map_err(GeneratorError::Rejected)
 }
 
@@ -54,8 +56,8 @@ pub(super) async fn pull_images(
             None => systemd.stop(&name).await,
         };
         let output = std::fs::read(&output_path).unwrap_or_default();
-        if let Err(error) = files.remove_pull_service(&name, &id) {
-            tracing::warn!(%unit, error = %format_error_chain(&error), "cannot remove the files of an image pull");
+        if let Err(error) = remove_pull_service(systemd, files, &name, &id).await {
+            tracing::warn!(%unit, %error, "cannot remove the service of an image pull");
         }
         match result.map_err(|error| format_error_chain(&error))? {
             JobResult::Done => Ok(()),
@@ -69,6 +71,19 @@ pub(super) async fn pull_images(
     };
     let result: Result<(), String> = pull.await;
     result.map_err(|cause| format!("cannot pull {images}: {cause}"))
+}
+
+/// Removes the files of a pull and lets systemd unload its service. A failed one would leave the machine `degraded`.
+async fn remove_pull_service(
+    systemd: &Systemd,
+    files: &AgentFiles,
+    name: &UnitName,
+    id: &str,
+) -> Result<(), String> {
+    files.remove_pull_service(name, id).map_err(|error| format_error_chain(&error))?;
+    systemd.reset_failed(name).await.map_err(|error| format_error_chain(&error))?;
+    // Releases the reference that the start took.
+    systemd.unlink(std::slice::from_ref(name)).await.map_err(|error| format_error_chain(&error))
 }
 
 /// Returns the error message at the end of podman's output, as one line.

@@ -12,11 +12,6 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
-const GENERATOR_PATHS: [&str; 2] = [
-    "/usr/local/lib/systemd/system-generators/podman-system-generator",
-    "/usr/lib/systemd/system-generators/podman-system-generator",
-];
-
 const GENERATOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 const MAX_CONCURRENT_GENERATORS: usize = 4;
@@ -32,11 +27,12 @@ pub enum GeneratorError {
     Io(io::Error),
 }
 
-/// Converts Quadlet files to services. Both maps hold texts by file name.
-pub async fn generate(files: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, GeneratorError> {
+/// Converts Quadlet files to services with the program `generator`. Both maps hold texts by file name.
+pub async fn generate(
+    generator: &Path,
+    files: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, GeneratorError> {
     static PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_GENERATORS);
-    let generator = GENERATOR_PATHS.into_iter().find(|path| Path::new(path).exists());
-    let generator = generator.ok_or(GeneratorError::NotInstalled)?;
     let _permit = PERMITS.acquire().await;
     let directory = WorkDirectory::create(files).map_err(GeneratorError::Io)?;
     let mut command = Command::new(generator);

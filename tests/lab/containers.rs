@@ -126,6 +126,9 @@ fn old_version_runs_until_the_image_is_pulled(m1: Machine<'_>) {
     replace("127.0.0.1:5000/app:2", "--wait=3m");
     wait_for("the new page", TIMEOUT, || page(m1, 8090) == "127.0.0.1:5000/app:2");
     assert_eq!(m1.ok(&["find", "/run/muster", "/run/systemd/system", "-name", "muster-pull-*"]), "");
+    wait_for("systemd to unload the pulls", TIMEOUT, || {
+        m1.ok(&["systemctl", "list-units", "--all", "--no-legend", "muster-pull-*"]).is_empty()
+    });
 }
 
 fn page(machine: Machine<'_>, port: u16) -> String {

@@ -8,6 +8,7 @@ use tokio::process::Command;
 use super::temp_dir::PrivateTempDir;
 use super::view::ClusterView;
 use super::{source, unit_name};
+use crate::agent::facts;
 use crate::cli::Failure;
 use crate::ids::UnitName;
 use crate::model::lint;
@@ -69,10 +70,11 @@ pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> R
 
 /// Fails if this computer's podman rejects the files. If there is no podman here, only the machines check them.
 async fn verify_quadlet(unit: &UnitName, files: &QuadletFiles) -> Result<(), Failure> {
-    match quadlet_generator::generate(&files.generator_input(unit)).await {
-        Ok(_) | Err(GeneratorError::NotInstalled) => {}
+    let Some(generator) = facts::quadlet_generator() else { return Ok(()) };
+    match quadlet_generator::generate(&generator, &files.generator_input(unit)).await {
+        Ok(_) => {}
         Err(error @ GeneratorError::Rejected(_)) => return Err(Failure::new(format!("{unit}: {error}"))),
-        Err(error @ GeneratorError::Io(_)) => print_warnings(unit, vec![format!("not verified: {error}")]),
+        Err(error) => print_warnings(unit, vec![format!("not verified: {error}")]),
     }
     Ok(())
 }

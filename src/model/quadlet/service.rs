@@ -39,10 +39,13 @@ pub(super) const ENVIRONMENT_KEYS: [&str; 6] = [
 const PULL_FLAGS: [&str; 7] =
     ["--arch", "--authfile", "--cert-dir", "--decryption-key", "--os", "--platform", "--variant"];
 
-/// Lines that precede every container's own. A container's process that dies of SIGTERM exits with status 143.
-const CONTAINER_DEFAULTS: &str = "[Container]\n\
-    PodmanArgs=--env MUSTER_GENERATION --env MUSTER_MACHINE --env MUSTER_ENDPOINTS\n\
-    [Service]\nSuccessExitStatus=143\n";
+/// Lines that pass the variables of the agent's drop-in on to the container.
+const FORWARDED_VARIABLES: &str =
+    "[Container]\nPodmanArgs=--env MUSTER_GENERATION --env MUSTER_MACHINE --env MUSTER_ENDPOINTS\n";
+
+/// Lines that make SIGTERM a clean end, as it is for other services that are not oneshots. Podman reports the signal as
+/// exit status 143.
+const CLEAN_SIGTERM: &str = "[Service]\nSuccessExitStatus=143\n";
 
 /// The result of converting a Quadlet for one unit.
 #[derive(Clone, Debug)]
@@ -75,7 +78,9 @@ impl QuadletFiles {
         let companion = |(name, entries): (&String, &Vec<UnitFileEntry>)| {
             (name.clone(), format!("[{}]\n{}", main_section(name).unwrap_or_default(), render(entries)))
         };
-        let container = format!("{CONTAINER_DEFAULTS}{}", render(&self.container));
+        let is_oneshot = last_value(&self.container, "Service", "Type") == Some("oneshot");
+        let sigterm = if is_oneshot { "" } else { CLEAN_SIGTERM };
+        let container = format!("{FORWARDED_VARIABLES}{sigterm}{}", render(&self.container));
         self.companions.iter().map(companion).chain([(super::file_name(unit), container)]).collect()
     }
 
@@ -233,7 +238,12 @@ mod tests {
         let source = "\u{feff}[Container]\r\nImage=a\r\n[d.volume/Volume]\r\n";
         let input = QuadletFiles::parse(source).unwrap().unwrap().generator_input(&unit());
         assert_eq!(input["d.volume"], "[Volume]\n");
-        assert_eq!(input["web@1.container"], format!("{CONTAINER_DEFAULTS}[Container]\nImage=a\n"));
+        assert_eq!(
+            input["web@1.container"],
+            format!("{FORWARDED_VARIABLES}{CLEAN_SIGTERM}[Container]\nImage=a\n")
+        );
+        let job = QuadletFiles::parse("[Container]\nImage=a\n[Service]\nType=oneshot").unwrap().unwrap();
+        assert!(!job.generator_input(&unit())["web@1.container"].contains("143"));
     }
 
     #[test]
