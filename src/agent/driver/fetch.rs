@@ -10,26 +10,17 @@ use tokio_util::sync::CancellationToken;
 use crate::agent::steps::UnitAssignment;
 use crate::agent::{containers, unit_text};
 use crate::ids::UnitName;
-use crate::model::quadlet::{ContainerService, OLD_VERSION_KEPT_SUFFIX};
+use crate::model::quadlet::OLD_VERSION_KEPT_SUFFIX;
 use crate::systemd::UnitStatus;
 use crate::systemd::quadlet_generator::GeneratorError;
 
 use super::UnitDriver;
-use super::jobs::{DriverTaskResult, RunningJob, TASK_PANIC_MESSAGE};
+use super::jobs::{DriverTaskResult, FetchOutcome, RunningJob, TASK_PANIC_MESSAGE};
 use super::problems::ProblemKind;
 
 /// Delay before a rejected Quadlet or a failed pull is tried again. Registries limit the rate of requests. A new request
 /// for the unit ends the delay.
 const CONTAINER_RETRY_DELAY: Duration = Duration::from_secs(30);
-
-pub(super) enum FetchOutcome {
-    /// The unit's text, and its service if the text is a Quadlet.
-    Ready(String, Option<ContainerService>),
-    Cancelled,
-    ReadFailed(String),
-    ConversionFailed(GeneratorError),
-    PullFailed(String),
-}
 
 /// A Quadlet that is ready to be installed. Unlike an ordinary text, it is valid for one unit only.
 pub(super) struct ConvertedQuadlet {

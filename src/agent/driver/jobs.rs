@@ -14,12 +14,13 @@ use crate::agent::start_permission;
 use crate::agent::steps::UnitRequest;
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
+use crate::model::quadlet::ContainerService;
 use crate::model::trigger::missing_target_message;
 use crate::model::unit::UnitJobType;
+use crate::systemd::quadlet_generator::GeneratorError;
 use crate::systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
 
 use super::UnitDriver;
-use super::fetch::FetchOutcome;
 use super::problems::ProblemKind;
 
 pub(super) enum DriverTaskResult {
@@ -51,6 +52,15 @@ pub(super) enum DriverTaskResult {
         unit: UnitName,
         problem: String,
     },
+}
+
+pub(super) enum FetchOutcome {
+    /// The unit's text, and its service if the text is a Quadlet.
+    Ready(String, Option<ContainerService>),
+    Cancelled,
+    ReadFailed(String),
+    ConversionFailed(GeneratorError),
+    PullFailed(String),
 }
 
 /// The background task in progress for a unit.

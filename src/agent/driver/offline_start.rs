@@ -10,7 +10,7 @@ use crate::model::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::{self, unitfile};
 
 use super::UnitDriver;
-use super::fetch::FetchOutcome;
+use super::jobs::FetchOutcome;
 
 impl UnitDriver {
     /// Starts the units that were running before the reboot. Does not contact the store, and therefore skips
