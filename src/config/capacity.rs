@@ -144,7 +144,7 @@ mod tests {
             ("reserve = 0", "4 CPU, 10G"),
             ("reserve = '50%'\novercommit = 1.5", "3 CPU, 7.5G"),
             ("reserve = { cpu = 1, memory = '2G' }\novercommit = { cpu = 4 }", "12 CPU, 8G"),
-            ("reserve = { memory = '1T' }", "3.8 CPU, 0"),
+            ("reserve = { memory = '1T' }", "3.8 CPU, 0B"),
         ] {
             assert_eq!(allocatable(text).as_deref(), Some(expected), "{text}");
         }

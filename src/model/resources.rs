@@ -110,12 +110,8 @@ impl ResourceAmounts {
 
 impl fmt::Display for ResourceAmounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} CPU, {}",
-            Resource::Cpu.format(self.cpu_millis),
-            Resource::Memory.format(self.memory_bytes)
-        )
+        let [cpus, memory] = Resource::ALL.map(|resource| resource.format(self.get(resource)));
+        write!(f, "{cpus} CPU, {memory}{}", if self.memory_bytes < 1024 { "B" } else { "" })
     }
 }
 

@@ -9,6 +9,7 @@ use super::finished::is_setup_job;
 use super::plan::PlacementAction;
 use super::{jobs, updates};
 use crate::ids::{MachineId, UnitName};
+use crate::model::resources::ResourceAmounts;
 use crate::model::unit::{PlacedVersion, PlacementRecord, Preemption};
 use crate::model::update::withdrawn_hash;
 
@@ -63,11 +64,8 @@ pub(super) fn placement_record(
         }
         PlacementAction::Finish { unit } => {
             let previous = cluster.placements.get(&unit).cloned();
-            let finished = cluster.units.get(&unit).map(|record| record.generation);
-            return (
-                unit,
-                previous.map(|previous| PlacementRecord { finished_generation: finished, ..previous }),
-            );
+            let finished_generation = cluster.units.get(&unit).map(|record| record.generation);
+            return (unit, previous.map(|previous| PlacementRecord { finished_generation, ..previous }));
         }
     };
     let unit_generation = cluster.units.get(&unit).map_or(0, |record| record.generation);
@@ -79,11 +77,7 @@ pub(super) fn placement_record(
     let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(unit_generation);
     let since = since.into();
     let failures = failures.unwrap_or_else(|| previous(&unit));
-    let claim = match machine {
-        Some(_) => cluster.units.get(&unit).map(|record| record.options.resources.claim),
-        // A copy that keeps running on the previous machine still has the previous claim.
-        None => cluster.placements.get(&unit).map(|previous| previous.claim),
-    };
+    let claim = admitted_claim(cluster, &unit, machine.as_ref()).unwrap_or_default();
     let preempted = preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref()));
     let record = PlacementRecord {
         machine,
@@ -93,7 +87,7 @@ pub(super) fn placement_record(
         unit_generation,
         finished_generation: finished,
         failures,
-        claim: claim.unwrap_or_default(),
+        claim,
         preempted,
         version: placed_version(cluster, &unit),
         job: cluster.placements.get(&unit).and_then(|previous| previous.job.clone()),
@@ -106,6 +100,19 @@ fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersi
     let record = cluster.units.get(unit)?;
     let withdrawn = cluster.placements.get(unit).and_then(|placement| withdrawn_hash(record, placement));
     Some(PlacedVersion { id: record.version_id()?, withdrawn: withdrawn.cloned() })
+}
+
+/// Returns the claim to record when the unit is placed on `machine`.
+fn admitted_claim(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+) -> Option<ResourceAmounts> {
+    match machine {
+        Some(_) => cluster.units.get(unit).map(|record| record.options.resources.claim),
+        // A copy that keeps running on the previous machine still has the previous claim.
+        None => cluster.placements.get(unit).map(|previous| previous.claim),
+    }
 }
 
 /// Returns the stored preemption if it still matters once the unit is placed on `machine`: the unit remains pending, or

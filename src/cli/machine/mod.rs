@@ -348,7 +348,7 @@ mod tests {
             units: serde_json::from_str(&unit).unwrap(),
             ..ClusterView::default()
         };
-        assert_eq!(wide_rows(&view, &MachineUsage::new())[0][11..], ["unknown", "0.25 CPU, 0", "unknown"]);
+        assert_eq!(wide_rows(&view, &MachineUsage::new())[0][11..], ["unknown", "0.25 CPU, 0B", "unknown"]);
     }
 
     #[test]
