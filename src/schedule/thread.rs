@@ -11,6 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, ClientError};
 
+/// The usual stack size of a main thread. An unoptimized build keeps several copies of a large future on the stack.
+const STACK_BYTES: usize = 8 << 20;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive failed liveness checks after which the scheduler thread counts as hung. This amounts to 30 s,
 /// the same as the agent's `WatchdogSec=`. Counting checks instead of elapsed time avoids a false alarm after the
@@ -51,16 +53,17 @@ async fn run_with_hang_detection(
     let progress = keep_resetting_stall_counter(stalled_checks.clone(), check_interval);
     let (running, mut ended) = oneshot::channel::<()>();
     // A hung `spawn_blocking` task would keep the process from exiting.
-    let thread = std::thread::Builder::new().name("scheduler".into()).spawn(move || {
-        let _running = running;
-        let client = client.with_separate_connections()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.spawn(progress);
-        runtime.block_on(cancelled.run_until_cancelled(work(client)));
-        // Do not wait for pending name lookups.
-        runtime.shutdown_background();
-        Ok::<(), ThreadError>(())
-    })?;
+    let thread =
+        std::thread::Builder::new().name("scheduler".into()).stack_size(STACK_BYTES).spawn(move || {
+            let _running = running;
+            let client = client.with_separate_connections()?;
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.spawn(progress);
+            runtime.block_on(cancelled.run_until_cancelled(work(client)));
+            // Do not wait for pending name lookups.
+            runtime.shutdown_background();
+            Ok::<(), ThreadError>(())
+        })?;
     while tokio::time::timeout(check_interval, &mut ended).await.is_err() {
         let stalled = stalled_checks.fetch_add(1, Ordering::Relaxed);
         assert!(stalled < MAX_STALLED_CHECKS, "the scheduler thread hangs");

@@ -26,6 +26,8 @@ use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
 
 const MAX_BLOCKING_THREADS: usize = 2;
+/// Usual stack size of a main thread, on which a real agent runs.
+const MAIN_STACK_BYTES: usize = 8 << 20;
 
 /// Number of the only machine that runs the scheduler.
 pub const SCHEDULER: usize = 0;
@@ -73,7 +75,7 @@ impl Machines {
         let machines: Vec<_> =
             numbers.map(|number| Arc::new(Machine::new(number, client, self.directory.path()))).collect();
         self.machines.extend(machines.clone());
-        self.threads.push(std::thread::spawn(move || {
+        let thread = std::thread::Builder::new().stack_size(MAIN_STACK_BYTES).spawn(move || {
             let tasks = LocalSet::new();
             for machine in machines {
                 tasks.spawn_local(async move {
@@ -81,7 +83,8 @@ impl Machines {
                 });
             }
             runtime().block_on(tasks);
-        }));
+        });
+        self.threads.push(thread.expect("start a thread"));
     }
 
     /// Stops the last `count` machines abruptly, as a power failure does.
