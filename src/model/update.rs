@@ -105,8 +105,10 @@ pub fn select_replica_versions(
             if units.get(&name).is_some_and(|instance| instance.update.is_none()) {
                 continue;
             }
-            let placed = placements.get(&name).and_then(|placement| placement.version.as_ref());
-            let default = if number > count { request.id } else { stable_version(request, progress) };
+            let placement = placements.get(&name);
+            let placed = placement.and_then(|placement| placement.version.as_ref());
+            let is_new_extra = number > count && placement.is_none();
+            let default = if is_new_extra { request.id } else { stable_version(request, progress) };
             let id = placed.map(|placed| placed.id).filter(|id| request.has_version(*id)).unwrap_or(default);
             units.insert(name, replica_record(&record, request, id));
         }

@@ -47,13 +47,9 @@ impl ActiveScheduler<'_> {
                 return retry_at;
             }
         }
-        let Some(UpdatePlan { progress, steps, is_advancing }) = self.plan_updates(cluster, is_unfinished)
-        else {
-            return retry_at;
-        };
-        let planned: Vec<UnitName> = actions.iter().cloned().map(PlacementAction::into_unit).collect();
-        let steps = steps.into_iter().filter(|(unit, _)| !planned.contains(unit));
-        actions.extend(steps.map(|(unit, step)| PlacementAction::Update { unit, step }));
+        let Some(plan) = self.plan_updates(cluster, is_unfinished) else { return retry_at };
+        plan.add_steps_to(actions);
+        let UpdatePlan { progress, is_advancing, .. } = plan;
         let write = |(template, progress): (&UnitName, &Option<UpdateProgress>)| {
             (progress_key(template), progress.as_ref().and_then(|it| serde_json::to_string(it).ok()))
         };

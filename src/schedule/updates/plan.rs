@@ -1,6 +1,6 @@
 //! Decides the next steps of updates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::replica::{Replica, ReplicaHealth, ReplicaReport, ReplicaTimers};
@@ -11,14 +11,27 @@ use crate::model::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
 use crate::model::update::{self, UpdatePhase, UpdateProgress};
 use crate::model::update_policy::{UpdatePolicy, UpdateStrategy};
 use crate::schedule::cluster::ClusterState;
+use crate::schedule::plan::PlacementAction;
 
 #[derive(Debug, Default)]
 pub(in crate::schedule) struct UpdatePlan {
     /// Changed progress records by template; `None` deletes one.
     pub progress: BTreeMap<UnitName, Option<UpdateProgress>>,
-    pub steps: Vec<(UnitName, UpdateStep)>,
+    steps: Vec<(UnitName, UpdateStep)>,
     /// At least one update is neither finished nor waiting for a user.
     pub is_advancing: bool,
+}
+
+impl UpdatePlan {
+    /// Adds the steps to `actions`, except for replicas whose placement is already being changed.
+    pub fn add_steps_to(&self, actions: &mut Vec<PlacementAction>) {
+        if self.steps.is_empty() {
+            return;
+        }
+        let planned: BTreeSet<UnitName> = actions.iter().cloned().map(PlacementAction::into_unit).collect();
+        let steps = self.steps.iter().filter(|(unit, _)| !planned.contains(unit)).cloned();
+        actions.extend(steps.map(|(unit, step)| PlacementAction::Update { unit, step }));
+    }
 }
 
 /// Returns the templates whose latest update still needs the scheduler.
