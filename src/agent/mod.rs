@@ -135,8 +135,10 @@ pub async fn run(
             return;
         }
         report_registered();
-        let scheduling = OptionFuture::from(engine.map(|engine| engine.run(shutdown.clone())));
-        tokio::join!(driver.run(shutdown.clone()), executor.run(shutdown.clone()), scheduling);
+        // These futures are large, and an unoptimized build copies nested futures on the stack.
+        let scheduling = OptionFuture::from(engine.map(|engine| Box::pin(engine.run(shutdown.clone()))));
+        let units = Box::pin(driver.run(shutdown.clone()));
+        tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);
     };
     let keep_presence = async {
         let outcome = presence.run(shutdown.clone()).await;
@@ -144,7 +146,8 @@ pub async fn run(
         shutdown.cancel();
         outcome
     };
-    let (outcome, ()) = heartbeats.run_until(adopted, async { tokio::join!(keep_presence, work) }).await;
+    let (outcome, ()) =
+        heartbeats.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await;
     Ok(outcome?)
 }
 
