@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(30);
-const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(3);
+const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
 const DEFAULT_START_TIME: Duration = Duration::from_secs(600);
 /// Least time that a running replica gets to pass its health check. A check runs every 3.3 s by default.

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::RegistryError;
 use super::text::{self, StoredUnit};
+use super::{RegistryError, history};
 use crate::client::{Client, ClientError, DeleteOptions, PutOptions, WriteOp};
 use crate::ids::UnitName;
 use crate::model::tree::DirectoryTree;
@@ -46,13 +46,13 @@ pub async fn update_unit_records(
     results
 }
 
-/// Deletes each unit's record by compare-and-swap. The first attempt uses the already loaded `records`. Returns each
-/// unit's file hash or an error. The hash is `None` if the record was corrupt.
+/// Deletes each unit's record by compare-and-swap. The first attempt uses the already loaded `records`. Also deletes
+/// its history. Returns the hashes of the files that each unit referred to, or an error.
 pub async fn delete_unit_records(
     client: &Client,
     units: &[UnitName],
     records: &DirectoryTree,
-) -> Vec<(UnitName, Result<Option<String>, RegistryError>)> {
+) -> Vec<(UnitName, Result<Vec<String>, RegistryError>)> {
     let cached: Vec<_> = units.iter().map(|unit| (unit, text::find_raw_record(records, unit))).collect();
     let delete = |(unit, cached): &(&UnitName, Option<(String, u64)>)| {
         let prev_index = Some(cached.as_ref()?.1);
@@ -66,19 +66,37 @@ pub async fn delete_unit_records(
     let mut results = Vec::new();
     for (unit, cached) in cached {
         let outcome = cached.as_ref().and_then(|_| outcomes.next());
-        let hash = |text: &str| serde_json::from_str::<UnitRecord>(text).ok().map(|record| record.hash);
-        let result = match (outcome, cached) {
-            (Some(Ok(_)), Some((text, _))) => Ok(hash(&text)),
+        let deleted = match (outcome, cached) {
+            (Some(Ok(_)), Some((text, _))) => Ok(text),
             (Some(Err(ClientError::UnknownOutcome { .. })), Some((text, _)))
                 if text::read_raw_record(client, unit).await.is_ok_and(|found| found.is_none()) =>
             {
-                Ok(hash(&text))
+                Ok(text)
             }
             _ => delete_record(client, unit).await,
         };
+        let result = async { delete_history(client, unit, &deleted?).await }.await;
         results.push((unit.clone(), result));
     }
     results
+}
+
+/// Deletes the history of a unit whose deleted record was `json`. Returns the hashes of the files that the record
+/// referred to; a corrupt record has none.
+async fn delete_history(client: &Client, unit: &UnitName, json: &str) -> Result<Vec<String>, RegistryError> {
+    let record = serde_json::from_str::<UnitRecord>(json).ok();
+    if record.as_ref().is_none_or(|record| !record.history.is_empty()) {
+        history::delete_archived(client, unit, None).await?;
+    }
+    Ok(record.iter().flat_map(UnitRecord::runnable_hashes).cloned().collect())
+}
+
+/// Reads the record of a unit that must have one of its own.
+pub async fn require_record(client: &Client, unit: &UnitName) -> Result<UnitRecord, RegistryError> {
+    match text::read_record(client, unit).await? {
+        Some(stored) => Ok(stored.record),
+        None => Err(missing_record_error(client, unit).await?),
+    }
 }
 
 /// Applies `update` to a unit's record by compare-and-swap and returns the new generation.
@@ -111,7 +129,7 @@ pub async fn set_replica_count(
 }
 
 /// Applies `update` to a record, retrying on conflicts. Returns the record's generation.
-async fn update_record(
+pub(super) async fn update_record(
     client: &Client,
     unit: &UnitName,
     mut cached: Option<StoredUnit>,
@@ -177,21 +195,20 @@ fn update_and_bump_generation(record: &mut UnitRecord, mut update: impl FnMut(&m
     record.generation += 1;
 }
 
-/// Deletes a unit's record and returns its file hash, or `None` if the record is corrupt.
-async fn delete_record(client: &Client, unit: &UnitName) -> Result<Option<String>, RegistryError> {
+/// Deletes a unit's record and returns its JSON text.
+async fn delete_record(client: &Client, unit: &UnitName) -> Result<String, RegistryError> {
     for _ in 0..MAX_CAS_ATTEMPTS {
         // Read the raw value so that corrupt records can be deleted too.
         let Some((record, index)) = text::read_raw_record(client, unit).await? else {
             return Err(missing_record_error(client, unit).await?);
         };
-        let hash = serde_json::from_str::<UnitRecord>(&record).ok().map(|record| record.hash);
         let options = DeleteOptions { prev_index: Some(index), ..Default::default() };
         match client.delete(&model::unit_record_key(unit), &options).await {
-            Ok(_) => return Ok(hash),
+            Ok(_) => return Ok(record),
             Err(error) if error.is_compare_failed() => {}
             Err(ClientError::UnknownOutcome { .. }) => {
                 if text::read_raw_record(client, unit).await?.is_none() {
-                    return Ok(hash);
+                    return Ok(record);
                 }
             }
             Err(error) => return Err(error.into()),

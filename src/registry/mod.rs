@@ -2,18 +2,23 @@
 //! this module.
 
 mod change;
+mod history;
 mod settings;
 mod submit;
 mod text;
+mod update;
 
 pub use change::{
-    delete_unit_records, set_replica_count, update_cached_record, update_unit_record, update_unit_records,
+    delete_unit_records, require_record, set_replica_count, update_cached_record, update_unit_record,
+    update_unit_records,
 };
+pub use history::{current_user_at_host, read_revision, revisions};
 pub use settings::update_machine_settings;
-pub use submit::{create_unit, delete_unused_unit_files, replace_unit_file};
+pub use submit::{create_unit, delete_unused_unit_files, replace_unit_file, retry_update};
 pub use text::{
     ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_stored_unit_file,
 };
+pub use update::change_update;
 
 use crate::client::ClientError;
 use crate::ids::UnitName;

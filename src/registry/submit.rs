@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use super::RegistryError;
 use super::change::{error_if_replica, record_to_json, update_unit_record};
 use super::text::{self, ParsedUnit};
+use super::update::{VersionsInUse, request_update};
+use super::{RegistryError, history};
 use crate::client::{Client, DeleteOptions, PutOptions};
+use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::tree::VersionedValue;
 use crate::model::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
-use crate::model::{self, UNITS_DIR, lint, unitfile};
+use crate::model::{self, RecordTime, UNITS_DIR, lint, unitfile};
 
 /// Rejects a unit with `OnPartition=stop` unless the store is Muster's own. Other stores measure TTLs with clocks that
 /// can jump. A machine's lease key could then expire early, and the unit could run on two machines.
@@ -72,7 +74,8 @@ pub async fn create_unit(
     Ok(created)
 }
 
-/// Replaces a unit's file and applies `update` to its record in one update. Returns the new generation.
+/// Replaces a unit's file and applies `update` to its record in one write. If the new file has update options, running
+/// replicas get it in steps. Returns the new generation.
 pub async fn replace_unit_file(
     client: &Client,
     unit: &UnitName,
@@ -82,9 +85,27 @@ pub async fn replace_unit_file(
     lint_new_unit_file(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
     text::store_unit_file(client, &text.text).await?;
-    let mut old_hash = String::new();
+    let mut in_use = VersionsInUse::default();
+    if let Some(stored) =
+        text::read_record(client, unit).await?.filter(|it| it.record.hash != text.record.hash)
+    {
+        history::archive_unit_file(client, unit, &stored.record.hash).await?;
+        // Archive the new file too, in case a concurrent replacement has already read the record.
+        history::archive_unit_file(client, unit, &text.record.hash).await?;
+        if stored.record.update.is_some() {
+            in_use = VersionsInUse::read(client, unit).await?;
+        }
+    }
+    let (now, user) = (RecordTime::new(wall_time()), history::current_user_at_host());
+    let (mut old_hashes, mut forgotten) = (BTreeSet::new(), Vec::new());
     let generation = update_unit_record(client, unit, |record| {
-        old_hash = std::mem::replace(&mut record.hash, text.record.hash.clone());
+        old_hashes.extend(record.runnable_hashes().cloned());
+        // The hashes are equal if an earlier attempt succeeded without a response.
+        if record.hash != text.record.hash {
+            record.update = request_update(record, &text.record, &in_use);
+            forgotten = history::add_revision(record, &text.record.hash, now, &user);
+            record.hash.clone_from(&text.record.hash);
+        }
         if record.options.replicas != text.record.options.replicas {
             record.replicas_override = None;
         }
@@ -95,8 +116,35 @@ pub async fn replace_unit_file(
     })
     .await?;
     text::ensure_unit_file(client, &text.text).await?;
-    delete_unused_unit_files(client, BTreeSet::from([old_hash])).await?;
+    delete_unused_unit_files(client, old_hashes).await?;
+    for hash in forgotten {
+        history::delete_archived(client, unit, Some(&hash)).await?;
+    }
     Ok(generation)
+}
+
+/// Starts the failed update in `failed`, a template's record, again. Does nothing if another update has replaced it.
+pub async fn retry_update(
+    client: &Client,
+    template: &UnitName,
+    failed: &UnitRecord,
+) -> Result<(), RegistryError> {
+    if failed.desired != DesiredUnitState::Launched {
+        return Err(RegistryError::refused(
+            template,
+            "the replicas are not started; run `muster unit start` first",
+        ));
+    }
+    let in_use = VersionsInUse::read(client, template).await?;
+    let retry = |record: &mut UnitRecord| {
+        if let Some(request) =
+            request_update(record, record, &in_use).filter(|_| record.update == failed.update)
+        {
+            record.update = Some(request);
+        }
+    };
+    update_unit_record(client, template, retry).await?;
+    delete_unused_unit_files(client, failed.runnable_hashes().cloned().collect()).await
 }
 
 /// Deletes the unit files in `hashes` that no unit uses. If another client starts using a file during the deletion, the
@@ -107,11 +155,14 @@ pub async fn delete_unused_unit_files(
 ) -> Result<(), RegistryError> {
     let referenced_hashes = async || {
         let units = client.read_tree(UNITS_DIR).await?.files;
-        let hash = |file: &VersionedValue| {
-            serde_json::from_str::<UnitRecord>(&file.value).ok().map(|record| record.hash)
+        let parse = |file: &VersionedValue| serde_json::from_str::<UnitRecord>(&file.value).ok();
+        let hashes = |records: Vec<UnitRecord>| {
+            records.iter().flat_map(UnitRecord::runnable_hashes).cloned().collect()
         };
         // If a record is corrupt, return `None` so that nothing is deleted. That record could refer to any file.
-        Ok::<_, RegistryError>(units.values().map(hash).collect::<Option<BTreeSet<String>>>())
+        Ok::<Option<BTreeSet<String>>, RegistryError>(
+            units.values().map(parse).collect::<Option<_>>().map(hashes),
+        )
     };
     let Some(referenced) = referenced_hashes().await? else { return Ok(()) };
     let mut removed = Vec::new();

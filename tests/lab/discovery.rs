@@ -50,10 +50,10 @@ backend web
 ";
 
 /// A host process in the lab's network, terminated on drop.
-struct HostProcess(Child);
+pub struct HostProcess(Child);
 
 impl HostProcess {
-    fn start(lab: &Lab, words: &[&str]) -> Self {
+    pub fn start(lab: &Lab, words: &[&str]) -> Self {
         let mut command: Command = lab.exec(words);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         Self(command.spawn().expect("contrib/lab can be run"))

@@ -23,7 +23,7 @@ use crate::schedule::budget;
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Commands that accept unit files as well as unit names.
-const COMMANDS_ACCEPTING_FILES: [&str; 2] = ["start", "submit"];
+const COMMANDS_ACCEPTING_FILES: [&str; 4] = ["diff", "start", "submit", "update"];
 
 /// Attaches a completer to each argument according to its value name, such as `UNIT` or `KEY`.
 pub(super) fn attach_completers(command: Command) -> Command {

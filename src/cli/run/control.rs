@@ -48,7 +48,7 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     let run = RunRecord {
         command: args.command.clone(),
         since: RecordTime::new(wall_time()),
-        requested_by: current_user_at_host(),
+        requested_by: crate::registry::current_user_at_host(),
         is_disruptive: args.max_away.is_some() || args.budget.is_some(),
         max_unavailable: args.max_away,
         fail_fast: args.fail_fast,
@@ -137,14 +137,6 @@ async fn require_budget_covers_machines(
         return Ok(());
     }
     Err(Failure::new(format!("budget {name} covers neither the selected machines nor their units")))
-}
-
-/// Returns `user@host` of the caller.
-fn current_user_at_host() -> String {
-    let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten();
-    let user = user.map_or_else(|| nix::unistd::getuid().to_string(), |user| user.name);
-    let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
-    format!("{user}@{host}")
 }
 
 pub(super) async fn read_progress(client: &Client, id: &RunId) -> Result<RunProgress, Failure> {

@@ -1,6 +1,6 @@
 //! `muster unit submit`, `start`, `stop` and `destroy`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use futures_util::{StreamExt, stream};
 
@@ -8,9 +8,10 @@ use super::failures::{label_failures_by_unit, unprocessed_units_error_mapper};
 use super::progress::AwaitedUnitState;
 use super::source;
 use super::timer_service::find_missing_service;
+use super::update_watch::wait_for_states_and_updates;
 use super::verify::{verify_new_files, verify_unit_texts};
 use super::view::ClusterView;
-use super::{WaitArgs, combine_failures, names, unit_name, unit_names, wait};
+use super::{WaitArgs, combine_failures, names, unit_name, unit_names};
 use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, budget};
 use crate::client::Client;
@@ -264,11 +265,8 @@ pub(super) async fn wait_and_combine_failures(
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     if !wait_args.no_block && !goals.is_empty() {
-        failures.extend(
-            wait::wait_for_unit_states(client, goals.into_iter().collect::<BTreeMap<_, _>>(), wait_args)
-                .await
-                .err(),
-        );
+        failures
+            .extend(wait_for_states_and_updates(client, goals.into_iter().collect(), wait_args).await.err());
     }
     combine_failures(failures)
 }

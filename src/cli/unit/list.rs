@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::job_status::{has_job_failed, job_note, job_state};
+use super::update_status;
 use super::view::{ClusterView, LiveClusterView};
 use super::{adopt, combine_failures, names};
 use crate::cli::terminal::say;
@@ -314,7 +315,7 @@ fn explain_unit_state(
         }
         "active" if record.desired == DesiredUnitState::Loaded && is_up_to_date => "started by hand".into(),
         _ if !state.hash.is_empty() && state.hash != record.hash => "outdated unit file".into(),
-        _ => String::new(),
+        _ => update_status::replica_note(view, unit).unwrap_or_default(),
     }
 }
 

@@ -22,6 +22,9 @@ mod show;
 mod source;
 mod temp_dir;
 mod timer_service;
+mod update;
+mod update_status;
+mod update_watch;
 mod verify;
 mod view;
 mod wait;
@@ -74,6 +77,8 @@ enum UnitSubcommand {
     Unload(UnitActionArgs),
     /// Edit a unit file; a running unit is restarted
     Edit(EditUnitArgs),
+    #[command(flatten)]
+    Update(update::UpdateCommand),
     /// Set a template's number of replicas and wait for them
     Scale(ScaleArgs),
     /// Run a scheduled job now, wait for it and exit with its status
@@ -288,6 +293,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 )
                 .await
             }
+            UnitSubcommand::Update(command) => update::run(&client, command, context.output).await,
             UnitSubcommand::Scale(args) => {
                 scale::scale(&client, &args.template, args.count, &args.caution, args.how).await
             }

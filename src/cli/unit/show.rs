@@ -6,6 +6,7 @@ use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::update_status::UpdateStatus;
 use super::view::ClusterView;
 use super::{adopt, combine_failures, job_status, names, source};
 use crate::cli::terminal::say::{self, strip_controls};
@@ -220,6 +221,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
                     if let Some(count) = replicas::count(unit, record) {
                         add_line("Replicas:", count.to_string());
                     }
+                    UpdateStatus::of(view, unit).into_iter().for_each(|it| add_line("Update:", it.summary()));
                 }
                 None if record.desired > DesiredUnitState::Inactive => add_line("Placed:", "not yet".into()),
                 None => {}

@@ -12,3 +12,6 @@ pub(super) use plan::{UpdatePlan, plan_updates, unfinished_updates};
 pub(super) use replica::{ReplicaReport, ReplicaTimers};
 pub use step::UpdateStep;
 pub(super) use step::apply_step;
+
+#[cfg(test)]
+mod simulation_test;

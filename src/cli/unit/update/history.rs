@@ -1,0 +1,145 @@
+//! `muster unit history` and `rollback`.
+
+use serde::Serialize;
+
+use crate::cli::terminal::{say, table};
+use crate::cli::unit::change::{replace_unit_file, wait_and_combine_failures};
+use crate::cli::unit::progress::AwaitedUnitState;
+use crate::cli::unit::update_status::{UpdateState, UpdateStatus};
+use crate::cli::unit::view::ClusterView;
+use crate::cli::unit::{WaitArgs, unit_name};
+use crate::cli::{Failure, Format};
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::heartbeat_options;
+use crate::model::unit::{DesiredUnitState, UnitRecord, UnitRevision};
+use crate::registry;
+
+/// A unit that has a record of its own, with its revisions.
+pub(super) struct UnitHistory {
+    pub unit: UnitName,
+    pub record: UnitRecord,
+    /// Oldest first; never empty.
+    pub revisions: Vec<UnitRevision>,
+}
+
+impl UnitHistory {
+    pub async fn load(client: &Client, argument: &str) -> Result<Self, Failure> {
+        let unit = unit_name(argument)?;
+        let record = registry::require_record(client, &unit).await?;
+        Ok(Self { unit, revisions: registry::revisions(&record), record })
+    }
+
+    pub fn current(&self) -> u64 {
+        self.revisions.last().map_or(1, |current| current.revision)
+    }
+
+    pub fn find(&self, number: u64) -> Result<&UnitRevision, Failure> {
+        let unit = &self.unit;
+        self.revisions.iter().find(|it| it.revision == number).ok_or_else(|| {
+            match self.revisions.as_slice() {
+                [only] => Failure::new(format!("{unit} has only revision {}", only.revision)),
+                _ => {
+                    Failure::new(format!("{unit} has no revision {number}; run `muster unit history {unit}`"))
+                }
+            }
+        })
+    }
+
+    pub async fn read_text(&self, client: &Client, number: u64) -> Result<String, Failure> {
+        Ok(registry::read_revision(client, &self.unit, self.find(number)?).await?)
+    }
+}
+
+#[derive(Serialize)]
+struct HistoryRow {
+    #[serde(flatten)]
+    revision: UnitRevision,
+    current: bool,
+    /// Number of active copies. Of several revisions with the same file, the latest counts them.
+    active: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    update: Option<UpdateState>,
+}
+
+pub(super) async fn print_history(
+    client: &Client,
+    argument: &str,
+    revision: Option<u64>,
+    format: Format,
+) -> Result<(), Failure> {
+    let history = UnitHistory::load(client, argument).await?;
+    if let Some(number) = revision {
+        return say::data(&history.read_text(client, number).await?);
+    }
+    let view = ClusterView::load(client).await?;
+    let is_own = |unit: &UnitName| *unit == history.unit || unit.template().as_ref() == Some(&history.unit);
+    let states =
+        || view.states.iter().filter(|(unit, _)| is_own(unit)).flat_map(|(_, states)| states.values());
+    let row = |revision: &UnitRevision| {
+        let UnitRevision { revision: number, hash, .. } = revision;
+        let is_latest = !history.revisions.iter().any(|it| it.hash == *hash && it.revision > *number);
+        let active = states().filter(|state| is_latest && state.active == "active" && state.hash == *hash);
+        let current = *number == history.current();
+        let update = UpdateStatus::of(&view, &history.unit).filter(|_| current).map(|status| status.state);
+        HistoryRow { revision: revision.clone(), current, active: active.count(), update }
+    };
+    let rows: Vec<HistoryRow> = history.revisions.iter().map(row).collect();
+    if format == Format::Json {
+        jsonln!(serde_json::to_string_pretty(&rows)?);
+        return Ok(());
+    }
+    let cells = |row: &HistoryRow| {
+        let UnitRevision { revision, hash, since, by } = &row.revision;
+        let note = match (row.current, row.update) {
+            (_, Some(state)) => format!("current; update {state}"),
+            (true, None) => "current".into(),
+            (false, None) => String::new(),
+        };
+        let since = since.map(|since| since.to_string()).unwrap_or_default();
+        vec![
+            revision.to_string(),
+            hash.chars().take(7).collect(),
+            since,
+            by.clone(),
+            row.active.to_string(),
+            note,
+        ]
+    };
+    let header = ["REVISION", "HASH", "SINCE", "BY", "ACTIVE", "NOTE"];
+    out!("{}", table::render(&header, &rows.iter().map(cells).collect::<Vec<_>>()));
+    Ok(())
+}
+
+/// Submits the unit file of an earlier revision as a new revision.
+pub(super) async fn roll_back(
+    client: &Client,
+    argument: &str,
+    to: Option<u64>,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let history = UnitHistory::load(client, argument).await?;
+    let UnitHistory { unit, record, .. } = &history;
+    let status = UpdateStatus::of(&ClusterView::load(client).await?, unit);
+    let last_healthy =
+        status.filter(|status| status.state != UpdateState::Done).and_then(|it| it.stable_revision);
+    let last_healthy = last_healthy.filter(|number| *number != history.current());
+    let number = to.or(last_healthy).unwrap_or(history.current() - 1);
+    let mut text = registry::parse_unit(unit, history.read_text(client, number).await?)?;
+    if text.record.hash == record.hash {
+        outln!("{unit}: the current unit file is already that of revision {number}");
+        return Ok(());
+    }
+    // The return to a file from before `Update=` was added also happens in steps.
+    let options = &mut text.record.options;
+    if options.update.is_none() && options.replicas.is_some() && record.options.update.is_some() {
+        options.update.clone_from(&record.options.update);
+        options.has_heartbeat =
+            heartbeat_options::parse_options(unit, &text.text).is_ok_and(|it| it.is_some());
+    }
+    let generation = replace_unit_file(client, unit, &text, |_| {}).await?;
+    outln!("{unit}: submitted the unit file of revision {number}");
+    let is_started = record.desired == DesiredUnitState::Launched;
+    let goals = is_started.then(|| (unit.clone(), AwaitedUnitState::Started(generation)));
+    wait_and_combine_failures(client, goals.into_iter().collect(), Vec::new(), wait_args).await
+}

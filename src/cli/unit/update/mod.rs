@@ -1,0 +1,139 @@
+//! The commands for updates and revisions: `muster unit update`, `pause`, `resume`, `history`, `rollback` and `diff`.
+
+mod control;
+mod diff;
+mod history;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+
+use super::WaitArgs;
+use crate::cli::{Failure, Format};
+use crate::client::Client;
+
+#[derive(Subcommand, Debug)]
+pub(super) enum UpdateCommand {
+    /// Give a template's replicas its changed unit file in steps, or show the latest update
+    Update(UpdateArgs),
+    /// Pause an update; replicas that are being updated finish their step
+    Pause(TemplateArgs),
+    /// Continue a paused update, promote a canary, or retry a failed update
+    Resume(ResumeArgs),
+    /// List the last ten revisions of a unit file
+    History(HistoryArgs),
+    /// Return to an earlier revision of a unit file and wait for the result
+    Rollback(RollbackArgs),
+    /// Compare a local unit file with the stored one, or two revisions; status 0: equal, 2: different
+    Diff(DiffArgs),
+}
+
+#[derive(clap::Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
+pub(super) struct UpdateArgs {
+    /// Name or file of a template with Replicas= and Update=, such as web@
+    #[arg(value_name = "UNIT", required = true)]
+    template: Option<String>,
+
+    /// Print each step until the update ends; status 1 if it fails
+    #[arg(short, long)]
+    watch: bool,
+
+    #[command(subcommand)]
+    action: Option<UpdateAction>,
+}
+
+#[derive(Subcommand, Debug)]
+enum UpdateAction {
+    /// Same as muster unit pause
+    Pause(TemplateArgs),
+    /// Same as muster unit resume
+    Resume(ResumeArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct TemplateArgs {
+    /// Name of a template, such as web@
+    #[arg(value_name = "TEMPLATE")]
+    template: String,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct ResumeArgs {
+    /// Name of a template, such as web@
+    #[arg(value_name = "TEMPLATE")]
+    template: String,
+
+    /// Print each step until the update ends; status 1 if it fails
+    #[arg(short, long)]
+    watch: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct HistoryArgs {
+    /// Name of a unit
+    #[arg(value_name = "UNIT")]
+    unit: String,
+
+    /// Print the unit file of this revision
+    #[arg(long, value_name = "N")]
+    revision: Option<u64>,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct RollbackArgs {
+    /// Name of a unit
+    #[arg(value_name = "UNIT")]
+    unit: String,
+
+    /// Revision to return to [default: the last healthy one if the latest update has not succeeded, else the previous one]
+    #[arg(long, value_name = "N")]
+    to: Option<u64>,
+
+    /// Do not wait for the result
+    #[arg(long)]
+    no_block: bool,
+
+    /// How long to wait, such as 5m [default: until an update ends; otherwise 90s]
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
+    wait: Option<Duration>,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct DiffArgs {
+    /// Name or file of a unit
+    #[arg(value_name = "UNIT")]
+    unit: String,
+
+    /// Old revision [default: the current one if there is a local file, else the one before --to]
+    #[arg(long, value_name = "N")]
+    from: Option<u64>,
+
+    /// New revision [default: the local file, else the current revision]
+    #[arg(long, value_name = "N")]
+    to: Option<u64>,
+}
+
+pub(super) async fn run(client: &Client, command: UpdateCommand, format: Format) -> Result<(), Failure> {
+    match command {
+        UpdateCommand::Update(UpdateArgs { action: Some(UpdateAction::Pause(args)), .. })
+        | UpdateCommand::Pause(args) => control::pause(client, &args.template, format).await,
+        UpdateCommand::Update(UpdateArgs { action: Some(UpdateAction::Resume(args)), .. })
+        | UpdateCommand::Resume(args) => control::resume(client, &args.template, args.watch, format).await,
+        UpdateCommand::Update(args) => {
+            control::update(client, &args.template.unwrap_or_default(), args.watch, format).await
+        }
+        UpdateCommand::History(args) => {
+            history::print_history(client, &args.unit, args.revision, format).await
+        }
+        UpdateCommand::Rollback(args) => {
+            let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
+            history::roll_back(client, &args.unit, args.to, wait_args).await
+        }
+        UpdateCommand::Diff(args) => diff::print_diff(client, &args.unit, args.from, args.to, format).await,
+    }
+}

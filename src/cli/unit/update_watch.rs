@@ -1,0 +1,98 @@
+//! Follows an update of a template's replicas until it ends.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep_until};
+
+use super::progress::AwaitedUnitState;
+use super::update_status::UpdateStatus;
+use super::view::{ClusterView, LiveClusterView};
+use super::wait::{self, DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS};
+use super::{WaitArgs, combine_failures};
+use crate::cli::{Failure, Format};
+use crate::client::Client;
+use crate::ids::UnitName;
+
+/// Like [`wait::wait_for_unit_states`], but follows the update of each template for which the command has requested one.
+pub(super) async fn wait_for_states_and_updates(
+    client: &Client,
+    mut goals: BTreeMap<UnitName, AwaitedUnitState>,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let started_template = |(unit, goal): (&UnitName, &AwaitedUnitState)| match goal {
+        AwaitedUnitState::Started(generation) if unit.is_template() => Some((unit.clone(), *generation)),
+        _ => None,
+    };
+    let templates: Vec<(UnitName, u64)> = goals.iter().filter_map(started_template).collect();
+    let mut updates = Vec::new();
+    if !templates.is_empty() {
+        let view = ClusterView::load(client).await?;
+        for (template, generation) in templates {
+            match UpdateStatus::of(&view, &template) {
+                Some(status) if status.id >= generation => {
+                    goals.remove(&template);
+                    updates.push((template, generation));
+                }
+                Some(status) if !status.failure.is_empty() => {
+                    errln!("muster: {template}: {}", status.summary())
+                }
+                _ => {}
+            }
+        }
+    }
+    let watch = |(template, id): &(UnitName, u64)| {
+        let (template, id) = (template.clone(), *id);
+        async move { watch_update(client, &template, id, wait_args.wait, Format::Simple).await }
+    };
+    let (states, updates) = tokio::join!(
+        wait::wait_for_unit_states(client, goals, wait_args),
+        join_all(updates.iter().map(watch))
+    );
+    combine_failures(updates.into_iter().chain([states]).filter_map(Result::err).collect())
+}
+
+/// Prints each change of the update `id` until it ends or waits for a user.
+///
+/// # Errors
+/// The update fails, is replaced, or outlasts `timeout`. Without a timeout, only the scheduler's first response is
+/// awaited for a limited time, because `UpdateDeadline=` limits each step.
+pub(super) async fn watch_update(
+    client: &Client,
+    template: &UnitName,
+    id: u64,
+    timeout: Option<Duration>,
+    format: Format,
+) -> Result<(), Failure> {
+    let mut live = LiveClusterView::open(client);
+    let deadline = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
+    let (mut shown, mut has_begun) = (None::<UpdateStatus>, false);
+    let continues = format!("the update continues; run `muster unit status {template}` to check it");
+    loop {
+        tokio::select! {
+            () = live.changed() => {}
+            _ = tokio::signal::ctrl_c() => {
+                return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, format!("interrupted; {continues}")));
+            }
+            () = sleep_until(deadline), if timeout.is_some() || !has_begun => {
+                let hint = wait::no_scheduler_hint(client).await;
+                return Err(Failure::new(format!("{template}: timed out{hint}; {continues}")));
+            }
+        }
+        let Some(view) = live.view() else { continue };
+        let Some(status) = UpdateStatus::of(&view, template).filter(|status| status.id == id) else {
+            return Err(Failure::new(format!(
+                "{template}: the unit was replaced or destroyed during the update"
+            )));
+        };
+        has_begun = view.updates.get(template).is_some_and(|progress| progress.target == id);
+        if shown.as_ref() != Some(&status) && (has_begun || status.has_stopped()) {
+            status.print(format)?;
+        }
+        if status.has_stopped() {
+            return status.to_result();
+        }
+        shown = Some(status);
+    }
+}

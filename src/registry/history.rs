@@ -1,0 +1,120 @@
+//! The earlier revisions of unit files. A unit's record lists them by hash, and their texts are kept per unit.
+
+use super::RegistryError;
+use super::text::read_stored_unit_file;
+use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use crate::ids::UnitName;
+use crate::model::unit::{UnitRecord, UnitRevision};
+use crate::model::{RecordTime, UNIT_FILES_DIR, unitfile};
+
+/// Number of revisions that a unit's record lists, including the current one.
+const MAX_REVISIONS: usize = 10;
+
+/// Returns the directory of a unit's earlier texts. It is hidden below the unit files, so that every role that may
+/// replace a unit file can write it, and listings of the unit files do not show it.
+fn history_dir(unit: &UnitName) -> String {
+    format!("{UNIT_FILES_DIR}/_history/{unit}")
+}
+
+/// Returns `user@host` of the caller.
+pub fn current_user_at_host() -> String {
+    let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten();
+    let user = user.map_or_else(|| nix::unistd::getuid().to_string(), |user| user.name);
+    let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
+    format!("{user}@{host}")
+}
+
+/// Returns the revisions of a unit, oldest first. The last one is the current unit file.
+pub fn revisions(record: &UnitRecord) -> Vec<UnitRevision> {
+    let mut revisions = record.history.clone();
+    // The first revision is not stored, and neither is one that a user wrote directly into the record.
+    if revisions.last().is_none_or(|last| last.hash != record.hash) {
+        let revision = revisions.last().map_or(1, |last| last.revision + 1);
+        revisions.push(UnitRevision { revision, hash: record.hash.clone(), since: None, by: String::new() });
+    }
+    revisions
+}
+
+/// Adds the unit file `hash` to the record's history. Returns the hashes that no longer fit.
+pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: RecordTime, by: &str) -> Vec<String> {
+    let mut history = revisions(record);
+    let revision = history.last().map_or(1, |last| last.revision + 1);
+    history.push(UnitRevision { revision, hash: hash.into(), since: Some(since), by: by.into() });
+    record.history = history.split_off(history.len().saturating_sub(MAX_REVISIONS));
+    let is_dropped = |hash: &String| record.history.iter().all(|kept| kept.hash != *hash);
+    history.into_iter().map(|dropped| dropped.hash).filter(is_dropped).collect()
+}
+
+/// Copies the unit file `hash` into the unit's history. Does nothing if the file is missing, so that replacing a lost
+/// file works.
+pub(super) async fn archive_unit_file(
+    client: &Client,
+    unit: &UnitName,
+    hash: &str,
+) -> Result<(), RegistryError> {
+    let text = match read_stored_unit_file(client, unit, hash).await {
+        Err(RegistryError::Corrupt(_)) => return Ok(()),
+        text => text?,
+    };
+    let put = PutOptions { value: Some(text), ..Default::default() };
+    client.put(&format!("{}/{hash}", history_dir(unit)), &put).await?;
+    Ok(())
+}
+
+/// Reads the unit file of one of a unit's revisions.
+pub async fn read_revision(
+    client: &Client,
+    unit: &UnitName,
+    revision: &UnitRevision,
+) -> Result<String, RegistryError> {
+    let key = format!("{}/{}", history_dir(unit), revision.hash);
+    let text = match client.get(&key, &GetOptions::linearizable()).await {
+        Ok(response) => response.node.value.unwrap_or_default(),
+        Err(error) if error.is_not_found() => read_stored_unit_file(client, unit, &revision.hash).await?,
+        Err(error) => return Err(error.into()),
+    };
+    if unitfile::hash(&text) != revision.hash {
+        let number = revision.revision;
+        return Err(RegistryError::Corrupt(format!(
+            "{unit}: the file of revision {number} does not match its hash"
+        )));
+    }
+    Ok(text)
+}
+
+/// Deletes one earlier text of a unit, or all of them if `hash` is `None`.
+pub(super) async fn delete_archived(
+    client: &Client,
+    unit: &UnitName,
+    hash: Option<&str>,
+) -> Result<(), ClientError> {
+    let key = hash.map_or_else(|| history_dir(unit), |hash| format!("{}/{hash}", history_dir(unit)));
+    match client.delete(&key, &DeleteOptions { recursive: hash.is_none(), ..Default::default() }).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::parse_unit;
+
+    #[test]
+    fn history_keeps_the_latest_revisions_and_files_that_they_share() {
+        let mut record = parse_unit(&"a.service".parse().unwrap(), "[Service]\n".into()).unwrap().record;
+        let first = record.hash.clone();
+        let mut replace = |hash: &str| {
+            let dropped = add_revision(&mut record, hash, RecordTime::new(jiff::Timestamp::MIN), "ann@m1");
+            record.hash = hash.into();
+            dropped
+        };
+        for hash in ["b", "c", "d", "e", "f", "g", "h", "i", "b"] {
+            assert!(replace(hash).is_empty());
+        }
+        assert_eq!(replace("k"), [first]);
+        assert!(replace("l").is_empty(), "revision 10 still needs the file of revision 2");
+        let numbers: Vec<u64> = revisions(&record).iter().map(|entry| entry.revision).collect();
+        assert_eq!(numbers, (3..=12).collect::<Vec<_>>());
+    }
+}

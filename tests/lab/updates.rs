@@ -1,0 +1,184 @@
+//! Updates replicas behind HAProxy on real machines, while a client sends requests.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common::http;
+use crate::common::lab::{Lab, Machine, binary, wait_for};
+use crate::discovery::HostProcess;
+
+const TIMEOUT: Duration = Duration::from_secs(180);
+const FILE: &str = "/root/web@.service";
+const REPLICAS: usize = 3;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Answers every request with its second argument.
+const SERVER: &str = r#"#!/usr/bin/perl
+use IO::Socket::INET;
+$SIG{PIPE} = 'IGNORE';
+my $listener = IO::Socket::INET->new(LocalPort => $ARGV[0], Listen => 128, ReuseAddr => 1) or die $!;
+while (1) {
+    my $client = $listener->accept or next;
+    while (<$client>) { last unless /\w/ }
+    print $client "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n$ARGV[1]";
+}"#;
+
+/// HAProxy neither checks servers nor retries, so a copy that stops while it is listed causes failed requests.
+const HAPROXY_TEMPLATE: &str = "\
+defaults
+    mode http
+    retries 0
+    timeout connect 20s
+    timeout client 20s
+    timeout server 20s
+listen web
+    bind 127.0.0.1:8080
+{% for it in services.web %}
+    server {{ it.name | replace('@', '-') }} {{ it.address }}:{{ it.port }}
+{% endfor %}
+";
+
+/// The long deadline and heartbeat TTL keep a busy computer from failing a good version.
+fn write_unit(machine: &Machine<'_>, command: &str, options: &str) {
+    let text = format!(
+        "[Service]\nExecStart={command}\n[X-Muster]\nReplicas={REPLICAS}\nHeartbeat=yes\nPort=808%i\n\
+         HealthCheck=tcp:808%i\nUpdateHealthy=1s\nUpdateDeadline=2min\n{options}\n"
+    );
+    machine.write(FILE, &text);
+}
+
+fn server(version: &str) -> String {
+    format!("/usr/local/bin/web 808%i {version}")
+}
+
+/// Returns the answer of each running replica.
+fn running_versions(lab: &Lab) -> Vec<String> {
+    let addresses = lab
+        .machines()
+        .flat_map(|it| (1..=REPLICAS + 1).map(move |n| format!("http://{}:808{n}", it.address())));
+    let mut versions: Vec<String> =
+        addresses.filter_map(|url| Some(http::request(&url, "GET", "/", None).ok()?.text())).collect();
+    versions.sort();
+    versions
+}
+
+fn wait_for_versions(lab: &Lab, versions: [&str; REPLICAS]) {
+    wait_for(&format!("the replicas to answer {versions:?}"), TIMEOUT, || running_versions(lab) == versions);
+}
+
+/// Returns the exit status and all output of `muster unit ARGS`.
+fn unit(machine: &Machine<'_>, args: &[&str]) -> (i32, String) {
+    let output = machine.run(&[&["muster", "unit"], args].concat());
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    println!("$ muster unit {}\n{text}", args.join(" "));
+    (output.status.code().unwrap_or(-1), text)
+}
+
+#[track_caller]
+fn assert_prints(machine: &Machine<'_>, args: &[&str], status: i32, part: &str) {
+    let (actual, text) = unit(machine, args);
+    assert!(
+        actual == status && text.contains(part),
+        "expected status {status} and {part:?}, got {actual}: {text}"
+    );
+}
+
+#[test]
+fn replicas_are_updated_without_a_failed_request() {
+    let lab = Lab::up_timed(2);
+    lab.enter_network();
+    for machine in lab.machines() {
+        machine.write("/usr/local/bin/web", SERVER);
+        machine.ok(&["chmod", "+x", "/usr/local/bin/web"]);
+    }
+    let one = lab.machine(1);
+    write_unit(&one, &server("v1"), "");
+    one.ok(&["muster", "unit", "start", FILE]);
+    wait_for("all heartbeats", TIMEOUT, || {
+        one.ok(&["muster", "heartbeat", "ls"]).matches("web@").count() == REPLICAS
+    });
+    step!(rolling_update_loses_no_request(&lab));
+    step!(broken_version_is_reverted(&lab));
+    step!(canary_waits_and_a_new_scheduler_continues(&lab));
+    step!(destroy_removes_all_versions(&one));
+}
+
+fn rolling_update_loses_no_request(lab: &Lab) {
+    let directory = TempDir::new().expect("create a directory");
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    let template = path("haproxy.cfg.j2");
+    fs::write(&template, HAPROXY_TEMPLATE).expect("write the template");
+    let first = lab.exec(&[binary(), "heartbeat", "render", &template, "--once"]).output().expect("render");
+    assert!(first.status.success(), "{first:?}");
+    let _proxy =
+        HostProcess::start(lab, &["haproxy", "-W", "-db", "-f", &path("haproxy.cfg"), "-p", &path("pid")]);
+    let get = || http::request("http://127.0.0.1:8080", "GET", "/", None).map(|it| (it.status, it.text()));
+    wait_for("HAProxy", TIMEOUT, || get().is_ok_and(|(status, _)| status == 200));
+    let reload = format!("kill -USR2 $(cat {})", path("pid"));
+    let _render = HostProcess::start(lab, &[binary(), "heartbeat", "render", &template, "--exec", &reload]);
+
+    let (one, is_done, began) = (lab.machine(1), AtomicBool::new(false), Instant::now());
+    write_unit(&one, &server("v2"), "MaxUnavailable=2\nUpdateDrain=8s");
+    assert_prints(&one, &["diff", FILE], 2, "+ExecStart=/usr/local/bin/web 808%i v2");
+    let (answers, (status, text)) = thread::scope(|scope| {
+        let client = scope.spawn(|| {
+            let mut answers = Vec::new();
+            while !is_done.load(Ordering::Relaxed) && began.elapsed() < TIMEOUT {
+                answers.push(get());
+                thread::sleep(REQUEST_INTERVAL);
+            }
+            answers
+        });
+        let result = unit(&one, &["update", FILE, "--watch"]);
+        is_done.store(true, Ordering::Relaxed);
+        (client.join().expect("the client"), result)
+    });
+    assert!(status == 0 && text.ends_with("web@.service: updated to revision 2\n"), "{text}");
+    // A reload of HAProxy itself may reset a connection. A stopped copy that is still listed gives 502 or 503.
+    let answers: Vec<(u16, String)> = answers.into_iter().flatten().collect();
+    let failed = answers.iter().filter(|(status, _)| *status != 200).count();
+    assert_eq!(failed, 0, "of {} requests", answers.len());
+    assert!(["v1", "v2"].iter().all(|version| answers.iter().any(|(_, text)| text == version)));
+    assert_eq!(running_versions(lab), ["v2"; REPLICAS]);
+}
+
+fn broken_version_is_reverted(lab: &Lab) {
+    let one = lab.machine(1);
+    write_unit(&one, "/bin/false", "UpdateDrain=0");
+    let message =
+        "update to revision 3 failed and was reverted to revision 2: web@1.service failed (exit-code";
+    assert_prints(&one, &["start", "--replace", FILE], 1, message);
+    assert_eq!(running_versions(lab), ["v2"; REPLICAS]);
+    assert_prints(&one, &["ls", "web@*"], 0, "runs revision 2; the update to revision 3 failed");
+    assert_prints(&one, &["rollback", "web@"], 0, "updated to revision 4");
+    assert_prints(&one, &["diff", "web@", "--from", "2", "--to", "4"], 0, "");
+    let history: Value =
+        serde_json::from_str(&one.ok(&["muster", "unit", "history", "web@", "-o", "json"])).expect("JSON");
+    let active: Vec<&Value> = history.as_array().expect("a list").iter().map(|row| &row["active"]).collect();
+    assert_eq!(active, [0, 0, 0, REPLICAS]);
+}
+
+fn canary_waits_and_a_new_scheduler_continues(lab: &Lab) {
+    let one = lab.machine(1);
+    write_unit(&one, &server("v3"), "Update=canary\nMaxSurge=1\nMaxUnavailable=2\nUpdateDrain=0");
+    assert_prints(&one, &["update", FILE, "--watch"], 0, "the canary of revision 5 is healthy");
+    assert_eq!(running_versions(lab), ["v2", "v2", "v2", "v3"]);
+    assert_prints(&one, &["resume", "web@"], 0, "updating to revision 5");
+    for machine in lab.machines() {
+        machine.ok(&["systemctl", "kill", "--signal=KILL", "muster-agent"]);
+    }
+    assert_prints(&one, &["update", "web@", "--watch"], 0, "updated to revision 5");
+    wait_for_versions(lab, ["v3"; REPLICAS]);
+}
+
+fn destroy_removes_all_versions(machine: &Machine<'_>) {
+    machine.ok(&["muster", "unit", "destroy", "web@"]);
+    let list = |directory: &str| machine.ok(&["muster", "kv", "ls", "--recursive", directory]);
+    assert_eq!((list("/muster/files"), list("/muster/files/_history")), Default::default());
+    wait_for("the progress record to go", TIMEOUT, || list("/muster/schedule/updates").is_empty());
+}
