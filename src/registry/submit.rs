@@ -9,9 +9,10 @@ use super::{RegistryError, history};
 use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
+use crate::model::machine::MachineInfo;
 use crate::model::tree::VersionedValue;
 use crate::model::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
-use crate::model::{self, RecordTime, UNITS_DIR, lint, unitfile};
+use crate::model::{self, MachineKey, RecordTime, UNITS_DIR, lint, unitfile};
 
 /// Rejects a unit with `OnPartition=stop` unless the store is Muster's own. Other stores measure TTLs with clocks that
 /// can jump. A machine's lease key could then expire early, and the unit could run on two machines.
@@ -24,6 +25,29 @@ async fn require_monotonic_ttl(
         return Ok(());
     }
     let reason = "OnPartition=stop requires a Muster store: with other stores, a clock jump could make the unit run twice";
+    let hint = if record.options.job.is_scheduled() { "; set OnPartition=keep in this job" } else { "" };
+    Err(RegistryError::refused(unit, format!("{reason}{hint}")))
+}
+
+/// Rejects a scheduled job while an agent of an earlier release is registered. As the scheduler, that agent would ignore
+/// `Schedule=` and run the job at once.
+async fn require_job_support(
+    client: &Client,
+    unit: &UnitName,
+    record: &UnitRecord,
+) -> Result<(), RegistryError> {
+    if !record.options.job.is_scheduled() {
+        return Ok(());
+    }
+    let machines = client.read_tree(model::MACHINES_DIR).await?.files;
+    let infos = machines
+        .iter()
+        .filter(|(key, _)| matches!(model::parse_machine_key(key), Some((_, MachineKey::Info))));
+    let mut infos = infos.filter_map(|(_, file)| serde_json::from_str::<MachineInfo>(&file.value).ok());
+    // Jobs and adoption came with the same release.
+    let Some(old) = infos.find(|info| !info.can_adopt) else { return Ok(()) };
+    let reason =
+        format!("the agent on {} is from a release without Schedule=; upgrade Muster there", old.hostname);
     Err(RegistryError::refused(unit, reason))
 }
 
@@ -59,6 +83,7 @@ pub async fn create_unit(
     }
     lint_new_unit_file(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
+    require_job_support(client, unit, &text.record).await?;
     // Use the store index as the first generation. It exceeds the generations of earlier units with this name, so their
     // stale state reports cannot match the new unit.
     let generation = text::store_unit_file(client, &text.text).await?;
@@ -84,6 +109,7 @@ pub async fn replace_unit_file(
 ) -> Result<u64, RegistryError> {
     lint_new_unit_file(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
+    require_job_support(client, unit, &text.record).await?;
     text::store_unit_file(client, &text.text).await?;
     let mut in_use = VersionsInUse::default();
     if let Some(stored) =

@@ -185,8 +185,9 @@ impl UnitDriver {
         let new: Vec<(UnitName, u64)> =
             new.filter_map(|unit| Some((unit.clone(), self.output_id(unit)?))).collect();
         for (unit, output_id) in new {
-            let run_start = self.run_start_time(&unit);
-            if run_start.is_none() && self.statuses.get(&unit).is_some_and(|status| status.active != "failed")
+            let run_output = self.run_output_reader(&unit);
+            if run_output.is_none()
+                && self.statuses.get(&unit).is_some_and(|status| status.active != "failed")
             {
                 self.failure_output.insert(unit, (output_id, Some(Vec::new())));
                 continue;
@@ -196,8 +197,8 @@ impl UnitDriver {
             let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, output_id, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
                 let _permit = readers.acquire().await;
-                let lines = match run_start {
-                    Some(time) => crate::systemd::journal::process_output_since(&unit, time).await,
+                let lines = match run_output {
+                    Some(read) => read.await,
                     None => systemd.last_lines(&unit).await,
                 };
                 DriverTaskResult::FailureOutput { unit, output_id, lines }

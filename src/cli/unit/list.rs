@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::job_status::{has_job_failed, job_note, job_state};
+use super::job_status::{has_job_failed, job_note, job_state, next_run_text};
 use super::update_status;
 use super::view::{ClusterView, LiveClusterView};
 use super::{adopt, combine_failures, names};
@@ -10,6 +10,7 @@ use crate::cli::terminal::say;
 use crate::cli::terminal::{screen::RefreshingScreen, table};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
+use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitPatterns;
 use crate::model::replicas;
@@ -276,7 +277,8 @@ fn explain_unit_state(
     state: &UnitState,
 ) -> String {
     if !state.error.is_empty() {
-        return state.error.clone();
+        let next_run = job_state(view, unit).map(|_| format!("; {}", next_run_text(view, unit, wall_time())));
+        return format!("{}{}", state.error, next_run.unwrap_or_default());
     }
     let Some(record) = record else {
         let is_lost = unit.template().is_some_and(|template| view.parse_errors.contains_key(&template));

@@ -2,13 +2,15 @@
 //! scheduler's planner on that copy.
 
 use super::change::changed_unit_file;
+use super::job_status::job_state;
+use super::timer_service::find_missing_service;
 use super::view::ClusterView;
 use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
 use crate::model::unit::{DesiredUnitState, UnitRecord};
-use crate::model::{replicas, unitfile};
+use crate::model::{replicas, timer_services, unitfile};
 use crate::registry;
 use crate::schedule::budget;
 use crate::schedule::{ClusterState, PlacementAction, forecast};
@@ -81,6 +83,7 @@ pub(super) struct PlannedStart {
     record: UnitRecord,
     /// Whether the command also replaces the unit's file in the store.
     replaces_unit_file: bool,
+    /// For a scheduled job, whether its schedule is armed.
     is_running: bool,
     /// Description of the machine or machines on which the unit is placed, for display. `None` if the scheduler must
     /// still choose a machine.
@@ -95,9 +98,10 @@ impl PlannedStart {
             true => Some("every machine that may run it".into()),
             false => placed.map(|id| view.machine_name(id)),
         };
+        let is_armed = job_state(view, &unit).map(|job| job.schedule.is_some());
         Self {
             replaces_unit_file: replaces_text,
-            is_running: view.running_on(&unit).is_some(),
+            is_running: is_armed.unwrap_or(view.running_on(&unit).is_some()),
             location,
             unit,
             record,
@@ -112,6 +116,9 @@ impl PlannedStart {
         let start = match &self.location {
             Some(location) if !actions.iter().any(is_placed) => {
                 match (self.is_running, self.replaces_unit_file) {
+                    (is_armed, _) if self.record.options.job.is_scheduled() => {
+                        (!is_armed).then(|| format!("scheduled on {location}"))
+                    }
                     (false, _) => Some(format!("started on {location}")),
                     (true, true) => Some(format!("restarted on {location}")),
                     (true, false) => None,
@@ -151,6 +158,7 @@ impl DryRunArgs {
             let actions = actions_caused_by_change(cluster, |cluster| {
                 cluster.units.extend(records);
                 replicas::expand_templates(&mut cluster.units);
+                timer_services::link_to_timers(&mut cluster.units);
             });
             let mut preview = PlanPreview::new(cluster, &actions);
             preview.lines.splice(0..0, starts.iter().filter_map(|start| start.describe(&actions)));
@@ -237,6 +245,11 @@ pub(super) async fn planned_starts(
             },
         };
         record.desired = DesiredUnitState::Launched;
+        if let Some((service, text)) = find_missing_service(client, argument, &record).await? {
+            // Insert it first, so that the record of a service that is also named wins.
+            starts
+                .insert(0, PlannedStart { location: None, ..PlannedStart::new(&view, service, text.record) });
+        }
         starts.push(PlannedStart::new(&view, unit, record));
     }
     Ok(starts)

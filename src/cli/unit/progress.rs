@@ -163,14 +163,10 @@ fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Un
 
 /// Returns the status of arming a scheduled job. A run in progress delays loading a new request, so it is not awaited.
 fn job_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
-    if job_state(view, unit).is_none_or(|job| job.current.is_none()) {
-        match unit_state_at_generation(view, unit, generation) {
-            Ok((name, state)) if !state.error.is_empty() => {
-                return Failed(format!("on {name}: {}", state.error));
-            }
-            Ok(_) => {}
-            Err(progress) => return progress,
-        }
+    if job_state(view, unit).is_none_or(|job| job.current.is_none())
+        && let Err(progress) = unit_state_at_generation(view, unit, generation)
+    {
+        return progress;
     }
     match job_start_text(view, unit) {
         Some(Ok(text)) => Reached(text),

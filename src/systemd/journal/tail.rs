@@ -37,12 +37,16 @@ pub async fn last_process_output(unit: &UnitName) -> Vec<String> {
     read_tail(&[&format!("_SYSTEMD_UNIT={unit}")]).await
 }
 
-/// Like [`last_process_output`], but omits lines from before `since_us`, which is in Unix microseconds.
-pub async fn process_output_since(unit: &UnitName, since_us: i64) -> Vec<String> {
+/// Like [`last_process_output`], but omits lines from before `since_us`, which is in Unix microseconds. With
+/// `stdout_only`, also omits what the processes logged through syslog or the journal's own protocol.
+pub async fn process_output_since(unit: &UnitName, since_us: i64, stdout_only: bool) -> Vec<String> {
     sync_journal().await;
     let since = format!("--since=@{}.{:06}", since_us / 1_000_000, since_us % 1_000_000);
     // Without `--reverse`, journalctl may return the first lines after that time instead of the last.
-    let mut lines = read_tail(&["--reverse", &since, &format!("_SYSTEMD_UNIT={unit}")]).await;
+    let of_unit = format!("_SYSTEMD_UNIT={unit}");
+    let mut args = vec!["--reverse", &since, &of_unit];
+    args.extend(stdout_only.then_some("_TRANSPORT=stdout"));
+    let mut lines = read_tail(&args).await;
     lines.reverse();
     lines
 }
