@@ -84,9 +84,6 @@ pub(super) async fn start_units(
         if cached.is_none() && view.parse_errors.contains_key(&unit) {
             cached = registry::read_record(client, &unit).await?;
         }
-        if let Some(stored) = &cached {
-            ensure_timer_service(client, argument, &stored.record).await?;
-        }
         match &cached {
             None => {
                 let mut text = source::find_unit_text(client, argument, &unit).await?;
@@ -108,7 +105,7 @@ pub(super) async fn start_units(
                          (use --replace to overwrite it)"
                     );
                 }
-                None => {}
+                None => ensure_timer_service(client, argument, &stored.record).await?,
             },
         }
         let generation = update_cached_record(client, &unit, cached, launch).await?;
