@@ -1,17 +1,21 @@
 //! The cluster's desired state: unit files, unit records and machine settings. All commands and APIs change them through
 //! this module.
 
+mod adoption;
 mod change;
+mod folder;
 mod history;
 mod settings;
 mod submit;
 mod text;
 mod update;
 
+pub use adoption::{release_machine_units, require_not_adopted};
 pub use change::{
     delete_unit_records, require_record, set_replica_count, update_cached_record, update_unit_record,
     update_unit_records,
 };
+pub use folder::set_unit_folder;
 pub use history::{current_user_at_host, read_revision, revisions};
 pub use settings::update_machine_settings;
 pub use submit::{create_unit, delete_unused_unit_files, replace_unit_file, retry_update};

@@ -10,6 +10,7 @@ macro_rules! step {
     };
 }
 
+mod adopt_apply;
 mod budgets;
 mod cloudinit;
 mod commands;

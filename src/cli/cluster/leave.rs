@@ -23,6 +23,7 @@ use crate::enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, has_unedi
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::reboot::cleanup;
+use crate::registry;
 use crate::schedule::budget;
 
 const NOT_IN_CLUSTER_MESSAGE: &str =
@@ -335,7 +336,7 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
     if let Err(error) = budget::remove_machine(store, id).await {
         progress!("cannot remove this machine from budgets, which still count it: {error}");
     }
-    if let Err(error) = crate::cli::unit::records::release_machine_units(store, id).await {
+    if let Err(error) = registry::release_machine_units(store, id).await {
         progress!(
             "cannot release this machine's adopted units: {error}; run `muster unit release UNIT --machine {id}`"
         );

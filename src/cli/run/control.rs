@@ -127,13 +127,16 @@ async fn require_budget_covers_machines(
     let budget: Budget = serde_json::from_str(&text)
         .map_err(|cause| Failure::new(books::BudgetError::Unreadable { name: name.into(), cause }))?;
     let cluster = books::read_cluster(client).await?;
-    let counted = books::budget_members(&cluster, name, &budget).members;
+    let budget::BudgetMembers { members: counted, adopted, .. } =
+        books::budget_members(&cluster, name, &budget);
     let runs_there = |unit: &String| {
         let unit = unit.parse().ok();
         let hosts = unit.and_then(|unit| cluster.running.get(&unit));
         hosts.is_some_and(|hosts| hosts.iter().any(|host| machines.contains(host)))
     };
-    if counted.iter().any(|member| machines.iter().any(|id| id.as_str() == member) || runs_there(member)) {
+    if machines.iter().any(|id| adopted.contains_key(id.as_str()))
+        || counted.iter().any(|member| machines.iter().any(|id| id.as_str() == member) || runs_there(member))
+    {
         return Ok(());
     }
     Err(Failure::new(format!("budget {name} covers neither the selected machines nor their units")))

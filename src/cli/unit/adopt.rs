@@ -22,6 +22,7 @@ use crate::model::adoption::{
 use crate::model::budget::{self, BUDGETS_DIR};
 use crate::model::tree::VersionedValue;
 use crate::model::{self, RecordTime};
+use crate::registry;
 
 /// Time that an agent has to report on a new adoption record.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -286,7 +287,7 @@ pub(super) async fn refuse_adopted_units(client: &Client, arguments: &[String]) 
     if units.is_empty() {
         return Ok(());
     }
-    Ok(crate::cli::unit::records::require_not_adopted(client, &units).await?)
+    Ok(registry::require_not_adopted(client, &units).await?)
 }
 
 /// Returns the NOTE cell of `muster unit ls`.

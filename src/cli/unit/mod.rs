@@ -16,7 +16,6 @@ mod names;
 mod preview;
 mod progress;
 mod rebalance;
-pub(in crate::cli) mod records;
 mod scale;
 mod show;
 mod source;

@@ -84,6 +84,7 @@ pub async fn put_unit(
     if let Some(reason) = reserved_name_reason(&unit) {
         return Err(AgentApiError::bad_request(format!("{unit} is refused: {reason}")));
     }
+    registry::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let desired = parse_desired_state(requested.desired_state.as_deref())?;
     let stored = registry::read_record(client, &unit).await?;
     let options = requested.options.unwrap_or_default();

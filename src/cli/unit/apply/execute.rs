@@ -17,7 +17,7 @@ use crate::ids::UnitName;
 use crate::model::RecordTime;
 use crate::model::budget::{BUDGETS_DIR, Budget, BudgetSlot, DisruptionCause, parse_budget_key};
 use crate::model::unit::DesiredUnitState;
-use crate::registry::RegistryError;
+use crate::registry::{self, RegistryError};
 use crate::schedule::ClusterState;
 use crate::schedule::budget::{BudgetError, budget_members};
 
@@ -63,9 +63,10 @@ pub(super) async fn check_budgets(
                 let count =
                     slots.iter().filter(|slot| members.members.contains(&slot.unit_or_machine)).count();
                 let limit = budget.max_unavailable.to_count(members.members.len());
+                let hint = if action == "prune" { "" } else { "add Update=rolling to [X-Muster], or " };
                 return Err(Failure::new(format!(
                     "cannot {action}: {count} running unit(s) would stop at once, but budget {name} allows {limit}; \
-                     use --force to override"
+                     {hint}use --force to override"
                 )));
             }
         }
@@ -172,12 +173,7 @@ async fn record_folder(client: &Client, plan: &ApplyPlan, view: &ClusterView) ->
     };
     let units: BTreeSet<&UnitName> =
         plan.steps.iter().filter(|step| !is_marked(step)).map(|step| &step.unit).collect();
-    let mark = async |unit: &&UnitName| match crate::cli::unit::records::set_unit_folder(
-        client,
-        unit,
-        &plan.folder_name,
-    )
-    .await
+    let mark = async |unit: &&UnitName| match registry::set_unit_folder(client, unit, &plan.folder_name).await
     {
         // The unit was not created, because an earlier step failed.
         Err(RegistryError::UnknownUnit(_)) => Ok(()),

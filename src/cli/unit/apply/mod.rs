@@ -102,8 +102,9 @@ async fn prepare(
 ) -> Result<(ApplyPlan, ClusterView), Failure> {
     let name = args.name.clone().map_or_else(|| default_folder_name(&args.directory), Ok)?;
     let units: Vec<UnitName> = folder.files.keys().cloned().collect();
-    crate::cli::unit::records::require_not_adopted(client, &units).await?;
-    let view = change::require_allowed_names(client, &units).await?;
+    registry::require_not_adopted(client, &units).await?;
+    change::require_allowed_names(client, &units).await?;
+    let view = ClusterView::load(client).await?;
     if let Some(error) = units.iter().find_map(|unit| view.parse_errors.get(unit)) {
         return Err(Failure::new(error));
     }

@@ -192,8 +192,14 @@ fn file_step(
     let mut notes: Vec<String> = role.into_iter().collect();
     notes.extend(scale_to.and(stored_count).map(|count| format!("was scaled to {count} by hand")));
     let has_update_policy = record.options.update.is_some();
+    let is_launched = stored.is_some_and(|stored| stored.desired == DesiredUnitState::Launched);
     match action {
         ApplyAction::Update if has_update_policy => notes.push("as its Update= options say".into()),
+        ApplyAction::Update if trigger.is_some() && !is_launched => {
+            let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
+            let is_busy = states.any(|state| matches!(state.active.as_str(), "active" | "activating"));
+            notes.extend(is_busy.then(|| "stops until it is activated again".into()));
+        }
         ApplyAction::Update if !running_units_of_record(view, unit).is_empty() => {
             notes.push("restarts".into())
         }
@@ -216,6 +222,14 @@ fn file_step(
 }
 
 fn failure_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+    let version = view.units.get(unit).and_then(UnitRecord::version_id);
+    if view
+        .updates
+        .get(unit)
+        .is_some_and(|update| Some(update.target) == version && update.phase.has_failed())
+    {
+        return Some(format!("the update to this file has failed; see `muster unit update {unit}`"));
+    }
     let units = units_of_record(view, unit);
     let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
     let (id, _) = states.find(|(_, state)| state.active == "failed")?;

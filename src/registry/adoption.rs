@@ -1,9 +1,10 @@
 //! Keeps commands and APIs for cluster units away from adopted units.
 
-use crate::client::{Client, ClientError, DeleteOptions, PutOptions};
+use super::RegistryError;
+use super::text::read_raw_record;
+use crate::client::{Client, ClientError, DeleteOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::{self, ADOPTIONS_DIR};
-use crate::registry::{RegistryError, read_raw_record, read_record};
 
 /// Fails if one of `units` is adopted on some machine. A name that also has a unit record passes, so that users can
 /// destroy that record.
@@ -32,17 +33,5 @@ pub async fn release_machine_units(client: &Client, id: &MachineId) -> Result<()
             _ => {}
         }
     }
-    Ok(())
-}
-
-/// Sets the folder in a unit's record. The record keeps its generation, so no machine acts on the change.
-pub async fn set_unit_folder(client: &Client, unit: &UnitName, folder: &str) -> Result<(), RegistryError> {
-    let mut stored =
-        read_record(client, unit).await?.ok_or_else(|| RegistryError::UnknownUnit(unit.clone()))?;
-    stored.record.folder = Some(folder.into());
-    let value =
-        serde_json::to_string(&stored.record).map_err(|error| RegistryError::Corrupt(error.to_string()))?;
-    let put = PutOptions { value: Some(value), prev_index: Some(stored.index), ..PutOptions::default() };
-    client.put(&crate::model::unit_record_key(unit), &put).await?;
     Ok(())
 }

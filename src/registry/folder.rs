@@ -1,0 +1,11 @@
+//! Records which folder of `muster apply` a unit belongs to.
+
+use super::RegistryError;
+use super::change::update_record;
+use crate::client::Client;
+use crate::ids::UnitName;
+
+/// Sets the folder in a unit's record. The record keeps its generation, so no machine acts on the change.
+pub async fn set_unit_folder(client: &Client, unit: &UnitName, folder: &str) -> Result<(), RegistryError> {
+    update_record(client, unit, None, |record| record.folder = Some(folder.into())).await.map(drop)
+}
