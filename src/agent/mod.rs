@@ -91,11 +91,7 @@ pub async fn run(
     let (states, published) = watch::channel(UnitStates::new());
     let (registered, registrations) = watch::channel(None);
     let mut id_claim = MachineIdClaim::new(registrations);
-    let saved =
-        saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
-    let (saved_sender, saved_updates) = watch::channel(saved.clone());
-    let saving = saved_units::save_changes(settings.state_directory.clone(), saved_updates);
-    let _saver = AbortOnDropHandle::new(tokio::spawn(saving));
+    let (saved, saved_sender, _saver) = open_saved_units(settings, &info);
     let (losses, lost) = watch::channel(LostHeartbeats::new());
     let context = DriverContext {
         client: client.clone(),
@@ -149,6 +145,19 @@ pub async fn run(
     let (outcome, ()) =
         heartbeats.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await;
     Ok(outcome?)
+}
+
+/// Loads the units that ran before the reboot. Also returns a sender for later versions of that list, and the task that
+/// writes them to disk.
+fn open_saved_units(
+    settings: &AgentSettings,
+    info: &MachineInfo,
+) -> (SavedUnits, watch::Sender<SavedUnits>, AbortOnDropHandle<()>) {
+    let saved =
+        saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
+    let (sender, updates) = watch::channel(saved.clone());
+    let saving = saved_units::save_changes(settings.state_directory.clone(), updates);
+    (saved, sender, AbortOnDropHandle::new(tokio::spawn(saving)))
 }
 
 fn report_registered() {
