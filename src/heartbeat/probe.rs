@@ -16,6 +16,8 @@ use crate::systemd::transient::{self, TransientOutcome};
 use crate::systemd::{Bus, Systemd, systemctl};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between the first checks of a service that has never passed one. It grows up to the regular interval.
+const MIN_STARTUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Numbers of consecutive check results needed to change a service's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +90,7 @@ impl HealthMonitor {
         let (sender, state) = watch::channel(HealthCheckState::default());
         let task = tokio::spawn(async move {
             let mut history = HealthCheckHistory::default();
-            let mut is_first = true;
+            let (mut is_first, spawned) = (true, Instant::now());
             let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
@@ -103,6 +105,12 @@ impl HealthMonitor {
                 });
                 if let (true, Err(why)) = (std::mem::take(&mut is_first) || changed, outcome) {
                     tracing::warn!(reason = %why, "health check failed; the service is unhealthy");
+                }
+                // A service that is still starting should not have to wait a whole interval.
+                if sender.borrow().last_success.is_none() {
+                    ticks.reset_at(
+                        began + (spawned.elapsed() / 4).max(MIN_STARTUP_INTERVAL).min(checker.interval),
+                    );
                 }
             }
         });

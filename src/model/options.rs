@@ -65,7 +65,7 @@ pub struct UnitOptions {
     /// How replicas get a new unit file; `None` restarts them all at once, without any check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdatePolicy>>,
-    /// Whether a copy needs a heartbeat to count as healthy in an update. Set only together with `update`.
+    /// Whether a copy needs a heartbeat to count as healthy in an update. Set only together with `Replicas=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,
@@ -141,7 +141,7 @@ impl UnitOptions {
         }
         self.update = UpdatePolicy::parse(&own)?.map(Box::new);
         let heartbeat = muster_entries().rfind(|entry| entry.key == "Heartbeat");
-        self.has_heartbeat = self.update.is_some()
+        self.has_heartbeat = self.replicas.is_some()
             && heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
         Ok(())
     }

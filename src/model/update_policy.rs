@@ -11,7 +11,7 @@ const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(30);
 const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
 const DEFAULT_START_TIME: Duration = Duration::from_secs(600);
-/// Least time that a running replica gets to pass its health check. A check runs every 3.3 s by default.
+/// Least time that a running replica gets to pass its health check.
 const MIN_UNHEALTHY_TIME: Duration = Duration::from_secs(8);
 const MAX_TIME_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -11,7 +11,7 @@ use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitVers
 use crate::model::update::{self, UpdateProgress};
 use crate::model::{self, PLACEMENTS_DIR};
 
-/// The versions of a template that the scheduler has put to use.
+/// The versions of a template that its placements or its progress record refer to.
 #[derive(Debug, Default)]
 pub(super) struct VersionsInUse {
     progress: Option<UpdateProgress>,

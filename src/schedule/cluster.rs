@@ -128,10 +128,12 @@ impl ClusterState {
 
     /// Returns whether an update has told the unit to leave service discovery, because the unit is about to stop.
     pub fn is_withdrawn(&self, unit: &UnitName) -> bool {
-        let known = self.units.get(unit).zip(self.placements.get(unit));
-        known.is_some_and(|(record, placement)| {
-            update::withdrawn_hash(record, placement) == Some(&record.hash)
-        })
+        self.withdrawn_hash(unit).is_some_and(|hash| self.units.get(unit).is_some_and(|it| it.hash == *hash))
+    }
+
+    /// Returns the hash of the unit file whose copy an update has told to leave service discovery.
+    pub fn withdrawn_hash(&self, unit: &UnitName) -> Option<&String> {
+        update::withdrawn_hash(self.units.get(unit)?, self.placements.get(unit)?)
     }
 
     /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.

@@ -58,7 +58,10 @@ fn a_budget_blocks_preemption(machine: Machine<'_>, claim: u64) {
     let check = "ExecStartPre=/bin/test ! -e /run/batch";
     let db = format!("{check}\n[X-Muster]\nMemory={claim}\nPriority=10\nPreempt=yes");
     let plan = start(machine, 2, "db", &db, &["--dry-run"]);
-    assert!(plan.contains("batch.service: stopped (preempted on m1") && plan.contains("db.service: to m1"), "{plan}");
+    assert!(
+        plan.contains("batch.service: stopped (preempted on m1") && plan.contains("db.service: to m1"),
+        "{plan}"
+    );
     machine.ok(&["muster", "budget", "set", "batch", "--units", "batch*", "--max-unavailable", "0"]);
     let error = start(machine, 1, "db", &db, &[]);
     assert!(error.contains("cannot preempt: blocked by budget batch"), "{error}");

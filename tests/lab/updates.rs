@@ -155,6 +155,12 @@ fn broken_version_is_reverted(lab: &Lab) {
     assert_prints(&one, &["start", "--replace", FILE], 1, message);
     assert_eq!(running_versions(lab), ["v2"; REPLICAS]);
     assert_prints(&one, &["ls", "web@*"], 0, "runs revision 2; the update to revision 3 failed");
+    assert_prints(&one, &["load", "web@"], 0, "active");
+    let apply = one.run(&["muster", "apply", "/root", "--dry-run"]);
+    assert!(
+        apply.status.code() == Some(1) && String::from_utf8_lossy(&apply.stderr).contains(message),
+        "{apply:?}"
+    );
     assert_prints(&one, &["rollback", "web@"], 0, "updated to revision 4");
     assert_prints(&one, &["diff", "web@", "--from", "2", "--to", "4"], 0, "");
     let history: Value =

@@ -23,6 +23,7 @@ const REBOOTS_DOC: &str = include_str!("../../../contrib/doc/reboots.md");
 const HEARTBEATS_DOC: &str = include_str!("../../../contrib/doc/heartbeats.md");
 const UNITS_DOC: &str = include_str!("../../../contrib/doc/units.md");
 const RESOURCES_DOC: &str = include_str!("../../../contrib/doc/resources.md");
+const UPDATES_DOC: &str = include_str!("../../../contrib/doc/updates.md");
 const ETCDCTL_DOC: &str = include_str!("../../../contrib/doc/etcdctl.md");
 const FLEET_DOC: &str = include_str!("../../../contrib/doc/fleet.md");
 const SETTINGS_DOC: &str = include_str!("../../../contrib/doc/settings.md");
@@ -59,6 +60,7 @@ const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
         &[
             (UNITS_DOC, &["Unit files", "Replicas", "Units that fail", "Units that must not run twice"]),
             (RESOURCES_DOC, &["Claims", "Capacity", "Preemption"]),
+            (UPDATES_DOC, &["Update options", "Failed updates"]),
             (HEARTBEATS_DOC, &["Sending heartbeats", "Recovery actions"]),
         ],
     ),

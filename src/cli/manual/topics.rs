@@ -58,6 +58,7 @@ topics! {
     "tour", "tour";
     "trouble", "trouble";
     "units", "units";
+    "updates", "updates";
     "upgrade", "upgrade";
 }
 

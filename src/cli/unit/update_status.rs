@@ -67,8 +67,10 @@ impl UpdateStatus {
         let waiting_for = progress.map_or("the scheduler", |progress| &progress.waiting_for);
         let state = match progress.map_or(UpdatePhase::Running, |progress| progress.phase) {
             UpdatePhase::Canary if !request.promoted => UpdateState::Canary,
-            UpdatePhase::Running | UpdatePhase::Canary if request.paused => UpdateState::Paused,
             UpdatePhase::Done if waiting_for.is_empty() => UpdateState::Done,
+            UpdatePhase::Running | UpdatePhase::Canary | UpdatePhase::Done if request.paused => {
+                UpdateState::Paused
+            }
             UpdatePhase::Running | UpdatePhase::Canary | UpdatePhase::Done => UpdateState::Running,
             UpdatePhase::Reverting => UpdateState::Reverting,
             UpdatePhase::Reverted => UpdateState::Reverted,
@@ -95,8 +97,7 @@ impl UpdateStatus {
         })
     }
 
-    /// Returns whether nothing more happens without a user.
-    pub fn has_stopped(&self) -> bool {
+    pub fn is_finished_or_awaits_user(&self) -> bool {
         !matches!(self.state, UpdateState::Running | UpdateState::Reverting)
     }
 

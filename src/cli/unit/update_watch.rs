@@ -22,7 +22,9 @@ pub(super) async fn wait_for_states_and_updates(
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let started_template = |(unit, goal): (&UnitName, &AwaitedUnitState)| match goal {
-        AwaitedUnitState::Started(generation) if unit.is_template() => Some((unit.clone(), *generation)),
+        AwaitedUnitState::Started(generation) if unit.is_template() && *generation > 0 => {
+            Some((unit.clone(), *generation))
+        }
         _ => None,
     };
     let templates: Vec<(UnitName, u64)> = goals.iter().filter_map(started_template).collect();
@@ -56,8 +58,8 @@ pub(super) async fn wait_for_states_and_updates(
 /// Prints each change of the update `id` until it ends or waits for a user.
 ///
 /// # Errors
-/// The update fails, is replaced, or outlasts `timeout`. Without a timeout, only the scheduler's first response is
-/// awaited for a limited time, because `UpdateDeadline=` limits each step.
+/// The update fails, is replaced, or outlasts `timeout`. Without `timeout`, waits indefinitely once the scheduler has
+/// responded.
 pub(super) async fn watch_update(
     client: &Client,
     template: &UnitName,
@@ -87,10 +89,10 @@ pub(super) async fn watch_update(
             )));
         };
         has_begun = view.updates.get(template).is_some_and(|progress| progress.target == id);
-        if shown.as_ref() != Some(&status) && (has_begun || status.has_stopped()) {
+        if shown.as_ref() != Some(&status) && (has_begun || status.is_finished_or_awaits_user()) {
             status.print(format)?;
         }
-        if status.has_stopped() {
+        if status.is_finished_or_awaits_user() {
             return status.to_result();
         }
         shown = Some(status);

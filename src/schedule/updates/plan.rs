@@ -47,7 +47,7 @@ pub(in crate::schedule) fn unfinished_updates(cluster: &ClusterState) -> Vec<&Un
         };
         Some(match progress.phase {
             UpdatePhase::Running | UpdatePhase::Canary | UpdatePhase::Reverting => true,
-            UpdatePhase::Failed => names.any(|name| cluster.is_withdrawn(&name)),
+            UpdatePhase::Failed => names.any(|name| cluster.withdrawn_hash(&name).is_some()),
             UpdatePhase::Done | UpdatePhase::Reverted => {
                 progress.surge > 0
                     || !progress.waiting_for.is_empty()
@@ -179,20 +179,25 @@ impl Update<'_> {
                 self.restore_withdrawn_replicas()
             }
             UpdatePhase::Running | UpdatePhase::Canary => self.roll_out(&mut next),
-            UpdatePhase::Done | UpdatePhase::Reverting | UpdatePhase::Reverted => self.settle(&mut next),
+            UpdatePhase::Done | UpdatePhase::Reverting | UpdatePhase::Reverted => {
+                self.converge_to_stable_version(&mut next)
+            }
         };
         (next, steps)
     }
 
     fn restore_withdrawn_replicas(&self) -> Steps {
-        self.all().filter(|it| it.is_withdrawn).map(|it| (it.name.clone(), UpdateStep::Restore)).collect()
+        self.all()
+            .filter(|it| it.withdrawn_hash.is_some())
+            .map(|it| (it.name.clone(), UpdateStep::Restore))
+            .collect()
     }
 
     /// Moves the replicas to the target version, and ends the update once they are verified or one fails.
     fn roll_out(&self, next: &mut UpdateProgress) -> Steps {
         let (target, policy, count) = (self.request.id, self.policy(), self.count());
         let updated = || self.all().filter(|replica| replica.version == target);
-        if let Some(failure) = updated().find_map(Replica::failure) {
+        if let Some(failure) = updated().find_map(Replica::failure).or_else(|| self.surge_obstacle()) {
             next.failure = failure;
             (next.phase, next.waiting_for) = match policy.reverts_on_failure() {
                 true => (UpdatePhase::Reverting, "the scheduler".into()),
@@ -229,14 +234,29 @@ impl Update<'_> {
         steps
     }
 
+    /// Returns why the update cannot proceed if it depends on extra replicas that cannot exist.
+    fn surge_obstacle(&self) -> Option<String> {
+        let needs_surge = self.policy().max_unavailable(self.count()) == 0 && self.progress.surge > 0;
+        (needs_surge && self.extra.is_empty()).then(|| {
+            "the instance numbers for MaxSurge= are taken by instances that were started by name".into()
+        })
+    }
+
     /// Moves all replicas to the stable version without verifying them, then removes the extra replicas.
-    fn settle(&self, next: &mut UpdateProgress) -> Steps {
+    fn converge_to_stable_version(&self, next: &mut UpdateProgress) -> Steps {
         let (stable, count) = (self.progress.stable, self.count());
         let is_launched = self.record.desired == DesiredUnitState::Launched;
         let is_settled = |it: &Replica| it.version == stable && !it.is_withdrawn;
         if !self.regular.iter().all(is_settled) {
-            let min_available = count.saturating_sub(self.policy().max_unavailable(count).max(1)) as usize;
-            let limits = StepLimits { min_available, max_new_steps: usize::MAX };
+            let max_unavailable = self.policy().max_unavailable(count).max(1) as usize;
+            // Waiting for replicas that do not run even with the stable version would never end.
+            let broken =
+                self.regular.iter().filter(|it| it.version == stable && it.failure().is_some()).count();
+            let is_paused = self.request.paused && next.phase == UpdatePhase::Done;
+            let limits = StepLimits {
+                min_available: self.regular.len().saturating_sub(max_unavailable + broken),
+                max_new_steps: if is_paused { 0 } else { usize::MAX },
+            };
             let steps = self.change_versions(stable, self.regular.iter(), limits);
             next.waiting_for = self.describe_wait(stable, &steps);
             return steps;
@@ -259,13 +279,13 @@ impl Update<'_> {
         Steps::new()
     }
 
-    /// Returns whether a replica serves requests. A copy of an unproven version counts only once it is verified.
+    /// Returns whether a replica serves requests. A copy of the new version counts only once it is verified.
     fn is_available(&self, replica: &Replica) -> bool {
-        let is_unproven = replica.version == self.request.id
+        let needs_verification = replica.version == self.request.id
             && matches!(self.progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
         replica.health == ReplicaHealth::Healthy
             && !replica.is_withdrawn
-            && (replica.is_verified || !is_unproven)
+            && (replica.is_verified || !needs_verification)
     }
 
     /// Returns the steps that move `replicas` towards `version`. Unavailable replicas go first.
@@ -280,19 +300,27 @@ impl Update<'_> {
         let mut available = self.all().filter(|replica| self.is_available(replica)).count();
         let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
         replicas.sort_by_key(|replica| self.is_available(replica));
-        let restart = UpdateStep::Switch { version, restarts: true };
         let mut step_for = |replica: &Replica| {
             if replica.version == version {
                 return replica.is_withdrawn.then_some(UpdateStep::Restore);
             }
+            // A withdrawn copy may still run while its machine pulls the image of a version that is now replaced.
+            let keeps_withdrawn =
+                replica.runs_withdrawn_copy && replica.withdrawn_hash.as_ref() != Some(hash);
+            let restart = UpdateStep::Switch { version, restarts: true, keeps_withdrawn };
             if replica.hash == *hash {
-                return Some(UpdateStep::Switch { version, restarts: false });
+                return Some(UpdateStep::Switch { version, restarts: false, keeps_withdrawn });
             }
             if replica.is_withdrawn {
                 return replica.is_drained.then_some(restart);
             }
             let is_available = self.is_available(replica);
-            if limits.max_new_steps == 0 || is_available && available <= limits.min_available {
+            // Until its machine has handled the latest request, budgets count the replica as down and would not protect it.
+            let is_unprotected = is_available && !replica.has_latest_request;
+            if limits.max_new_steps == 0
+                || is_unprotected
+                || is_available && available <= limits.min_available
+            {
                 return None;
             }
             limits.max_new_steps -= 1;
@@ -310,7 +338,7 @@ impl Update<'_> {
         let mut unavailable: Vec<&Replica> = self.all().filter(|it| !self.is_available(it)).collect();
         unavailable.sort_by_key(|replica| replica.version != version);
         match (steps.first(), unavailable.first()) {
-            (Some((unit, _)), _) => format!("the budgets to allow a restart of {unit}"),
+            (Some((unit, _)), _) => format!("the update of {unit} to begin, if budgets allow"),
             (_, Some(Replica { name, health: ReplicaHealth::Healthy, .. })) => {
                 format!(
                     "{name} to stay healthy for {}",

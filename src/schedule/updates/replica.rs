@@ -50,6 +50,12 @@ pub(super) struct Replica {
     pub has_heartbeat: bool,
     /// The copy of the replica's current version has been told to leave service discovery.
     pub is_withdrawn: bool,
+    /// Hash of the unit file whose copy has been told to leave service discovery.
+    pub withdrawn_hash: Option<String>,
+    /// The machine still reports the unit file `withdrawn_hash`.
+    pub runs_withdrawn_copy: bool,
+    /// The machine has handled the latest generation of the template's record.
+    pub has_latest_request: bool,
     /// The withdrawn copy has been out of service discovery for `UpdateDrain=`.
     pub is_drained: bool,
     /// The replica has been healthy for `UpdateHealthy=`.
@@ -146,6 +152,7 @@ impl Replica {
             Some(placement) => ReplicaHealth::Pending(format!("is pending: {}", placement.reason)),
             None => ReplicaHealth::Pending("is not placed yet".into()),
         };
+        let (state, withdrawn_hash) = (report.state.as_ref(), cluster.withdrawn_hash(unit));
         Some(Self {
             name: unit.clone(),
             version: record.version_id()?,
@@ -154,6 +161,9 @@ impl Replica {
             health,
             has_heartbeat: report.has_heartbeat,
             is_withdrawn: cluster.is_withdrawn(unit),
+            withdrawn_hash: withdrawn_hash.cloned(),
+            runs_withdrawn_copy: state.is_some_and(|state| withdrawn_hash == Some(&state.hash)),
+            has_latest_request: state.is_none_or(|state| state.unit_generation >= record.generation),
             is_drained: false,
             is_verified: false,
             exceeded_limit: None,
@@ -167,7 +177,7 @@ impl Replica {
         match (&self.health, limit) {
             (ReplicaHealth::Failed(cause), _) => Some(format!("{name} {cause}")),
             (ReplicaHealth::Healthy, Some(limit)) => {
-                Some(format!("{name} did not stay healthy within {limit}"))
+                Some(format!("{name} was not healthy for UpdateHealthy= before the deadline of {limit}"))
             }
             (ReplicaHealth::Pending(cause) | ReplicaHealth::Unhealthy(cause), Some(limit)) => {
                 Some(format!("{name} is not healthy after {limit}: it {cause}"))
@@ -190,7 +200,7 @@ fn placed_health(record: &UnitRecord, placement: &PlacementRecord, report: &Repl
         "active" | "reloading" if is_current && (report.has_heartbeat || !needs_heartbeat) => {
             ReplicaHealth::Healthy
         }
-        "active" | "reloading" if is_current => ReplicaHealth::Unhealthy("fails its health check".into()),
+        "active" | "reloading" if is_current => ReplicaHealth::Unhealthy("has not passed its health check".into()),
         "failed" if is_started => ReplicaHealth::Failed(format!("failed ({}{})", state.result, exit())),
         _ if is_started && state.sub.starts_with("auto-restart") => {
             ReplicaHealth::Failed("exited and is being restarted by systemd".into())

@@ -33,19 +33,20 @@ struct RunningCopy {
     request: u64,
     age: u32,
     is_withdrawn: bool,
+    is_broken: bool,
     /// Seconds since the copy last had a heartbeat; `None` if it never had one.
     unlisted_for: Option<u32>,
 }
 
 impl RunningCopy {
     fn has_heartbeat(&self) -> bool {
-        self.age >= 2 && self.hash.starts_with("good") && !self.is_withdrawn
+        self.age >= 2 && self.hash.starts_with("good") && !self.is_withdrawn && !self.is_broken
     }
 
     fn state(&self) -> UnitState {
         let active = if self.age == 0 {
             "activating"
-        } else if self.hash.starts_with("crashes") {
+        } else if self.is_broken || self.hash.starts_with("crashes") {
             "failed"
         } else {
             "active"
@@ -65,6 +66,8 @@ struct Simulation {
     copies: BTreeMap<(MachineId, UnitName), RunningCopy>,
     budgets: BTreeMap<String, Budget>,
     timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
+    /// A replica that fails with every version.
+    broken_replica: Option<UnitName>,
     round: u64,
     fewest_listed: usize,
     most_copies: usize,
@@ -98,6 +101,7 @@ impl Simulation {
             copies,
             budgets,
             timers,
+            broken_replica: None,
             round: 0,
             fewest_listed: 0,
             most_copies: 0,
@@ -196,6 +200,7 @@ impl Simulation {
             }
             let mut copy = RunningCopy {
                 is_withdrawn: assigned.withdrawn.as_ref() == Some(&assigned.hash),
+                is_broken: self.broken_replica.as_ref() == Some(&key.1),
                 hash: assigned.hash,
                 generation: assigned.generation,
                 request: assigned.unit_generation,
@@ -269,8 +274,8 @@ fn an_update_keeps_its_limits_and_drains_each_copy() {
 fn a_broken_version_reaches_one_replica_and_is_reverted() {
     for (hash, lines, cause) in [
         ("crashes", "Update=rolling", "web@1.service failed (exit-code)"),
-        ("hangs", "Update=rolling", "web@1.service is not healthy after 8s: it fails its health check"),
-        ("hangs", "UpdateDeadline=20", "web@1.service is not healthy after 20s: it fails its health check"),
+        ("hangs", "Update=rolling", "web@1.service is not healthy after 8s: it has not passed its health check"),
+        ("hangs", "UpdateDeadline=20", "web@1.service is not healthy after 20s: it has not passed its health check"),
         ("crashes", "MaxSurge=1", "web@6.service failed (exit-code)"),
     ] {
         let mut it = Simulation::new(lines);
@@ -290,6 +295,27 @@ fn without_auto_revert_a_failed_update_stays_until_the_next_one() {
     it.submit("good2");
     it.finish();
     assert_eq!((it.count("good2"), it.fewest_listed), (5, 4));
+}
+
+#[test]
+fn a_revert_ends_although_a_replica_fails_with_every_version() {
+    let mut it = Simulation::new("Update=rolling");
+    it.submit("good2");
+    while it.count("good2") < 3 {
+        it.step();
+    }
+    it.broken_replica = Some("web@3.service".parse().unwrap());
+    it.finish();
+    assert_eq!((it.progress().phase, it.count("good1")), (UpdatePhase::Reverted, 5));
+}
+
+#[test]
+fn no_step_begins_before_the_machines_have_seen_the_request() {
+    let mut it = Simulation::new("Update=rolling");
+    it.submit("good2");
+    (0..5).for_each(|_| it.run_scheduler());
+    let cluster = it.cluster();
+    assert!(!cluster.units.keys().any(|unit| cluster.is_withdrawn(unit)));
 }
 
 #[test]
@@ -316,7 +342,7 @@ fn a_budget_limits_the_steps() {
     it.budgets.insert("web".into(), budget(0));
     it.submit("good2");
     (0..30).for_each(|_| it.step());
-    assert_eq!(it.progress().waiting_for, "the budgets to allow a restart of web@1.service");
+    assert_eq!(it.progress().waiting_for, "the update of web@1.service to begin, if budgets allow");
     it.budgets.insert("web".into(), budget(1));
     while !unfinished_updates(&it.cluster()).is_empty() {
         it.step();

@@ -12,8 +12,14 @@ pub enum UpdateStep {
     Withdraw,
     /// Undo `Withdraw`.
     Restore,
-    /// Run another version. `restarts` is false if both versions have the same unit file.
-    Switch { version: u64, restarts: bool },
+    /// Run another version.
+    Switch {
+        version: u64,
+        /// False if both versions have the same unit file.
+        restarts: bool,
+        /// The copy that was withdrawn earlier still runs, and must stay out of service discovery.
+        keeps_withdrawn: bool,
+    },
 }
 
 impl UpdateStep {
@@ -47,15 +53,16 @@ pub(in crate::schedule) fn apply_step(
         return Some(placement);
     };
     let version = |id, withdrawn| Some(PlacedVersion { id, withdrawn });
+    let withdrawn = cluster.withdrawn_hash(unit).cloned();
     Some(match step {
         UpdateStep::Withdraw => PlacementRecord { version: version(id, Some(hash)), ..placement },
         UpdateStep::Restore => PlacementRecord { version: version(id, None), ..placement },
-        UpdateStep::Switch { version: id, restarts: false } => {
-            PlacementRecord { version: version(id, None), ..placement }
+        UpdateStep::Switch { version: id, restarts: false, keeps_withdrawn } => {
+            PlacementRecord { version: version(id, withdrawn.filter(|_| keeps_withdrawn)), ..placement }
         }
         // The old copy stays withdrawn, because it runs until its machine is ready to start the new one.
-        UpdateStep::Switch { version: id, restarts: true } => PlacementRecord {
-            version: version(id, Some(hash)),
+        UpdateStep::Switch { version: id, restarts: true, keeps_withdrawn } => PlacementRecord {
+            version: version(id, withdrawn.filter(|_| keeps_withdrawn).or(Some(hash))),
             generation: generation.max(placement.generation + 1),
             since: since.into(),
             finished_generation: None,

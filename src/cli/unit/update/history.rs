@@ -11,7 +11,6 @@ use crate::cli::unit::{WaitArgs, unit_name};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
-use crate::model::heartbeat_options;
 use crate::model::unit::{DesiredUnitState, UnitRecord, UnitRevision};
 use crate::registry;
 
@@ -123,7 +122,6 @@ pub(super) async fn roll_back(
     let status = UpdateStatus::of(&ClusterView::load(client).await?, unit);
     let last_healthy =
         status.filter(|status| status.state != UpdateState::Done).and_then(|it| it.stable_revision);
-    let last_healthy = last_healthy.filter(|number| *number != history.current());
     let number = to.or(last_healthy).unwrap_or(history.current() - 1);
     let mut text = registry::parse_unit(unit, history.read_text(client, number).await?)?;
     if text.record.hash == record.hash {
@@ -134,8 +132,6 @@ pub(super) async fn roll_back(
     let options = &mut text.record.options;
     if options.update.is_none() && options.replicas.is_some() && record.options.update.is_some() {
         options.update.clone_from(&record.options.update);
-        options.has_heartbeat =
-            heartbeat_options::parse_options(unit, &text.text).is_ok_and(|it| it.is_some());
     }
     let generation = replace_unit_file(client, unit, &text, |_| {}).await?;
     outln!("{unit}: submitted the unit file of revision {number}");
