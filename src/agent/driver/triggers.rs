@@ -102,12 +102,16 @@ impl UnitDriver {
             return desired.keys().filter(|unit| unit.suffix() == "service").cloned().collect();
         }
         let services = sockets.filter_map(|(socket, assignment)| {
-            let UnitAssignment::Assigned { request, .. } = assignment else { return None };
-            let completed = self.managed.get(socket)?.completed.as_ref();
+            let UnitAssignment::Assigned { hash, request, .. } = assignment else { return None };
+            let installed = self.managed.get(socket)?;
+            let completed = installed.completed.as_ref();
+            // An old version of the socket runs until the new one is fetched, and then has to start again.
+            let keeps_running =
+                installed.hash == *hash && self.statuses.get(socket).is_some_and(UnitStatus::is_running);
             let is_pending = request.launched
                 && completed.is_none_or(|completed| completed.request != *request)
                 && !self.retry_times.contains_key(socket)
-                && !self.statuses.get(socket).is_some_and(UnitStatus::is_running);
+                && !keeps_running;
             if is_pending { self.unit_activated_by(socket) } else { None }
         });
         services.collect()
