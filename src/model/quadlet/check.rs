@@ -6,6 +6,7 @@ use super::bundle::{
 };
 use super::service::{DEPENDENCY_KEYS, ENVIRONMENT_KEYS};
 use crate::ids::UnitName;
+use crate::model::job::schedule_entries;
 use crate::model::options::MUSTER_SECTION;
 use crate::model::unitfile::{self, UnitFileEntry};
 
@@ -28,8 +29,10 @@ pub fn check(unit: &UnitName, text: &str) -> Result<(), String> {
     if is_set("Image") == is_set("Rootfs") {
         return Err("[Container] needs either Image= or Rootfs=".into());
     }
-    let stops_on_partition =
-        super::last_value(&files.container, MUSTER_SECTION, "OnPartition") == Some("stop");
+    let stops_on_partition = match super::last_value(&files.container, MUSTER_SECTION, "OnPartition") {
+        Some(policy) => policy == "stop",
+        None => !schedule_entries(&files.container).is_empty(),
+    };
     for (file, entry) in files.entries() {
         let place = file.map_or_else(|| format!("line {}", entry.line), Into::into);
         if has_registry_password(entry) {
@@ -123,7 +126,8 @@ fn key_problem(unit: &UnitName, entry: &UnitFileEntry, stops_on_partition: bool)
             Some(RELATIVE_PATH_PROBLEM)
         }
         _ if leaves_cgroup && stops_on_partition => Some(
-            "not allowed with OnPartition=stop, because systemd can kill a container only in the service's cgroup",
+            "not allowed with OnPartition=stop (the default with Schedule=), because systemd can kill a container only \
+             in the service's cgroup",
         ),
         _ => None,
     }
@@ -158,6 +162,7 @@ mod tests {
     fn usual_files_are_accepted() {
         for lines in [
             "ContainerName=web-%i\nNetwork=host\nVolume=/srv/a:/a\nVolume=named:/b\nVolume=/c\nCgroupsMode=enabled",
+            "CgroupsMode=enabled\n[X-Muster]\nSchedule=daily\nOnPartition=keep",
             "EnvironmentFile=/etc/a %d/b\nEnvironmentFile=\"/etc/a b\"\nSeccompProfile=unconfined",
             "Volume=d.volume:/d\n[d.volume/Volume]\n[d.volume/Unit]\nDescription=d\nAfter=srv.mount",
             "Image=a.image\n[a.image/Image]\nImage=a\nAuthFile=%d/a\n[a.image/Service]\nLoadCredential=a:/a",
@@ -184,6 +189,7 @@ mod tests {
             ("[d.volume/Volume]", "does not use d.volume"),
             ("Volume=d.volume:/d\n[d.volume/Service]\nExecStop=/a", "d.volume: ExecStop=/a: not supported"),
             ("CgroupsMode=enabled\n[X-Muster]\nOnPartition=stop", "OnPartition=stop"),
+            ("PodmanArgs=--cgroups=enabled\n[X-Muster]\nSchedule=daily", "OnPartition=stop"),
         ] {
             let error = check_lines(lines).unwrap_err();
             assert!(error.contains(expected), "{lines}: {error}");
