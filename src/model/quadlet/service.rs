@@ -98,7 +98,7 @@ impl QuadletFiles {
                 generated.get(name).ok_or_else(|| format!("podman's generator did not write {name}"))?;
             unitfile::parse(text).map_err(|error| format!("cannot parse the generated {name}: {error}"))
         };
-        let policy = last_value(&self.container, "Container", "Pull").unwrap_or("missing");
+        let policy = unquoted_value(&self.container, "Container", "Pull").unwrap_or("missing");
         let (mut entries, mut pulls) = (Vec::new(), Vec::new());
         let mut companions: Vec<_> = self.companions.iter().collect();
         // A volume may be made from an image.
@@ -123,7 +123,7 @@ impl QuadletFiles {
             entries.push(UnitFileEntry { section, key, value: command, line: 0 });
         }
         let service = read(unit.as_str())?;
-        if let Some(image) = last_value(&self.container, "Container", "Image")
+        if let Some(image) = unquoted_value(&self.container, "Container", "Image")
             && !self.companions.contains_key(image)
         {
             let run = last_value(&service, "Service", "ExecStart").unwrap_or_default();
@@ -176,6 +176,11 @@ impl QuadletFiles {
         }
         flags
     }
+}
+
+/// Returns the last value of a key as podman's generator reads it, without enclosing double quotes.
+fn unquoted_value<'a>(entries: &'a [UnitFileEntry], section: &str, key: &str) -> Option<&'a str> {
+    last_value(entries, section, key).map(|value| value.trim_matches('"'))
 }
 
 /// Returns the name of the service that the generator writes for a companion file: `data-volume.service`.
@@ -272,6 +277,16 @@ mod tests {
         let directives = format!("LoadCredential=a:/a\nExecStart={}\n", pull.replace("%i", "1"));
         assert!(service.pull_service(&unit(), "/out").ends_with(&directives));
         assert!(assemble(source, &generated[1..]).unwrap_err().ends_with("did not write d-volume.service"));
+    }
+
+    #[test]
+    fn quoted_image_file_is_not_pulled_as_an_image() {
+        let source = "[Container]\nImage=\"z.image\"\nPull=\"always\"\n[z.image/Image]\nImage=a";
+        let generated = [
+            ("z-image.service", "[Service]\nExecStart=podman image pull a"),
+            ("web@1.service", "[Service]\nExecStart=podman run --name a a"),
+        ];
+        assert_eq!(assemble(source, &generated).unwrap().pull_directives, "ExecStart=podman image pull a\n");
     }
 
     #[test]
