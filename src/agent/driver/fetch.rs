@@ -30,7 +30,8 @@ pub(super) struct ConvertedQuadlet {
     pub service: String,
 }
 
-/// A running or failed fetch of the successor of a running version. It may include a pull, which can take minutes.
+/// The fetch of a new version while the old one runs. It may include a pull, which can take minutes. The driver keeps
+/// it after a failure, until the next attempt.
 pub(super) struct UpdateFetch {
     hash: String,
     cancel: CancellationToken,
@@ -88,8 +89,12 @@ impl UnitDriver {
     }
 
     pub(super) fn handle_fetch_outcome(&mut self, unit: UnitName, hash: String, outcome: FetchOutcome) {
-        if matches!(outcome, FetchOutcome::Ready(..) | FetchOutcome::Cancelled) {
-            self.update_fetches.remove(&unit);
+        if matches!(outcome, FetchOutcome::Ready(..) | FetchOutcome::Cancelled)
+            && self.update_fetches.remove(&unit).is_some()
+            && self.problems.error_message(&unit).is_some_and(|it| it.ends_with(OLD_VERSION_KEPT_SUFFIX))
+        {
+            // Otherwise the error of an earlier attempt would be published until the new version has started.
+            self.problems.forget(&unit);
         }
         let (kind, problem) = match outcome {
             FetchOutcome::Ready(text, None) => return drop(self.fetched_unit_files.insert(hash, text)),
