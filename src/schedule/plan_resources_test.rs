@@ -245,6 +245,21 @@ fn preemption_stays_within_the_budgets() {
 }
 
 #[test]
+fn an_update_that_raises_the_priority_preempts_no_old_replica() {
+    let mut all = machines(&[4]);
+    start(&mut all, "web@1", "Memory=3G");
+    submit(&mut all, "web@2", "Memory=3G Priority=1 Preempt=yes");
+    for record in all.units.values_mut() {
+        record.update = Some(Box::default());
+    }
+    schedule(&mut all);
+    assert_eq!(location(&all, "web@1"), "m1");
+    // The failed search of web@2 says nothing about another unit with the same options.
+    submit(&mut all, "worker", "Memory=3G Priority=1 Preempt=yes");
+    assert!(plan(&all).iter().any(PlacementAction::is_preemption));
+}
+
+#[test]
 fn a_quadlet_unit_goes_only_to_machines_with_podman() {
     let mut all = machines(&[4, 4]);
     for (name, global) in [("a", false), ("b", true)] {

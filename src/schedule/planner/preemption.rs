@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::machine_set::MachineSet;
 use super::rules::{PlacementKind, PlacementRule};
-use super::state::Planner;
+use super::state::{PlannedUnit, Planner};
 use crate::ids::UnitName;
 use crate::model::resources::{Resource, ResourceAmounts};
 use crate::model::unit::DesiredUnitState;
@@ -35,8 +35,16 @@ pub struct Preemptor<'a> {
     pub obstacles: BTreeMap<usize, String>,
 }
 
-/// A unit's claim, its priority and the full machines. The last two fields are the claim and machines of its old copies.
-type SearchKey = (ResourceAmounts, i32, MachineSet, ResourceAmounts, MachineSet);
+/// The inputs on which the failure of a search depends.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SearchKey {
+    claim: ResourceAmounts,
+    priority: i32,
+    full_machines: MachineSet,
+    copy_claim: ResourceAmounts,
+    copies: MachineSet,
+    updated_template: Option<UnitName>,
+}
 
 struct BudgetAllowance<'a> {
     name: &'a str,
@@ -69,10 +77,17 @@ impl<'a> Preemptor<'a> {
             }
         }
         full.first()?;
-        let key = (options.claim, options.priority, full, planned.copy_claim, planned.copies.clone());
+        let key = SearchKey {
+            claim: options.claim,
+            priority: options.priority,
+            full_machines: full,
+            copy_claim: planned.copy_claim,
+            copies: planned.copies.clone(),
+            updated_template: updated_template(planned),
+        };
         let result = match self.failed_searches.get(&key) {
             Some(obstacle) => Err(obstacle.clone()),
-            None => self.search(planner, unit, &key.2),
+            None => self.search(planner, unit, &key.full_machines),
         };
         match result {
             Ok((machine, victims)) => {
@@ -173,12 +188,15 @@ impl<'a> Preemptor<'a> {
     /// recently placed. Units that `MachineOf=` links are exempt, because their partners would have to stop too.
     fn candidates_on(&self, planner: &Planner<'a>, unit: usize, machine: usize) -> Vec<usize> {
         let colocated = self.colocated.get_or_init(|| finished::colocated_units(planner.cluster));
+        // An update that raises `Priority=` must not stop the old replicas beyond `MaxUnavailable=`.
+        let template = updated_template(&planner.units[unit]);
         let may_give_way = |other: &usize| {
             let other = &planner.units[*other];
             other.priority() < planner.units[unit].priority()
                 && other.record.options.resources.requires_room()
                 && other.is_on_stored_machine()
                 && !colocated.contains(other.name)
+                && (template.is_none() || updated_template(other) != template)
         };
         let mut candidates: Vec<usize> =
             planner.units_by_machine[machine].iter().copied().filter(may_give_way).collect();
@@ -202,6 +220,11 @@ impl<'a> Preemptor<'a> {
             .find(is_exceeded)
             .map(|it| it.name)
     }
+}
+
+/// Returns the template of a replica that takes part in updates.
+fn updated_template(unit: &PlannedUnit<'_>) -> Option<UnitName> {
+    unit.record.update.as_ref().and_then(|_| unit.name.template())
 }
 
 fn budget_allowances(cluster: &ClusterState) -> Vec<BudgetAllowance<'_>> {
