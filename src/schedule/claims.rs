@@ -133,7 +133,8 @@ impl<'a> StartGate<'a> {
         let record = cluster.units.get(unit).filter(|record| record.options.resources.requires_room());
         let Some(record) = record.filter(|record| !record.options.global) else { return false };
         let Some(placement) = cluster.placements.get(unit) else { return false };
-        wanted.desired == DesiredUnitState::Launched
+        // A job waits before it is loaded, because a loaded job may start a run at any time.
+        (wanted.desired == DesiredUnitState::Launched || record.options.job.is_scheduled())
             && !is_assigned(cluster, id, unit, &wanted.hash)
             && (record.options.resources.claim.exceeds(&placement.claim)
                 || self

@@ -126,6 +126,7 @@ fn plan_resizes(planner: &Planner<'_>, actions: &[PlacementAction]) -> Vec<Place
         unit.stored.is_some_and(|stored| stored.claim != unit.claim())
             && unit.is_on_stored_machine()
             && !unit.machines.is_empty()
+            && !unit.is_running_job()
             && !written.contains(unit.name)
     });
     resized.map(|unit| PlacementAction::Resize { unit: unit.name.clone(), claim: unit.claim() }).collect()

@@ -260,6 +260,26 @@ fn an_update_that_raises_the_priority_preempts_no_old_replica() {
 }
 
 #[test]
+fn a_grown_claim_of_a_job_is_checked_after_the_run() {
+    let submit_job = |all: &mut ClusterState, lines: &str| {
+        submit(all, "a", lines);
+        all.units.get_mut(&service("a")).unwrap().options.job.schedule = vec!["hourly".into()];
+    };
+    let mut all = machines(&[4]);
+    submit_job(&mut all, "Memory=1G");
+    schedule(&mut all);
+    let job = r#"{"current":{"number":1,"machine":"m1","hostname":"m1","started":"2026-01-31T12:00:00Z",
+        "generation":100,"request":1,"hash":"h"}}"#;
+    all.placements.get_mut(&service("a")).unwrap().job = Some(serde_json::from_str(job).unwrap());
+    submit_job(&mut all, "Memory=5G");
+    assert_eq!(plan(&all), []);
+    all.placements.get_mut(&service("a")).unwrap().job = None;
+    assert_eq!(plan_assignments(&all).to_write, [], "the claim has not been admitted");
+    schedule(&mut all);
+    assert!(location(&all, "a").ends_with("(its larger claim does not fit on m1)"));
+}
+
+#[test]
 fn a_quadlet_unit_goes_only_to_machines_with_podman() {
     let mut all = machines(&[4, 4]);
     for (name, global) in [("a", false), ("b", true)] {

@@ -75,7 +75,8 @@ impl Planner<'_> {
         // A scheduler of an older release assigns units without recording their claims. Those units stay too.
         let must_leave = Resource::ALL.into_iter().any(is_outgrown)
             && !claims::is_assigned(cluster, id, planned.name, &planned.record.hash)
-            && !cluster.is_finished(planned.name);
+            && !cluster.is_finished(planned.name)
+            && !planned.is_running_job();
         must_leave.then_some(machine)
     }
 }

@@ -62,6 +62,13 @@ impl PlannedUnit<'_> {
             && self.stored.is_some_and(|stored| stored.machine.as_ref() == self.placed_on)
     }
 
+    /// Returns whether the unit is a scheduled job with a run in progress. The run keeps its unit file, so the claim of a
+    /// new file is neither checked nor recorded until the run has ended.
+    pub fn is_running_job(&self) -> bool {
+        let job = self.stored.and_then(|stored| stored.job.as_ref());
+        self.record.options.job.is_scheduled() && job.is_some_and(|job| job.current.is_some())
+    }
+
     pub(super) fn copy_claim_on(&self, machine: usize) -> ResourceAmounts {
         if self.copies.contains(machine) { self.copy_claim } else { ResourceAmounts::default() }
     }
