@@ -171,7 +171,8 @@ async fn units_with_same_text(
     Ok(same)
 }
 
-/// Runs the scheduler's planner on the changed cluster, and notes the units that no machine would take.
+/// Runs the scheduler's planner on the changed cluster, and notes the units that no machine would take and those that
+/// would be preempted.
 fn add_placement_notes(
     plan: &mut ApplyPlan,
     folder: &UnitFolder,
@@ -192,7 +193,7 @@ fn add_placement_notes(
     }
     replicas::expand_templates(&mut cluster.units);
     timer_services::link_to_timers(&mut cluster.units);
-    let actions = schedule::plan(&cluster);
+    let actions = schedule::forecast(&cluster);
     for step in plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged) {
         let note = actions.iter().find_map(|action| match action {
             PlacementAction::Wait { unit, reason } if *unit == step.unit => {
@@ -204,6 +205,13 @@ fn add_placement_notes(
             _ => None,
         });
         step.notes.extend(note);
+        for action in &actions {
+            if let PlacementAction::Preempt { unit, preemption, .. } = action
+                && (preemption.by == step.unit || preemption.by.template().as_ref() == Some(&step.unit))
+            {
+                step.notes.push(format!("preempts {unit}"));
+            }
+        }
     }
 }
 
