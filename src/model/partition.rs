@@ -42,7 +42,8 @@ const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Stop deadline of a scheduled job without `TimeoutStopSec=`. `muster-guard-end.service` enforces it.
 const DEFAULT_JOB_STOP_SECONDS: u64 = 30;
 
-/// Parses `OnPartition=`, which defaults to `stop` for scheduled jobs and to `keep` otherwise. For `stop`, also returns the maximum number of seconds that the unit takes to stop.
+/// Parses `OnPartition=`, which defaults to `stop` for scheduled jobs and to `keep` otherwise. For `stop`, also returns
+/// the maximum number of seconds that the unit takes to stop.
 ///
 /// # Errors
 /// The file is invalid, or the unit cannot be guaranteed to stop in bounded time.

@@ -10,6 +10,7 @@ use super::cluster::{ClusterEntries, ClusterState};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model::budget::{BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, parse_budget_key, record_key};
+use crate::model::timer_services::timer_of;
 use crate::model::tree::DirectoryTree;
 use crate::model::unit::DesiredUnitState;
 use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR};
@@ -47,9 +48,9 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
             continue;
         }
         coverage.members.insert(unit.to_string());
-        if record.desired < DesiredUnitState::Launched
-            || !is_unit_running(cluster, unit) && !cluster.is_finished(unit) && !cluster.is_loaded_job(unit)
-        {
+        let is_available = record.desired == DesiredUnitState::Launched
+            && (is_unit_running(cluster, unit) || cluster.is_finished(unit) || cluster.is_loaded_job(unit));
+        if !is_available && !has_running_timer(cluster, unit) {
             coverage.down.insert(unit.to_string());
         }
     }
@@ -86,6 +87,12 @@ pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     machines.into_iter().flatten().any(|id| {
         !cluster.starting.contains(&(unit.clone(), id.clone())) && !claims::is_preempted_on(cluster, unit, id)
     }) && !cluster.is_withdrawn(unit)
+}
+
+/// Returns whether `unit` is a loaded service that a running timer starts. Such a service is available between its runs.
+pub(super) fn has_running_timer(cluster: &ClusterState, unit: &UnitName) -> bool {
+    cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded)
+        && timer_of(&cluster.units, unit).is_some_and(|timer| is_unit_running(cluster, timer))
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.

@@ -90,7 +90,8 @@ pub(super) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: 
         JobStep::Start(mut job) => {
             let generation = generation.max(previous.generation.saturating_add(1));
             job.current.iter_mut().for_each(|run| run.generation = generation);
-            PlacementRecord { job: Some(*job), generation, ..previous.clone() }
+            // A reboot does not wait for a finished unit, and the unit may have finished before it got a schedule.
+            PlacementRecord { job: Some(*job), generation, finished_generation: None, ..previous.clone() }
         }
     }
 }
@@ -166,9 +167,12 @@ impl Job<'_> {
         job
     }
 
-    /// Returns whether a user has stopped the job since version `unit_generation` of its record.
+    /// Returns whether a user has stopped the job since version `unit_generation` of its record. If the job was already
+    /// stopped, every request except `run-now` counts as a stop, because the record does not tell them apart.
     fn was_stopped_after(&self, unit_generation: u64) -> bool {
-        self.record.desired < DesiredUnitState::Launched && self.record.generation != unit_generation
+        self.record.desired < DesiredUnitState::Launched
+            && self.record.generation != unit_generation
+            && self.record.run_now != Some(self.record.generation)
     }
 
     /// Returns the state that the job's machine reports.
@@ -201,7 +205,7 @@ impl Job<'_> {
         let cause = match &job.repeat {
             repeat if due.is_some() || run_now.is_some() => {
                 let repeated = repeat.as_ref().map(|repeat| repeat.cause).unwrap_or_default();
-                RunCause { due: due.or(repeated.due), run_now: run_now.or(repeated.run_now), retry: None }
+                RunCause { due: repeated.due.or(due), run_now: run_now.or(repeated.run_now), retry: None }
             }
             Some(repeat) if repeat.not_before <= now => repeat.cause,
             _ => return,

@@ -222,6 +222,43 @@ fn run_now_runs_once_even_if_the_state_is_lost() {
 }
 
 #[test]
+fn second_run_now_does_not_end_the_run_of_a_stopped_job() {
+    let mut sim = Simulation::new();
+    sim.request(json!({"desired": "loaded", "run_now": 2}));
+    sim.report("m1", json!({}));
+    sim.request(json!({"run_now": 3}));
+    assert_eq!((sim.outcomes(), sim.is_launched("m1")), (vec![], true));
+    sim.request(json!({}));
+    assert_eq!((sim.outcomes(), sim.is_launched("m1")), (vec![RunOutcome::Stopped], false));
+}
+
+#[test]
+fn run_clears_a_completion_from_before_the_schedule() {
+    let mut sim = Simulation::new();
+    let finished =
+        PlacementRecord { finished_generation: Some(0), ..sim.cluster().placements[&unit()].clone() };
+    sim.write(model::placement_key(&unit()), Some(finished));
+    sim.advance_to("13:00:00");
+    assert!(sim.is_launched("m1"));
+    assert_eq!(sim.cluster().placements[&unit()].finished_generation, None);
+}
+
+#[test]
+fn idle_service_is_available_while_its_timer_runs() {
+    let mut sim = Simulation::new();
+    let options = json!({"job": {"service": "b.service"}});
+    let timer = json!({"hash": "h", "options": options, "desired": "launched", "generation": 1});
+    let service = json!({"hash": "h", "options": {}, "desired": "inactive", "generation": 1});
+    sim.write(format!("{UNITS_DIR}/b.timer"), Some(timer));
+    sim.write(format!("{UNITS_DIR}/b.service"), Some(service));
+    let budget: Budget = serde_json::from_str(r#"{"units":["b.service"],"max_unavailable":1}"#).unwrap();
+    let mut cluster = sim.cluster();
+    assert_eq!(budget_members(&cluster, "b", &budget).down.len(), 1);
+    cluster.running.insert("b.timer".parse().unwrap(), BTreeSet::from(["m1".parse().unwrap()]));
+    assert_eq!(budget_members(&cluster, "b", &budget).down.len(), 0);
+}
+
+#[test]
 fn stop_ends_the_run() {
     let mut sim = Simulation::new();
     sim.advance_to("13:00:00");

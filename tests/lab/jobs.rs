@@ -82,6 +82,8 @@ fn a_run_survives_an_agent_restart_and_a_drain_waits_for_it(one: Machine<'_>, tw
     assert!(String::from_utf8_lossy(&output.stderr).contains("is already running"), "{output:?}");
     one.ok(&["systemctl", "restart", "muster-agent"]);
     start_job(one, "2197-01-01");
+    // If the restart has interrupted the run, the drain must not overtake its repeat.
+    wait_for("a run in progress", TIMEOUT, || runs(one)["current"].is_object());
     one.ok(&["muster", "machine", "uncordon", "m2"]);
     let mut drain = one.spawn(&["muster", "machine", "drain", "m1"]);
     wait_for("the timer to move", TIMEOUT, || two.succeeds(&["systemctl", "is-active", "report.timer"]));
