@@ -8,7 +8,7 @@ use super::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::ids::UnitName;
 
 /// Returns the timers that are loaded or started, each with the service that it starts.
-fn timers_with_services(
+pub fn timers_with_services(
     units: &BTreeMap<UnitName, UnitRecord>,
 ) -> impl Iterator<Item = (&UnitName, &UnitName)> {
     units.iter().filter_map(|(timer, record)| {

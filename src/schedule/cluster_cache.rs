@@ -9,7 +9,7 @@ use super::writer::{ModifiedIndexes, key_and_modified_index};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::run::parse_run_assignment_key;
-use crate::model::timer_services::timer_of;
+use crate::model::timer_services::timers_with_services;
 use crate::model::{self, MachineKey};
 
 /// Maximum number of changed units that are parsed individually. Above it, the whole cluster is parsed again.
@@ -127,10 +127,11 @@ impl ClusterCache {
             }
         }
         // A changed template may affect many replicas, and a timer and its service affect each other's records.
-        let affects_others = |unit: &UnitName| {
-            unit.is_template() || unit.suffix() == "timer" || timer_of(&self.cluster.units, unit).is_some()
-        };
-        (touched.len() <= MAX_INCREMENTAL_UNITS && !touched.keys().any(affects_others)).then_some(touched)
+        let affects_others = touched.keys().any(|unit| unit.is_template() || unit.suffix() == "timer")
+            || !touched.is_empty()
+                && timers_with_services(&self.cluster.units)
+                    .any(|(_, service)| touched.contains_key(service));
+        (touched.len() <= MAX_INCREMENTAL_UNITS && !affects_others).then_some(touched)
     }
 
     fn has_machine_changed(&self, entries: &ClusterEntries<'_>, id: &MachineId) -> bool {
