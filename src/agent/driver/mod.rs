@@ -231,6 +231,9 @@ impl UnitDriver {
         if !holds_id {
             retry_at = retry_at.or(Some(now + RETRY_DELAY));
         }
+        // Do this without a registration too. Otherwise the first state published after an outage would report an
+        // interrupted run as complete, and the scheduler would not repeat it.
+        self.restart_after_guard_failure();
         if let Some(desired) = desired.filter(|_| holds_id) {
             // Stop retrying units that are neither assigned nor installed here.
             let is_relevant = |unit: &UnitName| {
@@ -241,7 +244,6 @@ impl UnitDriver {
             self.retry_times.retain(|unit, _| {
                 is_relevant(unit) && !self.problems.has_assignment_changed(unit, desired.get(unit))
             });
-            self.restart_after_guard_failure();
             self.apply_assignments(&desired).await;
             self.problems.update(&desired, |unit| {
                 self.retry_times.contains_key(unit) || self.running_jobs.contains_key(unit)
