@@ -304,8 +304,10 @@ fn explain_unit_state(
     if let Some(note) = job_note(view, unit) {
         return note;
     }
-    let timer = || timer_of(&view.units, unit).filter(|_| record.desired == DesiredUnitState::Loaded);
-    if let Some(timer) = (state.active != "failed").then(timer).flatten() {
+    if record.desired == DesiredUnitState::Loaded
+        && state.active != "failed"
+        && let Some(timer) = timer_of(&view.units, unit)
+    {
         return format!("triggered by {timer}");
     }
     let is_up_to_date = state.unit_generation >= record.generation;

@@ -57,7 +57,8 @@ pub(super) fn unit_operation_status(
             Reached("now managed as a replica of its template".into())
         }
         AwaitedUnitState::Removed(_)
-            if view.unlinked_records.contains_key(unit) && timer_of(&view.units, unit).is_some() =>
+            if view.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive)
+                && timer_of(&view.units, unit).is_some() =>
         {
             Reached("stays loaded while its timer is loaded".into())
         }
