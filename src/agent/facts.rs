@@ -62,7 +62,7 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
     Ok(MachineInfo {
         hostname: hostname.unwrap_or_else(|| id.short().into()),
         id,
-        addresses: routable_addresses(),
+        addresses: announced_addresses(),
         metadata: settings.metadata.clone(),
         resources: machine_resources(settings),
         // `MachinePresence` sets the version and keeps it current.
@@ -188,7 +188,24 @@ pub fn boot_id() -> Result<String, FactsError> {
 
 /// Returns the machine's IP addresses, except loopback and link-local ones.
 pub fn routable_addresses() -> Vec<String> {
+    addresses_of_interfaces(|_| true)
+}
+
+/// Returns the addresses for the machine info, which service discovery gives to clients. Omits podman's bridges: they
+/// have the same address on every machine, so a client would reach its own machine or none.
+pub fn announced_addresses() -> Vec<String> {
+    addresses_of_interfaces(|name| !is_podman_bridge(name))
+}
+
+/// Returns whether `interface` is a default bridge name of podman's network backends, netavark and CNI.
+fn is_podman_bridge(interface: &str) -> bool {
+    let number = interface.trim_start_matches("cni-").strip_prefix("podman");
+    number.is_some_and(|number| number.parse::<u32>().is_ok())
+}
+
+fn addresses_of_interfaces(is_included: impl Fn(&str) -> bool) -> Vec<String> {
     let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
+    let interfaces = interfaces.filter(|interface| is_included(&interface.interface_name));
     let mut all: Vec<IpAddr> =
         interfaces.filter_map(|interface| to_ip_address(&interface.address?)).filter(is_routable).collect();
     all.sort();
@@ -268,6 +285,12 @@ fn meminfo_bytes(meminfo: &str, label: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn podman_bridges_are_recognized_by_name() {
+        assert!(["podman0", "podman12", "cni-podman0"].into_iter().all(is_podman_bridge));
+        assert!(!["eth0", "br0", "podman", "podman-uplink"].into_iter().any(is_podman_bridge));
+    }
 
     #[test]
     fn total_memory_is_parsed_as_bytes() {

@@ -16,7 +16,7 @@ pub struct MachineInfo {
     pub id: MachineId,
     #[serde(deserialize_with = "deserialize_sanitized")]
     pub hostname: String,
-    /// IP addresses of the machine, excluding loopback and link-local addresses.
+    /// IP addresses of the machine, excluding loopback and link-local addresses and those of podman's bridges.
     #[serde(default)]
     pub addresses: Vec<String>,
     /// Metadata from the agent's configuration.

@@ -173,7 +173,7 @@ impl MachinePresence {
             tokio::select! {
                 () = wait_for_change(&mut states) => {}
                 () = wait_for_change(&mut expiry) => {
-                    self.info.addresses = facts::routable_addresses();
+                    self.info.addresses = facts::announced_addresses();
                     self.info.podman = self.podman.version().await;
                     info_watch.get_or_insert_with(|| self.store.client.watch(&info_key, false, None));
                 }
