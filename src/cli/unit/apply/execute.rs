@@ -87,7 +87,9 @@ pub(super) async fn execute(
     let outcome = async {
         let pruned: Vec<String> = plan.pruned_units().iter().map(UnitName::to_string).collect();
         if !pruned.is_empty() {
-            change::destroy_units(client, &pruned, wait_args).await?;
+            // `--no-block` must not let a new unit start while a pruned one still runs.
+            let no_block = wait_args.no_block && pending.is_empty();
+            change::destroy_units(client, &pruned, WaitArgs { no_block, ..wait_args }).await?;
         }
         while !pending.is_empty() {
             let round = reserve_round(client, &pending, view, wait_args).await?;

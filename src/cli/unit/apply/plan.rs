@@ -193,7 +193,11 @@ fn file_step(
     notes.extend(scale_to.and(stored_count).map(|count| format!("was scaled to {count} by hand")));
     let has_update_policy = record.options.update.is_some();
     let is_launched = stored.is_some_and(|stored| stored.desired == DesiredUnitState::Launched);
+    let had_replicas = stored.is_some_and(|stored| replicas::count(unit, stored).is_some());
     match action {
+        ApplyAction::Update if had_replicas && count.is_none() => {
+            notes.push("no longer has Replicas=, so all replicas are removed".into());
+        }
         ApplyAction::Update if has_update_policy => notes.push("as its Update= options say".into()),
         ApplyAction::Update if trigger.is_some() && !is_launched => {
             let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
@@ -314,6 +318,12 @@ mod tests {
             ]
         );
         assert_eq!(changes(&plan(&files, &applied(&files), "prod")), [""; 0]);
+    }
+
+    #[test]
+    fn plan_says_that_dropping_the_replica_count_removes_the_replicas() {
+        let steps = plan(&[("b@.service", SERVICE)], &applied(&[("b@.service", REPLICAS)]), "prod").steps;
+        assert!(steps[0].notes.join("; ").contains("all replicas are removed"), "{steps:?}");
     }
 
     #[test]
