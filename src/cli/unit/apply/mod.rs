@@ -15,6 +15,7 @@ use serde_json::json;
 use super::view::ClusterView;
 use super::{DryRunArgs, WaitArgs, change, preview, verify};
 use crate::cli::terminal::{say, table};
+use crate::cli::unit::update_status::UpdateStatus;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::ids::UnitName;
@@ -77,6 +78,7 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
             print_plan(&plan, &folder, args.caution.dry_run)?;
         }
         if args.caution.dry_run {
+            require_no_failed_update(&plan, &view)?;
             return if has_changes { Err(Failure::with_code(CHANGES_FOUND_EXIT_STATUS, "")) } else { Ok(()) };
         }
         if plan.is_folder_unfamiliar && !plan.pruned_units().is_empty() && args.caution.if_plan.is_none() {
@@ -86,8 +88,18 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
                 plan.folder_name
             )));
         }
-        execute::execute(&client, &plan, &view, args.how).await
+        execute::execute(&client, &plan, &view, args.how).await?;
+        require_no_failed_update(&plan, &view)
     })
+}
+
+/// Fails if a file of the folder is stored but does not run, because the update to it has failed.
+fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
+    let kept =
+        plan.steps.iter().filter(|step| !matches!(step.action, ApplyAction::Update | ApplyAction::Prune));
+    let failed =
+        kept.filter_map(|step| UpdateStatus::of(view, &step.unit)).filter(|it| !it.failure.is_empty());
+    super::combine_failures(failed.map(|it| Failure::new(format!("{}: {}", it.unit, it.summary()))).collect())
 }
 
 fn nothing_changed(failure: Failure) -> Failure {
