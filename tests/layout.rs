@@ -241,7 +241,7 @@ const OUTPUT_WRITERS: [&str; 4] =
     ["cli/terminal/say.rs", "cli/logging.rs", "cli/backup/file.rs", "cli/etcdctl/context.rs"];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
-const VERBATIM_WRITERS: [&str; 9] = [
+const VERBATIM_WRITERS: [&str; 10] = [
     "cli/completion/mod.rs",
     "cli/fleetctl/lists.rs",
     "cli/heartbeat/ls.rs",
@@ -251,6 +251,7 @@ const VERBATIM_WRITERS: [&str; 9] = [
     "cli/terminal/say.rs",
     "cli/terminal/screen.rs",
     "cli/unit/show.rs",
+    "cli/unit/update/history.rs",
 ];
 
 #[test]

@@ -158,6 +158,10 @@ pub struct UpdateRequest {
 }
 
 impl UpdateRequest {
+    pub fn oldest_version(&self) -> u64 {
+        self.previous.first().map_or(self.id, |oldest| oldest.id)
+    }
+
     pub fn has_version(&self, id: u64) -> bool {
         self.id == id || self.previous.iter().any(|version| version.id == id)
     }

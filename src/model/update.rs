@@ -76,7 +76,7 @@ pub fn parse_progress(entries: &BTreeMap<String, VersionedValue>) -> BTreeMap<Un
 /// Returns the last version with which all replicas were healthy.
 pub fn stable_version(request: &UpdateRequest, progress: Option<&UpdateProgress>) -> u64 {
     let stable = progress.map(|progress| progress.stable).filter(|id| request.has_version(*id));
-    stable.or(request.previous.first().map(|oldest| oldest.id)).unwrap_or(request.id)
+    stable.unwrap_or(request.oldest_version())
 }
 
 /// Returns the number of extra replicas. It ignores `progress` if that is left over from a unit file that was replaced
@@ -107,8 +107,12 @@ pub fn select_replica_versions(
             }
             let placement = placements.get(&name);
             let placed = placement.and_then(|placement| placement.version.as_ref());
-            let is_new_extra = number > count && placement.is_none();
-            let default = if is_new_extra { request.id } else { stable_version(request, progress) };
+            let default = match placement {
+                // The placement is from before the first update.
+                Some(_) => request.oldest_version(),
+                None if number > count => request.id,
+                None => stable_version(request, progress),
+            };
             let id = placed.map(|placed| placed.id).filter(|id| request.has_version(*id)).unwrap_or(default);
             units.insert(name, replica_record(&record, request, id));
         }

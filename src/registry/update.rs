@@ -15,7 +15,8 @@ use crate::model::{self, PLACEMENTS_DIR};
 #[derive(Debug, Default)]
 pub(super) struct VersionsInUse {
     progress: Option<UpdateProgress>,
-    placed: BTreeSet<u64>,
+    /// `None` stands for the placements that name no version.
+    placed: BTreeSet<Option<u64>>,
 }
 
 impl VersionsInUse {
@@ -25,7 +26,7 @@ impl VersionsInUse {
         let replicas = files.iter().filter(|(key, _)| is_replica(key).is_some());
         let placements =
             replicas.filter_map(|(_, file)| serde_json::from_str::<PlacementRecord>(&file.value).ok());
-        let placed = placements.filter_map(|placement| Some(placement.version?.id)).collect();
+        let placed = placements.map(|placement| placement.version.map(|version| version.id)).collect();
         Ok(Self { progress: update::parse_progress(&files).remove(template), placed })
     }
 
@@ -33,7 +34,11 @@ impl VersionsInUse {
     /// towards the stable version or a version at least as new as its target.
     fn may_need(&self, request: &UpdateRequest, id: u64) -> bool {
         let progress = self.progress.as_ref().filter(|progress| request.has_version(progress.stable));
-        progress.is_none_or(|it| id == it.stable || id >= it.target || self.placed.contains(&id))
+        let version_of = |placed: &Option<u64>| {
+            placed.filter(|id| request.has_version(*id)).unwrap_or(request.oldest_version())
+        };
+        let is_placed = self.placed.iter().any(|placed| version_of(placed) == id);
+        is_placed || progress.is_none_or(|it| id == it.stable || id >= it.target)
     }
 }
 
@@ -117,7 +122,7 @@ mod tests {
             waiting_for,
             failure,
         };
-        let in_use = VersionsInUse { progress: Some(progress), placed: [4, 5].into() };
+        let in_use = VersionsInUse { progress: Some(progress), placed: [Some(4), Some(5)].into() };
         assert_eq!(previous_ids(&replace(&fifth, &in_use)), [2, 4, 5]);
     }
 

@@ -200,7 +200,9 @@ fn placed_health(record: &UnitRecord, placement: &PlacementRecord, report: &Repl
         "active" | "reloading" if is_current && (report.has_heartbeat || !needs_heartbeat) => {
             ReplicaHealth::Healthy
         }
-        "active" | "reloading" if is_current => ReplicaHealth::Unhealthy("has not passed its health check".into()),
+        "active" | "reloading" if is_current => {
+            ReplicaHealth::Unhealthy("has not passed its health check".into())
+        }
         "failed" if is_started => ReplicaHealth::Failed(format!("failed ({}{})", state.result, exit())),
         _ if is_started && state.sub.starts_with("auto-restart") => {
             ReplicaHealth::Failed("exited and is being restarted by systemd".into())

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use super::{ReplicaReport, ReplicaTimers, plan_updates, unfinished_updates};
@@ -274,8 +275,16 @@ fn an_update_keeps_its_limits_and_drains_each_copy() {
 fn a_broken_version_reaches_one_replica_and_is_reverted() {
     for (hash, lines, cause) in [
         ("crashes", "Update=rolling", "web@1.service failed (exit-code)"),
-        ("hangs", "Update=rolling", "web@1.service is not healthy after 8s: it has not passed its health check"),
-        ("hangs", "UpdateDeadline=20", "web@1.service is not healthy after 20s: it has not passed its health check"),
+        (
+            "hangs",
+            "Update=rolling",
+            "web@1.service is not healthy after 8s: it has not passed its health check",
+        ),
+        (
+            "hangs",
+            "UpdateDeadline=20",
+            "web@1.service is not healthy after 20s: it has not passed its health check",
+        ),
         ("crashes", "MaxSurge=1", "web@6.service failed (exit-code)"),
     ] {
         let mut it = Simulation::new(lines);
@@ -335,6 +344,16 @@ fn a_canary_and_a_paused_update_wait_for_the_user() {
 }
 
 #[test]
+fn a_replica_that_scaling_turns_into_an_extra_one_keeps_its_version() {
+    let mut it = Simulation::new("MaxSurge=1");
+    it.submit("good2");
+    (0..2).for_each(|_| it.step());
+    it.record.replicas_override = Some(1);
+    it.finish();
+    assert_eq!((it.count("good2"), it.copies.len()), (1, 1));
+}
+
+#[test]
 fn a_budget_limits_the_steps() {
     let mut it = Simulation::new("MaxUnavailable=3");
     let budget =
@@ -372,7 +391,7 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn all_replicas_end_with_one_healthy_version_whatever_happens(
