@@ -282,7 +282,6 @@ pub(super) async fn release_units(client: &Client, args: ReleaseArgs, format: Fo
 
 /// Fails if one of `arguments` names an adopted unit. Commands that need a cluster unit call this first.
 pub(super) async fn refuse_adopted_units(client: &Client, arguments: &[String]) -> Result<(), Failure> {
-    let arguments = expand_all_braces(arguments)?;
     let units: Vec<UnitName> = arguments.iter().filter_map(|argument| unit_name(argument).ok()).collect();
     if units.is_empty() {
         return Ok(());

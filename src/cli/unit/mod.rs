@@ -105,17 +105,24 @@ enum UnitSubcommand {
 }
 
 impl UnitSubcommand {
-    /// Returns the arguments that must name cluster units rather than adopted ones.
-    fn cluster_unit_arguments(&self) -> &[String] {
-        match self {
-            Self::Submit(args) => &args.units,
-            Self::Start(args) => &args.units,
-            Self::Stop(args) | Self::Restart(args) | Self::Reload(args) => &args.units,
-            Self::Load(args) | Self::Unload(args) | Self::Destroy(args) => &args.units,
-            Self::Edit(args) => std::slice::from_ref(&args.unit),
-            Self::Cat(args) => &args.units,
-            _ => &[],
-        }
+    /// Fails if the command needs cluster units but an argument names an adopted one.
+    async fn refuse_adopted_units(&self, client: &Client) -> Result<(), Failure> {
+        let (outcome, arguments) = match self {
+            Self::Submit(args) => ("submitted", args.units.as_slice()),
+            Self::Start(args) => ("started", args.units.as_slice()),
+            Self::Stop(args) => ("stopped", args.units.as_slice()),
+            Self::Restart(args) => ("restarted", args.units.as_slice()),
+            Self::Reload(args) => ("reloaded", args.units.as_slice()),
+            Self::Load(args) => ("loaded", args.units.as_slice()),
+            Self::Unload(args) => ("unloaded", args.units.as_slice()),
+            Self::Destroy(args) => ("destroyed", args.units.as_slice()),
+            Self::Edit(args) => ("edited", std::slice::from_ref(&args.unit)),
+            Self::Cat(args) => ("printed", args.units.as_slice()),
+            _ => return Ok(()),
+        };
+        let arguments = expand_all_braces(arguments)?;
+        let abort = failures::unprocessed_units_error_mapper(outcome, &arguments);
+        adopt::refuse_adopted_units(client, &arguments).await.map_err(abort)
     }
 }
 
@@ -259,7 +266,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     block_on(async {
-        adopt::refuse_adopted_units(&client, args.command.cluster_unit_arguments()).await?;
+        args.command.refuse_adopted_units(&client).await?;
         match args.command {
             UnitSubcommand::Adopt(args) => adopt::adopt_units(&client, args, context.output).await,
             UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
