@@ -86,13 +86,21 @@ fn commands_refuse_what_they_cannot_do(one: Machine<'_>) {
 }
 
 fn example_folders_pass_a_dry_run(one: Machine<'_>) {
-    let entries = |directory: &Path| std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let entries = |directory: &Path| {
+        std::fs::read_dir(directory)
+            .expect("list the examples")
+            .map(|entry| entry.expect("list the examples").path())
+    };
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
     for folder in entries(&examples).filter(|path| path.is_dir()) {
-        let copy =
-            |path: &Path| format!("/root/examples/{}", path.strip_prefix(&examples).unwrap().display());
+        let copy = |path: &Path| {
+            format!(
+                "/root/examples/{}",
+                path.strip_prefix(&examples).expect("a path of an example").display()
+            )
+        };
         for file in entries(&folder).filter(|path| path.is_file()) {
-            one.write(&copy(&file), &std::fs::read_to_string(&file).unwrap());
+            one.write(&copy(&file), &std::fs::read_to_string(&file).expect("read an example"));
         }
         assert_says(one, 2, &format!("apply --dry-run {}", copy(&folder)), "create");
     }
@@ -122,7 +130,7 @@ fn folder_is_applied_once(one: Machine<'_>) {
     assert_says(one, 2, "apply /root/units --dry-run", "skipped: README.md");
     assert_says(one, 1, "unit ls a", "no unit matches");
     assert_says(one, 0, "apply /root/units", "once.service: finished");
-    let report: Value = serde_json::from_str(&muster(one, 3, "-o json unit status report")).unwrap();
+    let report: Value = serde_json::from_str(&muster(one, 3, "-o json unit status report")).expect("JSON");
     assert_ne!(report[0]["record"]["desired"], "launched");
     let before = generations(one);
     one.ok(&["sed", "-i", "s/$/\r/", "/root/units/b.service"]);
@@ -134,8 +142,9 @@ fn folder_is_applied_once(one: Machine<'_>) {
 fn updates_and_pruning_respect_plan_and_budget(one: Machine<'_>) {
     let plan = || {
         let plan: Value =
-            serde_json::from_str(&muster(one, 2, "-o json apply /root/units --prune --dry-run")).unwrap();
-        format!("apply /root/units --prune --if-plan {}", plan["plan"].as_str().unwrap())
+            serde_json::from_str(&muster(one, 2, "-o json apply /root/units --prune --dry-run"))
+                .expect("JSON");
+        format!("apply /root/units --prune --if-plan {}", plan["plan"].as_str().expect("a plan number"))
     };
     one.write("/root/hand.service", SLEEP);
     muster(one, 0, "unit start /root/hand.service");

@@ -37,7 +37,7 @@ fn start_job(one: Machine<'_>, schedule: &str) -> String {
 }
 
 fn runs(one: Machine<'_>) -> Value {
-    serde_json::from_str(&one.ok(&["muster", "unit", "runs", "job", "-o", "json"])).unwrap()
+    serde_json::from_str(&one.ok(&["muster", "unit", "runs", "job", "-o", "json"])).expect("JSON")
 }
 
 fn run_count(machine: Machine<'_>) -> usize {
@@ -87,9 +87,9 @@ fn a_run_survives_an_agent_restart_and_a_drain_waits_for_it(one: Machine<'_>, tw
     one.ok(&["muster", "machine", "uncordon", "m2"]);
     let mut drain = one.spawn(&["muster", "machine", "drain", "m1"]);
     wait_for("the timer to move", TIMEOUT, || two.succeeds(&["systemctl", "is-active", "report.timer"]));
-    assert!(drain.try_wait().unwrap().is_none(), "the drain did not wait for the run");
+    assert!(drain.try_wait().expect("check the drain").is_none(), "the drain did not wait for the run");
     one.ok(&["rm", "/root/hold"]);
-    assert!(drain.wait().unwrap().success());
+    assert!(drain.wait().expect("wait for the drain").success());
     let runs = runs(one);
     // A very slow agent restart makes m1 absent, which interrupts the run and repeats it.
     if runs["runs"][2]["outcome"] != "interrupted" {
@@ -103,7 +103,7 @@ fn the_schedule_starts_runs(one: Machine<'_>, two: Machine<'_>) {
     wait_for("two scheduled runs on m2", TIMEOUT, || {
         let is_scheduled =
             |run: &&Value| run["hostname"] == "m2" && run["due"].is_string() && run["exit"] == 0;
-        runs(one)["runs"].as_array().unwrap().iter().filter(is_scheduled).count() >= 2
+        runs(one)["runs"].as_array().expect("a list of runs").iter().filter(is_scheduled).count() >= 2
     });
     assert!(run_count(two) >= 2);
     one.ok(&["muster", "unit", "stop", "job"]);
