@@ -20,8 +20,8 @@
 //! |---|---|---|
 //! | [`cli`] | argument parsing and output; one module per command group or emulated program | |
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
-//! | [`schedule`] | unit placement; the engine holds the scheduler lease and writes placements | full and incremental planning |
-//! | [`registry`] | submitted unit files and unit records, changed by command or over HTTP | |
+//! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
+//! | [`registry`] | submitted unit files, their revisions and unit records, changed by command or over HTTP | |
 //! | [`reboot`] | the reboot lock and the phases of a reboot | semaphore, lifecycle, preconditions |
 //! | [`heartbeat`] | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
 //! | [`session`] | locks and elections for applications, as queues of TTL keys | queue |
