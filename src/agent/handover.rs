@@ -53,7 +53,7 @@ impl PendingMoves {
                         .await
                         .is_err()
                     {
-                        tracing::error!(unit = %name, "handover task panicked; restarting it");
+                        tracing::error!(unit = %name, "the task that waits for a moved unit to start elsewhere panicked; restarting the task");
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                     (name, wait)

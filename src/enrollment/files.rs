@@ -50,7 +50,7 @@ enum FileAccess {
     All,
     /// root and the unprivileged daemons.
     Daemons,
-    /// Only the daemon user, which owns the file.
+    /// Only the store's system user, which owns the file, can read it.
     Store,
     Root,
 }

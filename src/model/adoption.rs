@@ -83,11 +83,11 @@ pub struct AdoptedUnit {
 
 impl AdoptedUnit {
     pub fn is_healthy(&self) -> bool {
-        self.problem().is_none()
+        self.unhealthy_reason().is_none()
     }
 
     /// Returns why the unit is not healthy, or `None` if it is.
-    pub fn problem(&self) -> Option<String> {
+    pub fn unhealthy_reason(&self) -> Option<String> {
         let Some(AdoptionReport { state, healthy, .. }) = &self.report else {
             return Some("not reported by the machine".into());
         };
@@ -174,7 +174,7 @@ mod tests {
         ]);
         let all = adopted_units(&files, &files);
         assert_eq!(all.len(), 1);
-        all[0].problem()
+        all[0].unhealthy_reason()
     }
 
     #[test]

@@ -129,7 +129,7 @@ pub struct UnitRecord {
 }
 
 impl UnitRecord {
-    /// Returns the version of the unit file in `hash`, if the unit takes part in updates.
+    /// Returns the version id of this record's unit file, or `None` if the unit has never been updated in steps.
     pub fn version_id(&self) -> Option<u64> {
         self.update.as_ref().map(|update| update.id)
     }

@@ -79,8 +79,8 @@ pub fn stable_version(request: &UpdateRequest, progress: Option<&UpdateProgress>
     stable.unwrap_or(request.oldest_version())
 }
 
-/// Returns the number of extra replicas. It ignores `progress` if that is left over from a unit file that was replaced
-/// without an update.
+/// Returns the number of extra replicas that `MaxSurge=` adds. Ignores a stale `progress`, which remains after a unit
+/// file was replaced for all replicas at once.
 pub fn surge_count(request: &UpdateRequest, progress: Option<&UpdateProgress>) -> u32 {
     progress.filter(|progress| request.has_version(progress.stable)).map_or(0, |progress| progress.surge)
 }

@@ -140,8 +140,8 @@ impl UpdatePolicy {
             Some(("MaxSurge", no_steps()))
         } else if self.max_unavailable(1) + self.max_surge(1) == 0 {
             Some(("MaxUnavailable", "no replica could be updated; also set MaxSurge=1".into()))
-        } else if self.deadline() <= self.healthy_time() {
-            let healthy = humantime::format_duration(self.healthy_time());
+        } else if self.deadline() <= self.min_healthy_time() {
+            let healthy = humantime::format_duration(self.min_healthy_time());
             Some(("UpdateDeadline", format!("must be longer than UpdateHealthy=, which is {healthy}")))
         } else {
             None
@@ -163,18 +163,19 @@ impl UpdatePolicy {
     }
 
     /// Returns how long a new copy must be healthy without interruption.
-    pub fn healthy_time(&self) -> Duration {
+    pub fn min_healthy_time(&self) -> Duration {
         self.healthy_ms.map_or(DEFAULT_HEALTHY_TIME, Duration::from_millis)
     }
 
-    /// Returns the time from updating a replica until it must have been healthy for [`Self::healthy_time`].
+    /// Returns the time from updating a replica until it must have been healthy for [`Self::min_healthy_time`].
     pub fn deadline(&self) -> Duration {
-        self.deadline_ms.map_or(DEFAULT_START_TIME.saturating_add(self.healthy_time()), Duration::from_millis)
+        self.deadline_ms
+            .map_or(DEFAULT_START_TIME.saturating_add(self.min_healthy_time()), Duration::from_millis)
     }
 
     /// Returns how long a new copy may fail its health check, or its machine may report an error.
     pub fn unhealthy_timeout(&self) -> Duration {
-        self.deadline_ms.map_or(self.healthy_time().max(MIN_UNHEALTHY_TIME), Duration::from_millis)
+        self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIME), Duration::from_millis)
     }
 
     /// Returns how long an old copy keeps running after it has left service discovery.

@@ -31,7 +31,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A change of a job's state. The variants hold the new state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobStep {
-    /// Start the run in `current`. Its generation is filled in when the placement is written.
+    /// Start the run that `JobState::current` describes. The run's generation is set when the placement is written.
     Start(Box<JobState>),
     Update(Box<JobState>),
     /// Delete the state, because the unit no longer has a schedule.

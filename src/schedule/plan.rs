@@ -118,7 +118,8 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     actions
 }
 
-/// Returns actions that record changed claims. Skips units whose placement one of `actions` already writes.
+/// Returns actions that write changed resource claims to placements. Skips a unit if `actions` already writes its
+/// placement.
 fn plan_resizes(planner: &Planner<'_>, actions: &[PlacementAction]) -> Vec<PlacementAction> {
     let written: LazyCell<BTreeSet<UnitName>, _> =
         LazyCell::new(|| actions.iter().cloned().map(PlacementAction::into_unit).collect());

@@ -118,7 +118,7 @@ fn print_adopted(adopted: &AdoptedUnit, machine: &str, format: Format) -> Result
     if let Some(report) = adopted.report.as_ref().filter(|_| format != Format::Json) {
         outln!("{unit}: adopted on {machine}, {} ({})", report.state.active, report.state.sub);
     }
-    if let Some(problem) = adopted.problem() {
+    if let Some(problem) = adopted.unhealthy_reason() {
         errln!(
             "muster: warning: {unit} on {machine} is not healthy ({problem}); it counts as unavailable in budgets, \
              and a reboot of the machine waits for it"
@@ -291,7 +291,7 @@ pub(super) async fn refuse_adopted_units(client: &Client, arguments: &[String]) 
 
 /// Returns the NOTE cell of `muster unit ls`.
 pub(super) fn note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
-    match (view.machines.get(&adopted.machine), adopted.problem()) {
+    match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
         (_, None) => "adopted".into(),
         (None, _) => "adopted; its machine is absent".into(),
         (Some(info), _) if !info.can_adopt => "adopted; the agent is from a release without adoption".into(),

@@ -21,7 +21,7 @@ pub const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// End of the error in the state of a running container whose new version cannot be converted or pulled.
 pub const OLD_VERSION_KEPT_SUFFIX: &str = "; the previous version keeps running";
 
-/// Keys of `[Unit]` that the container's service takes over from its companion files.
+/// `[Unit]` keys that are copied from a container's `.volume`, `.network` and `.image` files to its service.
 pub(super) const DEPENDENCY_KEYS: [&str; 4] = ["After", "Requires", "RequiresMountsFor", "Wants"];
 
 /// Keys of `[Service]` that give podman its environment and credentials. The container's service takes them over from

@@ -178,7 +178,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             machine.clear();
         }
         Ok(adoption::adopted_units(&records, &machine).iter().find_map(|adopted| {
-            Some(format!("adopted unit {} is not healthy ({})", adopted.unit, adopted.problem()?))
+            Some(format!("adopted unit {} is not healthy ({})", adopted.unit, adopted.unhealthy_reason()?))
         }))
     }
 

@@ -342,7 +342,7 @@ impl Update<'_> {
             (_, Some(Replica { name, health: ReplicaHealth::Healthy, .. })) => {
                 format!(
                     "{name} to stay healthy for {}",
-                    humantime::format_duration(self.policy().healthy_time())
+                    humantime::format_duration(self.policy().min_healthy_time())
                 )
             }
             (_, Some(Replica { name, health, .. })) => format!("{name}, which {}", health.cause()),

@@ -125,7 +125,7 @@ impl ReplicaTimers {
                 || lasted(TimedCondition::Withdrawn, policy.drain_time() + WITHDRAW_TIMEOUT);
             let exceeded =
                 Some(policy.unhealthy_timeout()).filter(|it| lasted(TimedCondition::Unhealthy, *it));
-            replica.is_verified = lasted(*healthy, policy.healthy_time());
+            replica.is_verified = lasted(*healthy, policy.min_healthy_time());
             (replica.is_drained, replica.exceeded_limit) = (is_drained, exceeded);
         }
         let unverified = replicas.iter().filter(|(replica, _)| !replica.is_verified);
