@@ -29,30 +29,14 @@ pub(super) enum UpdateCommand {
 }
 
 #[derive(clap::Args, Debug)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    subcommand_negates_reqs = true,
-    disable_help_subcommand = true
-)]
 pub(super) struct UpdateArgs {
     /// Name or file of a template with Replicas= and Update=, such as web@
-    #[arg(value_name = "UNIT", required = true)]
-    template: Option<String>,
+    #[arg(value_name = "UNIT")]
+    template: String,
 
     /// Print each step until the update ends; status 1 if it fails
     #[arg(short, long)]
     watch: bool,
-
-    #[command(subcommand)]
-    action: Option<UpdateAction>,
-}
-
-#[derive(Subcommand, Debug)]
-enum UpdateAction {
-    /// Same as muster unit pause
-    Pause(TemplateArgs),
-    /// Same as muster unit resume
-    Resume(ResumeArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -120,13 +104,9 @@ pub(super) struct DiffArgs {
 
 pub(super) async fn run(client: &Client, command: UpdateCommand, format: Format) -> Result<(), Failure> {
     match command {
-        UpdateCommand::Update(UpdateArgs { action: Some(UpdateAction::Pause(args)), .. })
-        | UpdateCommand::Pause(args) => control::pause(client, &args.template, format).await,
-        UpdateCommand::Update(UpdateArgs { action: Some(UpdateAction::Resume(args)), .. })
-        | UpdateCommand::Resume(args) => control::resume(client, &args.template, args.watch, format).await,
-        UpdateCommand::Update(args) => {
-            control::update(client, &args.template.unwrap_or_default(), args.watch, format).await
-        }
+        UpdateCommand::Pause(args) => control::pause(client, &args.template, format).await,
+        UpdateCommand::Resume(args) => control::resume(client, &args.template, args.watch, format).await,
+        UpdateCommand::Update(args) => control::update(client, &args.template, args.watch, format).await,
         UpdateCommand::History(args) => {
             history::print_history(client, &args.unit, args.revision, format).await
         }
