@@ -123,6 +123,11 @@ async fn prepare(
     reject_timers_of_scheduled_jobs(folder)?;
     let same_text = units_with_same_text(client, folder, &view).await?;
     let mut plan = ApplyPlan::new(folder, &name, &view, &same_text, args.prune);
+    if let Some((target, trigger)) = plan.pruned_trigger_target(folder) {
+        return Err(Failure::new(format!(
+            "cannot prune {target}, because {trigger} starts it; remove both files or neither"
+        )));
+    }
     if plan.changes().next().is_none() {
         return Ok((plan, view));
     }
@@ -245,7 +250,7 @@ fn print_plan(plan: &ApplyPlan, folder: &UnitFolder, is_dry_run: bool) -> Result
         (0, true) => outln!("nothing would change"),
         (0, false) => outln!("nothing to change"),
         (_, true) => outln!("plan {id}: use --if-plan {id} to apply exactly these changes"),
-        (count, false) => outln!("plan {id}: applying {count} change(s)"),
+        (count, false) => outln!("plan {id}: {count} change(s)"),
     }
     Ok(())
 }

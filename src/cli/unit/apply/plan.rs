@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::folder::{FolderFile, UnitFolder};
+use crate::cli::unit::update_status::{UpdateState, UpdateStatus};
 use crate::cli::unit::view::ClusterView;
 use crate::ids::UnitName;
 use crate::model::specifiers::HostSpecifiers;
@@ -116,6 +117,12 @@ impl ApplyPlan {
             .collect()
     }
 
+    /// Returns a unit that would be pruned although a unit of the folder activates it, and that activating unit.
+    pub fn pruned_trigger_target(&self, folder: &UnitFolder) -> Option<(UnitName, UnitName)> {
+        let pruned = self.pruned_units();
+        triggers_by_target(folder).into_iter().find(|(target, _)| pruned.contains(target))
+    }
+
     /// Returns the number for `--if-plan`. It covers the changes and both versions of each changed file, but not paths or
     /// machines, so that a plan from one checkout is valid in another.
     pub fn id(&self) -> String {
@@ -198,7 +205,7 @@ fn file_step(
         ApplyAction::Update if had_replicas && count.is_none() => {
             notes.push("no longer has Replicas=, so all replicas are removed".into());
         }
-        ApplyAction::Update if has_update_policy => notes.push("as its Update= options say".into()),
+        ApplyAction::Update if has_update_policy => notes.push("rolling update".into()),
         ApplyAction::Update if trigger.is_some() && !is_launched => {
             let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
             let is_busy = states.any(|state| matches!(state.active.as_str(), "active" | "activating"));
@@ -207,7 +214,7 @@ fn file_step(
         ApplyAction::Update if !running_units_of_record(view, unit).is_empty() => {
             notes.push("restarts".into())
         }
-        ApplyAction::Unchanged => notes.extend(failure_note(view, unit)),
+        ApplyAction::Unchanged => notes.extend(unchanged_unit_note(view, unit)),
         _ => {}
     }
     let (stored_hash, hash) = (stored.map(|stored| stored.hash.clone()), Some(record.hash.clone()));
@@ -225,19 +232,17 @@ fn file_step(
     }
 }
 
-fn failure_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
-    let version = view.units.get(unit).and_then(UnitRecord::version_id);
-    if view
-        .updates
-        .get(unit)
-        .is_some_and(|update| Some(update.target) == version && update.phase.has_failed())
-    {
-        return Some(format!("the update to this file has failed; see `muster unit update {unit}`"));
+/// Returns why a unit whose file is unchanged does not run as that file says.
+fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+    if let Some(update) = UpdateStatus::of(view, unit).filter(|update| update.state != UpdateState::Done) {
+        return Some(format!("update not complete ({}); see `muster unit status {unit}`", update.state));
     }
     let units = units_of_record(view, unit);
     let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
     let (id, _) = states.find(|(_, state)| state.active == "failed")?;
-    Some(format!("failed on {}; run `muster unit start {unit}` to retry", view.machine_name(id)))
+    let is_job = view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled());
+    let command = if is_job { "run-now" } else { "start" };
+    Some(format!("failed on {}; run `muster unit {command} {unit}` to retry", view.machine_name(id)))
 }
 
 fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
@@ -318,6 +323,14 @@ mod tests {
             ]
         );
         assert_eq!(changes(&plan(&files, &applied(&files), "prod")), [""; 0]);
+    }
+
+    #[test]
+    fn pruning_the_service_of_a_remaining_timer_is_noticed() {
+        let files = [("r.timer", "[Timer]\nOnCalendar=daily\n"), ("r.service", SERVICE)];
+        let target = |kept| plan(kept, &applied(&files), "prod").pruned_trigger_target(&folder(kept));
+        assert_eq!(target(&files[..1]).unwrap().0.as_str(), "r.service");
+        assert_eq!(target(&files[1..]), None);
     }
 
     #[test]

@@ -108,7 +108,11 @@ async fn read_template(client: &Client, argument: &str) -> Result<(UnitName, Uni
         )));
     }
     let stored = registry::read_record(client, &template).await?;
-    let record = stored.ok_or_else(|| source::unknown_unit_error(&template))?.record;
+    let record = stored
+        .ok_or_else(|| {
+            Failure::new(format!("unit {template} not found; run `muster unit start` for its first version"))
+        })?
+        .record;
     Ok((template, record))
 }
 
