@@ -119,6 +119,15 @@ pub fn select_replica_versions(
     }
 }
 
+/// Returns whether `unit` is one of the extra replicas that `MaxSurge=` adds.
+pub fn is_extra_replica(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName) -> bool {
+    let is_beyond_count = || {
+        let template = unit.template()?;
+        Some(unit.instance()?.parse::<u32>().ok()? > replicas::count(&template, units.get(&template)?)?)
+    };
+    units.get(unit).is_some_and(|record| record.update.is_some()) && is_beyond_count() == Some(true)
+}
+
 /// Derives the record of a replica that runs version `id` of `template`.
 fn replica_record(template: &UnitRecord, request: &UpdateRequest, id: u64) -> UnitRecord {
     let mut record = UnitRecord {

@@ -9,10 +9,13 @@ use super::claims;
 use super::cluster::{ClusterEntries, ClusterState};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
-use crate::model::budget::{BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, parse_budget_key, record_key};
+use crate::model::budget::{
+    BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
+};
 use crate::model::timer_services::timer_of;
 use crate::model::tree::DirectoryTree;
 use crate::model::unit::DesiredUnitState;
+use crate::model::update::is_extra_replica;
 use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR};
 
 const MAX_CAS_ATTEMPTS: usize = 32;
@@ -45,6 +48,10 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
     let patterns = budget.unit_patterns();
     for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
         if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
+            continue;
+        }
+        // Extra replicas come and go with an update. Counting them would block their removal, or a revert.
+        if is_extra_replica(&cluster.units, unit) {
             continue;
         }
         coverage.members.insert(unit.to_string());
@@ -87,6 +94,19 @@ pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     machines.into_iter().flatten().any(|id| {
         !cluster.starting.contains(&(unit.clone(), id.clone())) && !claims::is_preempted_on(cluster, unit, id)
     }) && !cluster.is_withdrawn(unit)
+}
+
+/// Returns the running replicas with `Heartbeat=` that hold a budget slot for a move or an update, each with the machine
+/// on which it is placed.
+pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(UnitName, MachineId)> {
+    let slots = cluster.budgets.iter().flatten().flat_map(|(_, budget)| &budget.reserved_slots);
+    let needs_heartbeat = |slot: &BudgetSlot| {
+        let unit: UnitName = slot.unit_or_machine.parse().ok()?;
+        let machine = cluster.placements.get(&unit)?.machine.clone()?;
+        let is_running = cluster.running.get(&unit)?.contains(&machine);
+        (is_running && cluster.units.get(&unit)?.options.has_heartbeat).then_some((unit, machine))
+    };
+    slots.filter(|slot| slot.cause == DisruptionCause::Move).filter_map(needs_heartbeat).collect()
 }
 
 /// Returns whether `unit` is a loaded service that a running timer starts. Such a service is available between its runs.

@@ -15,6 +15,7 @@ use crate::discovery::HostProcess;
 const TIMEOUT: Duration = Duration::from_secs(180);
 const FILE: &str = "/root/web@.service";
 const REPLICAS: usize = 3;
+const SLOT_OBSERVATION_TIME: Duration = Duration::from_secs(4);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Answers every request with its second argument.
@@ -105,6 +106,7 @@ fn replicas_are_updated_without_a_failed_request() {
     step!(rolling_update_loses_no_request(&lab));
     step!(broken_version_is_reverted(&lab));
     step!(canary_waits_and_a_new_scheduler_continues(&lab));
+    step!(moved_replica_keeps_its_slot_until_it_has_a_heartbeat(&lab));
     step!(destroy_removes_all_versions(&one));
 }
 
@@ -180,6 +182,29 @@ fn canary_waits_and_a_new_scheduler_continues(lab: &Lab) {
     }
     assert_prints(&one, &["update", "web@", "--watch"], 0, "updated to revision 5");
     wait_for_versions(lab, ["v3"; REPLICAS]);
+}
+
+fn moved_replica_keeps_its_slot_until_it_has_a_heartbeat(lab: &Lab) {
+    let from = lab.machine_running("web@1.service");
+    let to = lab.machines().find(|machine| machine.name() != from.name()).expect("there are two");
+    let copies =
+        || to.ok(&["systemctl", "list-units", "--no-legend", "--state=active", "web@*"]).lines().count();
+    wait_for("the extra replica to stop", TIMEOUT, || !to.succeeds(&["systemctl", "is-active", "web@4"]));
+    let before = copies();
+    // Copies that start from now on do not listen until the marker file is gone.
+    to.write("/usr/local/bin/web", &SERVER.replacen('\n', "\nsleep 1 while -e '/run/slow';\n", 1));
+    to.write("/run/slow", "");
+    from.ok(&["muster", "budget", "set", "web", "--units", "web@*", "--max-unavailable", "1"]);
+    let is_reserved = || from.ok(&["muster", "kv", "get", "/muster/budgets/web"]).contains("holders");
+    from.ok(&["muster", "machine", "drain", "--no-block", &from.name()]);
+    wait_for("a replica to move", TIMEOUT, || copies() > before);
+    let moved_at = Instant::now();
+    while moved_at.elapsed() < SLOT_OBSERVATION_TIME {
+        assert!(is_reserved() && copies() == before + 1);
+    }
+    to.ok(&["rm", "/run/slow"]);
+    wait_for("the drain to end", TIMEOUT, || copies() == REPLICAS && !is_reserved());
+    from.ok(&["muster", "budget", "rm", "web"]);
 }
 
 fn destroy_removes_all_versions(machine: &Machine<'_>) {

@@ -150,13 +150,14 @@ pub(super) fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String
     if withdrawn == Some(&replica.hash) {
         return Some("leaving service discovery for an update".into());
     }
-    let record = view.units.get(&template).filter(|record| record.hash != replica.hash)?;
+    let record = view.units.get(&template)?;
     let progress =
         view.updates.get(&template).filter(|progress| Some(progress.target) == record.version_id());
     let (own, new) = (revision_of(record, &replica.hash), revision_of(record, &record.hash));
     let (own, new) = (revision_name(own), revision_name(new));
     Some(match progress.filter(|progress| progress.phase.has_failed()) {
         Some(progress) => format!("runs {own}; the update to {new} failed: {}", progress.failure),
+        None if record.hash == replica.hash => return None,
         None => format!("runs {own}; waiting for the update to {new}"),
     })
 }

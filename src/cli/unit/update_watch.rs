@@ -85,7 +85,7 @@ pub(super) async fn watch_update(
         let Some(view) = live.view() else { continue };
         let Some(status) = UpdateStatus::of(&view, template).filter(|status| status.id == id) else {
             return Err(Failure::new(format!(
-                "{template}: the unit was replaced or destroyed during the update"
+                "{template}: another command has replaced or destroyed the unit during the update"
             )));
         };
         has_begun = view.updates.get(template).is_some_and(|progress| progress.target == id);

@@ -9,7 +9,7 @@ use tokio::sync::{Barrier, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::client::{KeyResponse, Mirror};
+use crate::client::KeyResponse;
 use crate::config::ClientSettings;
 use crate::schedule::assignments::StopEvidence;
 

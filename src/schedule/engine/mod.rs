@@ -4,6 +4,7 @@
 //! therefore cannot overwrite its successor's decisions.
 
 mod budgets;
+mod heartbeats;
 mod updates;
 
 use std::collections::BTreeSet;
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::claim::MachineIdClaim;
-use crate::client::Client;
+use crate::client::{Client, Mirror};
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::budget::BudgetSlot;
@@ -136,6 +137,8 @@ struct ActiveScheduler<'a> {
     /// The last error about unreadable budgets that was logged.
     budget_error: Option<String>,
     updates: RunningUpdates,
+    /// Copy of the heartbeats, open only while a moved replica holds a budget slot.
+    slot_heartbeats: Option<Mirror>,
 }
 
 impl<'a> ActiveScheduler<'a> {
@@ -163,6 +166,7 @@ impl<'a> ActiveScheduler<'a> {
             logged_waiting_units: BTreeSet::new(),
             budget_error: None,
             updates: RunningUpdates::default(),
+            slot_heartbeats: None,
         }
     }
 
@@ -256,6 +260,7 @@ impl<'a> ActiveScheduler<'a> {
             if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
+        let healthy_at = self.hold_slots_until_healthy(cluster);
         let updates_at = self.advance_updates(cluster, &mut actions).await;
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let mut snapshot = self.mirrors.budget_snapshot_with_voters(&self.scheduler.client).await;
@@ -283,8 +288,10 @@ impl<'a> ActiveScheduler<'a> {
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // The member list cannot be watched.
         let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let next =
-            [recheck_at, retry, next, rebalance_at, updates_at, slots, members].into_iter().flatten().min();
+        let next = [recheck_at, retry, next, rebalance_at, updates_at, healthy_at, slots, members]
+            .into_iter()
+            .flatten()
+            .min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         // A job that waits for its time does not disable the incremental planner.

@@ -1,4 +1,4 @@
-//! Reads the replicas' states and heartbeats for updates, and writes the progress of updates.
+//! Plans the next steps of updates in each full scheduling round, and writes their progress.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,13 +6,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::ActiveScheduler;
+use super::heartbeats::read_report;
 use crate::client::Mirror;
-use crate::ids::{MachineId, UnitName};
-use crate::model::heartbeat_record::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
-use crate::model::tree::DirectoryTree;
-use crate::model::unit::UnitState;
+use crate::ids::UnitName;
+use crate::model::HEARTBEATS_DIR;
 use crate::model::update::{UpdateProgress, progress_key};
-use crate::model::{self, HEARTBEATS_DIR};
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::plan::PlacementAction;
 use crate::schedule::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
@@ -83,23 +81,6 @@ impl ActiveScheduler<'_> {
             now,
         ))
     }
-}
-
-fn read_report(
-    machines: &DirectoryTree,
-    heartbeats: &DirectoryTree,
-    unit: &UnitName,
-    id: &MachineId,
-) -> ReplicaReport {
-    let state = machines.files.get(&model::unit_state_key(id, unit));
-    let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-    let heartbeat = unit.as_str().parse().ok().and_then(|name| {
-        let own_ttl = || heartbeats.files.get(&heartbeat_key(&name, id));
-        let file = machines.files.get(&machine_heartbeat_key(id, &name)).or_else(own_ttl)?;
-        serde_json::from_str::<HeartbeatRecord>(&file.value).ok()
-    });
-    let has_heartbeat = heartbeat.zip(state.as_ref()).is_some_and(|(beat, state)| beat.pid == state.main_pid);
-    ReplicaReport { state, has_heartbeat }
 }
 
 fn log_phase_change(template: &UnitName, before: Option<&UpdateProgress>, after: Option<&UpdateProgress>) {

@@ -96,10 +96,8 @@ pub(in crate::schedule) fn plan_updates(
         let mut own_timers = earlier_timers.remove(&key).unwrap_or_default();
         let observed = own_timers.observe(cluster, &request.policy, &reports, now);
         timers.insert(key, own_timers);
-        let is_extra = |replica: &Replica| {
-            replica.name.instance().and_then(|number| number.parse::<u32>().ok()) > Some(count)
-        };
-        let (extra, regular): (Vec<_>, Vec<_>) = observed.into_iter().partition(is_extra);
+        let (extra, regular): (Vec<_>, Vec<_>) =
+            observed.into_iter().partition(|replica| update::is_extra_replica(&cluster.units, &replica.name));
         let update = Update { record, request, progress, regular, extra };
         let (next, steps) = update.advance();
         plan.is_advancing |= next.phase != UpdatePhase::Canary
@@ -238,7 +236,10 @@ impl Update<'_> {
     fn surge_obstacle(&self) -> Option<String> {
         let needs_surge = self.policy().max_unavailable(self.count()) == 0 && self.progress.surge > 0;
         (needs_surge && self.extra.is_empty()).then(|| {
-            "the instance numbers for MaxSurge= are taken by instances that were started by name".into()
+            format!(
+                "MaxSurge= needs instance {}, which was started by name; destroy it or set MaxUnavailable=1",
+                self.count() + 1
+            )
         })
     }
 

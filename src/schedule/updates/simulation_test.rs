@@ -371,6 +371,18 @@ fn a_budget_limits_the_steps() {
     assert_eq!(it.count("good2"), 5);
 }
 
+#[test]
+fn extra_replicas_do_not_exhaust_a_budget() {
+    for (hash, result) in [("good2", "good2"), ("crashes", "good1")] {
+        let mut it = Simulation::new("MaxSurge=2");
+        let budget = serde_json::from_value(json!({"units": ["web@*"], "max_unavailable": 1})).unwrap();
+        it.budgets.insert("web".into(), budget);
+        it.submit(hash);
+        it.finish();
+        assert_eq!((it.count(result), it.copies.len(), it.fewest_listed), (5, 5, 5));
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Event {
     Wait(u8),

@@ -35,9 +35,12 @@ pub(super) async fn update(
             )));
         }
         verify_unit_texts(&[(template.clone(), text.text.clone())]).await?;
-        replace_unit_file(client, &template, &text, |_| {}).await?;
+        let id = replace_unit_file(client, &template, &text, |_| {}).await?;
         if format != Format::Json {
             outln!("{template}: submitted the changed unit file");
+        }
+        if watch {
+            return watch_update(client, &template, id, None, format).await;
         }
     }
     show(client, &template, watch, format).await

@@ -1,0 +1,62 @@
+//! Reads the states and heartbeats of replicas, which updates and budget slots wait for.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ActiveScheduler;
+use crate::client::Mirror;
+use crate::ids::{MachineId, UnitName};
+use crate::model::heartbeat_record::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
+use crate::model::tree::DirectoryTree;
+use crate::model::unit::UnitState;
+use crate::model::{self, HEARTBEATS_DIR};
+use crate::schedule::budget::moved_units_needing_heartbeat;
+use crate::schedule::cluster::ClusterState;
+use crate::schedule::updates::ReplicaReport;
+
+/// Time between two checks for the heartbeat of a replica that holds a budget slot.
+const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+impl ActiveScheduler<'_> {
+    /// Marks each moved replica that has no heartbeat yet as starting, so that it keeps its budget slot. Returns the time
+    /// of the next check.
+    pub(super) fn hold_slots_until_healthy(&mut self, cluster: &mut ClusterState) -> Option<Instant> {
+        let mut waiting = moved_units_needing_heartbeat(cluster);
+        if waiting.is_empty() {
+            self.slot_heartbeats = None;
+            return None;
+        }
+        let open = || Mirror::open(&self.scheduler.client, HEARTBEATS_DIR);
+        let heartbeats = self.slot_heartbeats.get_or_insert_with(open);
+        let (machines, heartbeats) = (self.mirrors.units.machines.lock(), heartbeats.lock());
+        if let Some((machines, heartbeats)) = machines.tree().zip(heartbeats.tree()) {
+            waiting.retain(|(unit, id)| !read_report(machines, heartbeats, unit, id).has_heartbeat);
+        }
+        if waiting.is_empty() {
+            return None;
+        }
+        cluster.starting.extend(waiting);
+        // `cluster` becomes the cached state, and these marks must not outlast this round.
+        self.cache.invalidate();
+        Some(Instant::now() + SLOT_POLL_INTERVAL)
+    }
+}
+
+/// `heartbeats` holds the heartbeats that are not stored below their machines.
+pub(super) fn read_report(
+    machines: &DirectoryTree,
+    heartbeats: &DirectoryTree,
+    unit: &UnitName,
+    id: &MachineId,
+) -> ReplicaReport {
+    let state = machines.files.get(&model::unit_state_key(id, unit));
+    let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
+    let heartbeat = unit.as_str().parse().ok().and_then(|name| {
+        let own_ttl = || heartbeats.files.get(&heartbeat_key(&name, id));
+        let file = machines.files.get(&machine_heartbeat_key(id, &name)).or_else(own_ttl)?;
+        serde_json::from_str::<HeartbeatRecord>(&file.value).ok()
+    });
+    let has_heartbeat = heartbeat.zip(state.as_ref()).is_some_and(|(beat, state)| beat.pid == state.main_pid);
+    ReplicaReport { state, has_heartbeat }
+}
