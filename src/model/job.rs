@@ -236,7 +236,7 @@ pub struct FinishedRun {
     /// Number of the signal that killed the main process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i32>,
-    /// What went wrong, if `exit` and `signal` do not say it.
+    /// Cause of the failure, if `exit` and `signal` do not explain it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub problem: String,
     /// Last output lines, oldest first.

@@ -12,7 +12,7 @@ use crate::schedule::first_seen::FirstSeenTracker;
 /// Time that an agent gets to delete a withdrawn copy's heartbeat. Agents of version 0.1 never do.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the store holds about a replica on the machine where it is placed.
+/// The stored state and heartbeat of a replica on the machine where it is placed.
 #[derive(Clone, Debug, Default)]
 pub(in crate::schedule) struct ReplicaReport {
     pub state: Option<UnitState>,
