@@ -105,6 +105,7 @@ pub mod heartbeat;
 pub mod ids;
 pub mod keyspace;
 pub mod model;
+pub mod proto;
 pub mod raft;
 pub mod random;
 pub mod reboot;

@@ -3,7 +3,7 @@
 
 use super::version::{CURRENT_VERSION, Version};
 
-pub const VERSION: Version = Version::new(0, 2);
+pub const VERSION: Version = Version::new(0, 3);
 
 /// Returns the newest data format version that this process supports. This is [`CURRENT_VERSION`], except in upgrade
 /// tests that simulate a newer release.

@@ -12,7 +12,10 @@ pub struct Version(u16);
 /// Oldest version that this build supports: the previous release series, if there is one.
 pub const MIN_VERSION: Version = Version::new(0, 1);
 
-pub const CURRENT_VERSION: Version = Version::new(0, 1);
+/// First version with the v3 keyspace and with the names of users in the log.
+pub const VERSION_0_2: Version = Version::new(0, 2);
+
+pub const CURRENT_VERSION: Version = VERSION_0_2;
 
 impl Version {
     pub const fn new(major: u8, minor: u8) -> Self {
