@@ -6,14 +6,14 @@ macro_rules! messages {
     ($(
         $(#[$doc:meta])*
         $name:ident {
-            $($(#[$field_doc:meta])* $tag:tt $field:ident: $type:ty [$($kind:tt)*] $(as $json:literal)? $(in $names:ident)?,)*
+            $($tag:literal $field:ident: $type:ty [$($kind:tt)*] $(as $json:literal)? $(in $names:ident)?,)*
             $(; oneof $union:ident: $union_type:ident [$($union_kind:tt)*])?
         }
     )*) => {$(
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, prost::Message)]
         pub struct $name {
-            $($(#[$field_doc])* #[prost($($kind)*, tag = $tag)] pub $field: $type,)*
+            $(#[prost($($kind)*, tag = $tag)] pub $field: $type,)*
             $(#[prost($($union_kind)*)] pub $union: Option<$union_type>,)?
         }
 
