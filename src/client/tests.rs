@@ -12,6 +12,7 @@ fn client(endpoints: &[&Url], timeout: Duration) -> Client {
         request_timeout: timeout,
         credentials: None,
         on_behalf_of: None,
+        api: Default::default(),
         tls: crate::config::ClientTls::default(),
     })
     .expect("a client")

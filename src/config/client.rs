@@ -16,12 +16,32 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 const DEFAULT_PORT: u16 = 2379;
 
+/// Version of etcd's API through which a client reads and writes keys. The two versions have separate keyspaces.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClientApi {
+    #[default]
+    V2,
+    V3,
+}
+
+/// Reads the API version from a number, or from a string as the environment gives it.
+fn api_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ClientApi>, D::Error> {
+    let value = toml::Value::deserialize(deserializer)?;
+    match value.as_integer().or_else(|| value.as_str()?.parse().ok()) {
+        Some(2) => Ok(Some(ClientApi::V2)),
+        Some(3) => Ok(Some(ClientApi::V3)),
+        _ => Err(serde::de::Error::custom("expected 2 or 3")),
+    }
+}
+
 /// Unvalidated `[client]` settings; see [`ClientSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientFragment {
     #[serde(default, deserialize_with = "string_list")]
     pub endpoints: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "api_version")]
+    pub api: Option<ClientApi>,
     pub request_timeout: Option<HumanDuration>,
     pub username: Option<String>,
     pub password: Option<String>,
@@ -44,6 +64,7 @@ impl ConfigSection for ClientFragment {
 pub struct ClientSettings {
     /// Client URLs of store nodes; never empty.
     pub endpoints: Vec<Url>,
+    pub api: ClientApi,
     /// Total timeout of a request across all endpoints.
     pub request_timeout: Duration,
     pub credentials: Option<Credentials>,
@@ -106,7 +127,8 @@ impl TryFrom<ClientFragment> for ClientSettings {
             }
         };
         let tls = fragment.tls.unwrap_or_default().try_into()?;
-        Ok(Self { endpoints, request_timeout, credentials, on_behalf_of: None, tls })
+        let api = fragment.api.unwrap_or_default();
+        Ok(Self { endpoints, api, request_timeout, credentials, on_behalf_of: None, tls })
     }
 }
 
@@ -148,6 +170,15 @@ fn parse_endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_api_version_is_2_or_3() {
+        let api = |text: &str| toml::from_str::<ClientFragment>(text).map(|fragment| fragment.api);
+        assert_eq!(api("api = 3"), Ok(Some(ClientApi::V3)));
+        assert_eq!(api("api = '2'"), Ok(Some(ClientApi::V2)));
+        assert_eq!(api(""), Ok(None));
+        assert_eq!(api("api = 4").unwrap_err().message(), "expected 2 or 3");
+    }
 
     #[test]
     fn a_bare_host_gets_the_client_port() {

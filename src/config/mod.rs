@@ -27,7 +27,7 @@ mod store;
 mod tls;
 
 pub use agent::{AgentFragment, AgentSettings};
-pub use client::{ClientFragment, ClientSettings, Credentials};
+pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
 pub use duration::{HumanDuration, MillisDuration};
 pub use env::{SettingAssignment, parse_bool, section_from_strings, setting_key_for_env_var};

@@ -33,6 +33,7 @@ impl EnrollmentDir {
             request_timeout: REQUEST_TIMEOUT,
             credentials: None,
             on_behalf_of: None,
+            api: Default::default(),
             tls,
         }
     }
@@ -42,5 +43,12 @@ impl EnrollmentDir {
 /// secrets.
 pub fn insecure_client_settings(endpoints: Vec<Url>) -> ClientSettings {
     let tls = ClientTls { skip_verification: true, ..ClientTls::default() };
-    ClientSettings { endpoints, request_timeout: REQUEST_TIMEOUT, credentials: None, on_behalf_of: None, tls }
+    ClientSettings {
+        endpoints,
+        request_timeout: REQUEST_TIMEOUT,
+        credentials: None,
+        on_behalf_of: None,
+        api: Default::default(),
+        tls,
+    }
 }

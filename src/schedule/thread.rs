@@ -92,6 +92,7 @@ mod tests {
             request_timeout: Duration::from_secs(1),
             credentials: None,
             on_behalf_of: None,
+            api: Default::default(),
             tls: Default::default(),
         };
         let (_unblock, unblocked) = std::sync::mpsc::channel::<()>();

@@ -106,6 +106,7 @@ pub fn client_with(url: &str, request_timeout: Duration) -> Client {
         request_timeout,
         credentials: None,
         on_behalf_of: None,
+        api: Default::default(),
         tls: muster::config::ClientTls::default(),
     })
     .expect("a client")

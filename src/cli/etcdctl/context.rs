@@ -165,7 +165,14 @@ async fn build_client_settings(global: &EtcdctlArgs) -> Result<ClientSettings, F
     };
     // A zero or negative total timeout makes every request fail immediately.
     let request_timeout = timeouts_from_flags(global).1.unwrap_or(Duration::from_nanos(1));
-    Ok(ClientSettings { endpoints, request_timeout, credentials, on_behalf_of: None, tls })
+    Ok(ClientSettings {
+        endpoints,
+        request_timeout,
+        credentials,
+        on_behalf_of: None,
+        api: Default::default(),
+        tls,
+    })
 }
 
 /// Builds the TLS settings. Like etcdctl, checks that the files are readable even if no endpoint uses TLS.

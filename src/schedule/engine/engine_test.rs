@@ -31,6 +31,7 @@ impl EmptyStore {
             request_timeout: TIMEOUT,
             credentials: None,
             on_behalf_of: None,
+            api: Default::default(),
             tls: Default::default(),
         };
         let store = Arc::new(Self { requests: AtomicUsize::new(0), batch: Barrier::new(batch) });
