@@ -158,7 +158,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
     ("keyspace", &["clock", "format"]),
     // Only tests use this module.
     ("fuzzing", &["client", "config", "keyspace", "model", "raft", "schedule", "store", "trust"]),
-    ("client", &["config", "ids", "model", "repeats", "trust"]),
+    ("client", &["config", "ids", "model", "proto", "repeats", "trust"]),
     ("systemd", &["ids"]),
     ("trust", &["clock", "config", "ids"]),
     ("config", &["ids", "model"]),

@@ -4,6 +4,8 @@
 //! `endpoints::failover` explains which requests are retried. A [`KeyWatch`] survives lost connections and endpoints
 //! without missing or repeating an event. A [`Mirror`] keeps a local copy of a directory.
 //!
+//! [`v3`] is the client for the etcd v3 API.
+//!
 //! Only this module uses the HTTP client library and the DNS resolver. Proxy environment variables are ignored.
 
 mod access_denied;
@@ -18,6 +20,7 @@ mod response;
 mod scripted_server;
 #[cfg(test)]
 mod tests;
+pub mod v3;
 mod watch;
 
 pub use api::agents::{AgentClient, ResponseLines};
@@ -35,6 +38,7 @@ pub use response::{
     KeyNode, KeyResponse, MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole,
     WatchEvent,
 };
+pub use v3::{V3Client, V3ClientError, V3Stream, V3Watch};
 pub use watch::{ChangeFeed, ChangedMirrorKeys, KeyWatch, Mirror};
 
 use std::sync::Arc;

@@ -1,0 +1,281 @@
+//! One gRPC call to one endpoint: message framing, statuses, and whether a failed call may have been applied.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::body::{Body, Frame};
+use reqwest::header::{HeaderMap, HeaderValue};
+use tokio::sync::mpsc;
+use tokio_util::bytes::{Buf, BytesMut};
+use url::Url;
+
+use super::V3ClientError;
+use crate::client::request::RequestFailure;
+use crate::proto::{Bytes, Code, Message, V3Error};
+
+/// A compression flag and the length of the message.
+const FRAME_HEADER_BYTES: usize = 5;
+/// The limit of etcd's own client.
+const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
+const MAX_QUEUED_REQUESTS: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallKind {
+    Read,
+    Write,
+    ServerStream,
+    Bidirectional,
+}
+
+pub(super) struct Call {
+    path: &'static str,
+    frame: Bytes,
+    pub kind: CallKind,
+    pub token: Option<HeaderValue>,
+}
+
+pub(super) enum CallFailure {
+    Status(V3Error),
+    Transport(RequestFailure),
+}
+
+impl CallFailure {
+    fn protocol(text: impl Into<String>) -> Self {
+        Self::Transport(RequestFailure { text: text.into(), may_be_applied: true, connection_failed: false })
+    }
+
+    /// Returns the server's final answer as `Ok`, and a failure that another endpoint may not have as `Err`.
+    pub fn into_answer(self) -> Result<V3Error, RequestFailure> {
+        let error = match self {
+            Self::Status(error) => error,
+            Self::Transport(failure) => return Err(failure),
+        };
+        let text = error.to_string();
+        let may_be_applied = match (&error, error.code()) {
+            (V3Error::Unhealthy, _) => return Ok(error),
+            (V3Error::NoLeader | V3Error::NotCapable, _) => false,
+            (_, Code::Unavailable) if text.ends_with("not supported for learner") => false,
+            (_, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled) => true,
+            // etcd passes the errors of Go's contexts on without a code.
+            (_, Code::Unknown) if text.starts_with("context ") => true,
+            _ => return Ok(error),
+        };
+        Err(RequestFailure { text, may_be_applied, connection_failed: false })
+    }
+
+    /// Converts the failure of an open stream.
+    pub fn into_error(self, endpoint: &Url) -> V3ClientError {
+        self.into_answer().map_or_else(
+            |failure| V3ClientError::Unavailable { attempts: vec![failure.into_attempt(endpoint)] },
+            V3ClientError::Server,
+        )
+    }
+}
+
+impl Call {
+    pub fn new(path: &'static str, request: &impl Message, kind: CallKind) -> Self {
+        Self { path, frame: frame(&request.encode_to_vec()), kind, token: None }
+    }
+
+    /// Sends the call and waits for its first response. With `requires_leader`, a member without a leader fails it.
+    pub async fn send(
+        &self,
+        http: &reqwest::Client,
+        endpoint: &Url,
+        requires_leader: bool,
+        timeout: Duration,
+    ) -> Result<RawStream, CallFailure> {
+        let unsent = Arc::new(Mutex::new(Some(self.frame.clone())));
+        let exchange = self.exchange(http, endpoint, requires_leader, unsent.clone());
+        let timed_out = |_| Err(CallFailure::Transport(RequestFailure::timed_out(timeout)));
+        let mut outcome = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(timed_out);
+        if let Err(CallFailure::Transport(failure)) = &mut outcome {
+            // Taking the message back ensures that the connection cannot send it later.
+            failure.may_be_applied &= unsent.lock().expect("request lock poisoned").take().is_none();
+        }
+        outcome
+    }
+
+    async fn exchange(
+        &self,
+        http: &reqwest::Client,
+        endpoint: &Url,
+        requires_leader: bool,
+        first: Arc<Mutex<Option<Bytes>>>,
+    ) -> Result<RawStream, CallFailure> {
+        let is_bidirectional = self.kind == CallKind::Bidirectional;
+        let (requests, more) = is_bidirectional.then(|| mpsc::channel(MAX_QUEUED_REQUESTS)).unzip();
+        let mut url = endpoint.clone();
+        url.set_path(self.path);
+        let mut request = http.post(url).body(reqwest::Body::wrap(RequestBody { first: Some(first), more }));
+        if let Some(token) = &self.token {
+            request = request.header("token", token.clone());
+        }
+        if requires_leader {
+            request = request.header("hasleader", "true");
+        }
+        let response = request.send().await.map_err(transport_failure)?;
+        let has_ended = read_status(response.headers())?;
+        if !response.status().is_success() {
+            return Err(CallFailure::protocol(format!("not a gRPC response: status {}", response.status())));
+        }
+        let (endpoint, buffer) = (endpoint.clone(), BytesMut::new());
+        let mut stream =
+            RawStream { endpoint, body: response.into(), buffer, first: None, has_ended, requests };
+        let first = stream.next().await?.ok_or_else(|| CallFailure::protocol("the response is empty"))?;
+        if matches!(self.kind, CallKind::Read | CallKind::Write) && stream.next().await?.is_some() {
+            return Err(CallFailure::protocol("more than one response"));
+        }
+        stream.first = Some(first);
+        Ok(stream)
+    }
+}
+
+fn transport_failure(error: reqwest::Error) -> CallFailure {
+    CallFailure::Transport(RequestFailure::from_http(error))
+}
+
+/// Returns whether `headers` end the call successfully, or the error that they report.
+fn read_status(headers: &HeaderMap) -> Result<bool, CallFailure> {
+    match tonic::Status::from_header_map(headers) {
+        Some(status) if status.code() != Code::Ok => Err(CallFailure::Status(status.into())),
+        status => Ok(status.is_some()),
+    }
+}
+
+fn frame(message: &[u8]) -> Bytes {
+    let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+    [&[0][..], &length.to_be_bytes(), message].concat().into()
+}
+
+struct RequestBody {
+    first: Option<Arc<Mutex<Option<Bytes>>>>,
+    more: Option<mpsc::Receiver<Bytes>>,
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = std::io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        if let Some(first) = self.first.take() {
+            let message = first.lock().expect("request lock poisoned").take();
+            let withdrawn = || std::io::Error::other("the request was withdrawn");
+            return Poll::Ready(Some(message.map(Frame::data).ok_or_else(withdrawn)));
+        }
+        match &mut self.more {
+            Some(more) => more.poll_recv(context).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
+            None => Poll::Ready(None),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_none() && self.more.is_none()
+    }
+}
+
+/// The encoded responses of one call.
+#[derive(Debug)]
+pub(super) struct RawStream {
+    endpoint: Url,
+    body: reqwest::Body,
+    buffer: BytesMut,
+    /// The response that [`Call::send`] waited for.
+    first: Option<Bytes>,
+    has_ended: bool,
+    requests: Option<mpsc::Sender<Bytes>>,
+}
+
+impl RawStream {
+    pub fn endpoint(&self) -> &Url {
+        &self.endpoint
+    }
+
+    pub fn decode_first<M: Message + Default>(&mut self) -> Result<M, V3ClientError> {
+        M::decode(self.first.take().unwrap_or_default()).map_err(|error| self.malformed(&error))
+    }
+
+    pub fn malformed(&self, error: &dyn std::fmt::Display) -> V3ClientError {
+        let failure =
+            RequestFailure { text: error.to_string(), may_be_applied: true, connection_failed: false };
+        V3ClientError::Malformed { attempt: failure.into_attempt(&self.endpoint) }
+    }
+
+    pub async fn send(&self, message: Bytes) {
+        if let Some(requests) = &self.requests {
+            // The queue is closed only if the call has ended, which the reader of the responses reports.
+            let _ = requests.send(frame(&message)).await;
+        }
+    }
+
+    /// Cancel safe.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, CallFailure> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
+        loop {
+            if let Some(message) = split_message(&mut self.buffer)? {
+                return Ok(Some(message));
+            }
+            if self.has_ended && self.buffer.is_empty() {
+                return Ok(None);
+            }
+            let frame = std::future::poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await;
+            let frame = frame.ok_or_else(|| CallFailure::protocol("the response is incomplete"))?;
+            let frame = frame.map_err(transport_failure)?;
+            if let Some(data) = frame.data_ref() {
+                self.buffer.extend_from_slice(data);
+            } else if let Some(trailers) = frame.trailers_ref() {
+                self.has_ended = read_status(trailers)?;
+            }
+        }
+    }
+}
+
+/// Removes the first message from `buffer` if it is complete.
+fn split_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallFailure> {
+    let Some([is_compressed, length @ ..]) = buffer.first_chunk::<FRAME_HEADER_BYTES>().copied() else {
+        return Ok(None);
+    };
+    let length = u32::from_be_bytes(length) as usize;
+    if is_compressed != 0 || length > MAX_RESPONSE_BYTES {
+        return Err(CallFailure::protocol("the response is compressed, too large or not gRPC"));
+    }
+    if buffer.len() < FRAME_HEADER_BYTES + length {
+        return Ok(None);
+    }
+    buffer.advance(FRAME_HEADER_BYTES);
+    Ok(Some(buffer.split_to(length).freeze()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_split_at_any_chunk_boundary() {
+        let (mut buffer, mut messages) = (BytesMut::new(), Vec::new());
+        for byte in [frame(b"one"), frame(b""), frame(b"three")].concat() {
+            buffer.extend_from_slice(&[byte]);
+            messages.extend(split_message(&mut buffer).ok().unwrap());
+        }
+        assert_eq!(messages, ["one", "", "three"]);
+        assert!(split_message(&mut BytesMut::from("<html>")).is_err());
+    }
+
+    #[test]
+    fn only_a_certain_refusal_lets_a_write_fail_over() {
+        let classify =
+            |error| CallFailure::Status(error).into_answer().map_err(|failure| failure.may_be_applied);
+        assert_eq!(classify(V3Error::NoLeader), Err(false));
+        for error in [V3Error::Timeout, V3Error::LeaderChanged, V3Error::Stopped] {
+            assert_eq!(classify(error), Err(true));
+        }
+        assert_eq!(classify(V3Error::NoSpace), Ok(V3Error::NoSpace));
+    }
+}
