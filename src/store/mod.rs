@@ -67,7 +67,6 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::wall_time;
 use crate::config::{AuditScope, AuthorityFiles, StoreSettings};
 use crate::keyspace::auth::AuthState;
-use crate::keyspace::batch::BatchError;
 use crate::keyspace::{Command, CommandError, History, Key, OperationCount, OperationCounters};
 use crate::raft::metrics::GaugeGuard;
 use crate::raft::{RaftNode, ReplicatedState};
@@ -262,12 +261,9 @@ impl Store {
         command: Command,
         max_delay: Duration,
     ) -> Result<ProposalResult, StoreError> {
-        let cluster_version = self.node.state().cluster_version().current();
-        if command.min_version() > cluster_version {
-            let needed = command.min_version();
-            return Err(StoreError::FailedPrecondition(
-                BatchError::ClusterVersionTooLow { needed, cluster: cluster_version }.to_string(),
-            ));
+        if command.min_version() > self.node.state().cluster_version().current() {
+            // Boxed, to keep the future of every write small.
+            Box::pin(self.wait_for_cluster_version(command.min_version())).await?;
         }
         let metrics = &self.pending.metrics;
         // The guard also decrements the gauge if the caller is cancelled.

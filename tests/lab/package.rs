@@ -102,10 +102,10 @@ const SIMULATE_NEXT_VERSION: &str = "for unit in muster-store muster-agent; do m
 
 #[test]
 fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
-    let (_folder, built) = build_packages("deb", &["--version", "0.2.0-rc.1"]);
+    let (_folder, built) = build_packages("deb", &["--version", "0.3.0-rc.1"]);
     let package = built
         .iter()
-        .find(|path| path.to_string_lossy().contains("/muster_0.2.0~rc.1_"))
+        .find(|path| path.to_string_lossy().contains("/muster_0.3.0~rc.1_"))
         .expect("the package");
     let lab = Lab::up_timed(3);
     let machines: Vec<Machine<'_>> = lab.machines().collect();
@@ -143,7 +143,7 @@ fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
         processes("muster-agent").iter().zip(&agents).all(|(now, before)| now != before)
     });
     wait_for("the next version", TIMEOUT, || {
-        one.ok(&["muster", "member", "ls"]).ends_with("Cluster version: 0.2")
+        one.ok(&["muster", "member", "ls"]).ends_with("Cluster version: 0.3")
     });
     let written = writing.stop();
     for machine in &machines {

@@ -9,6 +9,7 @@ use tokio_util::bytes::Bytes;
 
 use crate::clock::wall_nanos;
 use crate::format::Version;
+use crate::format::max_supported_version;
 use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo};
 use crate::keyspace::{Command, KeyspaceSnapshot, RestoreStep};
 use crate::raft::drop_in_background;
@@ -178,6 +179,12 @@ impl Store {
     /// # Errors
     /// `Refused` if the step was rejected. After `TimedOut` it is safe to retry, because all steps are idempotent.
     pub async fn propose_restore_step(&self, step: RestoreStep) -> Result<u64, StoreError> {
+        if let RestoreStep::Begin { version, .. } = step
+            && version <= max_supported_version()
+        {
+            // If the cluster version stays too low, the keyspace rejects the step and explains why.
+            let _ = self.wait_for_cluster_version(version).await;
+        }
         let committed = match step {
             RestoreStep::Commit { id, .. } => Some(id),
             RestoreStep::Begin { .. } | RestoreStep::Chunk { .. } | RestoreStep::Abort { .. } => None,

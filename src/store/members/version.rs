@@ -5,19 +5,45 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::format::max_supported_version;
+use crate::format::{Version, max_supported_version};
 use crate::keyspace::Command;
-use crate::store::Store;
+use crate::keyspace::batch::BatchError;
+use crate::store::{Store, StoreError};
 
-/// Delay before each check of whether the cluster version can be raised.
-const VERSION_CHECK_DELAY: Duration = Duration::from_millis(500);
+/// Delay before the next attempt while the cluster version could be raised but has not been.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Time that a request waits for the cluster version to rise. A new cluster starts with the oldest version.
+const VERSION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Store {
+    /// Waits briefly until the cluster version is at least `needed`.
+    ///
+    /// # Errors
+    /// `FailedPrecondition` if it stays lower.
+    pub async fn wait_for_cluster_version(&self, needed: Version) -> Result<(), StoreError> {
+        let state = self.node().state();
+        if state.cluster_version().current() >= needed {
+            return Ok(());
+        }
+        let mut changes = state.signals().watch_cluster_changes();
+        let risen = changes.wait_for(|()| state.cluster_version().current() >= needed);
+        let timeout = self.node().timeouts().add_latency(VERSION_WAIT_TIMEOUT);
+        if tokio::time::timeout(timeout, risen).await.is_ok_and(|result| result.is_ok()) {
+            return Ok(());
+        }
+        let error = BatchError::ClusterVersionTooLow { needed, cluster: state.cluster_version().current() };
+        Err(StoreError::FailedPrecondition(error.to_string()))
+    }
+}
 
 /// Proposes a higher cluster version whenever the members allow one, until `stop` is cancelled.
 pub async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken) {
     let mut cluster = store.node().state().signals().watch_cluster_changes();
-    while stop.run_until_cancelled(tokio::time::sleep(VERSION_CHECK_DELAY)).await.is_some() {
+    while !stop.is_cancelled() {
         #[cfg(debug_assertions)]
         if !propose_upgrade_test_command(&store).await {
+            stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
             continue;
         }
         let next = store.node().state().read().keyspace.next_version();
@@ -27,13 +53,13 @@ pub async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken
             stop.run_until_cancelled(cluster.changed()).await;
             continue;
         };
-        if !store.node().is_leader() {
-            continue;
+        if store.node().is_leader() {
+            tracing::info!(%version, "all members support a newer version; raising the cluster version");
+            if let Err(error) = store.propose(Command::RaiseVersion { version }).await {
+                tracing::info!(%error, "cannot raise the cluster version; retrying");
+            }
         }
-        tracing::info!(%version, "all members are upgraded; raising the cluster version");
-        if let Err(error) = store.propose(Command::RaiseVersion { version }).await {
-            tracing::info!(%error, "cannot raise the cluster version; retrying");
-        }
+        stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
     }
 }
 
