@@ -19,6 +19,7 @@
 //! | module | job | pure parts |
 //! |---|---|---|
 //! | [`cli`] | argument parsing and output; one module per command group or emulated program | |
+//! | [`overview`] | the cluster's state as people see it: rows, reasons, problems and dry runs | |
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
 //! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
 //! | [`registry`] | submitted unit files, their revisions and unit records, changed by command or over HTTP | |
@@ -105,6 +106,7 @@ pub mod heartbeat;
 pub mod ids;
 pub mod keyspace;
 pub mod model;
+pub mod overview;
 pub mod proto;
 pub mod raft;
 pub mod random;

@@ -93,7 +93,7 @@ const CONFINED_CRATES: [(&str, &str); 14] = [
 ];
 
 /// Each top-level module with the modules that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 24] = [
     (
         "cli",
         &[
@@ -107,6 +107,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
             "heartbeat",
             "ids",
             "model",
+            "overview",
             "reboot",
             "registry",
             "repeats",
@@ -138,6 +139,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
             "trust",
         ],
     ),
+    ("overview", &["client", "clock", "ids", "model", "reboot", "registry", "schedule"]),
     ("schedule", &["claim", "client", "clock", "ids", "model"]),
     (
         "reboot",

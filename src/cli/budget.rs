@@ -11,7 +11,6 @@ use super::terminal::table;
 use super::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::clock::wall_time;
-use crate::model::RecordTime;
 use crate::model::budget::{self, BUDGETS_DIR, Budget, BudgetSlot, DisruptionCause, MaxUnavailable};
 use crate::model::options::UnitPatterns;
 use crate::schedule::budget as budget_store;
@@ -272,19 +271,12 @@ pub(super) async fn reserve_slots<'a>(
     if force {
         return Ok(());
     }
-    let since = RecordTime::new(wall_time());
-    let slot = |unit: &crate::ids::UnitName| BudgetSlot {
-        unit_or_machine: unit.to_string(),
-        cause: DisruptionCause::Stop,
-        machine: None,
-        since,
-        reason: reason.into(),
-    };
-    let slots: Vec<BudgetSlot> = units.into_iter().map(slot).collect();
-    budget_store::reserve_slots(client, &slots).await.map_err(|error| match error {
-        budget_store::BudgetError::Exhausted { .. } => {
-            Failure::new(format!("nothing was changed: {error}; use --force to override"))
+    budget_store::reserve_slots(client, &budget_store::stop_slots(units, reason)).await.map_err(|error| {
+        match error {
+            budget_store::BudgetError::Exhausted { .. } => {
+                Failure::new(format!("nothing was changed: {error}; use --force to override"))
+            }
+            error => Failure::new(error),
         }
-        error => Failure::new(error),
     })
 }

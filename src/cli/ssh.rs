@@ -35,7 +35,7 @@ pub struct Args {
 
 pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
-    let view = block_on(ClusterView::load(&client))?;
+    let view = block_on(async { Ok(ClusterView::load(&client).await?) })?;
     let machine = resolve_target(&view, &args.target)?;
     let address = ssh_address(&view, &machine)
         .ok_or_else(|| Failure::new(format!("{} reports no valid address", view.machine_name(&machine))))?;
@@ -53,7 +53,7 @@ pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 fn resolve_target(view: &ClusterView, target: &str) -> Result<MachineId, Failure> {
     let lookup_error = match view.find_machine(target) {
         Ok(machine) => return Ok(machine),
-        Err(lookup_error) => lookup_error,
+        Err(lookup_error) => Failure::new(lookup_error),
     };
     let Ok(unit) = unit_name(target) else { return Err(lookup_error) };
     if !view.units.contains_key(&unit) {

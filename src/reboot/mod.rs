@@ -7,6 +7,7 @@
 //! - [`member_probe`] and [`host`] inspect the store's members and this machine.
 //! - [`RebootCoordinator`] connects them and runs the phases.
 
+pub mod blockers;
 pub mod cleanup;
 mod coordinator;
 mod error;
@@ -25,8 +26,10 @@ pub mod outdated;
 pub mod overview;
 mod queue;
 pub mod records;
+pub mod rollout;
 pub mod semaphore;
 pub mod trigger_policy;
+pub mod unlock;
 
 pub use coordinator::RebootCoordinator;
 pub use error::RebootError;

@@ -1,7 +1,7 @@
 //! The earlier revisions of unit files. A unit's record lists them by hash, and their texts are kept per unit.
 
 use super::RegistryError;
-use super::text::read_stored_unit_file;
+use super::text::{ParsedUnit, parse_unit, read_stored_unit_file};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::ids::UnitName;
 use crate::model::unit::{UnitRecord, UnitRevision};
@@ -78,6 +78,21 @@ pub async fn read_revision(
         return Err(RegistryError::Corrupt(format!(
             "{unit}: the file of revision {number} does not match its hash"
         )));
+    }
+    Ok(text)
+}
+
+/// Parses `source`, the file of an earlier revision, as the next file of the unit whose record is `record`.
+pub fn parse_rollback(
+    unit: &UnitName,
+    record: &UnitRecord,
+    source: String,
+) -> Result<ParsedUnit, RegistryError> {
+    let mut text = parse_unit(unit, source)?;
+    // The return to a file from before `Update=` was added also happens in steps.
+    let options = &mut text.record.options;
+    if options.update.is_none() && options.replicas.is_some() && record.options.update.is_some() {
+        options.update.clone_from(&record.options.update);
     }
     Ok(text)
 }

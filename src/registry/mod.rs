@@ -16,9 +16,11 @@ pub use change::{
     update_unit_records,
 };
 pub use folder::set_unit_folder;
-pub use history::{current_user_at_host, read_revision, revisions};
+pub use history::{current_user_at_host, parse_rollback, read_revision, revisions};
 pub use settings::update_machine_settings;
-pub use submit::{create_unit, delete_unused_unit_files, replace_unit_file, retry_update};
+pub use submit::{
+    create_unit, delete_unused_unit_files, replace_unit_file, replace_unit_file_as, retry_update,
+};
 pub use text::{
     ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_stored_unit_file,
 };

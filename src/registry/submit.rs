@@ -107,6 +107,17 @@ pub async fn replace_unit_file(
     text: &ParsedUnit,
     update: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
+    replace_unit_file_as(client, unit, text, &history::current_user_at_host(), update).await
+}
+
+/// Like [`replace_unit_file`], but names `author` in the new revision instead of this process's user.
+pub async fn replace_unit_file_as(
+    client: &Client,
+    unit: &UnitName,
+    text: &ParsedUnit,
+    author: &str,
+    update: impl Fn(&mut UnitRecord),
+) -> Result<u64, RegistryError> {
     lint_new_unit_file(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
     require_job_support(client, unit, &text.record).await?;
@@ -122,14 +133,14 @@ pub async fn replace_unit_file(
             in_use = VersionsInUse::read(client, unit).await?;
         }
     }
-    let (now, user) = (RecordTime::new(wall_time()), history::current_user_at_host());
+    let now = RecordTime::new(wall_time());
     let (mut old_hashes, mut forgotten) = (BTreeSet::new(), Vec::new());
     let generation = update_unit_record(client, unit, |record| {
         old_hashes.extend(record.runnable_hashes().cloned());
         // The hashes are equal if an earlier attempt succeeded without a response.
         if record.hash != text.record.hash {
             record.update = request_update(record, &text.record, &in_use);
-            forgotten = history::add_revision(record, &text.record.hash, now, &user);
+            forgotten = history::add_revision(record, &text.record.hash, now, author);
             record.hash.clone_from(&text.record.hash);
         }
         if record.options.replicas != text.record.options.replicas {

@@ -8,7 +8,9 @@ use tokio::sync::OnceCell;
 use super::claims;
 use super::cluster::{ClusterEntries, ClusterState};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
+use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
 use crate::model::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
 };
@@ -175,6 +177,19 @@ pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), 
         }
     }
     Ok(())
+}
+
+/// Returns the slots that a user's request to stop or restart `units` needs.
+pub fn stop_slots<'a>(units: impl IntoIterator<Item = &'a UnitName>, reason: &str) -> Vec<BudgetSlot> {
+    let since = RecordTime::new(wall_time());
+    let slot = |unit: &UnitName| BudgetSlot {
+        unit_or_machine: unit.to_string(),
+        cause: DisruptionCause::Stop,
+        machine: None,
+        since,
+        reason: reason.into(),
+    };
+    units.into_iter().map(slot).collect()
 }
 
 /// Returns the budget names in the budgets directory, ignoring nested keys.

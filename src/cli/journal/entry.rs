@@ -1,30 +1,10 @@
-//! Parses and formats the journal entries that agents send.
+//! Formats the journal entries that agents send.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::cli::terminal::say::strip_controls;
-use crate::ids::MachineId;
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(in crate::cli) struct JournalEntry {
-    /// Time of the entry in microseconds since the Unix epoch, according to the machine that logged it.
-    #[serde(rename = "time_us")]
-    pub time: i64,
-    pub machine: MachineId,
-    /// The unit that logged the entry or that the entry is about.
-    pub unit: String,
-    /// `SYSLOG_IDENTIFIER`, usually the program name.
-    pub identifier: String,
-    pub pid: String,
-    /// syslog(3) priority, from 0 (emergency) to 7 (debug).
-    pub priority: String,
-    pub message: String,
-    /// Journal cursor of the entry.
-    pub cursor: String,
-}
+use crate::overview::log_entry::JournalEntry;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::cli) enum TimestampStyle {
@@ -35,153 +15,33 @@ pub(in crate::cli) enum TimestampStyle {
     Long,
 }
 
-/// One line of an agent's journal response.
-pub(super) enum JournalItem {
-    Entry(JournalEntry),
-    /// Marks that the agent has sent all existing journal entries. Holds the journal cursor from which to read newer
-    /// entries.
-    Position(Option<String>),
-    /// The agent failed to run the query.
-    Error(String),
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum RawJournalItem {
-    Entry(Box<JournalFields>),
-    Error { error: String },
-    Position { position: Option<String> },
-}
-
-#[derive(Deserialize)]
-struct JournalFields {
-    #[serde(rename = "__CURSOR")]
-    cursor: String,
-    #[serde(rename = "__REALTIME_TIMESTAMP")]
-    time: String,
-    #[serde(rename = "MESSAGE", default)]
-    message: Value,
-    #[serde(rename = "PRIORITY", default)]
-    priority: Value,
-    #[serde(rename = "SYSLOG_IDENTIFIER", default)]
-    identifier: Value,
-    #[serde(rename = "_PID", default)]
-    pid: Value,
-    #[serde(rename = "_SYSTEMD_UNIT", default)]
-    source_unit: Value,
-    #[serde(rename = "UNIT", default)]
-    subject_unit: Value,
-    #[serde(rename = "OBJECT_SYSTEMD_UNIT", default)]
-    object_unit: Value,
-}
-
-/// Parses a response line. Returns `None` if it is empty or malformed.
-pub(super) fn parse_line(machine: &MachineId, line: &[u8]) -> Option<JournalItem> {
-    if line.is_empty() {
-        return None;
-    }
-    let fields = match serde_json::from_slice(line).ok()? {
-        RawJournalItem::Entry(fields) => fields,
-        RawJournalItem::Error { error } => return Some(JournalItem::Error(error)),
-        RawJournalItem::Position { position } => return Some(JournalItem::Position(position)),
+/// Formats a journal entry. Each line of the message is prefixed with the machine's `name`, the time and the source.
+pub(in crate::cli) fn format_entry(entry: &JournalEntry, name: &str, style: TimestampStyle) -> String {
+    let time = Timestamp::from_microsecond(entry.time).unwrap_or_default().to_zoned(TimeZone::system());
+    let time = match style {
+        TimestampStyle::Short => time.strftime("%b %d %H:%M:%S"),
+        TimestampStyle::Long => time.strftime("%Y-%m-%dT%H:%M:%S%.6f%:z"),
     };
-    // systemd's own messages name the unit in `UNIT`, not in `_SYSTEMD_UNIT`.
-    let unit = [&fields.subject_unit, &fields.object_unit, &fields.source_unit]
-        .into_iter()
-        .map(field_text)
-        .find(|unit| !unit.is_empty());
-    Some(JournalItem::Entry(JournalEntry {
-        time: fields.time.parse().ok()?,
-        machine: machine.clone(),
-        unit: unit.unwrap_or_default(),
-        identifier: field_text(&fields.identifier),
-        pid: field_text(&fields.pid),
-        priority: field_text(&fields.priority),
-        message: field_text(&fields.message),
-        cursor: fields.cursor,
-    }))
-}
-
-/// Converts a journal field to text. In systemd's "Journal JSON Format", a field is a string, a byte array or a list of
-/// such values. For a list, the first value is used.
-fn field_text(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Array(all) if all.iter().all(Value::is_number) => {
-            let bytes = all.iter().filter_map(|byte| byte.as_u64()?.try_into().ok()).collect::<Vec<u8>>();
-            String::from_utf8_lossy(&bytes).into_owned()
-        }
-        Value::Array(all) => all.first().map(field_text).unwrap_or_default(),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => String::new(),
+    // Prefer the unit name: the identifier is often just a shell.
+    let is_systemd = entry.identifier == "systemd" && entry.pid == "1";
+    let source = if is_systemd {
+        &entry.identifier
+    } else {
+        entry.unit.strip_suffix(".service").unwrap_or(&entry.unit)
+    };
+    let source = if source.is_empty() { &entry.identifier } else { source };
+    let pid = if entry.pid.is_empty() { String::new() } else { format!("[{}]", entry.pid) };
+    let prefix = strip_controls(&format!("{name} {time} {source}{pid}: "));
+    let mut lines = entry.message.lines().map(strip_controls).peekable();
+    if lines.peek().is_none() {
+        return format!("{prefix}\n");
     }
-}
-
-impl JournalEntry {
-    /// Formats the entry. Each line of the message is prefixed with the machine's `name`, the time and the source.
-    pub fn format(&self, name: &str, style: TimestampStyle) -> String {
-        let time = Timestamp::from_microsecond(self.time).unwrap_or_default().to_zoned(TimeZone::system());
-        let time = match style {
-            TimestampStyle::Short => time.strftime("%b %d %H:%M:%S"),
-            TimestampStyle::Long => time.strftime("%Y-%m-%dT%H:%M:%S%.6f%:z"),
-        };
-        // Prefer the unit name: the identifier is often just a shell.
-        let is_systemd = self.identifier == "systemd" && self.pid == "1";
-        let source = if is_systemd {
-            &self.identifier
-        } else {
-            self.unit.strip_suffix(".service").unwrap_or(&self.unit)
-        };
-        let source = if source.is_empty() { &self.identifier } else { source };
-        let pid = if self.pid.is_empty() { String::new() } else { format!("[{}]", self.pid) };
-        let prefix = strip_controls(&format!("{name} {time} {source}{pid}: "));
-        let mut lines = self.message.lines().map(strip_controls).peekable();
-        if lines.peek().is_none() {
-            return format!("{prefix}\n");
-        }
-        lines.map(|line| format!("{prefix}{line}\n")).collect()
-    }
+    lines.map(|line| format!("{prefix}{line}\n")).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn entry(line: &str) -> JournalEntry {
-        match parse_line(&"m1".parse().unwrap(), line.as_bytes()) {
-            Some(JournalItem::Entry(entry)) => entry,
-            _ => panic!("{line}"),
-        }
-    }
-
-    #[test]
-    fn binary_null_and_repeated_fields_are_parsed() {
-        let written = entry(
-            r#"{"__CURSOR":"s=1;i=2","__REALTIME_TIMESTAMP":"1700000000000001","MESSAGE":[104,105,255],"_PID":"7","_SYSTEMD_UNIT":"web.service","SYSLOG_IDENTIFIER":"sh","PRIORITY":"6"}"#,
-        );
-        assert_eq!(
-            (written.message.as_str(), written.unit.as_str(), written.time),
-            ("hi\u{fffd}", "web.service", 1_700_000_000_000_001)
-        );
-        let about = entry(
-            r#"{"__CURSOR":"s","__REALTIME_TIMESTAMP":"1","MESSAGE":null,"_PID":"1","_SYSTEMD_UNIT":"init.scope","UNIT":"web.service","SYSLOG_IDENTIFIER":["systemd","x"]}"#,
-        );
-        assert_eq!(
-            (about.unit.as_str(), about.identifier.as_str(), about.message.as_str()),
-            ("web.service", "systemd", "")
-        );
-        assert!(
-            parse_line(&"m1".parse().unwrap(), b"").is_none()
-                && parse_line(&"m1".parse().unwrap(), b"nonsense").is_none()
-        );
-        assert!(matches!(
-            parse_line(&"m1".parse().unwrap(), br#"{"position":null}"#),
-            Some(JournalItem::Position(None))
-        ));
-        assert!(matches!(
-            parse_line(&"m1".parse().unwrap(), br#"{"error":"no"}"#),
-            Some(JournalItem::Error(_))
-        ));
-    }
 
     #[test]
     fn lines_have_a_machine_prefix_and_no_control_characters() {
@@ -196,12 +56,12 @@ mod tests {
             cursor: String::new(),
         };
         assert_eq!(strip_controls("a\u{1b}]0;title\u{7}b\u{1b}]8;;x\u{1b}\\c"), "abc");
-        let shown = entry.format("m1", TimestampStyle::Short);
+        let shown = format_entry(&entry, "m1", TimestampStyle::Short);
         let lines: Vec<&str> = shown.lines().collect();
         assert!(lines[0].starts_with("m1 ") && lines[0].ends_with(" web@1[7]: red\tone"), "{shown}");
         assert!(lines[1].ends_with(" web@1[7]: two"), "{shown}");
         let systemd =
             JournalEntry { identifier: "systemd".into(), pid: "1".into(), message: String::new(), ..entry };
-        assert!(systemd.format("m1", TimestampStyle::Long).ends_with(" systemd[1]: \n"));
+        assert!(format_entry(&systemd, "m1", TimestampStyle::Long).ends_with(" systemd[1]: \n"));
     }
 }

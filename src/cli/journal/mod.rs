@@ -6,13 +6,15 @@ mod history;
 mod time;
 
 pub(super) use super::terminal::say::strip_controls;
-pub(super) use entry::{JournalEntry, TimestampStyle};
+pub(super) use crate::overview::log_entry::JournalEntry;
+pub(super) use entry::{TimestampStyle, format_entry};
 pub(super) use follow::{FollowEvent, JournalFollowers};
 pub(super) use history::read_history;
 pub(super) use time::parse_time;
 
 use crate::client::{AgentClient, ResponseLines};
 use crate::ids::{MachineId, UnitName};
+use crate::overview::log_entry::{JournalItem, parse_line};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct LogQuery {
@@ -68,14 +70,14 @@ impl JournalResponse {
     /// Returns the next entry, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<JournalEntry>, JournalReadError> {
         while let Some(line) = self.lines.next().await.map_err(JournalReadError::Unreachable)? {
-            match entry::parse_line(&self.machine, &line) {
+            match parse_line(&self.machine, &line) {
                 None => {}
-                Some(entry::JournalItem::Entry(entry)) => {
+                Some(JournalItem::Entry(entry)) => {
                     self.cursor = Some(entry.cursor.clone());
                     return Ok(Some(entry));
                 }
-                Some(entry::JournalItem::Position(reached)) => self.cursor = reached,
-                Some(entry::JournalItem::Error(error)) => return Err(JournalReadError::Refused(error)),
+                Some(JournalItem::Position(reached)) => self.cursor = reached,
+                Some(JournalItem::Error(error)) => return Err(JournalReadError::Refused(error)),
             }
         }
         Ok(None)

@@ -18,16 +18,13 @@ use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
-use crate::model::machine::{self, MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::machine::{self, MachineInfo};
 use crate::model::resources::ResourceAmounts;
+use crate::overview::machines::{
+    claimed_amounts, machine_note, machines_with_duplicate_id, note_needs_attention,
+};
 
-use resources::{MachineUsage, claimed_amounts, fetch_usage, format_amounts};
-
-/// Text in the NOTE column of `muster machine ls` for an offline machine. [`needs_attention`] searches rows for this
-/// text.
-const ABSENT_MACHINE_NOTE: &str = "absent";
-const AGENT_STOPPED_NOTE: &str = "agent stopped";
-const DUPLICATE_ID_NOTE: &str = "has the same machine-id and was refused";
+use resources::{MachineUsage, fetch_usage, format_amounts};
 
 /// Inspect machines and control which units run on them.
 #[derive(clap::Args, Debug)]
@@ -186,11 +183,7 @@ fn render_machine_table(view: &ClusterView) -> String {
 
 /// Returns whether a row of `muster machine ls` shows an offline machine, a stopped agent or a duplicate machine ID.
 pub(super) fn needs_attention(row: &[String]) -> bool {
-    row.last().is_some_and(|note| {
-        [ABSENT_MACHINE_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_ID_NOTE]
-            .iter()
-            .any(|marker| note.contains(marker))
-    })
+    row.last().is_some_and(|note| note_needs_attention(note))
 }
 
 pub(super) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
@@ -225,24 +218,13 @@ fn absent_machine_row(
     hostname: Option<&str>,
     extended: bool,
 ) -> Vec<String> {
-    let settings = view.settings.get(id).cloned().unwrap_or_default();
-    let note = [ABSENT_MACHINE_NOTE]
-        .into_iter()
-        .chain(cordon_and_drain_labels(&settings))
-        .collect::<Vec<_>>()
-        .join(", ");
+    let note = machine_note(view, id);
     let [addresses, metadata, units, since] = Default::default();
     vec![id_cell(id, extended), hostname.unwrap_or_default().into(), addresses, metadata, units, since, note]
 }
 
 fn id_cell(id: &MachineId, extended: bool) -> String {
     if extended { id.to_string() } else { id.short().into() }
-}
-
-fn cordon_and_drain_labels(settings: &MachineSettings) -> impl Iterator<Item = &'static str> {
-    [(settings.cordon, "cordoned"), (settings.drain, "drained")]
-        .into_iter()
-        .filter_map(|(is_set, word)| is_set.then_some(word))
 }
 
 fn present_machine_row(
@@ -254,17 +236,6 @@ fn present_machine_row(
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let metadata = machine::effective_metadata(info, &settings);
     let metadata: Vec<String> = metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let mut notes: Vec<String> = cordon_and_drain_labels(&settings).map(Into::into).collect();
-    if info.leaving {
-        notes.push("leaving the cluster".into());
-    }
-    if info.agent_stopped {
-        notes.push(AGENT_STOPPED_NOTE.into());
-    }
-    if info.registering {
-        notes.push("agent starting".into());
-    }
-    notes.extend(machines_with_duplicate_id(view, id).iter().map(format_duplicate_id_note));
     let mut row = vec![
         id_cell(id, extended),
         info.hostname.clone(),
@@ -272,7 +243,7 @@ fn present_machine_row(
         metadata.join(","),
         active_unit_count(view, id).to_string(),
         info.since.clone(),
-        notes.join(", "),
+        machine_note(view, id),
     ];
     if extended {
         row.push(info.resources.cpus.to_string());
@@ -281,17 +252,6 @@ fn present_machine_row(
         row.push(info.boot_id.clone());
     }
     row
-}
-
-/// Returns the machines that could not register because their machine ID, `id`, was already in use.
-fn machines_with_duplicate_id<'a>(view: &'a ClusterView, id: &MachineId) -> &'a [RefusedMachineRecord] {
-    view.duplicate_machines.get(id).map(Vec::as_slice).unwrap_or_default()
-}
-
-fn format_duplicate_id_note(other: &RefusedMachineRecord) -> String {
-    let RefusedMachineRecord { hostname, addresses, boot_id, since } = other;
-    let location = if addresses.is_empty() { String::new() } else { format!(" at {}", addresses.join(",")) };
-    format!("{hostname}{location} (boot {boot_id}) {DUPLICATE_ID_NOTE} at {since}")
 }
 
 fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::agent::facts;
-use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
+use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Failure, cert};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, MemberInfo};
@@ -15,6 +15,7 @@ use crate::model::{
     self, ASSIGNMENTS_DIR, HEARTBEATS_DIR, MACHINES_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR, builtin_roles,
     partition,
 };
+use crate::overview::EnrolledMachines;
 use crate::reboot::cleanup;
 use crate::registry;
 use crate::schedule::budget;

@@ -12,7 +12,6 @@ use crate::client::AgentClient;
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::resources::ResourceAmounts;
-use crate::schedule::{ClusterState, MachineState, claims};
 
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 
@@ -21,23 +20,6 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// CPU and memory in use on each machine, or the reason why that is unknown.
 pub(super) type MachineUsage = BTreeMap<MachineId, Result<ResourceAmounts, String>>;
-
-/// Returns the sum of the claims on each present machine, as the scheduler counts it.
-pub(super) fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmounts> {
-    let machines = view.machines.iter().map(|(id, info)| {
-        (id.clone(), MachineState::new(info, &view.settings.get(id).cloned().unwrap_or_default()))
-    });
-    let reported_by =
-        view.states.iter().map(|(unit, states)| (unit.clone(), states.keys().cloned().collect()));
-    let claimed = claims::claimed_by_machine(&ClusterState {
-        machines: machines.collect(),
-        units: view.units.clone(),
-        placements: view.placements.clone(),
-        reported_by: reported_by.collect(),
-        ..ClusterState::default()
-    });
-    view.machines.keys().map(|id| (id.clone(), claimed.get(id).copied().unwrap_or_default())).collect()
-}
 
 /// Asks the agents of the present machines among `ids` what their machines use now. Usage is not in the store, because
 /// an idle cluster would have to write it again and again.

@@ -4,11 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::resources::{MachineUsage, claimed_amounts, fetch_usage, format_amounts};
-use super::{
-    absent_machine_json, format_duplicate_id_note, machines_with_duplicate_id, present_machine_json,
-    resolve_machines,
-};
+use super::resources::{MachineUsage, fetch_usage, format_amounts};
+use super::{absent_machine_json, present_machine_json, resolve_machines};
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::unit::{ClusterView, table, unit_rows};
 use crate::cli::{Failure, Format};
@@ -17,6 +14,7 @@ use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::machine;
 use crate::model::resources::ResourceAmounts;
+use crate::overview::machines::{claimed_amounts, format_duplicate_id_note, machines_with_duplicate_id};
 
 pub(super) async fn print_machine_status(
     client: &Client,

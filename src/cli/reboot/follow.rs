@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::forecast::RebootForecast;
 use super::live::{RebootQueueOutputFilter, RebootRecordCache, fetch_store_index};
 use super::progress::{FORECAST_INTERVAL, ProgressReporter};
 use super::retry::{RETRY_DELAY, with_retries};
@@ -19,6 +18,7 @@ use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus, is_queued};
 use crate::reboot::records::RebootRecords;
+use crate::reboot::rollout::RebootForecast;
 
 /// Exit status if a machine stays unhealthy after its reboot.
 const ROLLOUT_STOPPED_EXIT_STATUS: u8 = 2;

@@ -1,8 +1,6 @@
 //! `muster reboot`.
 
-mod blockers;
 mod follow;
-mod forecast;
 mod live;
 mod outdated;
 mod pause;
@@ -30,12 +28,12 @@ use crate::ids::MachineId;
 use crate::model::REBOOT_DIR;
 use crate::model::budget::MaxUnavailable;
 use crate::model::duplicate_id::PresenceOwner;
-use crate::model::reboot::{RebootGroup, RebootPhase, parse_group_from_key, parse_rebootd_info_key};
-use crate::reboot::health;
+use crate::model::reboot::{RebootGroup, parse_group_from_key, parse_rebootd_info_key};
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::RebootRecords;
 use crate::reboot::semaphore::{RebootSemaphore, SemaphoreChange};
+use crate::reboot::unlock;
 
 /// Request reboots, and inspect or change the reboot lock.
 #[derive(clap::Args, Debug)]
@@ -280,31 +278,14 @@ async fn release_slot(
     let (id, name) = selected.single_machine()?;
     let failed =
         |reason: &dyn Display| Failure::new(format!("cannot release the reboot lock of {name}: {reason}"));
-    let changed = lock.release(id).await.map_err(|error| failed(&error))?;
-    // Read the record after releasing the lock. A machine that begins its shutdown phase after this read will notice
-    // that it has lost the lock.
-    let record = records.read_reboot_record(id).await?;
-    // An absent machine cannot clean up its own reboot record.
     let is_absent = !selected.lookup.present_machine_ids().any(|present| present == id);
-    if changed.outcome == SemaphoreChange::Unchanged && (record.is_none() || !is_absent) {
-        return Err(failed(&"the machine does not hold the lock"));
-    }
-    let free = format_free_slots(&changed.after);
-    print_lock_result(output, &changed.after, &format!("{name} no longer holds the lock, {free}"))?;
-    let Some((record, index)) = record else { return Ok(()) };
-    if is_absent && records.remove_reboot_if_unchanged(id, index).await? {
-        records.remove_request(id, None).await?;
-        errln!("muster: {name} is absent; removed its pending reboot");
-        if record.store_member_id.is_some() {
-            errln!(
-                "muster: {name} is still a member of the store, so the quorum check may block other members' reboots; {}",
-                health::member_replacement_hint(&name)
-            );
-        }
-    } else if record.phase == RebootPhase::Leaving {
-        errln!(
-            "muster: {name} is in the leaving phase; if its shutdown has already begun, it will reboot without the lock"
-        );
+    let released =
+        unlock::release_slot(lock, records, (id, &name), is_absent).await.map_err(|error| failed(&error))?;
+    let released = released.ok_or_else(|| failed(&"the machine does not hold the lock"))?;
+    let free = format_free_slots(&released.semaphore);
+    print_lock_result(output, &released.semaphore, &format!("{name} no longer holds the lock, {free}"))?;
+    for warning in released.warnings {
+        errln!("muster: {warning}");
     }
     Ok(())
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::forecast::RebootForecast;
 use super::load_machine_lookup;
 use super::render::{self, format_local_time};
 use crate::cli::terminal::table;
@@ -14,9 +13,9 @@ use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::reboot::RebootGroup;
-use crate::reboot::forecast::PlannedReboot;
 use crate::reboot::records::RebootRecords;
-use crate::schedule::{ClusterState, PlacementAction, budget, plan};
+use crate::reboot::rollout::{RebootForecast, simulate_drain};
+use crate::schedule::budget;
 
 /// Forecast when each machine will reboot and where its units will move.
 #[derive(clap::Args, Debug)]
@@ -100,29 +99,4 @@ pub(super) async fn print_plan(
         }
     }
     Ok(())
-}
-
-/// Simulates draining a machine for its reboot. Returns the units that move, each with its new machine. Also updates
-/// `cluster`, so that the next simulated reboot starts from the new placements.
-fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec<(String, MachineId)> {
-    let Some(machine) = cluster.machines.get_mut(&reboot.id).filter(|_| reboot.downtime.is_some()) else {
-        return Vec::new();
-    };
-    machine.will_reboot = true;
-    let mut moves = Vec::new();
-    for action in plan(cluster) {
-        let PlacementAction::Place { unit, machine, .. } = action else { continue };
-        if let Some(placement) = cluster.placements.get_mut(&unit)
-            && placement.machine.as_ref() == Some(&reboot.id)
-        {
-            placement.machine = Some(machine.clone());
-            cluster.running.insert(unit.clone(), [machine.clone()].into());
-            cluster.reported_by.remove(&unit);
-            moves.push((unit.to_string(), machine));
-        }
-    }
-    if let Some(machine) = cluster.machines.get_mut(&reboot.id) {
-        machine.will_reboot = false;
-    }
-    moves
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::blockers::RebootBlockers;
-use super::forecast::RebootForecast;
 use super::render::format_local_time;
 use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, Format};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
+use crate::reboot::blockers::RebootBlockers;
+use crate::reboot::rollout::RebootForecast;
 
 /// Interval at which the reboot forecast is recomputed even if nothing changes in the store. This detects machines that
 /// take too long to return from a reboot.

@@ -13,13 +13,14 @@ use crate::client::{Client, ClientError};
 use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::model::reboot::RebootGroup;
+use crate::overview::problems::slow_link_warnings;
 use crate::reboot::RebootError;
 use crate::reboot::member_probe::probe_members;
 use crate::reboot::overview::RebootGroupStatus;
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub(super) async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
-    let cluster = async { ClusterView::load(client).await.map(MachinesAndUnits::new) };
+    let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load(client).await?)) };
     let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
     build_report(
         client,
@@ -53,12 +54,7 @@ pub(super) async fn build_report(
         // Ignore errors: the store may have no cluster CA, or the user may lack permission to read its records.
         ca_warnings: ca_warnings.unwrap_or_default(),
         // Ignore errors: the `members` part already reports an unreachable store.
-        latency_warnings: statuses
-            .ok()
-            .flatten()
-            .as_ref()
-            .map(report::slow_link_warnings)
-            .unwrap_or_default(),
+        latency_warnings: statuses.ok().flatten().as_ref().map(slow_link_warnings).unwrap_or_default(),
         is_access_denied: denied,
         members: ReportPart::from(members),
         cluster: ReportPart::from(cluster.map_err(|failure| failure.message)),

@@ -5,10 +5,10 @@ use serde::Serialize;
 
 use super::report::{MemberReport, ReportPart, StatusReport};
 use crate::cli::cluster::MACHINE_REMOVED_MESSAGE;
-use crate::cli::machine;
-
-/// Maximum number of machines, units or members named in one problem message. The rest appear as "and N more".
-const MAX_LISTED_NAMES: usize = 3;
+use crate::overview::problems::{
+    format_affected_count, stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem,
+    unknown_units_problem,
+};
 
 const NO_QUORUM_MESSAGE: &str = "the store responds but cannot serve reads: too few members are running or can reach each other; run `muster member \
  ls` for details";
@@ -58,43 +58,12 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
     let mut problems = member_problems(report, now);
     problems.extend(report.latency_warnings.iter().cloned());
     if let ReportPart::Read(cluster) = &report.cluster {
-        let rows = machine::machine_rows(&cluster.view, false);
-        let unavailable = rows
-            .iter()
-            .filter(|row| machine::needs_attention(row))
-            .map(|row| format!("{}/{}", row[1], row[0]));
-        problems.extend(format_affected_count(
-            unavailable.collect(),
-            rows.len(),
-            "machine",
-            "is unavailable or has no agent",
-            "are unavailable or have no agent",
-        ));
-        let not_running = cluster
-            .units
-            .iter()
-            .filter(|row| row.needs_attention(&cluster.view))
-            .map(|row| row.unit.to_string());
-        problems.extend(format_affected_count(
-            not_running.collect(),
-            cluster.units.len(),
-            "unit",
-            "is not running",
-            "are not running",
-        ));
-        if cluster.view.units.is_empty() && !cluster.view.states.is_empty() {
-            problems.push(format!(
-                "machines report {} units that are not in the store, possibly because an older backup was restored; \
-                 these units keep running until any unit is submitted, and then stop",
-                cluster.view.states.len()
-            ));
-        }
+        problems.extend(unavailable_machines_problem(&cluster.view));
+        problems.extend(units_not_running_problem(&cluster.view, &cluster.units));
+        problems.extend(unknown_units_problem(&cluster.view));
     }
     if let ReportPart::Read(reboot) = &report.reboot {
-        let stuck = reboot.machines.iter().filter(|line| line.stuck);
-        let stuck = stuck.map(|line| line.hostname.clone().unwrap_or_else(|| line.machine.short().into()));
-        problems
-            .extend(stuck.map(|name| format!("{name} is unhealthy after its reboot and blocks the rollout")));
+        problems.extend(stuck_reboot_problems(reboot));
     }
     let missing =
         [report.cluster.error(), report.reboot.error(), report.heartbeats.error(), report.members.error()];
@@ -121,28 +90,6 @@ fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
     let expired = members.iter().filter(|member| member.certificate_expires_at.is_some_and(is_expired));
     problems.extend(expired.map(|member| format!("the certificate of {} has expired", member.name)));
     problems
-}
-
-/// Formats a sentence such as `2 of 300 machines are unavailable: m7, m9`. Returns `None` if `affected` is empty.
-fn format_affected_count(
-    affected: Vec<String>,
-    total: usize,
-    noun: &str,
-    singular_verb: &str,
-    plural_verb: &str,
-) -> Option<String> {
-    let (count, plural) = (affected.len(), if total == 1 { "" } else { "s" });
-    if count == 0 {
-        return None;
-    }
-    let names = match count {
-        ..=MAX_LISTED_NAMES => affected.join(", "),
-        _ => format!("{} and {} more", affected[..MAX_LISTED_NAMES].join(", "), count - MAX_LISTED_NAMES),
-    };
-    Some(format!(
-        "{count} of {total} {noun}{plural} {}: {names}",
-        if count == 1 { singular_verb } else { plural_verb }
-    ))
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use tokio::time::{Instant, timeout};
 
 use super::fetch;
 use super::report::{MachinesAndUnits, StatusReport};
-use crate::cli::terminal::machines::EnrolledMachines;
 use crate::cli::unit::ClusterView;
 use crate::cli::{Failure, Format, cert};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
@@ -21,6 +20,7 @@ use crate::model::certificate::AdmissionRecord;
 use crate::model::reboot::RebootGroup;
 use crate::model::tree::DirectoryTree;
 use crate::model::{CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
+use crate::overview::EnrolledMachines;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use crate::schedule::UnitMirrors;

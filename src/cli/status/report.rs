@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::cli::machine;
 use crate::cli::unit::{self, ClusterView, UnitRow};
-use crate::client::{MemberInfo, MemberStatus, MemberStatuses};
+use crate::client::MemberInfo;
 use crate::heartbeat::list::HeartbeatStatus as Heartbeat;
 use crate::reboot::health::StoreMemberHealth;
 use crate::reboot::overview::RebootGroupStatus;
@@ -127,19 +127,6 @@ pub(super) fn member_reports(
     let mut reports: Vec<MemberReport> = members.iter().map(to_report).collect();
     reports.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     reports
-}
-
-/// Returns a warning for each member whose network round-trip time exceeds the election timeout. Each warning suggests a
-/// new timeout.
-pub(super) fn slow_link_warnings(statuses: &MemberStatuses) -> Vec<String> {
-    let describe = |status: &MemberStatus| {
-        let (round_trip, name) = (status.round_trip_ms?, &status.member.name);
-        let advised = round_trip.saturating_mul(2).div_ceil(1000).saturating_mul(1000);
-        (round_trip > statuses.election_timeout_ms?).then(|| {
-            format!("the round trip to member {name} is {round_trip} ms: set store.election_timeout = {advised} on all members")
-        })
-    };
-    statuses.members.iter().filter_map(describe).collect()
 }
 
 #[cfg(test)]

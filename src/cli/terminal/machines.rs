@@ -6,10 +6,10 @@ use super::tree::read_tree;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::MachineId;
-use crate::model::certificate::{self, ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR};
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::MachineInfo;
 use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey};
+use crate::overview::EnrolledMachines;
 
 /// Number of hexadecimal digits in a standard machine ID (machine-id(5)). Manually configured IDs may have other
 /// lengths.
@@ -34,7 +34,7 @@ impl MachineLookup {
         let (settings, machines, enrolled) = tokio::try_join!(
             read_tree(client, MACHINE_SETTINGS_DIR),
             read_tree(client, MACHINES_DIR),
-            EnrolledMachines::load(client)
+            async { Ok(EnrolledMachines::load(client).await?) }
         )?;
         for key in settings.files.keys() {
             if let Some(id) = model::parse_machine_settings_key(key) {
@@ -115,57 +115,6 @@ impl MachineLookup {
         named.fold(sentence.to_string(), |text, machine| {
             text.replace(machine.id.as_str(), &lookup::display_name(machine))
         })
-    }
-}
-
-/// Machines that have received certificates from the cluster's CA.
-#[derive(Clone, Debug, Default)]
-pub(in crate::cli) struct EnrolledMachines {
-    /// Host names of the machines that still have an unrevoked certificate.
-    pub unrevoked: BTreeMap<MachineId, String>,
-    /// Host names of the machines whose certificates are all revoked.
-    pub revoked: BTreeMap<MachineId, String>,
-}
-
-impl EnrolledMachines {
-    /// Loads the records of issued and revoked machine certificates. Returns an empty result if the client lacks
-    /// permission to read them.
-    pub async fn load(client: &Client) -> Result<Self, Failure> {
-        let read = tokio::try_join!(client.read_tree(ADMISSIONS_DIR), client.read_tree(REVOCATIONS_DIR));
-        let (admissions, revocations) = match read {
-            Ok(read) => read,
-            Err(error) if error.is_denied() => return Ok(Self::default()),
-            Err(error) => return Err(Failure::new(error)),
-        };
-        let mut enrolled = Self::default();
-        for (key, file) in admissions.files {
-            let Ok(AdmissionRecord { machine: Some(machine), hostname, .. }) =
-                serde_json::from_str(&file.value)
-            else {
-                continue;
-            };
-            let is_revoked = certificate::revocation_key_for(&key)
-                .is_some_and(|revocation_key| revocations.files.contains_key(&revocation_key));
-            let target = if is_revoked { &mut enrolled.revoked } else { &mut enrolled.unrevoked };
-            target.insert(machine, hostname);
-        }
-        // A machine that has rejoined no longer counts as revoked.
-        enrolled.revoked.retain(|id, _| !enrolled.unrevoked.contains_key(id));
-        Ok(enrolled)
-    }
-
-    /// Returns the IDs and host names of the cluster's offline machines. A machine is offline if it has an unrevoked
-    /// certificate but is not in `present`. Its host name is `None` if an online machine now has the same name.
-    pub fn absent_machines(
-        &self,
-        present: &BTreeSet<MachineId>,
-        name: impl Fn(&MachineId) -> Option<String>,
-    ) -> BTreeMap<MachineId, Option<String>> {
-        let used_names: BTreeSet<String> = present.iter().filter_map(name).collect();
-        let absent = self.unrevoked.iter().filter(|(id, _)| !present.contains(*id));
-        absent
-            .map(|(id, name)| (id.clone(), Some(name.clone()).filter(|name| !used_names.contains(name))))
-            .collect()
     }
 }
 

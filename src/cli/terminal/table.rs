@@ -1,5 +1,7 @@
 //! Formats tables and durations.
 
+pub use crate::overview::format_duration;
+
 use super::screen;
 
 /// Minimum width, in characters, to which a table column is shrunk to fit the terminal. This leaves the start and end of
@@ -106,16 +108,6 @@ pub fn wrap_text(text: &str, width: usize) -> Vec<String> {
         letters.chunks(width.max(1)).map(|part| part.iter().collect::<String>()).collect::<Vec<_>>()
     };
     lines.into_iter().flat_map(split_line).collect()
-}
-
-/// Formats a duration in its two largest units, such as `1h5m`.
-pub fn format_duration(seconds: u64) -> String {
-    let parts =
-        [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
-    let first = parts.iter().position(|(count, _)| *count > 0).unwrap_or(3);
-    let largest = parts[first..].iter().take(2);
-    let nonzero = largest.filter(|(count, _)| *count > 0 || seconds == 0);
-    nonzero.map(|(count, unit)| format!("{count}{unit}")).collect()
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::view::ClusterView;
 use super::{combine_failures, names, unit_name, unit_names};
 use crate::cli::braces::expand_all_braces;
 use crate::cli::terminal::machines::MachineLookup;
@@ -22,6 +21,7 @@ use crate::model::adoption::{
 use crate::model::budget::{self, BUDGETS_DIR};
 use crate::model::tree::VersionedValue;
 use crate::model::{self, RecordTime};
+use crate::overview::ClusterView;
 use crate::registry;
 
 /// Time that an agent has to report on a new adoption record.
@@ -287,16 +287,6 @@ pub(super) async fn refuse_adopted_units(client: &Client, arguments: &[String]) 
         return Ok(());
     }
     Ok(registry::require_not_adopted(client, &units).await?)
-}
-
-/// Returns the NOTE cell of `muster unit ls`.
-pub(super) fn note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
-    match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
-        (_, None) => "adopted".into(),
-        (None, _) => "adopted; its machine is absent".into(),
-        (Some(info), _) if !info.can_adopt => "adopted; the agent is from a release without adoption".into(),
-        (_, Some(problem)) => format!("adopted; {problem}"),
-    }
 }
 
 /// Returns the options of an adoption as they are given to `muster unit adopt`.

@@ -10,7 +10,6 @@ use super::source;
 use super::timer_service::find_missing_service;
 use super::update_watch::wait_for_states_and_updates;
 use super::verify::{verify_new_files, verify_unit_texts};
-use super::view::ClusterView;
 use super::{WaitArgs, combine_failures, names, unit_name, unit_names};
 use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, budget};
@@ -20,6 +19,7 @@ use crate::model::options::UnitOptions;
 use crate::model::reserved_units::reserved_name_reason;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::unitfile;
+use crate::overview::ClusterView;
 use crate::registry::{
     self, ParsedUnit, RegistryError, StoredUnit, create_unit, delete_unit_records, delete_unused_unit_files,
     update_cached_record, update_unit_record, update_unit_records,

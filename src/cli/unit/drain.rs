@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::job_status::job_state;
 use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
-use super::view::{ClusterView, LiveClusterView};
 use crate::cli::Failure;
 use crate::client::{Client, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::machine::MachineInfo;
 use crate::model::unit::{DesiredUnitState, PlacementRecord};
+use crate::overview::job_status::job_state;
+use crate::overview::{ClusterView, LiveClusterView};
 
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);

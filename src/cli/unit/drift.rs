@@ -1,10 +1,11 @@
 //! `muster unit drift`.
 
-use super::list::{self, UnitFilter, UnitRow};
-use super::view::ClusterView;
+use super::list::{self, UnitFilter};
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
+use crate::overview::ClusterView;
+use crate::overview::UnitRow;
 
 /// Exit status of `muster unit drift` if a unit was modified locally on a machine.
 const DRIFT_FOUND_EXIT_STATUS: u8 = 2;

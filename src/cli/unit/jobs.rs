@@ -5,8 +5,6 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use super::job_status::{cause_text, job_state, machine_name, next_run_text, result_text};
-use super::view::{ClusterView, LiveClusterView};
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};
 use super::{source, unit_name};
 use crate::cli::terminal::status_lines::StatusLines;
@@ -18,6 +16,8 @@ use crate::ids::UnitName;
 use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
 use crate::model::timer_services::timer_of;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
+use crate::overview::job_status::{cause_text, job_state, machine_name, next_run_text, result_text};
+use crate::overview::{ClusterView, LiveClusterView};
 use crate::registry::update_cached_record;
 
 /// Time for which `run-now` waits for the result once the run has started.

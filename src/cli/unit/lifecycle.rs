@@ -6,12 +6,12 @@ use super::change::{
 use super::failures::unprocessed_units_error_mapper;
 use super::progress::AwaitedUnitState;
 use super::verify::verify_new_files;
-use super::view::ClusterView;
 use super::{WaitArgs, names, source};
 use crate::cli::{Failure, budget};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
+use crate::overview::ClusterView;
 use crate::registry::{self, update_unit_record, update_unit_records};
 
 /// Restarts units, or starts them if they do not run.
@@ -22,7 +22,7 @@ pub(super) async fn restart_units(
 ) -> Result<(), Failure> {
     let abort = unprocessed_units_error_mapper("restarted", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
-    let view = ClusterView::load_units(client).await.map_err(abort)?;
+    let view = ClusterView::load_units(client).await.map_err(|error| abort(error.into()))?;
     for unit in &units {
         source::parse_startable_unit(unit.as_str(), &view)?;
     }
@@ -71,7 +71,7 @@ pub(super) async fn load_units(
 ) -> Result<(), Failure> {
     let abort = unprocessed_units_error_mapper("loaded", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
-    let view = ClusterView::load_units(client).await.map_err(abort)?;
+    let view = ClusterView::load_units(client).await.map_err(|error| abort(error.into()))?;
     for argument in arguments {
         source::parse_startable_unit(argument, &view)?;
     }

@@ -6,8 +6,8 @@ use jiff::tz::TimeZone;
 
 use super::names;
 use super::source;
-use super::view::{ClusterView, LiveClusterView};
 use crate::cli::braces::expand_all_braces;
+use crate::cli::journal::format_entry;
 use crate::cli::journal::{
     FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, parse_time, read_history,
 };
@@ -17,6 +17,7 @@ use crate::client::{AgentClient, Client};
 use crate::clock::wall_time;
 use crate::config::ClientSettings;
 use crate::ids::{MachineId, UnitName};
+use crate::overview::{ClusterView, LiveClusterView};
 
 const DEFAULT_LINES: u32 = 10;
 
@@ -237,7 +238,7 @@ fn select_machines(view: &ClusterView, named: &[String]) -> Result<BTreeSet<Mach
     if named.is_empty() {
         return Ok(view.machines.keys().cloned().collect());
     }
-    named.iter().map(|name| view.find_machine(name)).collect()
+    named.iter().map(|name| Ok(view.find_machine(name)?)).collect()
 }
 
 /// Returns the online machines that host any of `units`, according to either the scheduler or the machine's own report.
@@ -312,8 +313,8 @@ impl EntryPrinter {
         let name = self.machine_names.get(&entry.machine).map_or(entry.machine.short(), String::as_str);
         match self.format {
             Format::Json => jsonln!(serde_json::to_string(entry)?),
-            Format::Simple => out!("{}", entry.format(name, TimestampStyle::Short)),
-            Format::Extended => out!("{}", entry.format(name, TimestampStyle::Long)),
+            Format::Simple => out!("{}", format_entry(entry, name, TimestampStyle::Short)),
+            Format::Extended => out!("{}", format_entry(entry, name, TimestampStyle::Long)),
         }
         Ok(())
     }

@@ -7,7 +7,6 @@ mod drain;
 mod drift;
 mod edit;
 mod failures;
-mod job_status;
 mod jobs;
 mod lifecycle;
 mod list;
@@ -22,18 +21,17 @@ mod source;
 mod temp_dir;
 mod timer_service;
 mod update;
-mod update_status;
 mod update_watch;
 mod verify;
-mod view;
 mod wait;
 
 pub(in crate::cli) use drain::{drain, set_machine_leaving};
-pub(in crate::cli) use list::{COLUMNS, UnitRow, row_cells, simple_table as table, unit_rows};
+pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
 pub(in crate::cli) use preview::DryRunArgs;
 pub(in crate::cli) use temp_dir::PrivateTempDir;
 pub(in crate::cli) use verify::verify_unit_texts;
-pub(in crate::cli) use view::ClusterView;
+
+pub(in crate::cli) use crate::overview::{ClusterView, UnitRow, unit_rows};
 
 use std::time::Duration;
 

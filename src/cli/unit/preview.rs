@@ -2,23 +2,20 @@
 //! scheduler's planner on that copy.
 
 use super::change::changed_unit_file;
-use super::job_status::job_state;
 use super::timer_service::find_missing_service;
-use super::view::ClusterView;
 use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
 use crate::model::unit::{DesiredUnitState, UnitRecord};
-use crate::model::{replicas, timer_services, unitfile};
+use crate::overview::ClusterView;
+use crate::overview::job_status::job_state;
+use crate::overview::preview::{PlanPreview, actions_caused_by_change, apply_records, load_cluster};
 use crate::registry;
-use crate::schedule::budget;
-use crate::schedule::{ClusterState, PlacementAction, forecast};
+use crate::schedule::{ClusterState, PlacementAction};
 
 /// Exit status of a dry run that finds changes.
 const CHANGES_FOUND_EXIT_STATUS: u8 = 2;
-
-const PLAN_ID_DIGITS: usize = 8;
 
 /// Options to preview a change, or to apply it only if it matches a preview.
 #[derive(clap::Args, Clone, Debug, Default, PartialEq, Eq)]
@@ -30,52 +27,6 @@ pub(in crate::cli) struct DryRunArgs {
     /// Proceed only if the plan still has this number, as printed by --dry-run
     #[arg(long, value_name = "NUMBER")]
     pub if_plan: Option<String>,
-}
-
-/// The changes that a command would make, as lines of text for `--dry-run`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct PlanPreview {
-    lines: Vec<String>,
-    /// At least one unit cannot be placed.
-    has_unplaceable_unit: bool,
-}
-
-impl PlanPreview {
-    fn new(cluster: &ClusterState, actions: &[PlacementAction]) -> Self {
-        let name = |id: &MachineId| match cluster.machines.get(id) {
-            Some(machine) => format!("{}/{}", machine.hostname, id.short()),
-            None => id.short().into(),
-        };
-        let line = |action: &PlacementAction| match action {
-            PlacementAction::Place { unit, machine, reason }
-            | PlacementAction::Retry { unit, machine, reason, .. } => {
-                format!("{unit}: to {} ({reason})", name(machine))
-            }
-            PlacementAction::Wait { unit, reason } => format!("{unit}: pending ({reason})"),
-            PlacementAction::Preempt { unit, reason, .. } => format!("{unit}: stopped ({reason})"),
-            PlacementAction::Resize { unit, claim } => format!("{unit}: now claims {claim}"),
-            PlacementAction::Forget { unit } => format!("{unit}: placement removed"),
-            PlacementAction::Finish { unit } => format!("{unit}: finished"),
-            PlacementAction::Update { unit, step } => format!("{unit}: {step}"),
-            PlacementAction::Job { unit, step } => format!("{unit}: {step}"),
-        };
-        // A preempted unit that has to wait is an intended result.
-        let is_preempted = |unit: &UnitName| {
-            actions
-                .iter()
-                .any(|action| matches!(action, PlacementAction::Preempt { unit: other, .. } if other == unit))
-        };
-        let is_unplaceable = |action: &PlacementAction| matches!(action, PlacementAction::Wait { unit, .. } if !is_preempted(unit));
-        Self {
-            lines: actions.iter().map(line).collect(),
-            has_unplaceable_unit: actions.iter().any(is_unplaceable),
-        }
-    }
-
-    /// Returns a short hash that identifies this plan. `--dry-run` prints it, and the user can pass it to `--if-plan`.
-    fn id(&self) -> String {
-        unitfile::hash(&self.lines.join("\n")).chars().take(PLAN_ID_DIGITS).collect()
-    }
 }
 
 pub(super) struct PlannedStart {
@@ -155,11 +106,7 @@ impl DryRunArgs {
     ) -> Result<bool, Failure> {
         self.print_or_verify_plan(client, |cluster| {
             let records = starts.iter().map(|start| (start.unit.clone(), start.record.clone()));
-            let actions = actions_caused_by_change(cluster, |cluster| {
-                cluster.units.extend(records);
-                replicas::expand_templates(&mut cluster.units);
-                timer_services::link_to_timers(&mut cluster.units);
-            });
+            let actions = actions_caused_by_change(cluster, |cluster| apply_records(cluster, records));
             let mut preview = PlanPreview::new(cluster, &actions);
             preview.lines.splice(0..0, starts.iter().filter_map(|start| start.describe(&actions)));
             preview
@@ -206,24 +153,6 @@ impl DryRunArgs {
         outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
         Err(Failure::with_code(if preview.has_unplaceable_unit { 1 } else { CHANGES_FOUND_EXIT_STATUS }, ""))
     }
-}
-
-/// Loads the cluster state that the scheduler plans with.
-pub(super) async fn load_cluster(client: &Client) -> Result<ClusterState, Failure> {
-    let cluster = budget::read_cluster_for_forecast(client).await?;
-    Ok(ClusterState { may_declare_dead: true, ..cluster })
-}
-
-/// Returns the scheduler actions that would result from applying `change` to the cluster state. Omits actions that the
-/// scheduler would take without the change.
-fn actions_caused_by_change(
-    cluster: &ClusterState,
-    change: impl FnOnce(&mut ClusterState),
-) -> Vec<PlacementAction> {
-    let baseline = forecast(cluster);
-    let mut cluster = cluster.clone();
-    change(&mut cluster);
-    forecast(&cluster).into_iter().filter(|action| !baseline.contains(action)).collect()
 }
 
 /// Describes what `muster unit start` would do to each unit in `arguments`, without changing anything.
@@ -291,7 +220,7 @@ mod tests {
         assert_eq!(effects.lines, ["web.service: to m2/m2 (least loaded (0))"]);
         assert!(!effects.has_unplaceable_unit);
         let other = compare(&before, |cluster| add(cluster, "db.service", UnitOptions::default()));
-        assert!(effects.id().len() == PLAN_ID_DIGITS && effects.id() != other.id());
+        assert!(effects.id().len() == 8 && effects.id() != other.id());
         assert_eq!(compare(&before, |_| {}).lines, Vec::<String>::new());
     }
 

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::job_status::{is_job, job_start_text, job_state};
-use super::view::ClusterView;
 use crate::ids::{MachineId, UnitName};
 use crate::model::timer_services::timer_of;
 use crate::model::trigger::parse_missing_target;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
+use crate::overview::ClusterView;
+use crate::overview::job_status::{is_job, job_start_text, job_state};
 
 /// The unit state that a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::preview::load_cluster;
-use super::view::{ClusterView, LiveClusterView};
 use super::wait::DEFAULT_TIMEOUT;
 use super::{DryRunArgs, WaitArgs};
 use crate::cli::Failure;
@@ -13,6 +11,8 @@ use crate::client::{Client, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime};
+use crate::overview::preview::load_cluster;
+use crate::overview::{ClusterView, LiveClusterView};
 use crate::schedule::balance::{plan_all_moves, units_in_transition};
 
 /// Requests a rebalance and prints each move.

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use super::preview::DryRunArgs;
 use super::progress::AwaitedUnitState;
-use super::view::ClusterView;
 use super::{WaitArgs, source, unit_name, wait};
 use crate::cli::{Failure, budget};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::replicas;
 use crate::model::unit::DesiredUnitState;
+use crate::overview::ClusterView;
+use crate::overview::preview::{apply_scale, surplus_replicas};
 use crate::registry;
-use crate::schedule::ClusterState;
 
 /// Sets a template's replica count. Adds or removes the highest-numbered replicas.
 pub(super) async fn scale(
@@ -34,22 +34,11 @@ pub(super) async fn scale(
         let reason = "the unit file has no Replicas= in [X-Muster]; run `muster unit edit` to add it";
         return Err(Failure::new(format!("{template}: {reason}")));
     };
-    // Scaling down keeps instances that were started explicitly, because they have their own records.
-    let stored_units = ClusterView::load_units(client).await?.unit_modified_indexes;
-    let surplus = replicas::instance_names(&template, before)
-        .skip(count as usize)
-        .filter(|unit| !stored_units.contains_key(unit));
-    let surplus: Vec<UnitName> = surplus.collect();
-    let apply_scale = |cluster: &mut ClusterState| {
-        for unit in &surplus {
-            cluster.units.remove(unit);
-        }
-        if let Some(record) = cluster.units.get_mut(&template) {
-            record.replicas_override = Some(count);
-        }
-        replicas::expand_templates(&mut cluster.units);
-    };
-    if !dry_run.should_apply_change(client, apply_scale).await? {
+    let surplus = surplus_replicas(&ClusterView::load_units(client).await?, &template, before, count);
+    if !dry_run
+        .should_apply_change(client, |cluster| apply_scale(cluster, &template, count, &surplus))
+        .await?
+    {
         return Ok(());
     }
     let is_started = stored.record.desired == DesiredUnitState::Launched;

@@ -6,9 +6,7 @@ use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::update_status::UpdateStatus;
-use super::view::ClusterView;
-use super::{adopt, combine_failures, job_status, names, source};
+use super::{adopt, combine_failures, names, source};
 use crate::cli::terminal::say::{self, strip_controls};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
@@ -18,6 +16,9 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::failure::FailureHistory;
 use crate::model::replicas;
 use crate::model::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
+use crate::overview::ClusterView;
+use crate::overview::update_status::UpdateStatus;
+use crate::overview::{adoption_note, job_status};
 use crate::registry;
 
 pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
@@ -164,7 +165,7 @@ fn format_adopted_status(view: &ClusterView, unit: &UnitName, systemd_texts: &Sy
             add_line("Options:", &options);
         }
         if !adopted.is_healthy() {
-            add_line("Problem:", adopt::note(view, adopted).trim_start_matches("adopted; "));
+            add_line("Problem:", adoption_note(view, adopted).trim_start_matches("adopted; "));
         }
         if let Some(status) = systemd_texts.get(&(unit.clone(), adopted.machine.clone())) {
             details += &format!("\nOn {}:\n{}\n", view.machine_name(&adopted.machine), status.trim_end());

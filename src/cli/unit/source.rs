@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use super::unit_name;
-use super::view::ClusterView;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::UnitName;
@@ -11,6 +10,7 @@ use crate::model::quadlet::{self, CONTAINER_SUFFIX, QuadletFiles};
 use crate::model::replicas;
 use crate::model::unit::UnitRecord;
 use crate::model::unitfile;
+use crate::overview::ClusterView;
 use crate::registry::{ParsedUnit, RegistryError, parse_unit, read_record, read_stored_unit_file};
 
 /// Reads and validates the file that `argument` names, if it exists.

@@ -7,13 +7,13 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
 use super::progress::AwaitedUnitState;
-use super::update_status::UpdateStatus;
-use super::view::{ClusterView, LiveClusterView};
 use super::wait::{self, DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS};
 use super::{WaitArgs, combine_failures};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
+use crate::overview::update_status::{UpdateState, UpdateStatus};
+use crate::overview::{ClusterView, LiveClusterView};
 
 /// Like [`wait::wait_for_unit_states`], but follows the update of each template for which the command has requested one.
 pub(super) async fn wait_for_states_and_updates(
@@ -90,11 +90,31 @@ pub(super) async fn watch_update(
         };
         has_begun = view.updates.get(template).is_some_and(|progress| progress.target == id);
         if shown.as_ref() != Some(&status) && (has_begun || status.is_finished_or_awaits_user()) {
-            status.print(format)?;
+            print_update_status(&status, format)?;
         }
         if status.is_finished_or_awaits_user() {
-            return status.to_result();
+            return update_result(&status);
         }
         shown = Some(status);
+    }
+}
+
+/// Prints one line. The text of a failed update is left to [`update_result`].
+pub(super) fn print_update_status(status: &UpdateStatus, format: Format) -> Result<(), Failure> {
+    if format == Format::Json {
+        jsonln!(serde_json::to_string(status)?);
+    } else if update_result(status).is_ok() {
+        outln!("{}: {}", status.unit, status.summary());
+    }
+    Ok(())
+}
+
+/// Returns an error if the update has ended in a failure.
+pub(super) fn update_result(status: &UpdateStatus) -> Result<(), Failure> {
+    match status.state {
+        UpdateState::Reverted | UpdateState::Failed => {
+            Err(Failure::new(format!("{}: {}", status.unit, status.summary())))
+        }
+        _ => Ok(()),
     }
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use super::temp_dir::PrivateTempDir;
-use super::view::ClusterView;
 use super::{source, unit_name};
 use crate::agent::facts;
 use crate::cli::Failure;
 use crate::ids::UnitName;
 use crate::model::lint;
 use crate::model::quadlet::{self, QuadletFiles};
+use crate::overview::ClusterView;
 use crate::systemd::quadlet_generator::{self, GeneratorError};
 
 /// Timeout for systemd-analyze. If it expires, the unit files are stored unverified, and any errors appear later on the

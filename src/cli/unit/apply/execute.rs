@@ -7,7 +7,6 @@ use tokio::time::Instant;
 
 use super::plan::{ApplyAction, ApplyPlan, ApplyStep, running_units_of_record, units_of_record};
 use crate::cli::terminal::tree::read_tree;
-use crate::cli::unit::view::ClusterView;
 use crate::cli::unit::wait::DEFAULT_TIMEOUT;
 use crate::cli::unit::{DryRunArgs, WaitArgs, change, combine_failures, lifecycle, scale};
 use crate::cli::{Failure, budget};
@@ -17,6 +16,7 @@ use crate::ids::UnitName;
 use crate::model::RecordTime;
 use crate::model::budget::{BUDGETS_DIR, Budget, BudgetSlot, DisruptionCause, parse_budget_key};
 use crate::model::unit::DesiredUnitState;
+use crate::overview::ClusterView;
 use crate::registry::{self, RegistryError};
 use crate::schedule::ClusterState;
 use crate::schedule::budget::{BudgetError, budget_members};

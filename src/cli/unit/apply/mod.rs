@@ -12,15 +12,16 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::view::ClusterView;
-use super::{DryRunArgs, WaitArgs, change, preview, verify};
+use super::{DryRunArgs, WaitArgs, change, verify};
 use crate::cli::terminal::{say, table};
-use crate::cli::unit::update_status::UpdateStatus;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::unit::UnitRecord;
 use crate::model::{replicas, timer_services};
+use crate::overview::ClusterView;
+use crate::overview::preview::load_cluster;
+use crate::overview::update_status::UpdateStatus;
 use crate::registry;
 use crate::schedule::{self, ClusterState, PlacementAction};
 use folder::UnitFolder;
@@ -136,7 +137,7 @@ async fn prepare(
     for (unit, file) in plan.changes().filter_map(|step| folder.files.get_key_value(&step.unit)) {
         change::require_known_machine(client, unit, &file.parsed.record.options).await?;
     }
-    let cluster = preview::load_cluster(client).await?;
+    let cluster = load_cluster(client).await?;
     if !args.how.force {
         execute::check_budgets(client, &plan, &view, &cluster).await?;
     }

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::folder::{FolderFile, UnitFolder};
-use crate::cli::unit::update_status::{UpdateState, UpdateStatus};
-use crate::cli::unit::view::ClusterView;
 use crate::ids::UnitName;
 use crate::model::specifiers::HostSpecifiers;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::{replicas, trigger, unitfile};
+use crate::overview::ClusterView;
+use crate::overview::update_status::{UpdateState, UpdateStatus};
 
 const PLAN_ID_DIGITS: usize = 8;
 

@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use crate::cli::unit::change::replace_unit_file;
-use crate::cli::unit::update_status::{UpdateState, UpdateStatus};
-use crate::cli::unit::update_watch::watch_update;
+use crate::cli::unit::update_watch::{print_update_status, update_result, watch_update};
 use crate::cli::unit::verify::verify_unit_texts;
-use crate::cli::unit::view::ClusterView;
 use crate::cli::unit::{source, unit_name};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
+use crate::overview::ClusterView;
+use crate::overview::update_status::{UpdateState, UpdateStatus};
 use crate::registry::{self, ParsedUnit};
 
 /// Submits the local file of a template if it has changed, and shows the template's latest update.
@@ -126,7 +126,7 @@ async fn read_status(client: &Client, template: &UnitName) -> Result<Option<Upda
 async fn show(client: &Client, template: &UnitName, watch: bool, format: Format) -> Result<(), Failure> {
     match read_status(client, template).await? {
         Some(status) if watch => watch_update(client, template, status.id, None, format).await,
-        Some(status) => status.print(format).and_then(|()| status.to_result()),
+        Some(status) => print_update_status(&status, format).and_then(|()| update_result(&status)),
         None if format == Format::Json => {
             jsonln!(serde_json::json!({"unit": template, "state": "none"}).to_string());
             Ok(())

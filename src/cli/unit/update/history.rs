@@ -5,13 +5,13 @@ use serde::Serialize;
 use crate::cli::terminal::{say, table};
 use crate::cli::unit::change::{replace_unit_file, wait_and_combine_failures};
 use crate::cli::unit::progress::AwaitedUnitState;
-use crate::cli::unit::update_status::{UpdateState, UpdateStatus};
-use crate::cli::unit::view::ClusterView;
 use crate::cli::unit::{WaitArgs, unit_name};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::unit::{DesiredUnitState, UnitRecord, UnitRevision};
+use crate::overview::ClusterView;
+use crate::overview::update_status::{UpdateState, UpdateStatus, rollback_revision};
 use crate::registry;
 
 /// A unit that has a record of its own, with its revisions.
@@ -119,19 +119,12 @@ pub(super) async fn roll_back(
 ) -> Result<(), Failure> {
     let history = UnitHistory::load(client, argument).await?;
     let UnitHistory { unit, record, .. } = &history;
-    let status = UpdateStatus::of(&ClusterView::load(client).await?, unit);
-    let last_healthy =
-        status.filter(|status| status.state != UpdateState::Done).and_then(|it| it.stable_revision);
-    let number = to.or(last_healthy).unwrap_or(history.current() - 1);
-    let mut text = registry::parse_unit(unit, history.read_text(client, number).await?)?;
+    let view = ClusterView::load(client).await?;
+    let number = to.unwrap_or_else(|| rollback_revision(&view, unit, history.current()));
+    let text = registry::parse_rollback(unit, record, history.read_text(client, number).await?)?;
     if text.record.hash == record.hash {
         outln!("{unit}: the current unit file is already that of revision {number}");
         return Ok(());
-    }
-    // The return to a file from before `Update=` was added also happens in steps.
-    let options = &mut text.record.options;
-    if options.update.is_none() && options.replicas.is_some() && record.options.update.is_some() {
-        options.update.clone_from(&record.options.update);
     }
     let generation = replace_unit_file(client, unit, &text, |_| {}).await?;
     outln!("{unit}: submitted the unit file of revision {number}");

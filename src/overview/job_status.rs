@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 
+use super::duration::format_duration;
 use super::view::ClusterView;
-use crate::cli::terminal::table::format_duration;
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::RecordTime;
@@ -13,34 +13,34 @@ use crate::model::unit::DesiredUnitState;
 /// Delay after its due time from which a run is described as late.
 const LATE_AFTER_SECONDS: u64 = 10;
 
-pub(super) fn is_job(view: &ClusterView, unit: &UnitName) -> bool {
+pub fn is_job(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled()) && !unit.is_template()
 }
 
 /// Returns the state of a scheduled job that the scheduler has seen, and `None` for any other unit.
-pub(super) fn job_state<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a JobState> {
+pub fn job_state<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a JobState> {
     view.placements.get(unit).and_then(|placement| placement.job.as_ref()).filter(|_| is_job(view, unit))
 }
 
 /// Returns whether the job's last run has failed, or the scheduler cannot read its schedule.
-pub(super) fn has_job_failed(job: &JobState) -> bool {
+pub fn has_job_failed(job: &JobState) -> bool {
     job.history.last().is_some_and(|run| run.outcome == RunOutcome::Failed)
         || job.schedule.as_ref().is_some_and(|armed| !armed.problem.is_empty())
 }
 
 /// Returns whether `unit` is a job that is running, or waits on a present machine for its next run and has not failed.
-pub(super) fn is_healthy_job(view: &ClusterView, unit: &UnitName) -> bool {
+pub fn is_healthy_job(view: &ClusterView, unit: &UnitName) -> bool {
     let state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     state.is_some_and(|state| state.error.is_empty())
         && job_state(view, unit)
             .is_some_and(|job| job.current.is_some() || job.schedule.is_some() && !has_job_failed(job))
 }
 
-pub(super) fn machine_name(start: &RunStart) -> String {
+pub fn machine_name(start: &RunStart) -> String {
     format!("{}/{}", start.hostname, start.machine.short())
 }
 
-pub(super) fn cause_text(start: &RunStart) -> String {
+pub fn cause_text(start: &RunStart) -> String {
     match (start.cause.retry, start.cause.due.map(|due| due.seconds_until(start.started.into()))) {
         (Some(retry), _) => format!("retry {retry}"),
         (_, Some(delay)) if delay >= LATE_AFTER_SECONDS => {
@@ -51,7 +51,7 @@ pub(super) fn cause_text(start: &RunStart) -> String {
     }
 }
 
-pub(super) fn result_text(run: &FinishedRun) -> String {
+pub fn result_text(run: &FinishedRun) -> String {
     match (run.outcome, run.exit, run.signal) {
         (RunOutcome::Succeeded, ..) => "succeeded".into(),
         (RunOutcome::Stopped, ..) => "stopped".into(),
@@ -63,7 +63,7 @@ pub(super) fn result_text(run: &FinishedRun) -> String {
 }
 
 /// Says when the job runs next, or why it does not.
-pub(super) fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp) -> String {
+pub fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp) -> String {
     let job = job_state(view, unit);
     let repeat = job.and_then(|job| job.repeat.as_ref()).map(|repeat| repeat.not_before);
     let next = job.and_then(JobState::next_due).into_iter().chain(repeat).min();
@@ -86,7 +86,7 @@ pub(super) fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp)
 
 /// Returns what `muster unit start` reports for a job, or why its schedule does not work. Returns `None` until the
 /// scheduler has armed the current schedule.
-pub(super) fn job_start_text(view: &ClusterView, unit: &UnitName) -> Option<Result<String, String>> {
+pub fn job_start_text(view: &ClusterView, unit: &UnitName) -> Option<Result<String, String>> {
     let (job, record) = (job_state(view, unit)?, view.units.get(unit)?);
     let armed = job.schedule.as_ref().filter(|armed| armed.calendars == record.options.job.schedule)?;
     let state = if job.current.is_some() { "running" } else { "scheduled" };
@@ -96,7 +96,7 @@ pub(super) fn job_start_text(view: &ClusterView, unit: &UnitName) -> Option<Resu
 }
 
 /// Returns the note of `muster unit ls` for a scheduled job, and `None` for any other unit.
-pub(super) fn job_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+pub fn job_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     let (job, now) = (job_state(view, unit)?, wall_time());
     let last = job.history.last().filter(|run| run.outcome != RunOutcome::Succeeded);
     let run = match (&job.current, last) {
@@ -108,7 +108,7 @@ pub(super) fn job_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
 }
 
 /// Returns the labelled lines that `muster unit status` adds for a scheduled job.
-pub(super) fn status_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
+pub fn status_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
     let job = job_state(view, unit);
     let place =
         |start: &RunStart| format!("run {} on {} at {}", start.number, machine_name(start), start.started);

@@ -16,10 +16,10 @@ use crate::reboot::records::Indexed;
 const REBOOT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Maps each machine whose reboot is blocked to the reason.
-pub(super) type RebootBlockers = BTreeMap<MachineId, String>;
+pub type RebootBlockers = BTreeMap<MachineId, String>;
 
 /// The state of a group of machines that share a reboot lock, at one point in time.
-pub(super) struct RebootGroupSnapshot<'a> {
+pub struct RebootGroupSnapshot<'a> {
     pub group_status: &'a RebootGroupStatus,
     pub records: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
     /// Machines in the reboot forecast that are known to be down.
@@ -30,7 +30,7 @@ pub(super) struct RebootGroupSnapshot<'a> {
 impl RebootGroupSnapshot<'_> {
     /// Returns the machines whose reboots are blocked. Also returns how many slots of the reboot lock the other machines
     /// can use.
-    pub(super) fn find_blocked_reboots(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
+    pub fn find_blocked_reboots(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
         let pending = self.group_status.machines.iter().filter(|status| status.is_pending());
         let pending: BTreeMap<_, _> = pending.map(|status| (&status.machine, status)).collect();
         let machine_blockers = candidates.iter().filter_map(|it| {

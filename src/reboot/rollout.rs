@@ -18,24 +18,25 @@ use crate::reboot::health;
 use crate::reboot::member_probe::{member_ids_at_addresses, probe_members};
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{Indexed, RebootRecords, raw_machine_infos};
+use crate::schedule::{ClusterState, PlacementAction, plan};
 
 /// Reboot duration that the forecast assumes for a machine with no earlier reboot on record.
 const DEFAULT_REBOOT_DURATION: Duration = Duration::from_secs(120);
 
-pub(super) struct RebootForecast {
-    pub(super) group_status: RebootGroupStatus,
+pub struct RebootForecast {
+    pub group_status: RebootGroupStatus,
     /// Settings published by each machine's rebootd.
-    pub(super) rebootd_infos: BTreeMap<MachineId, Indexed<RebootdInfo>>,
-    pub(super) reboots: Vec<PlannedReboot>,
+    pub rebootd_infos: BTreeMap<MachineId, Indexed<RebootdInfo>>,
+    pub reboots: Vec<PlannedReboot>,
     /// Machines whose reboot has no forecast time because it is blocked, with the reason.
-    pub(super) blocked: RebootBlockers,
+    pub blocked: RebootBlockers,
     /// Machines in the forecast that have no agent registered in the store.
-    pub(super) absent_machines: BTreeSet<MachineId>,
+    pub absent_machines: BTreeSet<MachineId>,
 }
 
 impl RebootForecast {
     /// Forecasts reboots up to `until`. With `all`, assumes that every machine is requested to reboot now.
-    pub(super) async fn read(
+    pub async fn read(
         client: &Client,
         records: &RebootRecords,
         all: bool,
@@ -197,4 +198,29 @@ async fn read_topology(
         store_members,
         absent_machines: absent,
     })
+}
+
+/// Simulates draining a machine for its reboot. Returns the units that move, each with its new machine. Also updates
+/// `cluster`, so that the next simulated reboot starts from the new placements.
+pub fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec<(String, MachineId)> {
+    let Some(machine) = cluster.machines.get_mut(&reboot.id).filter(|_| reboot.downtime.is_some()) else {
+        return Vec::new();
+    };
+    machine.will_reboot = true;
+    let mut moves = Vec::new();
+    for action in plan(cluster) {
+        let PlacementAction::Place { unit, machine, .. } = action else { continue };
+        if let Some(placement) = cluster.placements.get_mut(&unit)
+            && placement.machine.as_ref() == Some(&reboot.id)
+        {
+            placement.machine = Some(machine.clone());
+            cluster.running.insert(unit.clone(), [machine.clone()].into());
+            cluster.reported_by.remove(&unit);
+            moves.push((unit.to_string(), machine));
+        }
+    }
+    if let Some(machine) = cluster.machines.get_mut(&reboot.id) {
+        machine.will_reboot = false;
+    }
+    moves
 }

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cli::Failure;
-use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
-use crate::cli::terminal::tree::read_tree;
-use crate::client::{Client, Mirror};
+use super::enrolled::EnrolledMachines;
+use crate::client::{Client, ClientError, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::{self, ADOPTIONS_DIR, AdoptedUnit};
 use crate::model::lookup::{self, KnownMachine};
@@ -23,7 +21,7 @@ use crate::schedule::cluster::parse_records;
 
 /// Snapshot of the cluster's units and machines.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct ClusterView {
+pub struct ClusterView {
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// Store index at which each unit's record was last modified, used for compare-and-swap. Replicas of a template are
     /// not listed, because they have no records of their own.
@@ -57,21 +55,21 @@ pub(in crate::cli) struct ClusterView {
 
 impl ClusterView {
     /// Loads a partial view: only unit records, online machines and unit states.
-    pub async fn load_units(client: &Client) -> Result<Self, Failure> {
+    pub async fn load_units(client: &Client) -> Result<Self, ClientError> {
         let (units, machines) =
-            tokio::try_join!(read_tree(client, UNITS_DIR), read_tree(client, MACHINES_DIR))?;
+            tokio::try_join!(client.read_tree(UNITS_DIR), client.read_tree(MACHINES_DIR))?;
         let none = DirectoryTree::default();
         Ok(Self::from_trees(&units, &none, &machines, &none, &none))
     }
 
-    pub async fn load(client: &Client) -> Result<Self, Failure> {
+    pub async fn load(client: &Client) -> Result<Self, ClientError> {
         let (units, schedule, machines, settings, assignments, duplicates, enrolled) = tokio::try_join!(
-            read_tree(client, UNITS_DIR),
-            read_tree(client, PLACEMENTS_DIR),
-            read_tree(client, MACHINES_DIR),
-            read_tree(client, MACHINE_SETTINGS_DIR),
-            read_tree(client, ASSIGNMENTS_DIR),
-            read_tree(client, REFUSED_MACHINES_DIR),
+            client.read_tree(UNITS_DIR),
+            client.read_tree(PLACEMENTS_DIR),
+            client.read_tree(MACHINES_DIR),
+            client.read_tree(MACHINE_SETTINGS_DIR),
+            client.read_tree(ASSIGNMENTS_DIR),
+            client.read_tree(REFUSED_MACHINES_DIR),
             EnrolledMachines::load(client)
         )?;
         let mut view = Self::from_trees(&units, &schedule, &machines, &settings, &assignments);
@@ -157,7 +155,7 @@ impl ClusterView {
     }
 
     /// Returns a unit's record together with the store index of its last modification, for use in compare-and-swap.
-    pub(super) fn stored_unit(&self, unit: &UnitName) -> Option<StoredUnit> {
+    pub fn stored_unit(&self, unit: &UnitName) -> Option<StoredUnit> {
         Some(StoredUnit {
             record: self.unlinked_records.get(unit).or(self.units.get(unit))?.clone(),
             index: *self.unit_modified_indexes.get(unit)?,
@@ -191,17 +189,21 @@ impl ClusterView {
     ///
     /// # Errors
     /// Fails if the name is unknown or ambiguous, or if the machine is offline.
-    pub fn find_machine(&self, text: &str) -> Result<MachineId, Failure> {
-        let lookup_error = match MachineLookup::from_present_machines(&self.machines).find(text) {
-            Ok(machine) => return Ok(machine),
-            Err(lookup_error) => lookup_error,
+    pub fn find_machine(&self, text: &str) -> Result<MachineId, String> {
+        let present = self
+            .machines
+            .iter()
+            .map(|(id, info)| KnownMachine { id: id.clone(), hostname: Some(info.hostname.clone()) });
+        let lookup_error = match lookup::find(&present.collect::<Vec<_>>(), text) {
+            Ok(machine) => return Ok(machine.clone()),
+            Err(lookup_error) => lookup_error.to_string(),
         };
         let absent = self
             .absent_machines
             .iter()
             .map(|(id, name)| KnownMachine { id: id.clone(), hostname: name.clone() });
         match lookup::find(&absent.collect::<Vec<_>>(), text) {
-            Ok(id) => Err(Failure::new(format!("{} is absent", self.machine_name(id)))),
+            Ok(id) => Err(format!("{} is absent", self.machine_name(id))),
             Err(_) => Err(lookup_error),
         }
     }
@@ -263,7 +265,7 @@ impl ClusterView {
 
 /// Watches the store and provides current [`ClusterView`] snapshots. The snapshots omit machine settings, offline
 /// machines and machines with duplicate IDs.
-pub(super) struct LiveClusterView {
+pub struct LiveClusterView {
     units: UnitMirrors,
     adoptions: Mirror,
 }

@@ -5,7 +5,6 @@ use std::fmt;
 use serde::Serialize;
 
 use super::view::ClusterView;
-use crate::cli::{Failure, Format};
 use crate::ids::UnitName;
 use crate::model::replicas;
 use crate::model::unit::UnitRecord;
@@ -13,7 +12,7 @@ use crate::model::update::{self, UpdatePhase};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum UpdateState {
+pub enum UpdateState {
     Running,
     Paused,
     Canary,
@@ -30,7 +29,7 @@ impl fmt::Display for UpdateState {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct UpdateStatus {
+pub struct UpdateStatus {
     pub unit: UnitName,
     /// See [`UpdateRequest::id`](crate::model::unit::UpdateRequest::id).
     #[serde(skip)]
@@ -120,30 +119,10 @@ impl UpdateStatus {
             UpdateState::Failed => format!("update to {new} failed: {failure}; {count}; {resume}"),
         }
     }
-
-    /// Prints one line. The text of a failed update is left to [`Self::to_result`].
-    pub fn print(&self, format: Format) -> Result<(), Failure> {
-        if format == Format::Json {
-            jsonln!(serde_json::to_string(self)?);
-        } else if self.to_result().is_ok() {
-            outln!("{}: {}", self.unit, self.summary());
-        }
-        Ok(())
-    }
-
-    /// Returns an error if the update has ended in a failure.
-    pub fn to_result(&self) -> Result<(), Failure> {
-        match self.state {
-            UpdateState::Reverted | UpdateState::Failed => {
-                Err(Failure::new(format!("{}: {}", self.unit, self.summary())))
-            }
-            _ => Ok(()),
-        }
-    }
 }
 
 /// Returns the note in `muster unit ls` for a replica that an update concerns.
-pub(super) fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+pub fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     let (replica, template) = (view.units.get(unit).filter(|it| it.update.is_some())?, unit.template()?);
     let withdrawn =
         view.placements.get(unit).and_then(|placement| update::withdrawn_hash(replica, placement));
@@ -160,4 +139,11 @@ pub(super) fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String
         None if record.hash == replica.hash => return None,
         None => format!("runs {own}; waiting for the update to {new}"),
     })
+}
+
+/// Returns the revision that a rollback returns to by default: the last healthy one if the latest update has not
+/// succeeded, otherwise the one before `current`.
+pub fn rollback_revision(view: &ClusterView, unit: &UnitName, current: u64) -> u64 {
+    let unfinished = UpdateStatus::of(view, unit).filter(|status| status.state != UpdateState::Done);
+    unfinished.and_then(|status| status.stable_revision).unwrap_or(current.saturating_sub(1))
 }

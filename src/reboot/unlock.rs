@@ -1,0 +1,49 @@
+//! Releases a machine's slot of the reboot lock at a user's request.
+
+use super::lock::RebootLock;
+use super::records::RebootRecords;
+use super::semaphore::{RebootSemaphore, SemaphoreChange};
+use super::{RebootError, health};
+use crate::ids::MachineId;
+use crate::model::reboot::RebootPhase;
+
+pub struct ReleasedSlot {
+    pub semaphore: RebootSemaphore,
+    /// Consequences that the user must know.
+    pub warnings: Vec<String>,
+}
+
+/// Releases the slot of the machine `id`, which messages call `name`. Also removes the pending reboot of an absent
+/// machine, which cannot do so itself. Returns `None` if there was nothing to release.
+pub async fn release_slot(
+    lock: &RebootLock,
+    records: &RebootRecords,
+    (id, name): (&MachineId, &str),
+    is_absent: bool,
+) -> Result<Option<ReleasedSlot>, RebootError> {
+    let changed = lock.release(id).await?;
+    // Read the record after releasing the lock. A machine that begins its shutdown phase after this read will notice
+    // that it has lost the lock.
+    let record = records.read_reboot_record(id).await?;
+    if changed.outcome == SemaphoreChange::Unchanged && (record.is_none() || !is_absent) {
+        return Ok(None);
+    }
+    let mut warnings = Vec::new();
+    if let Some((record, index)) = record {
+        if is_absent && records.remove_reboot_if_unchanged(id, index).await? {
+            records.remove_request(id, None).await?;
+            warnings.push(format!("{name} is absent; removed its pending reboot"));
+            if record.store_member_id.is_some() {
+                warnings.push(format!(
+                    "{name} is still a member of the store, so the quorum check may block other members' reboots; {}",
+                    health::member_replacement_hint(name)
+                ));
+            }
+        } else if record.phase == RebootPhase::Leaving {
+            warnings.push(format!(
+                "{name} is in the leaving phase; if its shutdown has already begun, it will reboot without the lock"
+            ));
+        }
+    }
+    Ok(Some(ReleasedSlot { semaphore: changed.after, warnings }))
+}
