@@ -19,6 +19,8 @@ aws-lc = []
 
 [dependencies]
 futures-util = { version = "*", default-features = false, features = ["alloc"] }
+h2 = "*"
+hyper = "*"
 nix = { version = "*", features = ["event", "feature", "resource", "sched", "signal", "user"] }
 rcgen = { version = "*", default-features = false, features = ["pem", "ring"] }
 rustls = { version = "*", default-features = false, features = ["ring", "std", "tls12"] }

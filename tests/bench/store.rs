@@ -4,6 +4,7 @@ mod client;
 mod common;
 mod distance;
 mod fanout;
+mod grpc;
 mod listings;
 mod load;
 mod measurements;
@@ -182,6 +183,19 @@ fn groups(keys: usize) -> Vec<Group> {
     ]
 }
 
+fn grpc_groups(keys: usize) -> Vec<Group> {
+    use Target::{AtLeast, AtMost};
+    let memory = vec![row("v3 memory with 1,000,000 keys", "MiB", AtMost(0.7))];
+    vec![
+        group("v3put", vec![row("v3 put, 64 connections", "1/s", AtLeast(2.0))], grpc::puts),
+        group("v3range", vec![row("v3 range, linearizable", "1/s", AtLeast(3.0))], grpc::ranges),
+        group("v3fan", vec![row("v3 fan-out to 10,000 watchers", "ms", AtMost(0.5))], |cluster| {
+            grpc::fanout(cluster, 10_000)
+        }),
+        Group { own_cluster: true, ..group("v3large", memory, move |cluster| grpc::memory(cluster, keys)) },
+    ]
+}
+
 fn main() {
     if std::env::args().nth(1).as_deref() == Some("distance") {
         return distance::run();
@@ -193,7 +207,8 @@ fn main() {
     raise_file_limit();
     let wanted =
         |group: &Group| options.only.is_empty() || options.only.iter().any(|name| name == group.name);
-    let groups: Vec<Group> = groups(options.keys).into_iter().filter(wanted).collect();
+    let groups: Vec<Group> =
+        groups(options.keys).into_iter().chain(grpc_groups(options.keys)).filter(wanted).collect();
     if groups.is_empty() {
         eprintln!("bench: --only matches no benchmark");
         std::process::exit(64);
