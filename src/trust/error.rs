@@ -21,6 +21,8 @@ pub enum TrustError {
     },
     #[error("cannot set up TLS: {0}")]
     Setup(String),
+    #[error("cannot set up JWT: {0}")]
+    Jwt(String),
 }
 
 impl TrustError {

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`authority`] | the cluster's certificate authority, keys and subjects |
+//! | [`jwt`] | JSON Web Tokens for v3 logins |
 //! | [`token`] | join tokens |
 //! | `tls` | TLS for all listeners and clients |
 
@@ -12,6 +13,7 @@ mod error;
 pub mod fingerprint;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
+pub mod jwt;
 mod pem;
 mod tls;
 pub mod token;

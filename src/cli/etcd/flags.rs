@@ -223,16 +223,12 @@ const SECURITY_FLAGS: &[EtcdFlag] = &[
     ),
 ];
 
-const AUTH_FLAGS: &[EtcdFlag] = &[
-    flag(
-        "auth-token",
-        Text("simple"),
-        Restricted(&["simple"], "jwt and its options belong to the v3 API"),
-        "Kind of v3 token",
-    ),
-    flag("bcrypt-cost", Number("10"), Ignored(V3_ONLY_REASON), "Cost of hashing v3 passwords"),
-    flag("auth-token-ttl", Number("300"), Ignored(V3_ONLY_REASON), "Lifetime of a v3 token, in seconds"),
-];
+const AUTH_FLAGS: &[EtcdFlag] = &[flag(
+    "bcrypt-cost",
+    Number("10"),
+    Ignored("passwords are hashed with cost 10"),
+    "Cost of hashing passwords",
+)];
 
 const MONITORING_FLAGS: &[EtcdFlag] = &[
     flag(

@@ -112,6 +112,13 @@ declare_store_settings! {
         #[arg(value_name = "N")]
         max_watchers: u64 = "100000", "Maximum number of concurrent watches; further ones are rejected";
 
+        #[arg(value_name = "KIND")]
+        auth_token: String = "simple",
+            "Tokens of v3 logins: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]", etcd: Text;
+
+        #[arg(value_name = "SECONDS")]
+        auth_token_ttl: u64 = "300", "Time after which an unused simple token expires", etcd: Number;
+
         #[arg(num_args = 0, default_missing_value = "true")]
         insecure: bool,
             "Use plain HTTP for addresses without a scheme (ETCD_ADDR), even if certificates are configured";

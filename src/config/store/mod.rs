@@ -1,6 +1,7 @@
 //! `[store]`: one node of the replicated store.
 
 mod audit;
+mod auth_token;
 mod authority;
 mod bootstrap;
 mod declare;
@@ -11,6 +12,7 @@ mod settings;
 pub mod urls;
 
 pub use audit::AuditScope;
+pub use auth_token::{AuthTokenSettings, JwtSettings};
 pub use authority::{AuthorityFiles, AuthorityFragment};
 pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery, UrlDiscovery};
 pub use declare::{EtcdSyntax, SettingDeclaration};

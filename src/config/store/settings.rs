@@ -9,7 +9,7 @@ use url::Url;
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
 use super::urls::{format_urls, parse_urls, same_urls, setting_error};
-use super::{AuditScope, AuthorityFiles, StoreFragment, join, legacy};
+use super::{AuditScope, AuthTokenSettings, AuthorityFiles, StoreFragment, join, legacy};
 use crate::config::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
 };
@@ -55,6 +55,7 @@ pub struct StoreSettings {
     /// Start a single-member cluster from this node's data.
     pub force_new_cluster: bool,
     pub audit: AuditScope,
+    pub auth_token: AuthTokenSettings,
     /// TLS for `https` client listeners.
     pub tls: Option<ListenerTls>,
     /// TLS for `https` peer listeners and for connections to peers.
@@ -132,6 +133,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             read_replica,
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
             audit: f.audit.unwrap_or_default(),
+            auth_token: AuthTokenSettings::parse(f.auth_token.as_deref(), f.auth_token_ttl)?,
             tls,
             peer_tls,
             authority: f.authority.unwrap_or_default().into(),

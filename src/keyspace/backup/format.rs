@@ -5,6 +5,7 @@
 //! 3. Frames with consecutive records (see [`crate::format`]), then an empty frame.
 //! 4. The number of records (64 bits, little endian).
 //! 5. The SHA-256 of all preceding bytes.
+//! 6. Only in a file from v3's `Snapshot` call: see [`snapshot_suffix`].
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -31,6 +32,18 @@ pub const MAX_FRAME_BYTES: usize = 16 << 20;
 
 /// Size of the record count and the SHA-256 at the end of the file.
 const TRAILER_BYTES: usize = 8 + 32;
+
+/// Size of the blocks that an etcd snapshot consists of, not counting its checksum.
+const SNAPSHOT_BLOCK_BYTES: u64 = 512;
+
+/// Returns the bytes that make a backup acceptable to `etcdctl snapshot save`: zeros up to a multiple of 512 bytes, then
+/// the SHA-256 of everything before it. `hash` has consumed the backup, which is `length` bytes long.
+pub fn snapshot_suffix(hash: Sha256, length: u64) -> Vec<u8> {
+    let mut suffix = vec![0; (length.next_multiple_of(SNAPSHOT_BLOCK_BYTES) - length) as usize];
+    let sum = hash.chain_update(&suffix).finalize();
+    suffix.extend_from_slice(&sum);
+    suffix
+}
 
 /// Metadata that says when and where a backup was created. New fields must be added at the end, to keep old backups
 /// readable.
@@ -261,7 +274,11 @@ impl BackupReader {
                     }
                     self.verify_trailer()?;
                 }
-                BackupSection::End if self.buffer.is_empty() => return Ok(None),
+                BackupSection::End
+                    if self.buffer.is_empty() || self.snapshot_suffix().starts_with(&self.buffer) =>
+                {
+                    return Ok(None);
+                }
                 BackupSection::End => {
                     return Err(BackupError::corruption_error("unexpected data after the end"));
                 }
@@ -270,10 +287,16 @@ impl BackupReader {
     }
 
     /// Returns the summary after all input has been read. Fails if the backup is truncated or has no records.
-    pub fn finish(self) -> Result<BackupSummary, BackupError> {
+    pub fn finish(mut self) -> Result<BackupSummary, BackupError> {
         let truncated = BackupError::Truncated { bytes: self.bytes };
         if self.next_section != BackupSection::End {
             return Err(truncated);
+        }
+        if !self.buffer.is_empty() {
+            if self.buffer != self.snapshot_suffix() {
+                return Err(BackupError::corruption_error("unexpected data after the end"));
+            }
+            self.sha256 = self.hash.clone().chain_update(&self.buffer).finalize().into();
         }
         let (Some(info), Some(required_version), Some(index)) =
             (self.info, self.required_version, self.validator.index())
@@ -349,6 +372,11 @@ impl BackupReader {
         self.sha256 = self.hash.clone().finalize().into();
         self.next_section = BackupSection::End;
         Ok(())
+    }
+
+    /// Returns the only bytes that may follow the trailer. They stay in the buffer.
+    fn snapshot_suffix(&self) -> Vec<u8> {
+        snapshot_suffix(self.hash.clone(), self.bytes - self.buffer.len() as u64)
     }
 
     /// Removes `length` bytes from the buffer and adds them to the file checksum.

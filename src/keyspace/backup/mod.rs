@@ -15,6 +15,7 @@ pub use check::{BackupValidator, InvalidRecordError, KeyCounts};
 pub use deferred_drop::DeferredDrops;
 pub use format::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES, for_each_record,
+    snapshot_suffix,
 };
 pub use restore::StagedRestore;
 pub use step::{CompletedRestore, Digest, RestoreError, RestoreStep, StagedRestoreHeader};

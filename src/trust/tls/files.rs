@@ -33,7 +33,7 @@ impl FileMetadataSnapshot {
     }
 }
 
-fn read_file_with_size_limit(path: &Path) -> Result<Vec<u8>, TrustError> {
+pub fn read_file_with_size_limit(path: &Path) -> Result<Vec<u8>, TrustError> {
     let length = fs::metadata(path).map_err(TrustError::read_error(path))?.len();
     if length > MAX_FILE_BYTES {
         return Err(TrustError::invalid_file(path, format!("is larger than {} MiB", MAX_FILE_BYTES >> 20)));
