@@ -1,0 +1,172 @@
+// Actions. Each one shows the server's dry run, and is applied only if that plan still holds.
+
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import type { Action, ActionRequest, ActionResult } from "../api";
+import { generation } from "../cluster";
+import { request, toRequestError } from "../http";
+import { route } from "../router";
+import { Signal, useSignal } from "../signal";
+import { Diff } from "./Diff";
+import { ErrorNote, Note, WithCommands } from "./basics";
+
+const NOTICE_TIMEOUT_MS = 8_000;
+
+interface Field {
+  label: string;
+  kind: "number" | "line" | "file" | "value";
+  initial: string;
+}
+
+export interface ActionOffer {
+  /** Label of the button that opens the dialog, and of the one that confirms. */
+  verb: string;
+  title: string;
+  /** Values that the user enters before the dry run. */
+  fields?: Field[];
+  action(...values: string[]): Action;
+  isDisruptive?: boolean;
+  onApplied?(): void;
+}
+
+const openOffer = new Signal<ActionOffer | null>(null);
+const notice = new Signal<{ text: string } | null>(null);
+
+const send = (body: ActionRequest) => request<ActionResult>("action", "POST", body);
+
+/** The caller checks the user's right. */
+export function ActionButton(offer: ActionOffer) {
+  return (
+    <button type="button" class="action" aria-haspopup="dialog" onClick={() => openOffer.set(offer)}>
+      {offer.verb}
+    </button>
+  );
+}
+
+function FieldInput({ field, value, onInput }: { field: Field; value: string; onInput(value: string): void }) {
+  const common = { value, onInput: (event: Event) => onInput((event.currentTarget as HTMLInputElement).value) };
+  return (
+    <label class="field">
+      <span>{field.label}</span>
+      {field.kind === "number" && <input {...common} type="number" min={0} required />}
+      {field.kind === "line" && <input {...common} type="text" required />}
+      {field.kind === "file" && <textarea {...common} rows={12} spellcheck={false} required />}
+      {field.kind === "value" && <textarea {...common} rows={6} spellcheck={false} />}
+    </label>
+  );
+}
+
+function Plan({ plan }: { plan: ActionResult }) {
+  return (
+    <>
+      <h3>Dry run</h3>
+      {plan.lines.length === 0 ? (
+        <Note>Nothing would change.</Note>
+      ) : (
+        <pre class="text plan" tabIndex={0} role="group" aria-label="Planned changes">
+          {plan.lines.join("\n")}
+        </pre>
+      )}
+      {plan.warnings.map((warning) => (
+        <p class="note warning">
+          <span class="state warning">Warning:</span> <WithCommands text={warning} />
+        </p>
+      ))}
+    </>
+  );
+}
+
+function ActionDialog({ offer }: { offer: ActionOffer }) {
+  const fields = offer.fields ?? [];
+  const dialog = useRef<HTMLDialogElement>(null);
+  const [values, setValues] = useState(fields.map((field) => field.initial));
+  const [preview, setPreview] = useState<{ values: string[]; plan: ActionResult } | null>(null);
+  const [error, setError] = useState("");
+  const [isBusy, setBusy] = useState(false);
+  // A plan is valid only for the values that it was made for.
+  const plan = preview?.values === values ? preview.plan : null;
+  const isBlocked = isBusy || plan?.lines.length === 0;
+
+  async function dryRun() {
+    setPreview({ values, plan: await send({ ...offer.action(...values), dry_run: true }) });
+  }
+
+  async function apply(confirmed: ActionResult) {
+    try {
+      await send({ ...offer.action(...values), if_plan: confirmed.plan });
+    } catch (failure) {
+      const { status, message } = toRequestError(failure);
+      setPreview(null);
+      setError(status === 0 ? `${message}; the change may have been made` : message);
+      if (status === 409) await dryRun();
+      return;
+    }
+    notice.set({ text: `Requested: ${offer.title}` });
+    generation.set(generation.value + 1);
+    dialog.current?.close();
+    offer.onApplied?.();
+  }
+
+  function advance() {
+    if (isBlocked) return;
+    setBusy(true);
+    setError("");
+    (plan ? apply(plan) : dryRun()).catch((failure: unknown) => setError(toRequestError(failure).message)).finally(() => setBusy(false));
+  }
+
+  useLayoutEffect(() => {
+    dialog.current!.showModal();
+    if (fields.length === 0) advance();
+  }, []);
+
+  return (
+    <dialog ref={dialog} aria-labelledby="action-title" onClose={() => openOffer.value === offer && openOffer.set(null)}>
+      <form onSubmit={(event) => (event.preventDefault(), advance())}>
+        <h2 id="action-title">{offer.title}</h2>
+        {fields.map((field, index) => (
+          <FieldInput field={field} value={values[index]!} onInput={(value) => setValues((current) => current.with(index, value))} />
+        ))}
+        {error && <ErrorNote>{error}</ErrorNote>}
+        <div aria-live="polite">
+          {plan ? <Plan plan={plan} /> : isBusy && <p class="note loading">Planning…</p>}
+          {plan && fields[0]?.kind === "file" && <Diff before={fields[0].initial} after={values[0]!} />}
+        </div>
+        <div class="controls">
+          <button type="button" onClick={() => dialog.current!.close()}>
+            Cancel
+          </button>
+          {/* The second click of a double click must not confirm a plan that has just appeared. */}
+          <button
+            type="submit"
+            class={plan && offer.isDisruptive ? "primary disruptive" : "primary"}
+            aria-disabled={isBlocked}
+            onClick={(event) => event.detail > 1 && event.preventDefault()}
+          >
+            {plan ? offer.verb : "Dry run"}
+          </button>
+        </div>
+      </form>
+    </dialog>
+  );
+}
+
+/** Shows the open dialog, and the notice of the last action. */
+export function ActionHost() {
+  const offer = useSignal(openOffer);
+  const current = useSignal(notice);
+  useEffect(() => {
+    const timer = setTimeout(() => notice.set(null), NOTICE_TIMEOUT_MS);
+    return () => clearTimeout(timer);
+  }, [current]);
+  useEffect(() => {
+    const unsubscribe = route.subscribe(() => openOffer.set(null));
+    return () => (unsubscribe(), openOffer.set(null), notice.set(null));
+  }, []);
+  return (
+    <>
+      {offer && <ActionDialog key={offer} offer={offer} />}
+      <div class="notice" role="status">
+        {current && <p class="state ok">{current.text}</p>}
+      </div>
+    </>
+  );
+}

@@ -1,0 +1,83 @@
+// The list of machines.
+
+import type { Machine } from "../api";
+import { useCluster } from "../cluster";
+import { type Column, Table } from "../components/Table";
+import { Age, Choice, FilterInput, MachineLink, PageHeader, State, WithCommands } from "../components/basics";
+import { bytes, cores, matcher } from "../format";
+import { type Route, setQuery } from "../router";
+import { MACHINE_STATES } from "../states";
+
+export const metadataPairs = (machine: Machine) => Object.entries(machine.metadata).map(([key, value]) => `${key}=${value}`);
+
+function Claimed({ machine, resource }: { machine: Machine; resource: "cpu_millis" | "memory_bytes" }) {
+  const [claimed, capacity] = [machine.claimed?.[resource] ?? 0, machine.capacity?.[resource]];
+  if (!capacity) return <>–</>;
+  const format = resource === "cpu_millis" ? cores : bytes;
+  return (
+    <span class="meter" title={`${format(claimed)} of ${format(capacity)}`}>
+      <progress aria-hidden="true" value={claimed} max={capacity} />
+      {Math.round((100 * claimed) / capacity)} %
+    </span>
+  );
+}
+
+const COLUMNS: Column<Machine>[] = [
+  { title: "Machine", class: "name", cell: (machine) => <MachineLink id={machine.id} /> },
+  { title: "State", cell: (machine) => <State label={machine.state} /> },
+  { title: "Units", class: "number", cell: (machine) => machine.active_units },
+  { title: "CPU claimed", class: "optional", cell: (machine) => <Claimed machine={machine} resource="cpu_millis" /> },
+  { title: "Memory claimed", class: "optional", cell: (machine) => <Claimed machine={machine} resource="memory_bytes" /> },
+  { title: "Address", class: "optional secondary", cell: (machine) => machine.addresses[0] },
+  { title: "Since", class: "number optional secondary", cell: (machine) => <Age time={machine.since} /> },
+  {
+    title: "Note and metadata",
+    class: "text",
+    cell: (machine) => (
+      <>
+        {machine.note && <WithCommands text={`${machine.note} `} />}
+        <span class="muted">{metadataPairs(machine).join(" ")}</span>
+      </>
+    ),
+  },
+];
+
+const FILTERS: { value: string; label: string; test(machine: Machine): boolean }[] = [
+  { value: "", label: "All", test: () => true },
+  { value: "attention", label: "Not healthy", test: (machine) => machine.state !== "healthy" },
+  ...MACHINE_STATES.map((state) => ({
+    value: state,
+    label: state[0]!.toUpperCase() + state.slice(1),
+    test: (machine: Machine) => machine.state === state,
+  })),
+];
+
+export function Machines({ query }: Route) {
+  const matches = matcher(query.q);
+  const found = useCluster().machines.rows.filter((machine) =>
+    matches(() => [machine.name, machine.id, machine.state, machine.note, ...machine.addresses, ...metadataPairs(machine)].join(" ")),
+  );
+  const filter = FILTERS.find(({ value }) => value === query.state) ?? FILTERS[0]!;
+  const options = FILTERS.map((option) => ({ ...option, count: found.filter(option.test).length })).filter(
+    ({ value, count }) => count > 0 || value === "" || value === filter.value,
+  );
+  return (
+    <>
+      <PageHeader title="Machines">
+        <Choice label="State" value={filter.value} options={options} onChange={(state) => setQuery({ state })} />
+        <FilterInput label="Filter machines" />
+      </PageHeader>
+      <div class="panel">
+        <Table
+          label="machines"
+          columns={COLUMNS}
+          rows={found.filter(filter.test)}
+          rowKey={(machine) => machine.id}
+          empty="No machine matches."
+          pageSize={100}
+          resetKey={`${filter.value} ${query.q}`}
+        />
+      </div>
+    </>
+  );
+}

@@ -1,0 +1,231 @@
+// One unit, or a template with its instances.
+
+import { useState } from "preact/hooks";
+import type { TimelineEvent, UnitDetail, UnitRow } from "../api";
+import { machineName, useCluster } from "../cluster";
+import { Diff } from "../components/Diff";
+import { Causes, EventsPanel, useSubjectEvents } from "../components/Events";
+import { LogsPanel } from "../components/Logs";
+import { type Column, Table } from "../components/Table";
+import { ActionButton } from "../components/actions";
+import {
+  Clock,
+  ErrorNote,
+  Facts,
+  Loaded,
+  MachineLink,
+  Note,
+  PageHeader,
+  Panel,
+  Select,
+  State,
+  TextBlock,
+  UnitLink,
+  WithCommands,
+} from "../components/basics";
+import { UnitTable, desiredLabel } from "../components/tables";
+import { useFetched } from "../fetched";
+import { withQuery } from "../http";
+import type { Route } from "../router";
+import { byUrgency, isTemplate, templateOf, unitState } from "../states";
+
+const MAX_DETAILED_FAILURES = 3;
+
+type Revision = UnitDetail["revisions"][number];
+
+function Actions({ unit }: { unit: UnitDetail }) {
+  const { name, source, replicas, text } = unit;
+  const canRun = unit.desired !== null && (!isTemplate(name) || replicas !== null);
+  const isStarted = unit.desired === "launched";
+  const simple = (verb: string, action: "start" | "stop" | "restart") => (
+    <ActionButton verb={verb} title={`${verb} ${name}`} action={() => ({ action, unit: name })} isDisruptive={action === "stop"} />
+  );
+  return (
+    <>
+      {canRun && (isStarted ? simple("Stop", "stop") : simple("Start", "start"))}
+      {canRun && isStarted && simple("Restart", "restart")}
+      {replicas !== null && (
+        <ActionButton
+          verb="Scale"
+          title={`Scale ${source}`}
+          fields={[{ label: "Replicas", kind: "number", initial: String(replicas) }]}
+          action={(value) => ({ action: "scale", unit: source, replicas: Number(value) })}
+        />
+      )}
+      {text !== null && (
+        <ActionButton
+          verb="Update"
+          title={`Update ${source}`}
+          fields={[{ label: "Unit file", kind: "file", initial: text }]}
+          action={(value) => ({ action: "update", unit: source, text: value })}
+        />
+      )}
+      {unit.revisions.length > 1 && (
+        <ActionButton verb="Roll back" title={`Roll back ${source}`} action={() => ({ action: "rollback", unit: source })} />
+      )}
+    </>
+  );
+}
+
+function Status({ unit }: { unit: UnitDetail }) {
+  const { placement, update } = unit;
+  const failures = unit.states.filter((state) => state.active === "failed" || state.error || state.drift.length > 0);
+  const only = unit.states.length === 1 ? unit.states[0] : undefined;
+  const placed = placement && (
+    <>
+      {placement.machine ? <MachineLink id={placement.machine} /> : "nowhere"} since <Clock time={placement.since} />
+      {placement.reason && <span class="muted"> · {placement.reason}</span>}
+    </>
+  );
+  const updating = update && (
+    <>
+      <State label={update.state} tone={update.state === "running" ? "busy" : undefined} /> {update.summary}
+    </>
+  );
+  return (
+    <>
+      <Facts
+        facts={[
+          ["Desired", desiredLabel(unit.desired)],
+          ["Placed", unit.global ? "on every eligible machine" : placed],
+          ["Template", unit.source !== unit.name && <UnitLink name={unit.source} />],
+          ["Replicas", unit.replicas],
+          ["Update", updating],
+          ["Main PID", only?.main_pid],
+        ]}
+      />
+      {failures.slice(0, MAX_DETAILED_FAILURES).map((state) => (
+        <div key={state.machine} class="failure">
+          <p class="note">
+            <State label={state.active || "error"} tone={state.active === "failed" ? "error" : "warning"} /> on{" "}
+            <MachineLink id={state.machine} />: {[state.error || state.result, ...state.drift].filter(Boolean).join("; ")}
+          </p>
+          {state.log.length > 0 && <TextBlock label={`Last log lines on ${machineName(state.machine)}`}>{state.log.join("\n")}</TextBlock>}
+        </div>
+      ))}
+    </>
+  );
+}
+
+/** Offers the machines where the unit runs, then those where it ran before. */
+function UnitLogs({ rows, past }: { rows: UnitRow[]; past: TimelineEvent[] }) {
+  const [chosen, setChosen] = useState("");
+  const copies = [...rows.filter((row) => row.attention), ...rows, ...past.map(({ unit, machine }) => ({ name: unit, machine }))];
+  const sources = new Map(
+    copies.flatMap(({ name, machine }) => (name && machine && !isTemplate(name) ? [[`${name}/${machine}`, { name, machine }]] : [])),
+  );
+  const current = sources.has(chosen) ? chosen : [...sources.keys()][0];
+  if (!current) {
+    return (
+      <Panel title="Logs">
+        <Note>The unit has not run on any machine.</Note>
+      </Panel>
+    );
+  }
+  const { name, machine } = sources.get(current)!;
+  const options = [...sources].map(([value, source]) => ({ value, label: `${source.name} on ${machineName(source.machine)}` }));
+  return (
+    <LogsPanel unit={name} machine={machine}>
+      <Select label="Source of the log" value={current} options={options} onChange={setChosen} />
+    </LogsPanel>
+  );
+}
+
+function History({ unit }: { unit: UnitDetail }) {
+  const { source, revisions } = unit;
+  const latest = revisions.at(-1)!.revision;
+  const [chosen, setChosen] = useState<number | null>(null);
+  const index = Math.max(
+    0,
+    revisions.findIndex(({ revision }) => revision === (chosen ?? latest)),
+  );
+  const [shown, previous] = [revisions[index]!.revision, revisions[index - 1]?.revision];
+  const useText = (revision?: number) =>
+    useFetched<{ text: string }>(revision === undefined ? null : withQuery("unit-text", { name: source, revision }));
+  const [after, before] = [useText(shown), useText(previous)];
+
+  const columns: Column<Revision>[] = [
+    {
+      title: "Revision",
+      cell: ({ revision }) => (
+        <button type="button" class="link" aria-pressed={revision === shown} onClick={() => setChosen(revision)}>
+          Revision {revision}
+        </button>
+      ),
+    },
+    { title: "Submitted", cell: ({ since }) => <Clock time={since} /> },
+    { title: "By", class: "name", cell: ({ by }) => by },
+  ];
+  const restore = unit.writable && shown !== latest && (
+    <ActionButton
+      verb="Restore"
+      title={`Restore revision ${shown} of ${source}`}
+      action={() => ({ action: "rollback", unit: source, revision: shown })}
+    />
+  );
+  return (
+    <Panel title="History" aside={restore}>
+      <Table label="revisions" columns={columns} rows={[...revisions].reverse()} rowKey={(row) => String(row.revision)} empty="" />
+      <h3>{previous === undefined ? `Revision ${shown}` : `Changes from revision ${previous} to ${shown}`}</h3>
+      <Loaded from={after}>
+        {({ text }) =>
+          previous === undefined ? (
+            <TextBlock label={`Revision ${shown}`}>{text}</TextBlock>
+          ) : (
+            <Loaded from={before}>{(earlier) => <Diff before={earlier.text} after={text} />}</Loaded>
+          )
+        }
+      </Loaded>
+    </Panel>
+  );
+}
+
+export function Unit({ name }: Route) {
+  const cluster = useCluster();
+  const belongs = (unit: string | null) => unit === name || (isTemplate(name) && unit !== null && templateOf(unit) === name);
+  const rows = cluster.units.rows.filter((row) => belongs(row.name));
+  const copies = rows.filter((row) => !isTemplate(row.name));
+  const lastEvent = cluster.events.findLast((event) => belongs(event.unit) || event.unit === templateOf(name));
+  const version = JSON.stringify([rows, lastEvent?.index]);
+  const detail = useFetched<UnitDetail>(withQuery("unit", { name }), version);
+  const timeline = useSubjectEvents({ unit: name }, version);
+  const unit = detail.data;
+  const own = rows.filter((row) => row.name === name);
+  const worst = own.filter((row) => row.attention).sort(byUrgency)[0] ?? own.find((row) => row.active === "active") ?? own[0];
+  return (
+    <>
+      <PageHeader title={name} status={worst && <State {...unitState(worst)} />}>
+        {unit?.writable && <Actions unit={unit} />}
+      </PageHeader>
+      <div class="columns">
+        <div>
+          <Panel title="State and cause">
+            {worst?.note && (
+              <p class="note reason">
+                <WithCommands text={worst.note} />
+              </p>
+            )}
+            <Causes subject={{ unit: name }} version={version} />
+            {detail.error && <ErrorNote>{detail.error.message}</ErrorNote>}
+            {unit && <Status unit={unit} />}
+          </Panel>
+          {(copies.length > 1 || isTemplate(name)) && (
+            <Panel title={isTemplate(name) ? "Instances" : "Where it runs"}>
+              <UnitTable rows={copies} without="Desired" pageSize={10} empty="The template has no instances." />
+            </Panel>
+          )}
+          <UnitLogs rows={copies} past={[...(timeline.data?.events ?? [])].reverse()} />
+        </div>
+        <div>
+          {unit && unit.text !== null && (
+            <Panel title="Unit file">
+              <TextBlock label="Text of the unit file">{unit.text}</TextBlock>
+            </Panel>
+          )}
+          {unit && unit.revisions.length > 1 && <History unit={unit} />}
+          <EventsPanel subject={{ unit: name }} timeline={timeline} />
+        </div>
+      </div>
+    </>
+  );
+}

@@ -1,0 +1,38 @@
+// How states look. Each tone has its own shape as well as its own colour (styles/states.css).
+
+import type { Machine, UnitRow } from "./api";
+
+export type Tone = "ok" | "warning" | "error" | "busy" | "held" | "idle";
+
+const STATES: Record<Tone, string[]> = {
+  ok: ["healthy", "up", "active", "running", "done"],
+  warning: ["degraded", "pending", "unknown", "reverting", "reverted"],
+  error: ["failed", "unreachable", "lost"],
+  busy: ["rebooting", "starting", "activating", "deactivating", "reloading"],
+  held: ["cordoned", "paused", "canary"],
+  idle: [],
+};
+const TONES = new Map(Object.entries(STATES).flatMap(([tone, states]) => states.map((state) => [state, tone as Tone])));
+
+export function toneOf(state: string): Tone {
+  return TONES.get(state) ?? "idle";
+}
+
+export const MACHINE_STATES: Machine["state"][] = ["healthy", "degraded", "unreachable", "rebooting", "cordoned", "drained"];
+
+export const isTemplate = (name: string) => /@\.[a-z]+$/.test(name);
+
+/** Returns `web@.service` for `web@1.service`, and any other name unchanged. */
+export const templateOf = (name: string) => name.replace(/@.*(\.[a-z]+)$/, "@$1");
+
+export function unitState(row: UnitRow): { label: string; tone: Tone } {
+  if (isTemplate(row.name)) return { label: "template", tone: row.attention ? "warning" : "idle" };
+  const label = row.active || (row.desired !== "launched" ? "inactive" : row.machine ? "unknown" : "pending");
+  return { label, tone: row.attention && label !== "failed" ? "warning" : toneOf(label) };
+}
+
+/** Failed units first, then the most recent change first. */
+export function byUrgency(a: UnitRow, b: UnitRow): number {
+  const [aSince, bSince] = [a.since ?? "", b.since ?? ""];
+  return Number(b.active === "failed") - Number(a.active === "failed") || Number(bSince > aSince) - Number(bSince < aSince);
+}
