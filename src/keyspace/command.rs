@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::auth::AuthCommand;
+use super::v3::V3Command;
 use super::{Blob, Key, RestoreStep, Ttl};
-use crate::format::{MIN_VERSION, Version};
+use crate::format::{MIN_VERSION, VERSION_0_2, Version};
 
 /// Conditions that a key must meet for a compare-and-swap or compare-and-delete. This struct is stored in the Raft log,
 /// so its encoding must not change.
@@ -144,6 +145,8 @@ pub enum Command {
     RaiseVersion {
         version: Version,
     },
+    /// Changes the v3 keyspace. Does not change the store index.
+    V3(Box<V3Command>),
     /// Dummy command that upgrade tests use to simulate a newer Muster version. Must remain the last variant.
     #[cfg(debug_assertions)]
     Remark {
@@ -169,6 +172,7 @@ impl Command {
         match self {
             #[cfg(debug_assertions)]
             Self::Remark { .. } => crate::format::NEXT,
+            Self::V3(_) => VERSION_0_2,
             _ => MIN_VERSION,
         }
     }

@@ -81,6 +81,7 @@ impl OperationCounters {
             | Command::Found { .. }
             | Command::Introduce { .. }
             | Command::Restore(_)
+            | Command::V3(_)
             | Command::RaiseVersion { .. } => {}
             #[cfg(debug_assertions)]
             Command::Remark { .. } => {}

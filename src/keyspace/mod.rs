@@ -1,4 +1,4 @@
-//! The replicated state machine: a tree of keys with the semantics of etcd's v2 store.
+//! The replicated state machine: a tree of keys with the semantics of etcd's v2 store, and the [`v3`] keyspace.
 //!
 //! [`Keyspace::apply`] applies a committed [`Command`]. Besides the keys, the state holds the event history, the member
 //! list, and users and roles. Snapshots and backups are sequences of [`KeyspaceRecord`]s.
@@ -26,6 +26,7 @@ mod overwritten;
 mod record;
 mod snapshot;
 mod tree;
+pub mod v3;
 
 pub use backup::{
     BackupValidator, CompletedRestore, InvalidRecordError, KeyCounts, RestoreError, RestoreStep,
@@ -51,10 +52,12 @@ use std::sync::Arc;
 
 use crate::clock::LogTimestamp;
 use crate::format::{MIN_VERSION, Version};
+use crate::proto::V3Error;
 use auth::{AuthChange, AuthCommand, AuthError, AuthState};
 use backup::{DeferredDrops, StagedRestore};
 use overwritten::OverwrittenBytes;
 use tree::Deadlines;
+use v3::{V3Announcement, V3Command, V3Result, V3State};
 
 /// Debug builds verify after every command that the expiry index matches the key tree. The check is skipped if the tree
 /// has more nodes than this.
@@ -92,6 +95,7 @@ pub struct Keyspace {
     version: Version,
     deferred_drops: DeferredDrops,
     overwritten_bytes: OverwrittenBytes,
+    v3: V3State,
 }
 
 /// Result of a successful command.
@@ -103,6 +107,8 @@ pub struct AppliedCommand {
     pub index: u64,
     /// The result, if the command was an auth command.
     pub auth: Option<Box<Result<AuthChange, AuthError>>>,
+    /// The result, if the command was a v3 command.
+    pub v3: Option<Box<V3Result>>,
 }
 
 impl Keyspace {
@@ -124,6 +130,7 @@ impl Keyspace {
             version: MIN_VERSION,
             deferred_drops: DeferredDrops::default(),
             overwritten_bytes: OverwrittenBytes::default(),
+            v3: V3State::default(),
         }
     }
 
@@ -161,6 +168,20 @@ impl Keyspace {
         &self.auth
     }
 
+    pub fn v3(&self) -> &V3State {
+        &self.v3
+    }
+
+    /// Fails if the current state does not allow `command`.
+    pub fn check_v3_command(&self, command: &V3Command) -> Result<(), V3Error> {
+        self.v3.check_command(command)
+    }
+
+    /// Returns what the v3 services must learn about the commands applied since the last call.
+    pub fn take_v3_announcement(&mut self) -> V3Announcement {
+        self.v3.take_announcement()
+    }
+
     pub fn counters(&self) -> &OperationCounters {
         &self.counters
     }
@@ -180,11 +201,11 @@ impl Keyspace {
         &self.history
     }
 
-    /// Returns the next time at which a key expires or an unfinished backup restore times out, in nanoseconds on the
+    /// Returns the next time at which a key or lease expires or an unfinished backup restore times out, in nanoseconds on the
     /// cluster clock.
     pub fn next_expiry(&self) -> Option<i64> {
         let staging = self.staged_restore.as_ref().map(StagedRestore::deadline);
-        self.deadlines.earliest_deadline().into_iter().chain(staging).min()
+        self.deadlines.earliest_deadline().into_iter().chain(staging).chain(self.v3.next_expiry()).min()
     }
 
     /// Returns the number of keys and directories, excluding the root.
@@ -241,6 +262,7 @@ impl Keyspace {
         let max_expired =
             if matches!(command, Command::Expire) { MAX_EXPIRED_PER_SWEEP } else { MAX_EXPIRED_PER_COMMAND };
         self.expire_due_keys(max_expired, changes);
+        self.v3.expire_leases(self.now.clock, max_expired);
         let (changes_before, index_after_expiry) = (changes.len(), self.index);
         let result = self.execute_command(command, changes);
         debug_assert!(
@@ -301,6 +323,10 @@ impl Keyspace {
             }
             Command::Delete { key, dir, recursive } => self.delete(key, *dir || *recursive, *recursive)?,
             Command::CompareAndDelete { key, compare } => self.compare_and_delete(key, compare)?,
+            Command::V3(command) => {
+                let result = self.check_v3_command(command).and_then(|()| self.v3.apply(command, self.now));
+                return Ok(AppliedCommand { v3: Some(Box::new(result)), ..self.command_result(None) });
+            }
             Command::Auth(command) => {
                 let result = self.change_auth(command);
                 return Ok(AppliedCommand { auth: Some(Box::new(result)), ..self.command_result(None) });
@@ -320,7 +346,7 @@ impl Keyspace {
     }
 
     fn command_result(&self, event: Option<Arc<KeyspaceEvent>>) -> AppliedCommand {
-        AppliedCommand { event, index: self.index, auth: None }
+        AppliedCommand { event, index: self.index, auth: None, v3: None }
     }
 
     /// Applies a command that changes users, roles or the auth setting. The cluster's first such command also

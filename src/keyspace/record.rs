@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::auth::AuthState;
+use super::v3::V3Record;
 use super::{
     Blob, CompletedRestore, KeyspaceEvent, MemberAttributeMap, MemberList, OperationCounters,
     StagedRestoreHeader, TreeNode,
@@ -52,4 +53,6 @@ pub enum KeyspaceRecord {
     /// `KeyspaceRecord`, so that malformed input cannot cause unbounded recursion in the decoder.
     Staged(Blob),
     Version(Version),
+    /// Part of the v3 keyspace; written only if that has been used, which needs version 0.2.
+    V3(V3Record),
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::auth::AuthState;
 use super::backup::BackupError;
 use super::backup::StagedRestore;
+use super::v3::V3State;
 use super::{
     Blob, History, HistoryLimits, HistoryState, Key, KeyTree, Keyspace, KeyspaceRecord, MemberAttributeMap,
     MemberList, OperationCounters, StagedRestoreHeader, TreeNode,
@@ -27,21 +28,22 @@ pub struct KeyspaceSnapshot {
     history_state: HistoryState,
     version: Version,
     staged_restore: Option<(StagedRestoreHeader, Option<Box<KeyspaceSnapshot>>)>,
+    v3: V3State,
 }
 
 impl KeyspaceSnapshot {
     /// Returns the records of a Raft snapshot in file order: the `Head` record, the keys in tree order, users and roles,
-    /// the event history, and then all remaining state.
+    /// the v3 keyspace, the event history, and then all remaining state.
     pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {
         let history_state = Some(KeyspaceRecord::Past(self.history_state.clone()))
             .filter(|_| self.history_state != HistoryState::default());
         let staging = self.staged_restore.iter().flat_map(|(head, snapshot)| {
             let head = KeyspaceRecord::Staging(head.clone());
-            let keys = snapshot.iter().flat_map(|snapshot| snapshot.state_records(snapshot.now));
+            let keys = snapshot.iter().flat_map(|snapshot| snapshot.state_records(snapshot.now, false));
             std::iter::once(head)
                 .chain(keys.map(|record| KeyspaceRecord::Staged(encode_staged_record(&record))))
         });
-        self.state_records(self.now)
+        self.state_records(self.now, false)
             .chain(history_state)
             .chain(self.history.iter().map(|event| KeyspaceRecord::Event(event.clone())))
             .chain(std::iter::once(KeyspaceRecord::Counters(self.counters)))
@@ -51,9 +53,9 @@ impl KeyspaceSnapshot {
     }
 
     /// Returns the records of a backup taken at cluster time `clock`. A backup contains only the `Head` record, the
-    /// keys, and the users and roles.
+    /// keys, the users and roles, and the v3 keyspace.
     pub fn backup_records(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
-        self.state_records(LogTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall })
+        self.state_records(LogTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall }, true)
     }
 
     /// Returns the version needed to read the records.
@@ -89,12 +91,14 @@ impl KeyspaceSnapshot {
         children.filter(is_empty).map(|node| node.key.clone())
     }
 
-    /// Returns the records that snapshots and backups have in common: the header, all keys, and the users and roles.
-    fn state_records(&self, now: LogTimestamp) -> impl Iterator<Item = KeyspaceRecord> {
+    /// Returns the records that snapshots and backups have in common: the header, all keys, the users and roles, and the v3
+    /// keyspace.
+    fn state_records(&self, now: LogTimestamp, is_backup: bool) -> impl Iterator<Item = KeyspaceRecord> {
         let head = KeyspaceRecord::Head { index: self.index, now, members: self.members.clone() };
         std::iter::once(head)
             .chain(self.tree.iter().map(|node| KeyspaceRecord::Node(node.clone())))
             .chain(self.auth.is_initialized().then(|| KeyspaceRecord::Auth(self.auth.clone())))
+            .chain(self.v3.records(is_backup).map(KeyspaceRecord::V3))
     }
 }
 
@@ -130,6 +134,7 @@ impl Keyspace {
             history_state: HistoryState::default(),
             version: self.version,
             staged_restore: None,
+            v3: self.v3.clone(),
         }
     }
 
@@ -180,6 +185,9 @@ impl Keyspace {
                 staging.add_record(record)?;
             }
             KeyspaceRecord::Version(version) => self.version = version,
+            KeyspaceRecord::V3(record) => {
+                self.v3.load_record(record).map_err(|what| BackupError::Damaged { what: what.into() })?;
+            }
         }
         Ok(())
     }

@@ -511,7 +511,7 @@ mod tests {
             panic!("on purpose");
         }
 
-        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64) {}
+        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: crate::keyspace::v3::V3Announcement) {}
     }
 
     async fn expire(node: &RaftNode, limit: Duration) -> Result<(), NodeError> {

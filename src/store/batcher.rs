@@ -328,6 +328,7 @@ fn approx_bytes(command: &Command) -> usize {
         Command::Delete { key, .. } => key.as_bytes().len() + 32,
         Command::Restore(step) => step.approx_bytes(),
         Command::Auth(command) => command.approx_bytes(),
+        Command::V3(command) => command.request.approx_bytes() + 32,
         Command::Expire
         | Command::Publish { .. }
         | Command::AddMember { .. }

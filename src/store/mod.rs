@@ -31,6 +31,7 @@ mod run;
 mod run_error;
 mod runtimes;
 mod stall_timeout;
+mod v3_write;
 mod watch;
 
 pub use crate::client::{MemberInfo, MemberStatuses};
@@ -153,6 +154,7 @@ impl Store {
             // Hold the lock, so that this cannot overwrite a newer auth state.
             let replica = node.state().read();
             pending.auth.send_replace(replica.keyspace.auth().clone());
+            pending.announce_v3(replica.keyspace.v3().announcement());
         }
         let backup_permits = backup::live::new_backup_semaphore();
         let store = Arc::new(Self {

@@ -11,8 +11,10 @@ use super::metrics::counters::StoreMetrics;
 use super::watch::fanout::{EventBatch, WatchEventFanout};
 use super::watch::hub::WatcherHub;
 use crate::keyspace::auth::{AuthChange, AuthError, AuthState};
+use crate::keyspace::v3::auth::V3AuthState;
+use crate::keyspace::v3::{V3Announcement, V3Result};
 use crate::keyspace::{AppliedCommand, KeyspaceEvent};
-use crate::raft::{AppliedBatch, ApplyObserver, BatchId};
+use crate::raft::{AppliedBatch, ApplyObserver, BatchId, drop_in_background};
 
 /// Result of an applied command, with its position in the Raft log.
 #[derive(Clone, Debug)]
@@ -25,6 +27,8 @@ pub struct ProposalResult {
     pub raft_term: u64,
     /// The result, if the command was an auth command.
     pub auth: Option<Box<Result<AuthChange, AuthError>>>,
+    /// The result, if the command was a v3 command.
+    pub v3: Option<Box<V3Result>>,
 }
 
 /// One result per command of a batch, in order.
@@ -45,6 +49,9 @@ pub struct PendingBatches {
     /// Publishes this node's current users and roles. A permission change is published before any later key change is
     /// delivered to watchers.
     pub auth: watch::Sender<Arc<AuthState>>,
+    /// Publishes the v3 users and roles, before any later revision.
+    pub v3_auth: watch::Sender<Arc<V3AuthState>>,
+    pub v3_revision: watch::Sender<i64>,
     fanout: WatchEventFanout,
     pub metrics: Arc<StoreMetrics>,
 }
@@ -66,6 +73,8 @@ impl PendingBatches {
             waiters: Mutex::default(),
             hub,
             auth: watch::Sender::default(),
+            v3_auth: watch::Sender::default(),
+            v3_revision: watch::Sender::new(1),
             fanout,
             metrics,
         })
@@ -89,6 +98,18 @@ impl PendingBatches {
         }
     }
 
+    /// Publishes the v3 users and roles and then the revision, each only if it has changed.
+    pub fn announce_v3(&self, announcement: V3Announcement) {
+        let V3Announcement { revision, auth, before_compactions } = announcement;
+        if !Arc::ptr_eq(&self.v3_auth.borrow(), &auth) {
+            self.v3_auth.send_replace(auth);
+        }
+        self.v3_revision.send_if_modified(|current| std::mem::replace(current, revision) != revision);
+        if !before_compactions.is_empty() {
+            drop_in_background(before_compactions);
+        }
+    }
+
     fn take_waiter(&self, batch_id: BatchId) -> Option<oneshot::Sender<BatchResults>> {
         if (batch_id.node, batch_id.start_epoch) != (self.member_id, self.start_epoch) {
             return None;
@@ -105,6 +126,7 @@ impl ApplyObserver for PendingBatches {
         if let Some(auth) = outcome.auth {
             self.auth.send_replace(auth);
         }
+        self.announce_v3(outcome.v3);
         self.fanout.send(EventBatch {
             changes: outcome.changes,
             events_before_restore: outcome.changes_before_restore,
@@ -113,16 +135,17 @@ impl ApplyObserver for PendingBatches {
         let (raft_index, raft_term) = (outcome.log_id.index, **outcome.log_id.committed_leader_id());
         let results = outcome.results.into_iter().map(|result| {
             result.map_err(StoreError::Refused).map(|applied| {
-                let AppliedCommand { event, index, auth } = applied;
-                ProposalResult { event, index, raft_index, raft_term, auth }
+                let AppliedCommand { event, index, auth, v3 } = applied;
+                ProposalResult { event, index, raft_index, raft_term, auth, v3 }
             })
         });
         // The batch may have been abandoned.
         let _ = waiter.send(Ok(results.collect()));
     }
 
-    fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64) {
+    fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64, v3: V3Announcement) {
         self.auth.send_replace(auth);
+        self.announce_v3(v3);
         self.fanout.notify_snapshot_installed(index);
     }
 }

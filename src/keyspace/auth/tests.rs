@@ -45,7 +45,7 @@ impl Fixture {
 
     fn apply(&mut self, command: AuthCommand) -> Result<AuthChange, AuthError> {
         let command = Command::Auth(Box::new(command));
-        let AppliedCommand { event, index, auth } =
+        let AppliedCommand { event, index, auth, .. } =
             self.0.apply(&command, LogTimestamp::default(), &mut Vec::new()).unwrap();
         assert_eq!((event, index), (None, self.0.index()));
         *auth.expect("an answer")

@@ -1,6 +1,7 @@
 //! Validates that a sequence of records forms a keyspace. Checksums only prove that the bytes are unchanged, not that
 //! the writer was correct.
 
+use crate::keyspace::v3::{V3Counts, V3RecordValidator};
 use crate::keyspace::{Key, KeyspaceRecord, NodeKind, TreeNode};
 
 /// Exclusive upper bound on the store index in a backup, so that incrementing it cannot overflow.
@@ -22,6 +23,7 @@ pub struct BackupValidator {
     last_key: Option<Key>,
     has_auth: bool,
     counts: KeyCounts,
+    v3: V3RecordValidator,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -55,6 +57,11 @@ impl BackupValidator {
         self.counts
     }
 
+    /// Returns `None` if the backup has no v3 data.
+    pub fn v3_counts(&self) -> Option<V3Counts> {
+        self.v3.counts()
+    }
+
     /// Fails if the backup's index has reached [`RESTORED_INDEX_LIMIT`].
     pub fn check_restore_index_limit(&self) -> Result<(), InvalidRecordError> {
         match self.index() {
@@ -78,6 +85,7 @@ impl BackupValidator {
             (KeyspaceRecord::Head { .. }, Some(_)) => Err(InvalidRecordError("duplicate header record")),
             (_, None) => Err(InvalidRecordError("the first record is not the header")),
             (KeyspaceRecord::Node(node), Some((index, _))) => self.validate_node(node, index),
+            (KeyspaceRecord::V3(record), Some(_)) => self.v3.validate(record).map_err(InvalidRecordError),
             (KeyspaceRecord::Auth(_), Some(_)) if !self.has_auth => {
                 self.has_auth = true;
                 Ok(())

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::StagedRestore;
 use crate::keyspace::history::EventChunks;
 use crate::keyspace::tree::Deadlines;
+use crate::keyspace::v3::V3State;
 use crate::keyspace::{KeyTree, TreeNode};
 
 /// Minimum number of deleted tree nodes that are worth freeing on another thread. Smaller deletions are freed
@@ -17,6 +18,7 @@ pub struct DeferredDrops {
     trees: Vec<(KeyTree, Deadlines, EventChunks)>,
     aborted_restores: Vec<StagedRestore>,
     nodes: Vec<Vec<Arc<TreeNode>>>,
+    v3_states: Vec<V3State>,
 }
 
 impl DeferredDrops {
@@ -42,7 +44,15 @@ impl DeferredDrops {
         self.nodes.extend(Some(nodes).filter(|nodes| nodes.len() >= MIN_NODES_FOR_DEFERRED_DROP));
     }
 
+    /// Queues v3 data that a backup restore has replaced, to be freed on another thread.
+    pub(in crate::keyspace) fn push_v3(&mut self, states: [V3State; 2]) {
+        self.v3_states.extend(states);
+    }
+
     pub fn is_empty(&self) -> bool {
-        self.trees.is_empty() && self.aborted_restores.is_empty() && self.nodes.is_empty()
+        self.trees.is_empty()
+            && self.aborted_restores.is_empty()
+            && self.nodes.is_empty()
+            && self.v3_states.is_empty()
     }
 }

@@ -195,12 +195,14 @@ impl Keyspace {
         self.overwritten_bytes.count_tree(&tree);
         let deadlines = mem::replace(&mut self.deadlines, other.deadlines);
         self.auth = other.auth;
+        self.deferred_drops.push_v3(self.v3.replace_with_restored(other.v3));
         self.deferred_drops.push_tree(tree, deadlines, self.history.clear(self.index));
     }
 
     /// Restarts all TTLs after a restore. `base` is the cluster time at which the backup was taken. A key that had ten
     /// seconds left at that time now expires in ten seconds.
     pub(in crate::keyspace) fn rebase_ttls(&mut self, base: i64) {
+        self.v3.shift_lease_deadlines(self.now.clock.saturating_sub(base));
         for key in self.deadlines.take() {
             let Some(node) = self.tree.get(key.as_bytes()) else { continue };
             let Some(left) = node.deadline.as_ref().map(|deadline| deadline.clock.saturating_sub(base))

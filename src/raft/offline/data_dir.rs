@@ -82,5 +82,5 @@ pub(in crate::raft) struct NoopObserver;
 impl ApplyObserver for NoopObserver {
     fn on_applied(&self, _: AppliedBatch) {}
 
-    fn on_state_replaced(&self, _: Arc<AuthState>, _: u64) {}
+    fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: crate::keyspace::v3::V3Announcement) {}
 }

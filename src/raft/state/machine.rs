@@ -19,6 +19,7 @@ use super::snapshot;
 use super::snapshot::{SnapshotDir, SnapshotHeader};
 use crate::clock::{ClusterClock, LogTimestamp};
 use crate::keyspace::auth::AuthState;
+use crate::keyspace::v3::V3Announcement;
 use crate::keyspace::{
     AppliedChange, AppliedCommand, Command, CommandError, HistoryLimits, Keyspace, KeyspaceSnapshot, batch,
 };
@@ -60,14 +61,15 @@ pub struct AppliedBatch {
     /// Position in `changes` at which this batch restored a backup; `None` if it restored none. The changes before this
     /// position precede the restore. The restore itself does not appear in `changes`.
     pub changes_before_restore: Option<usize>,
+    pub v3: V3Announcement,
 }
 
 /// Receives each applied batch of commands, in log order. The methods run on Raft's task and must not block. They are
 /// called without the state machine's lock held, so they may read the state.
 pub trait ApplyObserver: Send + Sync + 'static {
     fn on_applied(&self, outcome: AppliedBatch);
-    /// Called after a snapshot replaced the state, with the new users, roles and store index.
-    fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64);
+    /// Called after a snapshot replaced the state, with the new users, roles, store index and v3 state.
+    fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64, v3: V3Announcement);
 }
 
 /// The node's Raft state machine. All clones refer to the same state.
@@ -242,6 +244,7 @@ impl StateMachine {
         self.0.cluster_version.set(replica.keyspace.version());
         let auth = replica.keyspace.auth();
         let auth = (!Arc::ptr_eq(auth, &before)).then(|| auth.clone());
+        let v3 = replica.keyspace.take_v3_announcement();
         let outdated = replica.keyspace.take_deferred_drops();
         let next_expiry = replica.keyspace.next_expiry();
         drop(replica);
@@ -259,6 +262,7 @@ impl StateMachine {
             changes,
             auth,
             changes_before_restore: replaced_after,
+            v3,
         })
     }
 }
@@ -412,11 +416,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (auth, index) = (replica.keyspace.auth().clone(), replica.keyspace.index());
         self.0.cluster_version.set(replica.keyspace.version());
         let next_expiry = replica.keyspace.next_expiry();
+        let v3 = replica.keyspace.v3().announcement();
         let old = mem::replace(&mut *self.write(), replica);
         self.0.signals.set_next_expiry(next_expiry);
         self.0.signals.notify_cluster_changed();
         background::drop_in_background(old);
-        self.0.observer.on_state_replaced(auth, index);
+        self.0.observer.on_state_replaced(auth, index, v3);
         self.0.applied.send_replace(last.map_or(0, |id| id.index));
         Ok(())
     }
@@ -525,7 +530,7 @@ mod tests {
             self.try_lock();
         }
 
-        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64) {
+        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: V3Announcement) {
             self.try_lock();
         }
     }

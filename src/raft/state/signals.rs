@@ -65,6 +65,7 @@ fn is_key_command(command: &Command) -> bool {
             | Command::Delete { .. }
             | Command::CompareAndDelete { .. }
             | Command::Expire
+            | Command::V3(_)
     )
 }
 

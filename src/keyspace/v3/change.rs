@@ -1,0 +1,107 @@
+//! An item of the history: what one operation did to one or many keys.
+
+use super::entry::KeyEntry;
+use super::key_range::KeyRange;
+use super::list::{ListItem, SharedList, Totals};
+use crate::proto::{Event, EventType, KeyValue};
+
+/// Memory of a put's slot in the history. The new entry is counted with the keys until it is replaced.
+const PUT_OVERHEAD_BYTES: u64 = 32;
+
+#[derive(Clone, Debug)]
+pub(super) enum Change {
+    Put {
+        entry: KeyEntry,
+        previous: Option<KeyEntry>,
+    },
+    Delete {
+        revision: i64,
+        previous: KeyEntry,
+    },
+    /// Deletion of many keys, sorted by key. It must behave exactly like one `Delete` per key, because a snapshot stores
+    /// it that way.
+    DeleteMany {
+        revision: i64,
+        previous: Box<SharedList<KeyEntry>>,
+    },
+}
+
+/// The change of one key.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KeyChange<'a> {
+    pub revision: i64,
+    pub key: &'a [u8],
+    /// The new entry; `None` if the key was deleted.
+    pub entry: Option<&'a KeyEntry>,
+    pub previous: Option<&'a KeyEntry>,
+}
+
+impl Change {
+    pub fn revision(&self) -> i64 {
+        match self {
+            Self::Put { entry, .. } => entry.metadata().mod_revision,
+            Self::Delete { revision, .. } | Self::DeleteMany { revision, .. } => *revision,
+        }
+    }
+
+    /// Returns the changes of the keys in `range`.
+    pub fn key_changes<'a>(&'a self, range: KeyRange<'_>) -> impl Iterator<Item = KeyChange<'a>> + use<'a> {
+        let deletion = |revision: i64, previous: &'a KeyEntry| KeyChange {
+            revision,
+            key: previous.key(),
+            entry: None,
+            previous: Some(previous),
+        };
+        let (single, many) = match self {
+            Self::Put { entry, previous } if range.contains(entry.key()) => {
+                let (revision, previous) = (self.revision(), previous.as_ref());
+                (Some(KeyChange { revision, key: entry.key(), entry: Some(entry), previous }), None)
+            }
+            Self::Delete { revision, previous } if range.contains(previous.key()) => {
+                (Some(deletion(*revision, previous)), None)
+            }
+            Self::DeleteMany { revision, previous } => {
+                let entries = previous.range(range.positions(previous));
+                (None, Some(entries.map(move |entry| deletion(*revision, entry))))
+            }
+            Self::Put { .. } | Self::Delete { .. } => (None, None),
+        };
+        single.into_iter().chain(many.into_iter().flatten())
+    }
+}
+
+impl ListItem for Change {
+    fn totals(&self) -> Totals {
+        let bytes = match self {
+            Self::Put { previous, .. } => {
+                PUT_OVERHEAD_BYTES + previous.as_ref().map_or(0, KeyEntry::size_bytes)
+            }
+            Self::Delete { previous, .. } => previous.size_bytes(),
+            Self::DeleteMany { previous, .. } => previous.totals().bytes,
+        };
+        Totals { items: 1, bytes, leased: 0 }
+    }
+}
+
+impl KeyChange<'_> {
+    pub fn size_bytes(&self) -> u64 {
+        self.entry.into_iter().chain(self.previous).map(KeyEntry::size_bytes).sum()
+    }
+
+    /// Returns the watch event. As in etcd, an event at `compact_revision` has no previous value.
+    pub fn to_event(self, compact_revision: i64) -> Event {
+        let previous = self.previous.map(KeyEntry::to_key_value);
+        let (kind, kv) = match self.entry {
+            Some(entry) => (EventType::Put, entry.to_key_value()),
+            None => {
+                let key = previous.as_ref().map(|previous| previous.key.clone()).unwrap_or_default();
+                (EventType::Delete, KeyValue { key, mod_revision: self.revision, ..KeyValue::default() })
+            }
+        };
+        Event {
+            kind: kind.into(),
+            kv: Some(kv),
+            prev_kv: previous.filter(|_| self.revision > compact_revision),
+        }
+    }
+}

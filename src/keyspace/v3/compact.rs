@@ -1,0 +1,65 @@
+//! Compaction: dropping old history on request, and when it outgrows its limit.
+
+use super::V3State;
+use super::change::Change;
+use super::entry::{EntryMetadata, KeyEntry};
+use super::view::ALL_KEYS;
+use crate::proto::V3Error;
+
+/// Size of the history above which the oldest revisions are compacted without a request. It is no setting, because all
+/// members must compact at the same log entry.
+pub const MAX_HISTORY_BYTES: u64 = 128 << 20;
+
+/// An automatic compaction frees this fraction of the limit, so that it does not run after every write.
+const TRIM_DIVISOR: u64 = 64;
+
+/// The events of the compacted revision itself stay available to watchers if there are at most this many.
+pub(super) const MAX_EVENTS_AT_COMPACT_REVISION: usize = 1024;
+
+impl V3State {
+    pub(super) fn compact(&mut self, revision: i64) -> Result<(), V3Error> {
+        if revision <= self.compact_revision() {
+            return Err(V3Error::Compacted);
+        }
+        if revision > self.revision() {
+            return Err(V3Error::FutureRevision);
+        }
+        self.drop_history_before(revision);
+        Ok(())
+    }
+
+    /// Compacts the oldest revisions if the history is too large. The revision at which the limit is crossed stays whole,
+    /// so that watchers have time to receive even a very large delete.
+    pub(super) fn trim_history(&mut self) {
+        let (history, limit) = (&self.current.history, self.max_history_bytes);
+        let Some(excess) = history.totals().bytes.checked_sub(limit) else { return };
+        let oldest_kept = history.item_at_byte(excess + limit / TRIM_DIVISOR).map_or(0, Change::revision);
+        if oldest_kept - 1 > self.compact_revision() {
+            self.drop_history_before(oldest_kept - 1);
+        }
+    }
+
+    /// Makes `revision` the oldest readable one. Its own changes lose their previous values.
+    fn drop_history_before(&mut self, revision: i64) {
+        let view = &mut self.current;
+        let (start, end) = (view.history_position(revision), view.history_position(revision + 1));
+        let before = view.clone();
+        let changes = before.history.range(start..end).flat_map(|change| change.key_changes(ALL_KEYS));
+        let changes: Vec<_> = changes.take(MAX_EVENTS_AT_COMPACT_REVISION + 1).collect();
+        view.history.remove(0..end);
+        if changes.len() <= MAX_EVENTS_AT_COMPACT_REVISION {
+            for (position, change) in changes.into_iter().enumerate() {
+                let stripped = match change.entry {
+                    Some(entry) => Change::Put { entry: entry.clone(), previous: None },
+                    None => Change::Delete {
+                        revision,
+                        previous: KeyEntry::new(change.key, EntryMetadata::default(), &[]),
+                    },
+                };
+                view.history.insert(position, stripped);
+            }
+        }
+        view.compact_revision = revision;
+        self.before_compactions.push(before);
+    }
+}

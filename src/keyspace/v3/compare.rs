@@ -1,0 +1,61 @@
+//! Evaluates the conditions of a transaction.
+
+use super::entry::{EntryMetadata, KeyEntry};
+use super::key_range::KeyRange;
+use super::list::SharedList;
+use crate::proto::{Compare, CompareOperand, CompareResult, CompareTarget, TxnOperation, TxnRequest};
+
+/// Returns whether all conditions of `txn` hold, and the operations of the branch that this selects.
+pub(super) fn choose_branch<'a>(
+    keys: &SharedList<KeyEntry>,
+    txn: &'a TxnRequest,
+) -> (bool, impl Iterator<Item = &'a TxnOperation> + use<'a>) {
+    let succeeded = txn.compare.iter().all(|compare| holds(keys, compare));
+    let branch = if succeeded { &txn.success } else { &txn.failure };
+    (succeeded, branch.iter().filter_map(|operation| operation.request.as_ref()))
+}
+
+/// Returns the number of keys that the conditions of `txn` cover with their ranges, not counting nested transactions.
+pub(super) fn compared_keys(keys: &SharedList<KeyEntry>, txn: &TxnRequest) -> usize {
+    let count = |compare: &Compare| match compare.range_end.is_empty() {
+        true => 1,
+        false => KeyRange::new(&compare.key, &compare.range_end).positions(keys).len(),
+    };
+    txn.compare.iter().map(count).sum()
+}
+
+/// Whether `compare` holds for every key in its range. A missing key has zeros as metadata, and no comparison of its
+/// value holds.
+fn holds(keys: &SharedList<KeyEntry>, compare: &Compare) -> bool {
+    let positions = KeyRange::new(&compare.key, &compare.range_end).positions(keys);
+    if positions.is_empty() {
+        return compare.target != i32::from(CompareTarget::Value)
+            && holds_for(compare, EntryMetadata::default(), &[]);
+    }
+    keys.range(positions).all(|entry| holds_for(compare, entry.metadata(), entry.value()))
+}
+
+/// As in etcd, an operand of the wrong type counts as zero, an unknown target as equal, and an unknown operator as true.
+fn holds_for(compare: &Compare, metadata: EntryMetadata, value: &[u8]) -> bool {
+    use {CompareOperand as Operand, CompareTarget as Target};
+    let order = match (Target::try_from(compare.target), &compare.target_union) {
+        (Ok(Target::Value), Some(Operand::Value(operand))) => value.cmp(operand),
+        (Ok(Target::Value), _) => value.len().cmp(&0),
+        (Ok(Target::Version), Some(Operand::Version(operand))) => metadata.version.cmp(operand),
+        (Ok(Target::Version), _) => metadata.version.cmp(&0),
+        (Ok(Target::Create), Some(Operand::CreateRevision(operand))) => metadata.create_revision.cmp(operand),
+        (Ok(Target::Create), _) => metadata.create_revision.cmp(&0),
+        (Ok(Target::Mod), Some(Operand::ModRevision(operand))) => metadata.mod_revision.cmp(operand),
+        (Ok(Target::Mod), _) => metadata.mod_revision.cmp(&0),
+        (Ok(Target::Lease), Some(Operand::Lease(operand))) => metadata.lease.cmp(operand),
+        (Ok(Target::Lease), _) => metadata.lease.cmp(&0),
+        (Err(_), _) => std::cmp::Ordering::Equal,
+    };
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => order.is_eq(),
+        Ok(CompareResult::NotEqual) => order.is_ne(),
+        Ok(CompareResult::Greater) => order.is_gt(),
+        Ok(CompareResult::Less) => order.is_lt(),
+        Err(_) => true,
+    }
+}

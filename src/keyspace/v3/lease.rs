@@ -1,0 +1,123 @@
+//! Leases, their deadlines on the cluster clock, and the keys attached to them.
+
+use std::ops::Range;
+
+use imbl::{OrdMap, OrdSet};
+
+use super::entry::KeyEntry;
+use super::list::SharedList;
+use crate::clock::NANOS_PER_SECOND;
+
+/// Shorter TTLs are raised to this one. It is etcd's minimum with the default election timeout.
+pub const MIN_LEASE_TTL_SECONDS: i64 = 2;
+
+/// etcd's limit, about 285 years.
+pub const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// TTL in seconds that the grant and every keep-alive give the lease.
+    pub granted_ttl: i64,
+    /// Time of expiry, in nanoseconds on the cluster clock.
+    pub deadline: i64,
+}
+
+impl Lease {
+    pub(super) fn starting_at(clock: i64, granted_ttl: i64) -> Self {
+        Self { granted_ttl, deadline: clock.saturating_add(granted_ttl.saturating_mul(NANOS_PER_SECOND)) }
+    }
+
+    /// Returns the whole seconds that are left at cluster time `clock`.
+    pub fn remaining_ttl(&self, clock: i64) -> i64 {
+        (self.deadline.saturating_sub(clock) / NANOS_PER_SECOND).clamp(0, self.granted_ttl)
+    }
+}
+
+/// All leases. Cloning takes constant time, so long listings can run on a clone without the state lock.
+#[derive(Clone, Debug, Default)]
+pub struct LeaseTable {
+    by_id: OrdMap<i64, Lease>,
+    /// Pairs of deadline and id.
+    by_deadline: OrdSet<(i64, i64)>,
+    /// Current keys that have a lease, sorted by lease and key.
+    attached: SharedList<KeyEntry>,
+}
+
+impl LeaseTable {
+    pub fn get(&self, id: i64) -> Option<Lease> {
+        self.by_id.get(&id).copied()
+    }
+
+    pub fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Returns the ids and leases, the one that expires first at the front.
+    pub fn iter(&self) -> impl Iterator<Item = (i64, Lease)> {
+        self.by_deadline.iter().filter_map(|(_, id)| Some((*id, self.get(*id)?)))
+    }
+
+    /// Returns the keys that are attached to lease `id`, in order.
+    pub fn keys(&self, id: i64) -> impl Iterator<Item = &[u8]> {
+        self.attached.range(self.attached_positions(id)).map(KeyEntry::key)
+    }
+
+    /// Returns the deadline and id of the lease that expires first.
+    pub(super) fn earliest(&self) -> Option<(i64, i64)> {
+        self.by_deadline.get_min().copied()
+    }
+
+    /// Adds or renews a lease.
+    pub(super) fn set(&mut self, id: i64, lease: Lease) {
+        if let Some(old) = self.by_id.insert(id, lease) {
+            self.by_deadline.remove(&(old.deadline, id));
+        }
+        self.by_deadline.insert((lease.deadline, id));
+    }
+
+    /// Removes a lease and returns its keys, or `None` if it does not exist.
+    pub(super) fn remove(&mut self, id: i64) -> Option<SharedList<KeyEntry>> {
+        let lease = self.by_id.remove(&id)?;
+        self.by_deadline.remove(&(lease.deadline, id));
+        let positions = self.attached_positions(id);
+        let entries = self.attached.range(positions.clone()).cloned().collect();
+        self.attached.remove(positions);
+        Some(entries)
+    }
+
+    /// Moves all deadlines by `nanos`.
+    pub(super) fn shift_deadlines(&mut self, nanos: i64) {
+        for (id, lease) in &self.by_id.clone() {
+            self.set(*id, Lease { deadline: lease.deadline.saturating_add(nanos), ..*lease });
+        }
+    }
+
+    fn attached_positions(&self, id: i64) -> Range<usize> {
+        let start = self.attached.partition_point(|entry| entry.metadata().lease < id);
+        start..self.attached.partition_point(|entry| entry.metadata().lease <= id)
+    }
+
+    /// Returns the place of `entry` in `attached`, or `None` if it has no lease.
+    fn position_of(&self, entry: &KeyEntry) -> Option<usize> {
+        let place = (entry.metadata().lease, entry.key());
+        (place.0 != 0)
+            .then(|| self.attached.partition_point(|other| (other.metadata().lease, other.key()) < place))
+    }
+
+    pub(super) fn attach(&mut self, entry: &KeyEntry) {
+        if let Some(position) = self.position_of(entry) {
+            self.attached.insert(position, entry.clone());
+        }
+    }
+
+    /// Detaches an entry that was passed to [`Self::attach`].
+    pub(super) fn detach(&mut self, entry: &KeyEntry) {
+        if let Some(position) = self.position_of(entry) {
+            self.attached.remove(position..position + 1);
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! A persistent list with access by position: a B-tree whose nodes know the totals of their items.
+//!
+//! Unlike imbl's collections, it counts, measures, cuts out and removes a range of any length in logarithmic time. Range
+//! counts, large deletes and compaction depend on that.
+
+use std::ops::{Add, Range, Sub};
+use std::sync::Arc;
+
+const MAX_NODE_LEN: usize = 32;
+
+/// Sums over the items of a list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub items: usize,
+    pub bytes: u64,
+    /// Number of keys that are attached to a lease.
+    pub leased: usize,
+}
+
+impl Add for Totals {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            items: self.items + other.items,
+            bytes: self.bytes + other.bytes,
+            leased: self.leased + other.leased,
+        }
+    }
+}
+
+impl Sub for Totals {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            items: self.items - other.items,
+            bytes: self.bytes - other.bytes,
+            leased: self.leased - other.leased,
+        }
+    }
+}
+
+pub(super) trait ListItem: Clone {
+    /// Returns this item's share of the totals, with `items` set to 1.
+    fn totals(&self) -> Totals;
+}
+
+/// A list whose clones share all unchanged nodes. An empty list allocates nothing.
+#[derive(Clone, Debug)]
+pub(super) struct SharedList<T>(Option<Subtree<T>>);
+
+/// A node, which is never empty, with what a search needs to know about it.
+#[derive(Clone, Debug)]
+struct Subtree<T> {
+    first: T,
+    totals: Totals,
+    node: Arc<Node<T>>,
+}
+
+#[derive(Clone, Debug)]
+enum Node<T> {
+    Leaf(Vec<T>),
+    Branch(Vec<Subtree<T>>),
+}
+
+impl<T> Default for SharedList<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
+impl<T: ListItem> SharedList<T> {
+    pub fn totals(&self) -> Totals {
+        self.0.as_ref().map_or_else(Totals::default, |root| root.totals)
+    }
+
+    pub fn len(&self) -> usize {
+        self.totals().items
+    }
+
+    pub fn first(&self) -> Option<&T> {
+        self.0.as_ref().map(|root| &root.first)
+    }
+
+    pub fn get(&self, position: usize) -> Option<&T> {
+        self.leaf_from(position).first()
+    }
+
+    /// Returns the number of leading items for which `is_before` holds. It must not hold for any later item.
+    pub fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
+        let Some(mut subtree) = self.0.as_ref() else { return 0 };
+        let mut position = 0;
+        loop {
+            match &*subtree.node {
+                Node::Leaf(items) => return position + items.partition_point(&is_before),
+                Node::Branch(children) => {
+                    let index = children[1..].partition_point(|child| is_before(&child.first));
+                    position += children[..index].iter().map(|child| child.totals.items).sum::<usize>();
+                    subtree = &children[index];
+                }
+            }
+        }
+    }
+
+    /// Returns the item that holds byte number `offset` of the list.
+    pub fn item_at_byte(&self, mut offset: u64) -> Option<&T> {
+        let mut holds_offset = |totals: Totals| {
+            let is_inside = offset < totals.bytes;
+            offset -= if is_inside { 0 } else { totals.bytes };
+            is_inside
+        };
+        let mut subtree = self.0.as_ref()?;
+        loop {
+            match &*subtree.node {
+                Node::Leaf(items) => return items.iter().find(|item| holds_offset(item.totals())),
+                Node::Branch(children) => {
+                    subtree = children.iter().find(|child| holds_offset(child.totals))?
+                }
+            }
+        }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
+        self.range(0..self.len())
+    }
+
+    pub fn range(&self, positions: Range<usize>) -> impl Iterator<Item = &T> {
+        let mut next = positions.start;
+        let leaves = std::iter::from_fn(move || {
+            let leaf = self.leaf_from(next);
+            next += leaf.len();
+            (!leaf.is_empty()).then_some(leaf)
+        });
+        leaves.flatten().take(positions.len())
+    }
+
+    /// Returns the items from `position` to the end of their leaf.
+    fn leaf_from(&self, mut position: usize) -> &[T] {
+        let Some(mut subtree) = self.0.as_ref().filter(|root| position < root.totals.items) else {
+            return &[];
+        };
+        loop {
+            match &*subtree.node {
+                Node::Leaf(items) => return &items[position..],
+                Node::Branch(children) => subtree = &children[locate(children, &mut position)],
+            }
+        }
+    }
+
+    pub fn push(&mut self, item: T) {
+        self.insert(self.len(), item);
+    }
+
+    pub fn insert(&mut self, position: usize, item: T) {
+        let Some(root) = &mut self.0 else {
+            self.0 = Some(Subtree::new(Node::Leaf(vec![item])));
+            return;
+        };
+        let is_append = position == root.totals.items;
+        if let Some(right) = root.insert(position, item, is_append) {
+            *root = Subtree::new(Node::Branch(vec![root.clone(), right]));
+        }
+    }
+
+    /// Replaces the item at `position`, which must exist.
+    pub fn replace(&mut self, position: usize, item: T) -> Option<T> {
+        self.0.as_mut().map(|root| root.replace(position, item))
+    }
+
+    /// Removes the items at `positions`. Freeing them takes linear time, unless a clone still holds them.
+    pub fn remove(&mut self, positions: Range<usize>) {
+        let Some(root) = self.0.as_mut().filter(|_| !positions.is_empty()) else { return };
+        if positions.len() == root.totals.items {
+            self.0 = None;
+            return;
+        }
+        root.remove(positions);
+        while let Node::Branch(children) = &*root.node
+            && let [only] = &children[..]
+        {
+            *root = only.clone();
+        }
+    }
+
+    /// Returns a list of the items at `positions`.
+    pub fn slice(&self, positions: Range<usize>) -> Self {
+        let mut slice = self.clone();
+        slice.remove(positions.end..self.len());
+        slice.remove(0..positions.start);
+        slice
+    }
+}
+
+impl<T: ListItem> FromIterator<T> for SharedList<T> {
+    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+        let mut list = Self::default();
+        items.into_iter().for_each(|item| list.push(item));
+        list
+    }
+}
+
+/// Returns the index of the child that holds `position`, and makes `position` relative to that child. The position after
+/// the last item belongs to the last child.
+fn locate<T>(children: &[Subtree<T>], position: &mut usize) -> usize {
+    let mut index = 0;
+    while index + 1 < children.len() && *position >= children[index].totals.items {
+        *position -= children[index].totals.items;
+        index += 1;
+    }
+    index
+}
+
+/// Inserts `item` into a node's vector. If that is full, splits it and returns the right part. Appending to the list
+/// leaves full nodes behind, which halves the memory of the history and of keys that are written in order.
+fn insert_or_split<I>(items: &mut Vec<I>, index: usize, item: I, is_append: bool) -> Option<Vec<I>> {
+    if items.len() < MAX_NODE_LEN {
+        if items.len() == items.capacity() {
+            items.reserve_exact((MAX_NODE_LEN - items.len()).min(8));
+        }
+        items.insert(index, item);
+        return None;
+    }
+    let middle = if is_append { MAX_NODE_LEN } else { MAX_NODE_LEN / 2 };
+    let mut right = items.split_off(middle);
+    if index < middle {
+        items.insert(index, item);
+    } else {
+        right.reserve_exact(1);
+        right.insert(index - middle, item);
+    }
+    Some(right)
+}
+
+impl<T: ListItem> Node<T> {
+    fn len(&self) -> usize {
+        match self {
+            Self::Leaf(items) => items.len(),
+            Self::Branch(children) => children.len(),
+        }
+    }
+
+    fn first(&self) -> &T {
+        match self {
+            Self::Leaf(items) => &items[0],
+            Self::Branch(children) => &children[0].first,
+        }
+    }
+}
+
+impl<T: ListItem> Subtree<T> {
+    fn new(node: Node<T>) -> Self {
+        let totals = match &node {
+            Node::Leaf(items) => items.iter().map(T::totals).fold(Totals::default(), Add::add),
+            Node::Branch(children) => {
+                children.iter().map(|child| child.totals).fold(Totals::default(), Add::add)
+            }
+        };
+        Self { first: node.first().clone(), totals, node: Arc::new(node) }
+    }
+
+    /// Inserts `item` and returns the new right sibling if the node had to split.
+    fn insert(&mut self, position: usize, item: T, is_append: bool) -> Option<Self> {
+        self.totals = self.totals + item.totals();
+        if position == 0 {
+            self.first = item.clone();
+        }
+        let right = Self::new(match Arc::make_mut(&mut self.node) {
+            Node::Leaf(items) => Node::Leaf(insert_or_split(items, position, item, is_append)?),
+            Node::Branch(children) => {
+                let mut position = position;
+                let index = locate(children, &mut position);
+                let sibling = children[index].insert(position, item, is_append)?;
+                Node::Branch(insert_or_split(children, index + 1, sibling, is_append)?)
+            }
+        });
+        self.totals = self.totals - right.totals;
+        Some(right)
+    }
+
+    fn replace(&mut self, mut position: usize, item: T) -> T {
+        let added = item.totals();
+        if position == 0 {
+            self.first = item.clone();
+        }
+        let old = match Arc::make_mut(&mut self.node) {
+            Node::Leaf(items) => std::mem::replace(&mut items[position], item),
+            Node::Branch(children) => {
+                let index = locate(children, &mut position);
+                children[index].replace(position, item)
+            }
+        };
+        self.totals = self.totals + added - old.totals();
+        old
+    }
+
+    /// Removes some, but not all, items and returns their totals.
+    fn remove(&mut self, positions: Range<usize>) -> Totals {
+        let removed = match Arc::make_mut(&mut self.node) {
+            Node::Leaf(items) => {
+                items.drain(positions.clone()).map(|item| item.totals()).fold(Totals::default(), Add::add)
+            }
+            Node::Branch(children) => Self::remove_from_children(children, &positions),
+        };
+        self.totals = self.totals - removed;
+        if positions.start == 0 {
+            self.first = self.node.first().clone();
+        }
+        removed
+    }
+
+    fn remove_from_children(children: &mut Vec<Self>, positions: &Range<usize>) -> Totals {
+        let mut start = positions.start;
+        let first_changed = locate(children, &mut start);
+        let (mut index, mut left, mut removed) = (first_changed, positions.len(), Totals::default());
+        while left > 0 {
+            let len = children[index].totals.items;
+            let count = left.min(len - start);
+            if count == len {
+                removed = removed + children.remove(index).totals;
+            } else {
+                removed = removed + children[index].remove(start..start + count);
+                index += 1;
+            }
+            (start, left) = (0, left - count);
+        }
+        for right in (first_changed.max(1)..=index.min(children.len() - 1)).rev() {
+            if children[right - 1].node.len() + children[right].node.len() <= MAX_NODE_LEN * 3 / 4 {
+                let sibling = children.remove(right);
+                children[right - 1].append(sibling);
+            }
+        }
+        removed
+    }
+
+    fn append(&mut self, sibling: Self) {
+        self.totals = self.totals + sibling.totals;
+        match (Arc::make_mut(&mut self.node), Arc::unwrap_or_clone(sibling.node)) {
+            (Node::Leaf(items), Node::Leaf(more)) => items.extend(more),
+            (Node::Branch(children), Node::Branch(more)) => children.extend(more),
+            _ => unreachable!("all leaves have the same depth"),
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! The keyspace of etcd's v3 API: flat keys with revisions, leases and alarms. It shares no keys with the v2 tree.
+//!
+//! - [`V3State`] applies [`V3Command`]s: `write` has puts, deletes and transactions, `compact` drops history.
+//! - [`V3View`] answers reads and gives watchers their events. It holds the current keys, sorted, and the history as a
+//!   list of changes. Both share one allocation per revision of a key (`entry`).
+//! - Both are persistent lists (`list`), so a view costs nothing and large ranges are cut in logarithmic time.
+//! - `validate` has the checks that run before a request is proposed.
+//! - [`auth`] has the users and roles.
+//! - `record` has the form in snapshots and backups.
+
+pub mod auth;
+mod change;
+mod command;
+mod compact;
+mod compare;
+mod entry;
+mod key_range;
+mod lease;
+mod list;
+mod record;
+mod response;
+mod selection;
+mod validate;
+mod view;
+mod write;
+
+pub use command::{V3Command, V3Request, is_read_only};
+pub use compact::MAX_HISTORY_BYTES;
+pub use entry::KeyEntry;
+pub use key_range::KeyRange;
+pub use lease::{Lease, LeaseTable, MAX_LEASE_TTL_SECONDS, MIN_LEASE_TTL_SECONDS};
+pub use record::{V3Counts, V3Record, V3RecordValidator};
+pub use response::{UnfinishedResponse, V3Response};
+pub use selection::RangeSelection;
+pub use validate::{validate_range, validate_request, validate_txn};
+pub use view::{EventPage, EventsCompacted, V3View};
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::clock::LogTimestamp;
+use crate::proto::{
+    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Code, CompactionResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseRevokeResponse, V3Error,
+};
+use auth::V3AuthState;
+use selection::header;
+
+/// Memory that one lease counts for in [`V3State::size_bytes`].
+const LEASE_BYTES: u64 = 96;
+
+/// Limit on raised alarms. A client may name any member id.
+const MAX_ALARMS: usize = 256;
+
+/// Result of a [`V3Command`]. After an error nothing has changed.
+pub type V3Result = Result<V3Response, V3Error>;
+
+/// The replicated v3 state. Cloning takes constant time.
+#[derive(Clone, Debug)]
+pub struct V3State {
+    current: V3View,
+    leases: LeaseTable,
+    /// Id that the last grant without an id picked; 0 if there was none.
+    last_lease_id: i64,
+    /// Pairs of member id and [`AlarmType`].
+    alarms: BTreeSet<(u64, i32)>,
+    max_history_bytes: u64,
+    auth: Arc<V3AuthState>,
+    /// Waits for the next [`V3Announcement`].
+    before_compactions: Vec<V3View>,
+}
+
+/// What a node announces to its services after it has applied a log entry or installed a snapshot.
+#[derive(Clone, Debug)]
+pub struct V3Announcement {
+    pub revision: i64,
+    pub auth: Arc<V3AuthState>,
+    /// The view just before each compaction since the last announcement, for watchers that were up to date. These views
+    /// are the last owners of the compacted history, so they must not be dropped on Raft's thread.
+    pub before_compactions: Vec<V3View>,
+}
+
+impl Default for V3State {
+    fn default() -> Self {
+        Self {
+            current: V3View::default(),
+            leases: LeaseTable::default(),
+            last_lease_id: 0,
+            alarms: BTreeSet::new(),
+            max_history_bytes: MAX_HISTORY_BYTES,
+            auth: Arc::default(),
+            before_compactions: Vec::new(),
+        }
+    }
+}
+
+impl V3State {
+    /// Returns the revision of the last change of a key; 1 if there was none.
+    pub fn revision(&self) -> i64 {
+        self.current.revision()
+    }
+
+    /// Returns the oldest revision that can be read; -1 before the first compaction, as in etcd.
+    pub fn compact_revision(&self) -> i64 {
+        self.current.compact_revision()
+    }
+
+    /// Returns the keys for a [small read](V3View::is_small_range) under the state lock.
+    pub fn current(&self) -> &V3View {
+        &self.current
+    }
+
+    /// Returns a frozen copy of the keys and their history, in constant time.
+    pub fn view(&self) -> V3View {
+        self.current.clone()
+    }
+
+    pub fn leases(&self) -> &LeaseTable {
+        &self.leases
+    }
+
+    /// Returns the users and roles. Each change replaces the `Arc`.
+    pub fn auth(&self) -> &Arc<V3AuthState> {
+        &self.auth
+    }
+
+    pub fn announcement(&self) -> V3Announcement {
+        V3Announcement { revision: self.revision(), auth: self.auth.clone(), before_compactions: Vec::new() }
+    }
+
+    pub fn alarms(&self) -> Vec<AlarmMember> {
+        self.alarms.iter().map(|&(member_id, alarm)| AlarmMember { member_id, alarm }).collect()
+    }
+
+    pub fn has_alarm(&self, alarm: AlarmType) -> bool {
+        self.alarms.iter().any(|(_, raised)| *raised == i32::from(alarm))
+    }
+
+    /// Returns the approximate memory of keys, history and leases. It is equal on all members, and the quota limits it.
+    pub fn size_bytes(&self) -> u64 {
+        self.current.keys.totals().bytes + self.history_bytes() + self.leases.len() as u64 * LEASE_BYTES
+    }
+
+    pub fn history_bytes(&self) -> u64 {
+        self.current.history.totals().bytes
+    }
+
+    /// Returns the time at which the next lease expires, in nanoseconds on the cluster clock.
+    pub(super) fn next_expiry(&self) -> Option<i64> {
+        self.leases.earliest().map(|(deadline, _)| deadline)
+    }
+
+    /// Revokes leases that have expired at `clock`, until about `max_work` leases and keys are gone.
+    pub(super) fn expire_leases(&mut self, clock: i64, max_work: usize) {
+        let mut work = 0;
+        while work < max_work
+            && let Some((_, id)) = self.leases.earliest().filter(|(deadline, _)| *deadline <= clock)
+        {
+            work += 1 + self.revoke_lease(id).unwrap_or(0);
+            self.trim_history();
+        }
+    }
+
+    pub(super) fn take_announcement(&mut self) -> V3Announcement {
+        V3Announcement {
+            before_compactions: std::mem::take(&mut self.before_compactions),
+            ..self.announcement()
+        }
+    }
+
+    /// Applies a committed command. `now` is the timestamp of its log entry. The command must have passed
+    /// [`Self::check_command`].
+    pub(super) fn apply(&mut self, command: &V3Command, now: LogTimestamp) -> V3Result {
+        let response = match &command.request {
+            V3Request::Put(put) => self.apply_put(put)?,
+            V3Request::DeleteRange(delete) => self.apply_delete(delete),
+            V3Request::Txn(txn) => self.apply_txn(txn)?,
+            V3Request::Compact(compaction) => {
+                self.compact(compaction.revision)?;
+                V3Response::Compact(CompactionResponse { header: header(self.revision()) })
+            }
+            V3Request::LeaseGrant(grant) => V3Response::LeaseGrant(self.grant_lease(grant, now)?),
+            V3Request::LeaseRevoke(revoke) => {
+                self.revoke_lease(revoke.id)?;
+                V3Response::LeaseRevoke(LeaseRevokeResponse { header: header(self.revision()) })
+            }
+            V3Request::LeaseKeepAlive(renewal) => {
+                V3Response::LeaseKeepAlive(self.renew_lease(renewal.id, now.clock))
+            }
+            V3Request::Alarm(alarm) => V3Response::Alarm(self.change_alarms(alarm)?),
+            V3Request::Auth(change) => {
+                let mut auth = V3AuthState::clone(&self.auth);
+                auth.apply(change)?;
+                self.auth = Arc::new(auth);
+                V3Response::Auth(header(self.revision()).unwrap_or_default())
+            }
+        };
+        self.trim_history();
+        Ok(response)
+    }
+
+    /// Fails if `command` is not allowed in the current state.
+    pub(super) fn check_command(&self, command: &V3Command) -> Result<(), V3Error> {
+        self.check_alarms(&command.request)
+    }
+
+    fn check_alarms(&self, request: &V3Request) -> Result<(), V3Error> {
+        use V3Request::{Compact, DeleteRange, LeaseGrant, LeaseRevoke, Put, Txn};
+        let changes_data =
+            matches!(request, Put(_) | DeleteRange(_) | Txn(_) | Compact(_) | LeaseGrant(_) | LeaseRevoke(_));
+        if changes_data && self.has_alarm(AlarmType::Corrupt) {
+            return Err(V3Error::Corrupt);
+        }
+        if self.has_alarm(AlarmType::NoSpace) && request.needs_space() {
+            return Err(V3Error::NoSpace);
+        }
+        Ok(())
+    }
+
+    fn grant_lease(
+        &mut self,
+        request: &LeaseGrantRequest,
+        now: LogTimestamp,
+    ) -> Result<LeaseGrantResponse, V3Error> {
+        if request.ttl > MAX_LEASE_TTL_SECONDS {
+            return Err(V3Error::LeaseTtlTooLarge);
+        }
+        if self.leases.get(request.id).is_some() {
+            return Err(V3Error::LeaseExists);
+        }
+        let id = if request.id == 0 { self.pick_lease_id(now.wall) } else { request.id };
+        let ttl = request.ttl.max(MIN_LEASE_TTL_SECONDS);
+        self.leases.set(id, Lease::starting_at(now.clock, ttl));
+        Ok(LeaseGrantResponse { header: header(self.revision()), id, ttl, error: String::new() })
+    }
+
+    /// Returns an unused, positive id. Ids rise with the entry's wall time, so a cluster that was restored from a backup
+    /// does not hand out an id that a client still holds.
+    fn pick_lease_id(&mut self, wall: i64) -> i64 {
+        let mut id = self.last_lease_id.max(wall);
+        loop {
+            id = id.checked_add(1).unwrap_or(1).max(1);
+            if self.leases.get(id).is_none() {
+                self.last_lease_id = id;
+                return id;
+            }
+        }
+    }
+
+    fn renew_lease(&mut self, id: i64, clock: i64) -> LeaseKeepAliveResponse {
+        let ttl = self.leases.get(id).map(|lease| lease.granted_ttl);
+        if let Some(ttl) = ttl {
+            self.leases.set(id, Lease::starting_at(clock, ttl));
+        }
+        LeaseKeepAliveResponse { header: header(self.revision()), id, ttl: ttl.unwrap_or(0) }
+    }
+
+    fn change_alarms(&mut self, request: &AlarmRequest) -> Result<AlarmResponse, V3Error> {
+        let invalid = |text: String| Err(V3Error::Other(Code::InvalidArgument, text));
+        let (Ok(action), Ok(kind)) =
+            (AlarmAction::try_from(request.action), AlarmType::try_from(request.alarm))
+        else {
+            return invalid("unknown alarm action or type".into());
+        };
+        let (member_id, alarm) = (request.member_id, request.alarm);
+        let alarms = match action {
+            AlarmAction::Get => self
+                .alarms()
+                .into_iter()
+                .filter(|raised| kind == AlarmType::None || raised.alarm == alarm)
+                .collect(),
+            AlarmAction::Activate if kind == AlarmType::None => Vec::new(),
+            AlarmAction::Activate
+                if self.alarms.len() >= MAX_ALARMS && !self.alarms.contains(&(member_id, alarm)) =>
+            {
+                return invalid(format!("{MAX_ALARMS} alarms are raised already; disarm some first"));
+            }
+            AlarmAction::Activate => {
+                self.alarms.insert((member_id, alarm));
+                vec![AlarmMember { member_id, alarm }]
+            }
+            AlarmAction::Deactivate => self
+                .alarms
+                .remove(&(member_id, alarm))
+                .then_some(AlarmMember { member_id, alarm })
+                .into_iter()
+                .collect(),
+        };
+        Ok(AlarmResponse { header: header(self.revision()), alarms })
+    }
+}

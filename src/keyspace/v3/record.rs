@@ -1,0 +1,219 @@
+//! The v3 state as records of a snapshot or backup.
+//!
+//! The records replay the history, so that loading shares each entry between keys and history again. After `Head` come
+//! the users and roles, the leases, the keys that no change in the history touches, and then the changes. If a change replaces an entry from
+//! before the history, that entry precedes it as a `Key`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::V3State;
+use super::auth::V3AuthState;
+use super::change::{Change, KeyChange};
+use super::entry::KeyEntry;
+use super::key_range::KeyRange;
+use super::lease::{Lease, MAX_LEASE_TTL_SECONDS};
+use super::list::SharedList;
+use super::view::ALL_KEYS;
+use crate::keyspace::Blob;
+
+/// Exclusive upper bound on revisions and versions in a record, so that incrementing them cannot overflow.
+const REVISION_LIMIT: i64 = 1 << 62;
+
+/// Append new variants at the end. The fields of a variant must not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum V3Record {
+    Head {
+        revision: i64,
+        compact_revision: i64,
+        last_lease_id: i64,
+        alarms: Vec<(u64, i32)>,
+    },
+    /// `deadline` is in nanoseconds on the cluster clock.
+    Lease {
+        id: i64,
+        granted_ttl: i64,
+        deadline: i64,
+    },
+    /// An entry that was written before the history begins.
+    Key(KeyEntry),
+    Put {
+        entry: KeyEntry,
+        is_new_key: bool,
+    },
+    Delete {
+        revision: i64,
+        key: Blob,
+    },
+    Auth(Arc<V3AuthState>),
+}
+
+/// What a backup holds of the v3 keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct V3Counts {
+    pub revision: i64,
+    pub keys: u64,
+    pub leases: u64,
+}
+
+/// Checks the order and the ranges of v3 records, and counts them. It keeps no keys.
+#[derive(Clone, Debug, Default)]
+pub struct V3RecordValidator {
+    /// `None` until the `Head` record has been read.
+    counts: Option<V3Counts>,
+    last_change_revision: i64,
+}
+
+impl V3RecordValidator {
+    pub fn counts(&self) -> Option<V3Counts> {
+        self.counts
+    }
+
+    pub fn validate(&mut self, record: &V3Record) -> Result<(), &'static str> {
+        let Some(counts) = &mut self.counts else {
+            let V3Record::Head { revision, compact_revision, .. } = record else {
+                return Err("the first v3 record is not the v3 header");
+            };
+            self.counts = Some(V3Counts { revision: *revision, ..V3Counts::default() });
+            let is_valid =
+                (1..REVISION_LIMIT).contains(revision) && (-1..=*revision).contains(compact_revision);
+            return if is_valid { Ok(()) } else { Err("its v3 revision is out of range") };
+        };
+        if let V3Record::Key(entry) | V3Record::Put { entry, .. } = record {
+            let metadata = entry.metadata();
+            if !(0..=counts.revision).contains(&metadata.mod_revision)
+                || !(0..=metadata.mod_revision).contains(&metadata.create_revision)
+                || !(0..REVISION_LIMIT).contains(&metadata.version)
+            {
+                return Err("a v3 key's revision is out of range");
+            }
+        }
+        let change_revision = match record {
+            V3Record::Head { .. } => return Err("duplicate v3 header record"),
+            V3Record::Lease { id, granted_ttl, .. } => {
+                counts.leases += 1;
+                let is_valid = *id != 0 && (1..=MAX_LEASE_TTL_SECONDS).contains(granted_ttl);
+                return if is_valid { Ok(()) } else { Err("a lease's id or TTL is out of range") };
+            }
+            V3Record::Auth(_) => return Ok(()),
+            V3Record::Key(_) => {
+                counts.keys += 1;
+                return Ok(());
+            }
+            V3Record::Put { entry, is_new_key } => {
+                counts.keys += u64::from(*is_new_key);
+                entry.metadata().mod_revision
+            }
+            V3Record::Delete { revision, .. } => {
+                counts.keys = counts.keys.checked_sub(1).ok_or("its v3 history deletes a missing key")?;
+                *revision
+            }
+        };
+        if !(self.last_change_revision..=counts.revision).contains(&change_revision) {
+            return Err("its v3 history is not in order");
+        }
+        self.last_change_revision = change_revision;
+        Ok(())
+    }
+}
+
+impl V3State {
+    /// Whether the state differs from that of a cluster that never received a v3 write.
+    pub fn is_used(&self) -> bool {
+        (self.revision(), self.compact_revision(), self.last_lease_id) != (1, -1, 0)
+            || !self.leases.is_empty()
+            || !self.alarms.is_empty()
+            || *self.auth != V3AuthState::default()
+    }
+
+    /// Returns the state as records; none if it [is not used](Self::is_used). A backup gets no key for
+    /// signing tokens.
+    pub(in crate::keyspace) fn records(&self, is_backup: bool) -> impl Iterator<Item = V3Record> {
+        let head = self.is_used().then(|| V3Record::Head {
+            revision: self.revision(),
+            compact_revision: self.compact_revision(),
+            last_lease_id: self.last_lease_id,
+            alarms: self.alarms.iter().copied().collect(),
+        });
+        let leases = self.leases.iter();
+        let leases =
+            leases.map(|(id, Lease { granted_ttl, deadline })| V3Record::Lease { id, granted_ttl, deadline });
+        let first_revision = self.current.first_history_revision();
+        let old_entry = move |entry: &KeyEntry| {
+            (entry.metadata().mod_revision < first_revision).then(|| V3Record::Key(entry.clone()))
+        };
+        let changes = self.current.history.iter().flat_map(|change| change.key_changes(ALL_KEYS));
+        let changes = changes.flat_map(move |KeyChange { revision, key, entry, previous }| {
+            let change = match entry {
+                Some(entry) => V3Record::Put { entry: entry.clone(), is_new_key: previous.is_none() },
+                None => V3Record::Delete { revision, key: key.to_vec().into() },
+            };
+            previous.and_then(old_entry).into_iter().chain([change])
+        });
+        let auth = if is_backup { Arc::new(self.auth.for_backup()) } else { self.auth.clone() };
+        let auth = (*auth != V3AuthState::default()).then_some(V3Record::Auth(auth));
+        head.into_iter()
+            .chain(auth)
+            .chain(leases)
+            .chain(self.current.keys.iter().filter_map(old_entry))
+            .chain(changes)
+    }
+
+    /// Loads the next record into a default state.
+    pub(in crate::keyspace) fn load_record(&mut self, record: V3Record) -> Result<(), &'static str> {
+        match record {
+            V3Record::Head { revision, compact_revision, last_lease_id, alarms } => {
+                (self.current.revision, self.current.compact_revision) = (revision, compact_revision);
+                (self.last_lease_id, self.alarms) = (last_lease_id, alarms.into_iter().collect());
+            }
+            V3Record::Lease { id, granted_ttl, deadline } => {
+                self.leases.set(id, Lease { granted_ttl, deadline })
+            }
+            V3Record::Auth(auth) => self.auth = auth,
+            V3Record::Key(entry) => {
+                if self.load_entry(entry).is_some() {
+                    return Err("it holds a v3 key twice");
+                }
+            }
+            V3Record::Put { entry, is_new_key } => {
+                let previous = self.load_entry(entry.clone()).filter(|_| !is_new_key);
+                self.current.history.push(Change::Put { entry, previous });
+            }
+            V3Record::Delete { revision, key } => {
+                let positions = KeyRange::new(&key, &[]).positions(&self.current.keys);
+                let previous = self.current.keys.range(positions.clone()).next().cloned();
+                let previous = previous.ok_or("its v3 history deletes a key that it does not hold")?;
+                self.current.keys.remove(positions);
+                self.leases.detach(&previous);
+                self.current.history.push(Change::Delete { revision, previous });
+            }
+        }
+        Ok(())
+    }
+
+    fn load_entry(&mut self, entry: KeyEntry) -> Option<KeyEntry> {
+        let positions = KeyRange::new(entry.key(), &[]).positions(&self.current.keys);
+        self.store_entry(positions, entry)
+    }
+
+    /// Replaces this state with one from a backup and returns what is left to free.
+    ///
+    /// If clients may have seen revisions of this state, the revision must not go back or get a second meaning. It then
+    /// moves past both states and the history is dropped, so that every watcher is told to read the keys again.
+    pub(in crate::keyspace) fn replace_with_restored(&mut self, restored: Self) -> [Self; 2] {
+        let mut next = restored.clone();
+        if self.revision() > 1 {
+            let revision = self.revision().max(restored.revision()) + 1;
+            (next.current.revision, next.current.compact_revision) = (revision, revision);
+            next.current.history = SharedList::default();
+        }
+        next.last_lease_id = restored.last_lease_id.max(self.last_lease_id);
+        [std::mem::replace(self, next), restored]
+    }
+
+    /// Moves the deadlines of all leases by `nanos`, so that a restored lease has the time left that it had in the backup.
+    pub(in crate::keyspace) fn shift_lease_deadlines(&mut self, nanos: i64) {
+        self.leases.shift_deadlines(nanos);
+    }
+}

@@ -1,0 +1,104 @@
+//! Results of v3 commands.
+
+use std::sync::Arc;
+
+use super::entry::KeyEntry;
+use super::list::SharedList;
+use super::view::V3View;
+use crate::proto::{
+    AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
+    LeaseRevokeResponse, PutResponse, RangeRequest, ResponseHeader, TxnResponse, TxnResult,
+};
+
+/// The answer to the [`V3Request`](super::V3Request) of the same name. Its header holds only the revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum V3Response {
+    Put(PutResponse),
+    DeleteRange(DeleteRangeResponse),
+    Txn(TxnResponse),
+    Compact(CompactionResponse),
+    LeaseGrant(LeaseGrantResponse),
+    LeaseRevoke(LeaseRevokeResponse),
+    /// Has a TTL of 0 if the lease does not exist.
+    LeaseKeepAlive(LeaseKeepAliveResponse),
+    Alarm(AlarmResponse),
+    Auth(ResponseHeader),
+    /// A `Txn` or `DeleteRange` response that is too large to build on Raft's thread. Call [`V3Response::finish`].
+    Unfinished(UnfinishedResponse),
+}
+
+/// A response with the data to fill in its large parts.
+#[derive(Clone, Debug)]
+pub struct UnfinishedResponse(Arc<(V3Response, Vec<MissingPart>)>);
+
+/// Keys that are missing from a response.
+#[derive(Debug)]
+pub(super) struct MissingPart {
+    /// Indexes of the operation in the transaction and its nested transactions; empty outside a transaction.
+    pub path: Vec<usize>,
+    pub source: PartSource,
+}
+
+#[derive(Debug)]
+pub(super) enum PartSource {
+    Range(V3View, RangeRequest),
+    Deleted(SharedList<KeyEntry>),
+}
+
+impl PartialEq for UnfinishedResponse {
+    fn eq(&self, other: &Self) -> bool {
+        self.finish() == other.finish()
+    }
+}
+
+impl Eq for UnfinishedResponse {}
+
+impl V3Response {
+    pub(super) fn with_missing_parts(self, parts: Vec<MissingPart>) -> Self {
+        if parts.is_empty() { self } else { Self::Unfinished(UnfinishedResponse(Arc::new((self, parts)))) }
+    }
+
+    /// Returns the complete response. For `Unfinished` this takes time in proportion to the keys that it returns.
+    pub fn finish(self) -> Self {
+        match self {
+            Self::Unfinished(unfinished) => unfinished.finish(),
+            complete => complete,
+        }
+    }
+}
+
+impl UnfinishedResponse {
+    fn finish(&self) -> V3Response {
+        let (response, parts) = &*self.0;
+        let mut response = response.clone();
+        for MissingPart { path, source } in parts {
+            let (range, delete) = match &mut response {
+                V3Response::DeleteRange(delete) => (None, Some(delete)),
+                V3Response::Txn(txn) => match result_at(txn, path) {
+                    Some(TxnResult::Range(range)) => (Some(range), None),
+                    Some(TxnResult::DeleteRange(delete)) => (None, Some(delete)),
+                    _ => (None, None),
+                },
+                _ => (None, None),
+            };
+            match (source, range, delete) {
+                (PartSource::Range(view, request), Some(range), _) => {
+                    *range = view.select_checked(request).to_response();
+                }
+                (PartSource::Deleted(entries), _, Some(delete)) => {
+                    delete.prev_kvs = entries.iter().map(KeyEntry::to_key_value).collect();
+                }
+                _ => unreachable!("a missing part has the path of its operation"),
+            }
+        }
+        response
+    }
+}
+
+fn result_at<'a>(txn: &'a mut TxnResponse, path: &[usize]) -> Option<&'a mut TxnResult> {
+    let (index, rest) = path.split_first()?;
+    match txn.responses.get_mut(*index)?.response.as_mut()? {
+        TxnResult::Txn(nested) => result_at(nested, rest),
+        result => Some(result),
+    }
+}

@@ -1,0 +1,113 @@
+//! Checks of a request that need no state. They follow etcd's, in etcd's order.
+
+use std::collections::BTreeSet;
+
+use super::command::V3Request;
+use crate::proto::{
+    Code, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnOperation, TxnRequest, V3Error,
+};
+
+/// Limit on the nesting of transactions. It keeps a log entry well within the depth that prost decodes.
+const MAX_TXN_DEPTH: usize = 32;
+
+/// Checks a write before it is proposed. `max_txn_ops` is the setting of that name.
+pub fn validate_request(request: &V3Request, max_txn_ops: usize) -> Result<(), V3Error> {
+    match request {
+        V3Request::Put(put) => validate_put(put),
+        V3Request::DeleteRange(delete) => require_key(&delete.key),
+        V3Request::Txn(txn) => validate_txn(txn, max_txn_ops),
+        _ => Ok(()),
+    }
+}
+
+pub fn validate_range(range: &RangeRequest) -> Result<(), V3Error> {
+    require_key(&range.key)?;
+    if SortOrder::try_from(range.sort_order).is_err() || SortTarget::try_from(range.sort_target).is_err() {
+        return Err(V3Error::InvalidSortOption);
+    }
+    Ok(())
+}
+
+pub fn validate_txn(txn: &TxnRequest, max_txn_ops: usize) -> Result<(), V3Error> {
+    validate_operations(txn, max_txn_ops, 1)?;
+    collect_writes(&txn.success)?;
+    collect_writes(&txn.failure).map(drop)
+}
+
+fn require_key(key: &[u8]) -> Result<(), V3Error> {
+    if key.is_empty() { Err(V3Error::EmptyKey) } else { Ok(()) }
+}
+
+fn validate_put(put: &PutRequest) -> Result<(), V3Error> {
+    require_key(&put.key)?;
+    if put.ignore_value && !put.value.is_empty() {
+        return Err(V3Error::ValueProvided);
+    }
+    if put.ignore_lease && put.lease != 0 {
+        return Err(V3Error::LeaseProvided);
+    }
+    Ok(())
+}
+
+/// Checks each operation. A nested transaction may have as many operations as its parents have left over.
+fn validate_operations(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), V3Error> {
+    let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
+    let left = max_ops.checked_sub(count).ok_or(V3Error::TooManyOps)?;
+    if depth > MAX_TXN_DEPTH {
+        let text = format!("transactions are nested more than {MAX_TXN_DEPTH} levels deep");
+        return Err(V3Error::Other(Code::InvalidArgument, text));
+    }
+    txn.compare.iter().try_for_each(|compare| require_key(&compare.key))?;
+    txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
+        Some(TxnOperation::Range(range)) => validate_range(range),
+        Some(TxnOperation::Put(put)) => validate_put(put),
+        Some(TxnOperation::DeleteRange(delete)) => require_key(&delete.key),
+        Some(TxnOperation::Txn(nested)) => validate_operations(nested, left, depth + 1),
+        None => Err(V3Error::KeyNotFound),
+    })
+}
+
+/// The keys that one branch may put, and the ranges that it may delete.
+#[derive(Default)]
+struct BranchWrites<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    deletes: Vec<(&'a [u8], &'a [u8])>,
+}
+
+impl<'a> BranchWrites<'a> {
+    fn add_puts(&mut self, keys: &BTreeSet<&'a [u8]>) -> Result<(), V3Error> {
+        // Like etcd, this check takes a `range_end` of one zero byte literally.
+        let is_deleted = |(start, end): &(&'a [u8], &'a [u8])| {
+            keys.range::<&[u8], _>(start..)
+                .next()
+                .is_some_and(|key| if end.is_empty() { key == start } else { key < end })
+        };
+        if self.deletes.iter().any(is_deleted) || !keys.iter().all(|key| self.puts.insert(key)) {
+            return Err(V3Error::DuplicateKey);
+        }
+        Ok(())
+    }
+}
+
+/// Fails if `branch` may put a key twice, or both put and delete it. The two branches of a nested transaction exclude each
+/// other, so they may write the same key.
+fn collect_writes(branch: &[RequestOp]) -> Result<BranchWrites<'_>, V3Error> {
+    let operations = || branch.iter().filter_map(|operation| operation.request.as_ref());
+    let (mut writes, mut own_puts) = (BranchWrites::default(), BTreeSet::new());
+    for operation in operations() {
+        match operation {
+            TxnOperation::DeleteRange(delete) => writes.deletes.push((&delete.key, &delete.range_end)),
+            TxnOperation::Put(put) if !own_puts.insert(&put.key[..]) => return Err(V3Error::DuplicateKey),
+            _ => {}
+        }
+    }
+    for operation in operations() {
+        let TxnOperation::Txn(nested) = operation else { continue };
+        let (mut success, mut failure) = (collect_writes(&nested.success)?, collect_writes(&nested.failure)?);
+        success.puts.append(&mut failure.puts);
+        writes.add_puts(&success.puts)?;
+        writes.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
+    }
+    writes.add_puts(&own_puts)?;
+    Ok(writes)
+}

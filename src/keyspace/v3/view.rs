@@ -1,0 +1,254 @@
+//! Reads of the keys and their history.
+//!
+//! Only the current keys are indexed by key. A read at an older revision undoes the later changes in its range, so it
+//! takes time in proportion to the history after that revision.
+
+use std::collections::BTreeMap;
+
+use super::change::{Change, KeyChange};
+use super::compare::{choose_branch, compared_keys};
+use super::entry::KeyEntry;
+use super::key_range::KeyRange;
+use super::list::SharedList;
+use super::selection::{RangeSelection, header, is_in_key_order_without_filter};
+use crate::proto::{
+    Code, Event, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest, TxnResponse,
+    TxnResult, V3Error,
+};
+
+/// Number of keys that a read may visit and still count as small.
+pub(super) const MAX_SMALL_READ_KEYS: usize = 256;
+
+/// Number of history items after which [`V3View::events`] returns, even if none of them matched.
+const MAX_SCANNED_CHANGES: usize = 16_384;
+
+pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
+
+/// The v3 keys and their history at one revision. Cloning takes constant time, and a clone does not see later writes.
+#[derive(Clone, Debug)]
+pub struct V3View {
+    /// Current keys, sorted by key.
+    pub(super) keys: SharedList<KeyEntry>,
+    /// Changes in the order in which they happened. Holds every revision after `compact_revision`, and usually that one.
+    pub(super) history: SharedList<Change>,
+    pub(super) revision: i64,
+    pub(super) compact_revision: i64,
+}
+
+/// Watch events of whole revisions, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventPage {
+    pub events: Vec<Event>,
+    /// Revision from which to continue. The watcher has caught up if it is above the view's revision.
+    pub next_revision: i64,
+}
+
+/// The events that a watcher asked for are no longer in the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EventsCompacted {
+    /// Oldest revision from which a watch can start.
+    pub compact_revision: i64,
+}
+
+impl Default for V3View {
+    fn default() -> Self {
+        Self {
+            keys: SharedList::default(),
+            history: SharedList::default(),
+            revision: 1,
+            compact_revision: -1,
+        }
+    }
+}
+
+impl V3View {
+    /// Returns the revision of the last change; 1 if there was none.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Returns the oldest revision that can be read; -1 before the first compaction, as in etcd.
+    pub fn compact_revision(&self) -> i64 {
+        self.compact_revision
+    }
+
+    pub fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
+        self.entry(key).map(KeyEntry::to_key_value)
+    }
+
+    pub(super) fn entry(&self, key: &[u8]) -> Option<&KeyEntry> {
+        self.keys.get(self.keys.partition_point(|entry| entry.key() < key)).filter(|entry| entry.key() == key)
+    }
+
+    /// Whether [`Self::range`] answers `request` in microseconds, so that it may run under the state lock.
+    pub fn is_small_range(&self, request: &RangeRequest) -> bool {
+        let is_limited = (1..=MAX_SMALL_READ_KEYS as i64).contains(&request.limit);
+        (request.revision <= 0 || request.revision >= self.revision)
+            && (request.range_end.is_empty()
+                || request.count_only
+                || (is_limited && is_in_key_order_without_filter(request))
+                || KeyRange::new(&request.key, &request.range_end).positions(&self.keys).len()
+                    <= MAX_SMALL_READ_KEYS)
+    }
+
+    /// Whether [`Self::txn`] answers `request` fast enough to run under the state lock.
+    pub fn is_small_txn(&self, request: &TxnRequest) -> bool {
+        let mut operations = request.success.iter().chain(&request.failure);
+        request.success.len().max(request.failure.len()) <= 8
+            && compared_keys(&self.keys, request) <= MAX_SMALL_READ_KEYS
+            && operations.all(
+                |op| matches!(&op.request, Some(TxnOperation::Range(range)) if self.is_small_range(range)),
+            )
+    }
+
+    /// # Errors
+    /// `Compacted` or `FutureRevision`.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, V3Error> {
+        Ok(self.select(request)?.to_response())
+    }
+
+    /// Like [`Self::range`], but the result can be turned into messages piece by piece.
+    pub fn select(&self, request: &RangeRequest) -> Result<RangeSelection, V3Error> {
+        self.check_revision(request.revision)?;
+        Ok(self.select_checked(request))
+    }
+
+    /// Selects the keys of a request whose revision has passed [`Self::check_revision`].
+    pub(super) fn select_checked(&self, request: &RangeRequest) -> RangeSelection {
+        let range = KeyRange::new(&request.key, &request.range_end);
+        let keys = self.keys_at(range, request.revision);
+        let positions = range.positions(&keys);
+        RangeSelection::new(keys, positions, request, self.revision)
+    }
+
+    /// Checks that `revision` can be read. Zero and below mean the current one.
+    pub(super) fn check_revision(&self, revision: i64) -> Result<(), V3Error> {
+        match revision {
+            _ if revision > self.revision => Err(V3Error::FutureRevision),
+            1.. if revision < self.compact_revision => Err(V3Error::Compacted),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a list in which the keys in `range` are as they were at `revision`.
+    fn keys_at(&self, range: KeyRange<'_>, revision: i64) -> SharedList<KeyEntry> {
+        let is_single = range.range_end.is_empty();
+        let is_unchanged =
+            || self.entry(range.key).is_some_and(|entry| entry.metadata().mod_revision <= revision);
+        let mut keys = self.keys.clone();
+        if revision <= 0 || revision >= self.revision || (is_single && is_unchanged()) {
+            return keys;
+        }
+        let later = self.changes_from(revision + 1).flat_map(|change| change.key_changes(range));
+        let mut old_entries = BTreeMap::new();
+        for KeyChange { key, previous, .. } in later.take(if is_single { 1 } else { usize::MAX }) {
+            old_entries.entry(key).or_insert(previous);
+        }
+        for (key, old) in old_entries {
+            let positions = KeyRange::new(key, &[]).positions(&keys);
+            match old {
+                Some(old) if positions.is_empty() => keys.insert(positions.start, old.clone()),
+                Some(old) => drop(keys.replace(positions.start, old.clone())),
+                None => keys.remove(positions),
+            }
+        }
+        keys
+    }
+
+    /// Returns the position in the history of the first change at or after `revision`.
+    pub(super) fn history_position(&self, revision: i64) -> usize {
+        self.history.partition_point(|change| change.revision() < revision)
+    }
+
+    pub(super) fn changes_from(&self, revision: i64) -> impl Iterator<Item = &Change> {
+        self.history.range(self.history_position(revision)..self.history.len())
+    }
+
+    /// Returns the first revision whose changes are in the history, or the next revision if it is empty.
+    pub(super) fn first_history_revision(&self) -> i64 {
+        self.history.first().map_or(self.revision + 1, Change::revision)
+    }
+
+    /// Runs a transaction that [writes nothing](super::is_read_only).
+    pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, V3Error> {
+        Ok(TxnResponse { header: header(self.revision), ..self.nested_txn(request)? })
+    }
+
+    fn nested_txn(&self, request: &TxnRequest) -> Result<TxnResponse, V3Error> {
+        let (succeeded, operations) = choose_branch(&self.keys, request);
+        let responses = operations.map(|operation| {
+            let result = match operation {
+                TxnOperation::Range(range) => TxnResult::Range(self.range(range)?),
+                TxnOperation::Txn(txn) => TxnResult::Txn(self.nested_txn(txn)?),
+                TxnOperation::Put(_) | TxnOperation::DeleteRange(_) => {
+                    return Err(V3Error::Other(
+                        Code::Internal,
+                        "a read-only transaction cannot write".into(),
+                    ));
+                }
+            };
+            Ok(ResponseOp { response: Some(result) })
+        });
+        Ok(TxnResponse { header: header(0), succeeded, responses: responses.collect::<Result<_, _>>()? })
+    }
+
+    /// Returns the events for the keys in `range` from revision `from` on, with their previous values.
+    ///
+    /// The page ends with the revision that takes it to `max_bytes`. It also ends after a fixed amount of work, so it may
+    /// be empty although the watcher has not caught up.
+    pub fn events(
+        &self,
+        range: KeyRange<'_>,
+        from: i64,
+        max_bytes: usize,
+    ) -> Result<EventPage, EventsCompacted> {
+        // Revision 1 has no events, so none can be missing.
+        let is_complete =
+            self.compact_revision <= 1 || self.first_history_revision() <= self.compact_revision;
+        let oldest = self.compact_revision + i64::from(!is_complete);
+        if from < oldest {
+            return Err(EventsCompacted { compact_revision: oldest });
+        }
+        let (mut events, mut bytes, mut last_revision) = (Vec::new(), 0, 0);
+        for (scanned, change) in self.changes_from(from).enumerate() {
+            let revision = change.revision();
+            let is_full = bytes >= max_bytes.max(1) as u64 || scanned >= MAX_SCANNED_CHANGES;
+            if is_full && revision != last_revision {
+                return Ok(EventPage { events, next_revision: revision });
+            }
+            last_revision = revision;
+            for key_change in change.key_changes(range) {
+                bytes += key_change.size_bytes();
+                events.push(key_change.to_event(self.compact_revision));
+            }
+        }
+        Ok(EventPage { events, next_revision: from.max(self.revision + 1) })
+    }
+
+    /// Returns a checksum of the keys at `revision` (0 for the current one) and of the history up to it. Members with the
+    /// same compact revision return the same checksum. It reads all keys, so it must not run under the state lock.
+    pub fn hash(&self, revision: i64) -> Result<u32, V3Error> {
+        self.check_revision(revision)?;
+        let revision = if revision > 0 { revision } else { self.revision };
+        let mut hasher = crc32fast::Hasher::new();
+        let mut add = |entry: &KeyEntry| {
+            let metadata = entry.metadata();
+            let lengths = [entry.key().len() as i64, entry.value().len() as i64];
+            let numbers = [metadata.mod_revision, metadata.create_revision, metadata.version, metadata.lease];
+            lengths.iter().chain(&numbers).for_each(|number| hasher.update(&number.to_le_bytes()));
+            hasher.update(entry.key());
+            hasher.update(entry.value());
+        };
+        self.keys_at(ALL_KEYS, revision).iter().for_each(&mut add);
+        let changes = self.history.range(0..self.history_position(revision + 1));
+        changes
+            .flat_map(|change| change.key_changes(ALL_KEYS))
+            .filter_map(|change| change.previous)
+            .for_each(add);
+        Ok(hasher.finalize())
+    }
+}

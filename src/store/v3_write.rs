@@ -1,0 +1,95 @@
+//! Proposes v3 writes. The member that receives a request checks its form, its size and the quota.
+
+use super::{Store, StoreError};
+use crate::keyspace::Command;
+use crate::keyspace::v3::auth::V3Principal;
+use crate::keyspace::v3::{V3Command, V3Request, V3Response, V3Result, validate_request};
+use crate::proto::{AlarmAction, AlarmRequest, AlarmType, Code, V3Error};
+
+/// Limits of the v3 API.
+#[derive(Clone, Copy, Debug)]
+pub struct V3Settings {
+    pub quota_bytes: u64,
+    pub max_request_bytes: usize,
+    pub max_txn_ops: usize,
+}
+
+impl From<StoreError> for V3Error {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::TimedOut => Self::Timeout,
+            StoreError::NoLeader => Self::NoLeader,
+            StoreError::Busy => Self::TooManyRequests,
+            StoreError::Stopping => Self::Stopped,
+            StoreError::TooManyWatches(_) => Self::Other(Code::ResourceExhausted, error.to_string()),
+            StoreError::Refused(_) | StoreError::FailedPrecondition(_) => {
+                Self::Other(Code::FailedPrecondition, error.to_string())
+            }
+        }
+    }
+}
+
+impl Store {
+    pub fn v3_settings(&self) -> &V3Settings {
+        &V3Settings { quota_bytes: 2 << 30, max_request_bytes: 1_572_864, max_txn_ops: 128 }
+    }
+
+    /// Watches this node's v3 revision. A change of the users and roles is published before any later revision.
+    pub fn watch_v3_revision(&self) -> tokio::sync::watch::Receiver<i64> {
+        self.pending.v3_revision.subscribe()
+    }
+
+    /// Checks and proposes a v3 command and returns its complete response, never `Unfinished`.
+    ///
+    /// # Errors
+    /// After `Timeout` the command may still take effect. After any other error it changed nothing.
+    pub async fn propose_v3(&self, command: V3Command) -> V3Result {
+        let settings = self.v3_settings();
+        validate_request(&command.request, settings.max_txn_ops)?;
+        let bytes = command.request.approx_bytes();
+        if bytes > settings.max_request_bytes {
+            return Err(V3Error::RequestTooLarge);
+        }
+        if command.request.needs_space() && self.exceeds_quota(bytes) {
+            return Err(Box::pin(self.raise_no_space_alarm(command)).await);
+        }
+        match self.propose_checked(command).await? {
+            unfinished @ V3Response::Unfinished(_) => {
+                tokio::task::spawn_blocking(|| unfinished.finish()).await.map_err(|_| V3Error::Timeout)
+            }
+            response => Ok(response),
+        }
+    }
+
+    async fn propose_checked(&self, command: V3Command) -> V3Result {
+        let result = self.propose(Command::V3(Box::new(command))).await?.v3;
+        *result.ok_or_else(|| V3Error::Other(Code::Internal, "a v3 command has no result".into()))?
+    }
+
+    fn exceeds_quota(&self, added_bytes: usize) -> bool {
+        self.node.state().read().keyspace.v3().size_bytes() + added_bytes as u64
+            > self.v3_settings().quota_bytes
+    }
+
+    /// Raises this member's NOSPACE alarm because of `refused`, and returns the error for its client. A client that may
+    /// not send the request raises no alarm.
+    async fn raise_no_space_alarm(&self, refused: V3Command) -> V3Error {
+        if let Err(error) = self.node.state().read().keyspace.check_v3_command(&refused) {
+            return error;
+        }
+        tracing::warn!(
+            quota_bytes = self.v3_settings().quota_bytes,
+            "v3 data has reached quota_backend_bytes; puts fail until you delete keys, compact and run `etcdctl alarm disarm`"
+        );
+        let alarm = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id: self.node.identity().member,
+            alarm: AlarmType::NoSpace.into(),
+        };
+        let command = V3Command { request: V3Request::Alarm(alarm), user: V3Principal::Unrestricted };
+        if let Err(error) = self.propose_checked(command).await {
+            tracing::warn!(%error, "cannot raise the NOSPACE alarm; the next write over the quota tries again");
+        }
+        V3Error::NoSpace
+    }
+}
