@@ -1,11 +1,12 @@
 // Builds dist/ from src/. With --compare, writes nothing and fails if dist/ differs from a fresh build.
 import { build } from "esbuild";
 import { existsSync, mkdirSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { fileURLToPath } from "node:url";
 import { gunzipSync, gzipSync } from "node:zlib";
 
 const MAX_COMPRESSED_BYTES = 200_000;
 
-process.chdir(import.meta.dirname ?? new URL(".", import.meta.url).pathname);
+process.chdir(fileURLToPath(new URL(".", import.meta.url)));
 
 function licenceNotices(libraries) {
   const { dependencies } = JSON.parse(readFileSync("package.json", "utf8"));

@@ -31,6 +31,8 @@ export function unitState(row: UnitRow): { label: string; tone: Tone } {
   return { label, tone: row.attention && label !== "failed" ? "warning" : toneOf(label) };
 }
 
+export const attentionFirst = (rows: UnitRow[]) => [...rows.filter((row) => row.attention), ...rows.filter((row) => !row.attention)];
+
 /** Failed units first, then the most recent change first. */
 export function byUrgency(a: UnitRow, b: UnitRow): number {
   const [aSince, bSince] = [a.since ?? "", b.since ?? ""];

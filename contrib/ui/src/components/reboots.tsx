@@ -71,11 +71,9 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
     { title: "Machine", class: "name", cell: (status) => <MachineLink id={status.machine} /> },
     { title: "Phase", cell: (status) => <RebootPhase status={status} /> },
     { title: "Planned", class: "number", cell: planned },
+    { title: "For", class: "number optional", cell: (status) => <Age time={status.since} /> },
+    { title: "Details", class: "text", cell: details },
   ];
-  if (!maxRows) {
-    columns.push({ title: "For", class: "number optional", cell: (status) => <Age time={status.since} /> });
-    columns.push({ title: "Details", class: "text", cell: details });
-  }
   const rows = group.machines.slice(0, maxRows);
   return (
     <>

@@ -15,6 +15,7 @@ import { useFetched } from "../fetched";
 import { bytes, clock, cores, duration } from "../format";
 import { session, withQuery } from "../http";
 import type { Route } from "../router";
+import { attentionFirst } from "../states";
 import { metadataPairs } from "./Machines";
 
 const POLL_INTERVAL_MS = 5_000;
@@ -167,7 +168,7 @@ export function Machine({ name }: Route) {
             />
           </Panel>
           <Panel title="Units">
-            <UnitTable rows={units} without="Machine" pageSize={10} empty="No unit is placed here." />
+            <UnitTable rows={attentionFirst(units)} without="Machine" pageSize={10} empty="No unit is placed here." />
           </Panel>
           <MachineLogs id={id} units={units} />
         </div>

@@ -11,8 +11,8 @@ import { count, number } from "../format";
 import { href } from "../router";
 import { byUrgency, isTemplate } from "../states";
 
-const MAX_UNITS = 8;
-const MAX_EVENTS = 12;
+const MAX_UNITS = 6;
+const MAX_EVENTS = 16;
 const MAX_REBOOTS = 4;
 const MAX_REBOOT_GROUPS = 3;
 
@@ -113,12 +113,12 @@ export function Overview() {
           <Panel title="Machines" aside={<MachineLegend machines={cluster.machines.rows} />}>
             <MachineGrid machines={cluster.machines.rows} />
           </Panel>
+          <Reboots cluster={cluster} />
         </div>
         <div>
           <Panel title="Store" aside={<a href={href("store")}>Details</a>}>
             <MemberTable members={cluster.members.rows} />
           </Panel>
-          <Reboots cluster={cluster} />
           <Panel title="Last events" aside={<a href={href("timeline")}>Timeline</a>}>
             {eventsError ? <Note>{eventsError}</Note> : <EventList events={cluster.events.slice(-MAX_EVENTS)} pageSize={MAX_EVENTS} />}
           </Panel>

@@ -1,5 +1,6 @@
 // The store's members, latency and size, and its keys.
 
+import type { ComponentChildren } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import type { KeyEntry, KeyListing, StoreStatus } from "../api";
 import { useCluster } from "../cluster";
@@ -44,7 +45,7 @@ function LatencyChart({ status }: { status: StoreStatus }) {
   );
 }
 
-function Status() {
+function Status({ children }: { children: ComponentChildren }) {
   const members = useCluster().members.rows;
   const status = useFetched<StoreStatus>("store", null, POLL_INTERVAL_MS);
   const size = ({ size_bytes: used, quota_bytes: quota }: StoreStatus) =>
@@ -55,9 +56,7 @@ function Status() {
         <Panel title="Members">
           <MemberTable members={members} detailed />
         </Panel>
-        <Panel title="Read latency" aside={status.data && (status.data.read_ms === null ? "no quorum" : milliseconds(status.data.read_ms))}>
-          <Loaded from={status}>{(data) => <LatencyChart status={data} />}</Loaded>
-        </Panel>
+        {children}
       </div>
       <div>
         <Panel title={`Figures of ${session.value!.node}`}>
@@ -74,6 +73,9 @@ function Status() {
               />
             )}
           </Loaded>
+        </Panel>
+        <Panel title="Read latency" aside={status.data && (status.data.read_ms === null ? "no quorum" : milliseconds(status.data.read_ms))}>
+          <Loaded from={status}>{(data) => <LatencyChart status={data} />}</Loaded>
         </Panel>
       </div>
     </div>
@@ -156,7 +158,7 @@ function Keys({ path }: { path: string }) {
   const controls = (
     <>
       <form onSubmit={open}>
-        <input name="key" type="text" aria-label="Open a key" placeholder="Open a key, such as /muster" />
+        <input name="key" type="text" aria-label="Open a key" placeholder="Open a key: /muster/units" />
       </form>
       {listing.data && (listing.data.writable ? <KeyActions listing={listing.data} /> : <span class="muted">read-only</span>)}
     </>
@@ -178,11 +180,11 @@ function Keys({ path }: { path: string }) {
 }
 
 export function Store({ query }: Route) {
+  const keys = <Keys path={query.key ?? "/"} />;
   return (
     <>
       <PageHeader title="Store" />
-      {session.value!.rights.read && <Status />}
-      <Keys path={query.key ?? "/"} />
+      {session.value!.rights.read ? <Status>{keys}</Status> : keys}
     </>
   );
 }

@@ -91,7 +91,8 @@ function buildRows(bars: Map<string, Bar[]>, showsUnits: boolean, since: number,
 function RangeControls({ rangeMs, end, at }: { rangeMs: number; end: number | null; at: number | null }) {
   const seconds = [...new Set([...RANGES_SECONDS, rangeMs / 1000])].sort((a, b) => a - b);
   const endAt = (time: number) => (time < Date.now() ? iso(time) : null);
-  const shift = (direction: number) => setQuery({ until: endAt((end ?? Date.now()) + (direction * rangeMs) / 2), at: null });
+  const shift = (direction: number) =>
+    setQuery({ until: endAt((end ?? Date.now()) + (direction * rangeMs) / 2), at: null, range: rangeMs / 1000 });
   const centre = (time: number, range: number) => setQuery({ at: iso(time), until: endAt(time + range / 2), range: range / 1000 });
   return (
     <>
@@ -131,13 +132,17 @@ export function Timeline({ query }: Route) {
   const cluster = useCluster();
   const showsUnits = query.rows === "units";
   const seconds = Math.round(Number(query.range)) || DEFAULT_RANGE_SECONDS;
-  const rangeMs = 1000 * Math.min(Math.max(seconds, MIN_RANGE_SECONDS), RANGES_SECONDS.at(-1)!);
+  const fetchedMs = 1000 * Math.min(Math.max(seconds, MIN_RANGE_SECONDS), RANGES_SECONDS.at(-1)!);
   const end = parseTime(query.until);
-  const fetched = useEvents(rangeMs, end, query, cluster.events.at(-1)?.index);
+  const fetched = useEvents(fetchedMs, end, query, cluster.events.at(-1)?.index);
   const events = fetched.data?.events;
   // The browser's clock may be behind the cluster's.
   const now = Math.max(Math.ceil(Date.now() / 1000) * 1000, Date.parse(events?.at(-1)?.time ?? "") + 1 || 0);
   const until = end ?? now;
+  // By default, the range shrinks to the history that there is.
+  const historyMs = until - Date.parse(events?.[0]?.time ?? "");
+  const fittingMs = 1000 * (RANGES_SECONDS.find((range) => range * 1000 >= historyMs) ?? Infinity);
+  const rangeMs = query.range ? fetchedMs : Math.min(fetchedMs, fittingMs);
   const since = until - rangeMs;
   const picked = parseTime(query.at);
   const at = Math.min(Math.max(picked ?? until, since), until);
@@ -171,38 +176,44 @@ export function Timeline({ query }: Route) {
         <Choice label="Rows" value={showsUnits ? "units" : ""} options={rowOptions} onChange={(rows) => setQuery({ rows })} />
         <FilterInput label="Filter by name" />
       </PageHeader>
-      <Panel
-        title={`${clock(since)} to ${end === null ? "now" : clock(until)}`}
-        aside={<RangeControls rangeMs={rangeMs} end={end} at={picked} />}
-      >
-        {knownSince > since && (
-          <ErrorNote>
-            the range has more than {number(MAX_EVENTS)} events; those before {clock(knownSince)} are left out. Choose a shorter range.
-          </ErrorNote>
-        )}
-        <Loaded from={fetched}>
-          {() =>
-            rows.length === 0 ? (
-              <Note>No state is recorded for this range.</Note>
-            ) : (
-              <StateChart
-                rows={rows}
-                since={since}
-                until={until}
-                at={at}
-                onPick={(time) => setQuery({ at: time < until || end !== null ? iso(time) : null })}
-                onZoom={(from, to) => setQuery({ until: iso(to), range: Math.ceil((to - from) / 1000), at: null })}
-              />
-            )
-          }
-        </Loaded>
-        {pager}
-      </Panel>
-      {events && (
-        <Panel title={picked === null && end === null ? "Events" : `Events up to ${clock(at)}`}>
-          <EventList events={listed} pageSize={25} resetKey={`${query.at} ${query.until} ${query.q}`} />
-        </Panel>
-      )}
+      <div class="columns wide">
+        <div>
+          <Panel
+            title={`${clock(since)} to ${end === null ? "now" : clock(until)}`}
+            aside={<RangeControls rangeMs={rangeMs} end={end} at={picked} />}
+          >
+            {knownSince > since && (
+              <ErrorNote>
+                the range has more than {number(MAX_EVENTS)} events; those before {clock(knownSince)} are left out. Choose a shorter range.
+              </ErrorNote>
+            )}
+            <Loaded from={fetched}>
+              {() =>
+                rows.length === 0 ? (
+                  <Note>No state is recorded for this range.</Note>
+                ) : (
+                  <StateChart
+                    rows={rows}
+                    since={since}
+                    until={until}
+                    at={at}
+                    onPick={(time) => setQuery({ at: time < until || end !== null ? iso(time) : null })}
+                    onZoom={(from, to) => setQuery({ until: iso(to), range: Math.ceil((to - from) / 1000), at: null })}
+                  />
+                )
+              }
+            </Loaded>
+            {pager}
+          </Panel>
+        </div>
+        <div>
+          {events && (
+            <Panel title={picked === null && end === null ? "Events" : `Events up to ${clock(at)}`}>
+              <EventList events={listed} pageSize={25} resetKey={`${query.at} ${query.until} ${query.q}`} />
+            </Panel>
+          )}
+        </div>
+      </div>
     </>
   );
 }

@@ -27,7 +27,7 @@ import { UnitTable, desiredLabel } from "../components/tables";
 import { useFetched } from "../fetched";
 import { withQuery } from "../http";
 import type { Route } from "../router";
-import { byUrgency, isTemplate, templateOf, unitState } from "../states";
+import { attentionFirst, byUrgency, isTemplate, templateOf, unitState } from "../states";
 
 const MAX_DETAILED_FAILURES = 3;
 
@@ -110,7 +110,7 @@ function Status({ unit }: { unit: UnitDetail }) {
 /** Offers the machines where the unit runs, then those where it ran before. */
 function UnitLogs({ rows, past }: { rows: UnitRow[]; past: TimelineEvent[] }) {
   const [chosen, setChosen] = useState("");
-  const copies = [...rows.filter((row) => row.attention), ...rows, ...past.map(({ unit, machine }) => ({ name: unit, machine }))];
+  const copies = [...rows, ...past.map(({ unit, machine }) => ({ name: unit, machine }))];
   const sources = new Map(
     copies.flatMap(({ name, machine }) => (name && machine && !isTemplate(name) ? [[`${name}/${machine}`, { name, machine }]] : [])),
   );
@@ -184,7 +184,7 @@ export function Unit({ name }: Route) {
   const cluster = useCluster();
   const belongs = (unit: string | null) => unit === name || (isTemplate(name) && unit !== null && templateOf(unit) === name);
   const rows = cluster.units.rows.filter((row) => belongs(row.name));
-  const copies = rows.filter((row) => !isTemplate(row.name));
+  const copies = attentionFirst(rows.filter((row) => !isTemplate(row.name)));
   const lastEvent = cluster.events.findLast((event) => belongs(event.unit) || event.unit === templateOf(name));
   const version = JSON.stringify([rows, lastEvent?.index]);
   const detail = useFetched<UnitDetail>(withQuery("unit", { name }), version);

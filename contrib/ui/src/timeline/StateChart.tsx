@@ -13,8 +13,8 @@ import { type Bar, barAt } from "./bars";
 const ROW_HEIGHT = 26;
 const AXIS_HEIGHT = 24;
 const MIN_BAR_WIDTH = 3;
-/** Bars that are too narrow for a label still differ in height. */
-const BAR_HEIGHTS: Record<Tone, number> = { error: 24, warning: 20, busy: 20, held: 16, ok: 16, idle: 16 };
+/** Bars that are too narrow for a label still differ in height. The legend's heights are in styles/timeline.css. */
+const BAR_HEIGHTS: Record<Tone, number> = { error: 25, warning: 22, busy: 19, ok: 16, held: 14, idle: 12 };
 
 export interface Row {
   id: string;
@@ -146,6 +146,14 @@ export function StateChart(props: Props) {
         data={data}
         options={() => chartOptions(() => latest.current)}
       />
+      <p class="controls legend">
+        {[...new Set(rows.flatMap((row) => row.bars.map((bar) => bar.state)))]
+          .filter((state) => state !== "removed")
+          .sort()
+          .map((state) => (
+            <span class={toneOf(state)}>{state}</span>
+          ))}
+      </p>
     </div>
   );
 }

@@ -1,0 +1,24 @@
+//! Drives the dashboard with Playwright in Chromium. The steps are in `contrib/ui/tests/lab.mjs`.
+
+use crate::common;
+
+use std::path::Path;
+use std::process::Command;
+
+use common::lab::{Lab, binary};
+
+const UI_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/ui");
+
+#[test]
+fn every_page_and_action_works_in_a_browser() {
+    let is_installed = |program: &str| Command::new(program).arg("--version").output().is_ok();
+    let chromium = std::env::var("MUSTER_CHROMIUM").unwrap_or_else(|_| "chromium".to_string());
+    let has_playwright = Path::new(UI_DIRECTORY).join("node_modules/playwright-core").exists();
+    if !(has_playwright && is_installed("node") && is_installed(&chromium)) {
+        return common::skip("needs Node.js, chromium, and `npm ci` in contrib/ui");
+    }
+    let lab = Lab::up(3);
+    let mut steps = lab.exec(&["node", &format!("{UI_DIRECTORY}/tests/lab.mjs")]);
+    let status = steps.env("MUSTER_BIN", binary()).status().expect("run contrib/lab");
+    assert!(status.success(), "a step in the browser failed; see its output above");
+}
