@@ -174,7 +174,7 @@ impl Keyspace {
 
     /// Fails if the current state does not allow `command`.
     pub fn check_v3_command(&self, command: &V3Command) -> Result<(), V3Error> {
-        self.v3.check_command(command)
+        self.v3.check_command(command, self.auth.is_enabled())
     }
 
     /// Returns what the v3 services must learn about the commands applied since the last call.

@@ -66,6 +66,13 @@ impl LeaseTable {
         self.attached.range(self.attached_positions(id)).map(KeyEntry::key)
     }
 
+    /// Returns the first key of lease `id` that is not below `start`.
+    pub(super) fn first_key_from(&self, id: i64, start: &[u8]) -> Option<&[u8]> {
+        let first =
+            self.attached.partition_point(|entry| (entry.metadata().lease, entry.key()) < (id, start));
+        self.attached.range(first..self.attached_positions(id).end).next().map(KeyEntry::key)
+    }
+
     /// Returns the deadline and id of the lease that expires first.
     pub(super) fn earliest(&self) -> Option<(i64, i64)> {
         self.by_deadline.get_min().copied()

@@ -200,7 +200,8 @@ impl V3State {
     }
 
     /// Fails if `command` is not allowed in the current state.
-    pub(super) fn check_command(&self, command: &V3Command) -> Result<(), V3Error> {
+    pub(super) fn check_command(&self, command: &V3Command, is_v2_auth_enabled: bool) -> Result<(), V3Error> {
+        self.auth.rights(&command.user, is_v2_auth_enabled).check_request(&command.request, &self.leases)?;
         self.check_alarms(&command.request)
     }
 

@@ -9,6 +9,17 @@ use super::V3Permission;
 use crate::keyspace::Blob;
 use crate::keyspace::auth::PasswordHash;
 
+/// The authenticated sender of a v3 request. This enum is stored in the Raft log: only append variants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum V3Principal {
+    #[default]
+    Anonymous,
+    /// Has the rights of the v3 user of this name, or none if there is no such user.
+    User(String),
+    /// A member acting on its own, or a v2 user with the root role.
+    Unrestricted,
+}
+
 /// Secret with which every member signs and verifies tokens. `Debug` omits it, to keep it out of logs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenKey(pub [u8; 32]);

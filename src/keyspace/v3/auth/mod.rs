@@ -4,11 +4,13 @@
 //! own revision. [`V3AuthState::rights`] joins the two: rights are enforced as soon as either API has auth enabled.
 
 mod command;
+mod identity;
 mod rights;
 mod role;
 
-pub use command::{TokenKey, V3AuthCommand};
-pub use rights::{V3Principal, V3Rights};
+pub use command::{TokenKey, V3AuthCommand, V3Principal};
+pub use identity::{Account, AuthStates, ClientIdentity, UserSource};
+pub use rights::V3Rights;
 pub use role::{RangeAccess, V3Permission, V3Role};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,3 +213,6 @@ impl V3AuthState {
         Err(V3Error::Other(Code::ResourceExhausted, text))
     }
 }
+
+#[cfg(test)]
+mod tests;

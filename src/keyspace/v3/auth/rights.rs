@@ -1,22 +1,11 @@
 //! Permission checks for v3 requests. The member that receives a request runs them, and every member runs them again
 //! when it applies a write, because rights may change in between.
 
-use serde::{Deserialize, Serialize};
-
-use super::role::covers;
-use super::{RangeAccess, V3AuthState, V3User};
+use super::role::{covers, covers_keys};
+use super::{RangeAccess, V3AuthState, V3Principal, V3User};
+use crate::keyspace::v3::command::V3Request;
+use crate::keyspace::v3::lease::LeaseTable;
 use crate::proto::{DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
-
-/// The authenticated sender of a v3 request. This enum is stored in the Raft log: only append variants.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum V3Principal {
-    #[default]
-    Anonymous,
-    /// Has the rights of the v3 user of this name, or none if there is no such user.
-    User(String),
-    /// A member acting on its own, or a v2 user with the root role.
-    Unrestricted,
-}
 
 /// What one principal may do under one version of the users and roles.
 #[derive(Clone, Copy, Debug)]
@@ -74,39 +63,29 @@ impl V3Rights<'_> {
         if covers(roles, access, key, range_end) { Ok(()) } else { Err(V3Error::PermissionDenied) }
     }
 
-    /// Checks access to each of `keys`, such as those attached to a lease. Does not iterate for root.
-    pub fn check_keys(
-        self,
-        access: RangeAccess,
-        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
-    ) -> Result<(), V3Error> {
-        if self.is_root() {
-            return Ok(());
+    /// Checks access to every key that is attached to lease `id`.
+    pub fn check_lease(self, access: RangeAccess, leases: &LeaseTable, id: i64) -> Result<(), V3Error> {
+        let Self::Roles(state, user) = self else { return self.require_user() };
+        let roles = user.roles.iter().filter_map(|name| state.role(name));
+        let is_allowed = covers_keys(roles, access, |start| leases.first_key_from(id, start));
+        if is_allowed { Ok(()) } else { Err(V3Error::PermissionDenied) }
+    }
+
+    /// Checks a write. Using, renewing or revoking a lease needs the right to write all its keys.
+    pub fn check_request(self, request: &V3Request, leases: &LeaseTable) -> Result<(), V3Error> {
+        match request {
+            V3Request::Put(put) => self.check_put(put, leases),
+            V3Request::DeleteRange(delete) => self.check_delete(delete),
+            V3Request::Txn(txn) => self.check_txn(txn, leases),
+            V3Request::Compact(_) | V3Request::LeaseGrant(_) => self.require_user(),
+            V3Request::LeaseRevoke(revoke) => self.check_lease(RangeAccess::Write, leases, revoke.id),
+            V3Request::LeaseKeepAlive(renewal) => self.check_lease(RangeAccess::Write, leases, renewal.id),
+            _ => self.require_root(),
         }
-        self.require_user()?;
-        keys.into_iter().try_for_each(|key| self.check_range(access, key.as_ref(), b""))
-    }
-
-    /// Checks a put. `check_lease` checks the use of a lease, given its id.
-    pub fn check_put(
-        self,
-        put: &PutRequest,
-        check_lease: &mut dyn FnMut(i64) -> Result<(), V3Error>,
-    ) -> Result<(), V3Error> {
-        self.check_write(&put.key, b"", put.prev_kv)?;
-        if put.lease == 0 { Ok(()) } else { check_lease(put.lease) }
-    }
-
-    pub fn check_delete(self, delete: &DeleteRangeRequest) -> Result<(), V3Error> {
-        self.check_write(&delete.key, &delete.range_end, delete.prev_kv)
     }
 
     /// Checks the compares and both branches, nested transactions included, whichever branch would run.
-    pub fn check_txn(
-        self,
-        txn: &TxnRequest,
-        check_lease: &mut dyn FnMut(i64) -> Result<(), V3Error>,
-    ) -> Result<(), V3Error> {
+    pub fn check_txn(self, txn: &TxnRequest, leases: &LeaseTable) -> Result<(), V3Error> {
         if self.is_root() {
             return Ok(());
         }
@@ -117,10 +96,19 @@ impl V3Rights<'_> {
         let mut operations = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
         operations.try_for_each(|operation| match operation {
             TxnOperation::Range(range) => self.check_range(RangeAccess::Read, &range.key, &range.range_end),
-            TxnOperation::Put(put) => self.check_put(put, check_lease),
+            TxnOperation::Put(put) => self.check_put(put, leases),
             TxnOperation::DeleteRange(delete) => self.check_delete(delete),
-            TxnOperation::Txn(nested) => self.check_txn(nested, check_lease),
+            TxnOperation::Txn(nested) => self.check_txn(nested, leases),
         })
+    }
+
+    fn check_put(self, put: &PutRequest, leases: &LeaseTable) -> Result<(), V3Error> {
+        self.check_write(&put.key, b"", put.prev_kv)?;
+        if put.lease == 0 { Ok(()) } else { self.check_lease(RangeAccess::Write, leases, put.lease) }
+    }
+
+    fn check_delete(self, delete: &DeleteRangeRequest) -> Result<(), V3Error> {
+        self.check_write(&delete.key, &delete.range_end, delete.prev_kv)
     }
 
     fn check_write(self, key: &[u8], range_end: &[u8], returns_old_values: bool) -> Result<(), V3Error> {

@@ -117,6 +117,24 @@ impl V3Role {
     }
 }
 
+/// Returns whether `roles` together allow `access` to every key of a sorted set. `first_key_from` returns the set's first
+/// key at or after its argument. The cost depends on the number of permissions, not of keys.
+pub(super) fn covers_keys<'a, 'k>(
+    roles: impl Iterator<Item = &'a V3Role> + Clone,
+    access: RangeAccess,
+    first_key_from: impl Fn(&[u8]) -> Option<&'k [u8]>,
+) -> bool {
+    let mut next = first_key_from(b"");
+    while let Some(key) = next {
+        match roles.clone().filter_map(|role| role.ranges(access).end_of_range_with(key)).max() {
+            None => return false,
+            Some(RangeEnd::Unbounded) => break,
+            Some(RangeEnd::Before(end)) => next = first_key_from(end),
+        }
+    }
+    true
+}
+
 /// Returns whether `roles` together allow `access` to every key of a range. An empty range counts as its first key.
 pub(super) fn covers<'a>(
     roles: impl Iterator<Item = &'a V3Role> + Clone,

@@ -1,0 +1,122 @@
+//! Maps a client's verified identity to v3 rights, given the users of both APIs.
+//!
+//! While v2 auth is enabled, a v2 user with the root role has all v3 rights. Any other identity has the rights of the
+//! v3 user of its name. A v3 password never proves a v2 user, so v3's root cannot gain v2 rights by choosing a name.
+
+use std::sync::Arc;
+
+use super::{V3AuthState, V3Principal, V3Rights};
+use crate::keyspace::auth::{AuthState, PasswordHash};
+use crate::proto::V3Error;
+
+/// The users and roles of both APIs at one log position.
+#[derive(Clone, Debug, Default)]
+pub struct AuthStates {
+    pub v2: Arc<AuthState>,
+    pub v3: Arc<V3AuthState>,
+}
+
+/// The API whose user list holds a user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UserSource {
+    V2 = 2,
+    V3 = 3,
+}
+
+/// A user with the password that it had when the client logged in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Account {
+    pub source: UserSource,
+    pub name: String,
+    pub hash: Option<PasswordHash>,
+    /// Always 0 for a v2 user.
+    pub password_revision: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ClientIdentity {
+    #[default]
+    Anonymous,
+    /// Common name of a client certificate. It stands for the user of that name in both APIs.
+    Certificate(String),
+    /// Proven by a password or token.
+    Account(Account),
+}
+
+impl ClientIdentity {
+    pub fn name(&self) -> Option<&str> {
+        match self {
+            Self::Anonymous => None,
+            Self::Certificate(name) | Self::Account(Account { name, .. }) => Some(name),
+        }
+    }
+}
+
+impl AuthStates {
+    /// Whether v3 requests are subject to access control.
+    pub fn is_enforced(&self) -> bool {
+        self.v2.is_enabled() || self.v3.is_enabled()
+    }
+
+    /// Looks up a user. v2 users count only while v2 auth is enabled, because until then anyone can create them.
+    pub fn account(&self, source: UserSource, name: &str) -> Option<Account> {
+        let (hash, password_revision) = match source {
+            UserSource::V2 if !self.v2.is_enabled() => return None,
+            UserSource::V2 => (Some(self.v2.user(name.as_bytes())?.1.hash.clone()), 0),
+            UserSource::V3 => self.v3.user(name).map(|user| (user.hash.clone(), user.password_revision))?,
+        };
+        Some(Account { source, name: name.into(), hash, password_revision })
+    }
+
+    /// Returns the users called `name`, in the order in which a password is tried.
+    pub fn accounts(&self, name: &str) -> impl Iterator<Item = Account> {
+        [UserSource::V2, UserSource::V3].map(|source| self.account(source, name)).into_iter().flatten()
+    }
+
+    /// Returns the principal for a request of `identity`, made for the user `on_behalf_of` if that is given.
+    ///
+    /// # Errors
+    /// `InvalidAuthToken` if the account has changed its password or no longer exists. `PermissionDenied` if a client
+    /// acts for another user without being entitled to administer the cluster.
+    pub fn principal(
+        &self,
+        identity: &ClientIdentity,
+        on_behalf_of: Option<&str>,
+    ) -> Result<V3Principal, V3Error> {
+        let own = match identity {
+            ClientIdentity::Anonymous => V3Principal::Anonymous,
+            ClientIdentity::Certificate(name) => self.principal_in_both_apis(name),
+            ClientIdentity::Account(account) => {
+                let is_current = self.account(account.source, &account.name).as_ref() == Some(account);
+                match account.source {
+                    _ if !is_current && self.is_enforced() => return Err(V3Error::InvalidAuthToken),
+                    UserSource::V2 => self.principal_in_both_apis(&account.name),
+                    UserSource::V3 => V3Principal::User(account.name.clone()),
+                }
+            }
+        };
+        match on_behalf_of.filter(|_| self.is_enforced()) {
+            None => Ok(own),
+            Some(name) if self.require_cluster_admin(&own).is_ok() => Ok(self.principal_in_both_apis(name)),
+            Some(_) => Err(V3Error::PermissionDenied),
+        }
+    }
+
+    fn principal_in_both_apis(&self, name: &str) -> V3Principal {
+        let is_v2_root = self.v2.is_enabled() && self.v2.is_root(name);
+        if is_v2_root { V3Principal::Unrestricted } else { V3Principal::User(name.into()) }
+    }
+
+    pub fn rights(&self, principal: &V3Principal) -> V3Rights<'_> {
+        self.v3.rights(principal, self.v2.is_enabled())
+    }
+
+    /// Requires the right to operations that reach both keyspaces, such as backups and member changes. It belongs to
+    /// v2's root role while v2 auth is enabled, and otherwise to v3's.
+    pub fn require_cluster_admin(&self, principal: &V3Principal) -> Result<(), V3Error> {
+        match principal {
+            V3Principal::User(_) if self.v2.is_enabled() => Err(V3Error::PermissionDenied),
+            _ => self.rights(principal).require_root(),
+        }
+    }
+}

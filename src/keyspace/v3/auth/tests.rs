@@ -1,0 +1,201 @@
+use proptest::prelude::*;
+
+use super::RangeAccess::{Read, Write};
+use super::V3AuthCommand as C;
+use super::*;
+use crate::clock::LogTimestamp;
+use crate::keyspace::auth::AuthCommand;
+use crate::keyspace::v3::{V3Command, V3Request};
+use crate::keyspace::{Command, Keyspace};
+use crate::proto::{
+    Compare, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnOperation, TxnRequest,
+};
+
+fn user(name: &str) -> C {
+    C::AddUser { name: name.into(), hash: Some(PasswordHash::new("v3")) }
+}
+
+fn grant_role(user: &str, role: &str) -> C {
+    C::GrantRole { user: user.into(), role: role.into() }
+}
+
+fn permit(role: &str, key: &[u8], range_end: &[u8], read: bool, write: bool) -> C {
+    let permission = V3Permission { key: key.into(), range_end: range_end.into(), read, write };
+    C::GrantPermission { role: role.into(), permission }
+}
+
+/// Enables auth with the users `root` and `ann`, who has the empty roles `a` and `b`.
+fn setup() -> Vec<C> {
+    let roles =
+        ["a", "b"].into_iter().flat_map(|role| [C::AddRole { name: role.into() }, grant_role("ann", role)]);
+    [user("root"), grant_role("root", "root"), user("ann"), C::Enable].into_iter().chain(roles).collect()
+}
+
+fn enabled_state() -> V3AuthState {
+    let mut state = V3AuthState::default();
+    setup().iter().for_each(|command| state.apply(command).unwrap());
+    state
+}
+
+fn ann() -> V3Principal {
+    V3Principal::User("ann".into())
+}
+
+fn apply(keyspace: &mut Keyspace, user: V3Principal, request: V3Request) -> Result<(), V3Error> {
+    let command = Command::V3(Box::new(V3Command { request, user }));
+    let applied = keyspace.apply(&command, LogTimestamp { clock: 1, wall: 1 }, &mut Vec::new());
+    applied.unwrap().v3.unwrap().map(drop)
+}
+
+fn put(key: &'static str, lease: i64, prev_kv: bool) -> PutRequest {
+    PutRequest { key: key.into(), lease, prev_kv, ..Default::default() }
+}
+
+#[test]
+fn refused_commands_change_nothing() {
+    let mut state = V3AuthState::default();
+    assert_eq!(state.apply(&C::Enable), Err(V3Error::RootUserMissing));
+    state.apply(&user("root")).unwrap();
+    assert_eq!(state.apply(&C::Enable), Err(V3Error::RootRoleMissing));
+    let mut state = enabled_state();
+    let revoke = |user: &str, role: &str| C::RevokeRole { user: user.into(), role: role.into() };
+    for (command, error) in [
+        (user(""), V3Error::UserEmpty),
+        (user("ann"), V3Error::UserExists),
+        (C::DeleteUser { name: "root".into() }, V3Error::InvalidAuthManagement),
+        (C::DeleteRole { name: "root".into() }, V3Error::InvalidAuthManagement),
+        (revoke("root", "root"), V3Error::InvalidAuthManagement),
+        (revoke("root", "a"), V3Error::RoleNotGranted),
+        (grant_role("bob", "a"), V3Error::UserNotFound),
+        (grant_role("ann", "c"), V3Error::RoleNotFound),
+        (
+            C::RevokePermission { role: "a".into(), key: "k".into(), range_end: "".into() },
+            V3Error::PermissionNotGranted,
+        ),
+    ] {
+        assert_eq!(state.apply(&command), Err(error));
+    }
+    assert_eq!(state.apply(&user(&"x".repeat(MAX_AUTH_BYTES))).unwrap_err().code(), Code::ResourceExhausted);
+    assert_eq!(state, enabled_state());
+}
+
+proptest! {
+    /// Keys consist of the bytes 0 to 2, so the keys of up to three bytes stand for all others.
+    #[test]
+    fn merged_ranges_match_a_check_of_every_key(
+        grants in prop::collection::vec((any::<bool>(), short_key(), short_key(), any::<bool>()), 0..8),
+        key in short_key(),
+        range_end in short_key(),
+    ) {
+        let contains = |start: &[u8], end: &[u8], key: &[u8]| match end {
+            [] => key == start,
+            [0] => key >= start,
+            _ => start <= key && key < end,
+        };
+        let mut state = enabled_state();
+        for (is_first_role, start, end, write) in &grants {
+            state.apply(&permit(if *is_first_role { "a" } else { "b" }, start, end, true, *write)).unwrap();
+        }
+        let state: V3AuthState = crate::format::decode(&crate::format::encode(&[state]).unwrap())
+            .map(|[state]: [V3AuthState; 1]| state)
+            .unwrap();
+        let permissions: Vec<_> = ["a", "b"].iter().flat_map(|name| state.role(name).unwrap().permissions()).collect();
+        let is_writable = |key: &[u8]| permissions.iter().any(|p| p.write && contains(&p.key, &p.range_end, key));
+        let all_keys = (0..27u8).flat_map(|n| (0..=3).map(move |length| [n / 9, n / 3 % 3, n % 3][..length].to_vec()));
+        let in_range: Vec<_> = all_keys.filter(|k| contains(&key, &range_end, k)).collect();
+        let expected = is_writable(&key) && in_range.iter().all(|key| is_writable(key));
+        prop_assert_eq!(state.rights(&ann(), false).check_range(Write, &key, &range_end).is_ok(), expected);
+    }
+}
+
+fn short_key() -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(0..3u8, 0..3)
+}
+
+#[test]
+fn writes_are_checked_when_they_are_applied() {
+    let mut keyspace = Keyspace::new(10);
+    let rights = [permit("a", b"w", b"x", false, true), permit("b", b"r", b"", true, true)];
+    let leases = [1, 2].map(|id| V3Request::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }));
+    let keys = [put("r", 1, false), put("secret", 1, false), put("w1", 1, false), put("w2", 2, false)];
+    for request in
+        setup().into_iter().chain(rights).map(V3Request::Auth).chain(leases).chain(keys.map(V3Request::Put))
+    {
+        apply(&mut keyspace, V3Principal::Unrestricted, request).unwrap();
+    }
+    let branch = |operation| vec![RequestOp { request: Some(operation) }];
+    let otherwise = |operation| TxnRequest { failure: branch(operation), ..Default::default() };
+    let compare = |key: &'static str| {
+        V3Request::Txn(TxnRequest {
+            compare: vec![Compare { key: key.into(), ..Default::default() }],
+            ..Default::default()
+        })
+    };
+    for (request, is_allowed) in [
+        (V3Request::Put(put("w", 2, false)), true),
+        (V3Request::Put(put("r", 2, true)), true),
+        (V3Request::Put(put("w", 0, true)), false),
+        (V3Request::Put(put("w", 1, false)), false),
+        (V3Request::Put(put("x", 0, false)), false),
+        (compare("r"), true),
+        (compare("w"), false),
+        (V3Request::Txn(otherwise(TxnOperation::Put(put("w", 1, false)))), false),
+        (
+            V3Request::Txn(otherwise(TxnOperation::Txn(otherwise(TxnOperation::Put(put("x", 0, false)))))),
+            false,
+        ),
+        (V3Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }), false),
+        (V3Request::LeaseRevoke(LeaseRevokeRequest { id: 2 }), true),
+        (V3Request::Auth(C::Disable), false),
+    ] {
+        assert_eq!(apply(&mut keyspace, V3Principal::Anonymous, request.clone()), Err(V3Error::UserEmpty));
+        let expected = if is_allowed { Ok(()) } else { Err(V3Error::PermissionDenied) };
+        assert_eq!(apply(&mut keyspace, ann(), request.clone()), expected, "{request:?}");
+    }
+}
+
+#[test]
+fn v2_auth_closes_v3_and_only_its_root_administers_the_cluster() {
+    let mut keyspace = Keyspace::new(10);
+    let states =
+        |keyspace: &Keyspace| AuthStates { v2: keyspace.auth().clone(), v3: keyspace.v3().auth().clone() };
+    let change_v2 = |keyspace: &mut Keyspace, command| {
+        let at = LogTimestamp { clock: 1, wall: 1 };
+        keyspace
+            .apply(&Command::Auth(Box::new(command)), at, &mut Vec::new())
+            .unwrap()
+            .auth
+            .unwrap()
+            .unwrap();
+    };
+    for command in [user("root"), grant_role("root", "root")] {
+        apply(&mut keyspace, V3Principal::Anonymous, V3Request::Auth(command)).unwrap();
+    }
+    change_v2(
+        &mut keyspace,
+        AuthCommand::PutUser { name: "root".into(), hash: Some(PasswordHash::new("v2")), roles: None },
+    );
+    assert_eq!(states(&keyspace).account(UserSource::V2, "root"), None);
+    change_v2(&mut keyspace, AuthCommand::Enable);
+    assert_eq!(
+        apply(&mut keyspace, ann(), V3Request::Put(put("k", 0, false))),
+        Err(V3Error::PermissionDenied)
+    );
+
+    let auth = states(&keyspace);
+    let [v2_root, v3_root] = [UserSource::V2, UserSource::V3]
+        .map(|source| ClientIdentity::Account(auth.account(source, "root").unwrap()));
+    let certificate = |name: &str| ClientIdentity::Certificate(name.into());
+    let can = |identity: &ClientIdentity, on_behalf_of| {
+        let principal = auth.principal(identity, on_behalf_of).ok()?;
+        let can_read = auth.rights(&principal).check_range(Read, b"k", b"").is_ok();
+        Some((can_read, auth.require_cluster_admin(&principal).is_ok()))
+    };
+    assert_eq!(can(&v2_root, None), Some((true, true)));
+    assert_eq!(can(&certificate("root"), None), Some((true, true)));
+    assert_eq!(can(&v3_root, None), Some((true, false)));
+    assert_eq!(can(&certificate("ann"), None), Some((false, false)));
+    assert_eq!(can(&ClientIdentity::Anonymous, None), Some((false, false)));
+    assert_eq!(can(&v2_root, Some("ann")), Some((false, false)));
+    assert_eq!(can(&v3_root, Some("root")), None);
+}
