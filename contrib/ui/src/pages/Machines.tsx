@@ -35,7 +35,11 @@ const COLUMNS: Column<Machine>[] = [
     class: "text",
     cell: (machine) => (
       <>
-        {machine.note && <WithCommands text={`${machine.note} `} />}
+        {machine.note && (
+          <div>
+            <WithCommands text={machine.note} />
+          </div>
+        )}
         <span class="muted">{metadataPairs(machine).join(" ")}</span>
       </>
     ),

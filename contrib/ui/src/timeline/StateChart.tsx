@@ -6,15 +6,23 @@ import { machineName } from "../cluster";
 import { Chart, chartFont, colour, timeAxis } from "../components/Chart";
 import { State } from "../components/basics";
 import { clock } from "../format";
+import { Signal, useSignal } from "../signal";
 import { type Tone, toneOf } from "../states";
 import { type Bar, barAt } from "./bars";
 
 /** Must equal the heights in styles/timeline.css. */
-const ROW_HEIGHT = 26;
+const LINE_HEIGHT = 26;
 const AXIS_HEIGHT = 24;
 const MIN_BAR_WIDTH = 3;
 /** Bars that are too narrow for a label still differ in height. The legend's heights are in styles/timeline.css. */
 const BAR_HEIGHTS: Record<Tone, number> = { error: 25, warning: 22, busy: 19, ok: 16, held: 14, idle: 12 };
+
+/** On a narrow screen, a row has two lines: the name and state, then the bars. */
+const narrowScreen = matchMedia("(width < 720px)");
+const rowHeight = new Signal(0);
+const updateRowHeight = () => rowHeight.set(LINE_HEIGHT * (narrowScreen.matches ? 2 : 1));
+narrowScreen.addEventListener("change", updateRowHeight);
+updateRowHeight();
 
 export interface Row {
   id: string;
@@ -45,7 +53,7 @@ function drawBars(plot: uPlot, { rows, since, until }: Props) {
   ctx.textBaseline = "middle";
   ctx.textAlign = "left";
   rows.forEach(({ bars }, row) => {
-    const middle = bbox.top + (row + 0.5) * ROW_HEIGHT * scale;
+    const middle = bbox.top + ((row + 1) * rowHeight.value - LINE_HEIGHT / 2) * scale;
     const shapes = bars.map((bar, index) => ({
       bar,
       tone: toneOf(bar.state),
@@ -81,7 +89,7 @@ function chartOptions(current: () => Props): Omit<uPlot.Options, "width" | "heig
     // uPlot swallows the click that ends a drag.
     plot.over.addEventListener("click", (event) => current().onPick(timeOf(event)));
     plot.over.addEventListener("mousemove", (event) => {
-      const row = current().rows[Math.floor(event.offsetY / ROW_HEIGHT)];
+      const row = current().rows[Math.floor(event.offsetY / rowHeight.value)];
       const bar = row && barAt(row.bars, timeOf(event));
       plot.over.title = bar ? `${row.name}: ${describe(bar)} since ${clock(bar.from)}` : "";
     });
@@ -104,6 +112,7 @@ function chartOptions(current: () => Props): Omit<uPlot.Options, "width" | "heig
 
 export function StateChart(props: Props) {
   const { rows, since, until, at, onPick } = props;
+  const height = useSignal(rowHeight);
   const latest = useRef(props);
   latest.current = props;
   const data = useMemo<uPlot.AlignedData>(
@@ -142,7 +151,7 @@ export function StateChart(props: Props) {
       </ul>
       <Chart
         label={`States from ${clock(since)} to ${clock(until)}. The slider, the list of states and the events give the same facts.`}
-        height={AXIS_HEIGHT + rows.length * ROW_HEIGHT}
+        height={AXIS_HEIGHT + rows.length * height}
         data={data}
         options={() => chartOptions(() => latest.current)}
       />
