@@ -4,6 +4,7 @@
 //! - Writes are batched into Raft log entries (`batcher`) and wait for their results (`pending`).
 //! - Reads (`get`) are local or linearizable (`read_barrier`).
 //! - Watches (`watch`) are served from the local state and never skip an event silently.
+//! - `v3` has the services of etcd's v3 API.
 //! - `http` is the client API; `admission` issues certificates.
 
 mod admission;
@@ -12,6 +13,7 @@ mod backup;
 mod batcher;
 mod bootstrap;
 mod certificates;
+mod compacted_history;
 mod empty_dir_cleanup;
 mod error;
 mod expire;
@@ -31,6 +33,7 @@ mod run;
 mod run_error;
 mod runtimes;
 mod stall_timeout;
+mod v3;
 mod v3_write;
 mod watch;
 
@@ -110,18 +113,20 @@ pub struct Store {
     /// Wakes waiting tasks once this member has published its name and client URLs.
     published_notify: Notify,
     ca_files: AuthorityFiles,
+    v3: v3::V3NodeState,
 }
 
 struct StoreOptions {
     name: String,
     authority: AuthorityFiles,
     audit: AuditScope,
+    max_watchers: u64,
 }
 
 impl StoreOptions {
     fn from_settings(settings: &StoreSettings) -> Self {
-        let StoreSettings { name, authority, audit, .. } = settings;
-        Self { name: name.clone(), authority: authority.clone(), audit: *audit }
+        let StoreSettings { name, authority, audit, max_watchers, .. } = settings;
+        Self { name: name.clone(), authority: authority.clone(), audit: *audit, max_watchers: *max_watchers }
     }
 }
 
@@ -142,7 +147,7 @@ impl Store {
         runtimes: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let StoreOptions { name, authority, audit } = options;
+        let StoreOptions { name, authority, audit, max_watchers } = options;
         let commands = batcher::CommandQueue::start(node.clone(), pending.clone());
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
         node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
@@ -173,6 +178,7 @@ impl Store {
             published: AtomicBool::new(false),
             published_notify: Notify::new(),
             ca_files: authority,
+            v3: v3::V3NodeState::new(max_watchers),
         });
         store.node.spawn_supervised("key expiry", expire::run_expiry_loop(store.clone(), stop.clone()));
         store.node.spawn_supervised(

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{oneshot, watch};
 
 use super::StoreError;
+use super::compacted_history::CompactedHistory;
 use super::metrics::counters::StoreMetrics;
 use super::watch::fanout::{EventBatch, WatchEventFanout};
 use super::watch::hub::WatcherHub;
@@ -14,7 +15,7 @@ use crate::keyspace::auth::{AuthChange, AuthError, AuthState};
 use crate::keyspace::v3::auth::V3AuthState;
 use crate::keyspace::v3::{V3Announcement, V3Result};
 use crate::keyspace::{AppliedCommand, KeyspaceEvent};
-use crate::raft::{AppliedBatch, ApplyObserver, BatchId, drop_in_background};
+use crate::raft::{AppliedBatch, ApplyObserver, BatchId};
 
 /// Result of an applied command, with its position in the Raft log.
 #[derive(Clone, Debug)]
@@ -51,7 +52,9 @@ pub struct PendingBatches {
     pub auth: watch::Sender<Arc<AuthState>>,
     /// Publishes the v3 users and roles, before any later revision.
     pub v3_auth: watch::Sender<Arc<V3AuthState>>,
+    /// Publishes the v3 revision. A compaction wakes the receivers too.
     pub v3_revision: watch::Sender<i64>,
+    pub compacted_history: CompactedHistory,
     fanout: WatchEventFanout,
     pub metrics: Arc<StoreMetrics>,
 }
@@ -75,6 +78,7 @@ impl PendingBatches {
             auth: watch::Sender::default(),
             v3_auth: watch::Sender::default(),
             v3_revision: watch::Sender::new(1),
+            compacted_history: CompactedHistory::default(),
             fanout,
             metrics,
         })
@@ -100,14 +104,13 @@ impl PendingBatches {
 
     /// Publishes the v3 users and roles and then the revision, each only if it has changed.
     pub fn announce_v3(&self, announcement: V3Announcement) {
-        let V3Announcement { revision, auth, before_compactions } = announcement;
+        let V3Announcement { revision, compact_revision, auth, before_compactions } = announcement;
         if !Arc::ptr_eq(&self.v3_auth.borrow(), &auth) {
             self.v3_auth.send_replace(auth);
         }
-        self.v3_revision.send_if_modified(|current| std::mem::replace(current, revision) != revision);
-        if !before_compactions.is_empty() {
-            drop_in_background(before_compactions);
-        }
+        let is_compacted = self.compacted_history.record(compact_revision, before_compactions);
+        self.v3_revision
+            .send_if_modified(|current| std::mem::replace(current, revision) != revision || is_compacted);
     }
 
     fn take_waiter(&self, batch_id: BatchId) -> Option<oneshot::Sender<BatchResults>> {

@@ -33,7 +33,6 @@ mod tls;
 mod tls_conformance;
 mod torture;
 mod upgrade;
-mod v3;
 mod watch_then_get;
 mod watchers;
 mod writes;

@@ -136,6 +136,7 @@ fn exported_metrics_match_the_documentation() {
     let leader = &cluster.nodes[cluster.leader()];
     leader.request("PUT", "/v2/keys/a", Some("value=1"));
     leader.request("GET", "/v2/keys/a?wait=true&waitIndex=1", None);
+    leader.request("POST", "/v3/kv/range", Some("{}"));
     let manual = include_str!("../../contrib/doc/metrics.md");
     // The agent tests check the agent's metrics.
     let (manual, _) = manual.split_once("\n## Agents\n").expect("a part on agents");

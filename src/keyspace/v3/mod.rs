@@ -74,6 +74,7 @@ pub struct V3State {
 #[derive(Clone, Debug)]
 pub struct V3Announcement {
     pub revision: i64,
+    pub compact_revision: i64,
     pub auth: Arc<V3AuthState>,
     /// The view just before each compaction since the last announcement, for watchers that were up to date. These views
     /// are the last owners of the compacted history, so they must not be dropped on Raft's thread.
@@ -125,7 +126,12 @@ impl V3State {
     }
 
     pub fn announcement(&self) -> V3Announcement {
-        V3Announcement { revision: self.revision(), auth: self.auth.clone(), before_compactions: Vec::new() }
+        V3Announcement {
+            revision: self.revision(),
+            compact_revision: self.compact_revision(),
+            auth: self.auth.clone(),
+            before_compactions: Vec::new(),
+        }
     }
 
     pub fn alarms(&self) -> Vec<AlarmMember> {

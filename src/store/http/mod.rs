@@ -1,8 +1,9 @@
-//! The store's HTTP API: etcd's v2 API and Muster's endpoints below `/muster/v1`.
+//! The store's HTTP API: etcd's v2 and v3 APIs and Muster's endpoints below `/muster/v1`.
 //!
 //! - `server` drives connections with hyper, and streams watches and large responses.
 //! - `routes` is the routing table, as warp filters. `router` feeds it; only `/v2/keys`, the hot path, skips warp.
 //! - `handlers` implement the endpoints, using `authorization`, `audit`, `body` and `response`.
+//! - `v3` carries gRPC and the JSON gateway to the v3 services.
 //! - `go_compat` parses requests exactly as etcd's Go libraries do.
 
 mod audit;

@@ -80,12 +80,10 @@ async fn handle_members(request: &RoutedRequest, body: impl BodyStream) -> Respo
     members::handle(&request.api.store, head, body).await
 }
 
+/// Rejects invalid requests to the v3 gateway. Valid ones never reach the router.
 fn v3_gateway_routes() -> RouteFilter {
-    let handler = |path: FullPath, origin: Arc<ClientConnectionInfo>| {
-        let is_gateway = v3::is_gateway_path(path.as_str().as_bytes());
-        ready(is_gateway.then(|| v3::reject_gateway_request(origin.address)).ok_or_else(warp::reject))
-    };
-    warp::path::full().and(warp::ext::get()).and_then(handler).boxed()
+    let handler = |path: FullPath| ready(v3::gateway::reject(path.as_str()).ok_or_else(warp::reject));
+    warp::path::full().and_then(handler).boxed()
 }
 
 fn machines_route(api: &Arc<HandlerContext>) -> RouteFilter {

@@ -8,11 +8,13 @@ use super::gauges::StoreGauges;
 use crate::keyspace::{AppliedChange, Command, EventAction};
 use crate::raft::metrics::{new_counter, new_gauge, register_metric};
 use crate::store::http::HttpMetrics;
+use crate::store::v3::V3Metrics;
 
 /// The store's metrics. Recording costs a few atomic additions.
 #[derive(Debug)]
 pub struct StoreMetrics {
     pub http: HttpMetrics,
+    pub v3: Arc<V3Metrics>,
     /// Gauges that are updated at scrape time.
     pub gauges: StoreGauges,
     /// Numbers of successful and failed `/health` checks.
@@ -92,6 +94,7 @@ impl StoreMetrics {
         };
         Ok(Arc::new(Self {
             http: HttpMetrics::new(r)?,
+            v3: V3Metrics::new(r)?,
             gauges: StoreGauges::new(r)?,
             health_checks: OutcomeCounters {
                 success: new_counter(r, "etcd_server_health_success", "Successful health checks.")?,
@@ -140,6 +143,7 @@ impl StoreMetrics {
         changes: &[AppliedChange],
     ) {
         for (command, succeeded) in results {
+            self.v3.record_applied(command);
             if let Some(kind) = write_action_index(command) {
                 self.writes[kind].count(succeeded);
             }

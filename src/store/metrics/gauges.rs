@@ -137,6 +137,7 @@ impl StoreGauges {
         set_gauge(&self.ttl_key_count, keyspace.ttl_key_count() as u64);
         set_gauge(&self.bytes, size.bytes);
         set_gauge(&self.index, keyspace.index());
+        store.metrics().v3.update_gauges(keyspace.v3(), store.v3_settings().quota_bytes);
     }
 }
 

@@ -26,8 +26,8 @@ pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// ALPN protocols (RFC 7301) that the server offers to API clients, in order of preference. `h2` is included only for
-/// gRPC clients. It lets them connect and receive an error saying that etcd's v3 API is unsupported.
+/// ALPN protocols (RFC 7301) that the server offers to API clients, in order of preference. `h2` comes last, so that
+/// only gRPC clients, which offer nothing else, get it: the v2 keys API needs HTTP/1.
 const ALPN_PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
 
 /// Performs the server handshakes of one listener. Clones share the state.

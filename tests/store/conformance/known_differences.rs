@@ -174,8 +174,8 @@ const KNOWN_DIFFERENCES: [KnownDifference; 14] = [
         theirs: (" 404 Not Found", 1),
     },
     KnownDifference {
-        description: "the pages of API v3 do not exist",
-        reason: "the store is etcd v2's",
+        description: "/v3 is not redirected to /v3/",
+        reason: "neither is a route of the gateway",
         before: &[],
         request: "GET /v3",
         then: &[],

@@ -1,42 +1,43 @@
 //! Serves one client connection.
 //!
 //! Hyper handles ordinary requests. For a watch or a large body, hyper and its buffers are dropped once the headers are
-//! sent, and the body is written directly to the socket. The next request gets a new hyper connection.
+//! sent, and the body is written directly to the socket. The next request gets a new hyper connection. A
+//! connection that begins with HTTP/2's preface is handed to `http2`, whatever ALPN selected.
 
-use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::poll_fn;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use tokio_util::bytes::{Buf, Bytes};
+use tokio_util::bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::open::open;
 use super::service::{DeferredResponse, HttpExchangeState, RouterService};
-use super::target::RequestTargetRewriter;
-use super::{refusals, response_stream, watch_stream};
+use super::socket::HyperSocket;
+use super::target::HTTP2_PREFACE;
+use super::{http2, refusals, response_stream, watch_stream};
 use crate::clock::wall_time;
 use crate::repeats::LogThrottle;
 use crate::store::ResourcePermit;
 use crate::store::http::deferred_body::DeferredBody;
 use crate::store::http::origin::ClientConnectionInfo;
 use crate::store::http::router::Router;
-use crate::store::http::v3;
+use crate::store::http::v3::V3Connection;
 use crate::trust::{self, Certificate, MaybeTlsStream};
 
 /// Limit on the request line plus headers.
 const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;
 
-/// Writes up to this size are copied into one buffer, which is cheaper than a vectored write.
-const MAX_COALESCED_WRITE_BYTES: usize = 2 << 10;
+/// Size of the first read on a connection. It holds a typical request, so detecting HTTP/2 costs no extra system call.
+const FIRST_READ_BYTES: usize = 2 << 10;
 
 /// Maximum time to receive the request line and headers, measured from the first byte of the request. Idle connections
 /// do not time out.
@@ -117,6 +118,33 @@ async fn wait_for_expiry(certificate: Option<&Certificate>) {
     }
 }
 
+/// Reads until the input either is HTTP/2's preface or differs from it. Returns `None` if the connection ends first.
+async fn read_first_bytes(stream: &mut MaybeTlsStream, router: &Router) -> Option<Bytes> {
+    stream.readable().await.ok()?;
+    let mut bytes = Vec::with_capacity(FIRST_READ_BYTES);
+    while bytes.len() < HTTP2_PREFACE.len() && HTTP2_PREFACE.starts_with(&bytes) {
+        let timeout = if bytes.is_empty() { Duration::MAX } else { REQUEST_HEADER_TIMEOUT };
+        // Boxed, to keep the connection's future small.
+        match Box::pin(tokio::time::timeout(timeout, stream.read_buf(&mut bytes))).await {
+            Ok(Ok(1..)) => {}
+            Ok(_) => return None,
+            Err(_) => {
+                router.store().metrics().http.request_header_timeouts.inc();
+                return None;
+            }
+        }
+    }
+    Some(bytes.into())
+}
+
+fn v3_connection(
+    origin: &Arc<ClientConnectionInfo>,
+    router: &Router,
+    stop: &CancellationToken,
+) -> V3Connection {
+    V3Connection { store: router.store().clone(), client: origin.clone(), stop: stop.clone() }
+}
+
 async fn serve_requests(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
@@ -124,7 +152,14 @@ async fn serve_requests(
     router: &Arc<Router>,
     stop: &CancellationToken,
 ) {
-    let mut read_ahead = Bytes::new();
+    let Some(Some(mut read_ahead)) = stop.run_until_cancelled(read_first_bytes(&mut stream, router)).await
+    else {
+        return;
+    };
+    if read_ahead.starts_with(HTTP2_PREFACE) {
+        let socket = HyperSocket::new(&mut stream, read_ahead, Arc::default());
+        return Box::pin(http2::serve(socket, v3_connection(origin, router, stop), router.clone())).await;
+    }
     loop {
         if read_ahead.is_empty() {
             // Allocate hyper's buffers only when data arrives.
@@ -178,7 +213,8 @@ async fn run_hyper(
 ) -> Option<(DeferredResponse, Vec<u8>)> {
     let exchange_state = Arc::new(HttpExchangeState::default());
     let socket = HyperSocket::new(stream, read_ahead, exchange_state.clone());
-    let service = RouterService::new(router.clone(), origin.clone(), exchange_state.clone());
+    let service =
+        RouterService::new(router.clone(), v3_connection(origin, router, stop), exchange_state.clone());
     // Some etcd clients expect Go's capitalization of header names.
     let mut connection = http1::Builder::new()
         .title_case_headers(true)
@@ -215,24 +251,15 @@ async fn run_hyper(
         Poll::Pending
     })
     .await;
-    let is_http2 = match ended {
-        Some(Ok(())) => return None,
-        Some(Err(error)) if error.is_parse_version_h2() => true,
-        Some(Err(error)) => {
+    if let Some(result) = ended {
+        if let Err(error) = result {
             tracing::debug!(%error, "client connection ended");
-            return None;
         }
-        None => false,
-    };
-    // Copy, because even an empty slice of hyper's buffer would keep the allocation alive.
-    let parts = connection.into_parts();
-    let socket = parts.io.into_inner();
-    let rest = [&*parts.read_buf, &*socket.rewritten_input, &*socket.raw_input].concat();
-    if is_http2 {
-        stop.run_until_cancelled(Box::pin(v3::reject_grpc_connection(socket.stream, &rest, origin.address)))
-            .await;
         return None;
     }
+    // Copy, because even an empty slice of hyper's buffer would keep the allocation alive.
+    let parts = connection.into_parts();
+    let rest = parts.io.into_inner().into_unread(&parts.read_buf);
     exchange_state.take_deferred().map(|deferred| (deferred, rest))
 }
 
@@ -248,129 +275,6 @@ impl ConditionTimer {
             return Poll::Pending;
         }
         self.0.get_or_insert_with(|| Box::pin(tokio::time::sleep(limit))).as_mut().poll(cx)
-    }
-}
-
-/// Wrapper around the client socket that hyper reads and writes. It first returns any bytes that were already read from
-/// the socket. It also percent-encodes request targets that hyper would reject, and records reads and flushes.
-struct HyperSocket<'a> {
-    stream: &'a mut MaybeTlsStream,
-    /// Bytes from the client in which request targets have not been percent-encoded yet.
-    raw_input: Bytes,
-    /// Bytes from the client, with request targets percent-encoded, that hyper has not read yet.
-    rewritten_input: Bytes,
-    rewriter: RequestTargetRewriter,
-    exchange_state: Arc<HttpExchangeState>,
-}
-
-impl<'a> HyperSocket<'a> {
-    /// Wraps `stream`. `read_ahead` holds the bytes already read from it.
-    fn new(
-        stream: &'a mut MaybeTlsStream,
-        read_ahead: Bytes,
-        exchange_state: Arc<HttpExchangeState>,
-    ) -> Self {
-        Self {
-            stream,
-            raw_input: read_ahead,
-            rewritten_input: Bytes::new(),
-            rewriter: RequestTargetRewriter::default(),
-            exchange_state,
-        }
-    }
-
-    /// Percent-encodes the request targets in `buffer` from offset `start` on. Bytes that cannot be passed to hyper yet
-    /// are removed from `buffer` and kept for the next read.
-    fn rewrite_input(&mut self, buffer: &mut ReadBuf<'_>, start: usize) {
-        let exchange_state = &self.exchange_state;
-        let bytes = &buffer.filled()[start..];
-        let rewritten = self.rewriter.rewrite(bytes, || exchange_state.take_body_length());
-        if rewritten.consumed_bytes < bytes.len() {
-            self.raw_input = [&bytes[rewritten.consumed_bytes..], &*self.raw_input].concat().into();
-        }
-        match rewritten.replacement {
-            Some(changed) => {
-                self.rewritten_input = changed.into();
-                buffer.set_filled(start);
-                fill_read_buf(&mut self.rewritten_input, buffer);
-            }
-            None => buffer.set_filled(start + rewritten.consumed_bytes),
-        }
-    }
-}
-
-/// Moves as many bytes as fit into the buffer.
-fn fill_read_buf(bytes: &mut Bytes, buffer: &mut ReadBuf<'_>) {
-    let length = bytes.len().min(buffer.remaining());
-    buffer.put_slice(&bytes[..length]);
-    bytes.advance(length);
-}
-
-impl AsyncRead for HyperSocket<'_> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let start = buffer.filled().len();
-        let this = &mut *self;
-        if this.rewritten_input.is_empty() {
-            if this.raw_input.is_empty() {
-                ready!(Pin::new(&mut *this.stream).poll_read(cx, buffer))?;
-            } else {
-                fill_read_buf(&mut this.raw_input, buffer);
-            }
-            if buffer.filled().len() > start {
-                this.rewrite_input(buffer, start);
-            }
-        } else {
-            fill_read_buf(&mut this.rewritten_input, buffer);
-        }
-        if buffer.filled().len() > start {
-            this.exchange_state.record_input();
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for HyperSocket<'_> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let length = parts.iter().map(|part| part.len()).sum();
-        let mut small = [0; MAX_COALESCED_WRITE_BYTES];
-        let Some(gathered) = small.get_mut(..length) else {
-            return Pin::new(&mut *self.stream).poll_write_vectored(cx, parts);
-        };
-        let mut rest = &mut gathered[..];
-        for part in parts {
-            let (target, tail) = rest.split_at_mut(part.len());
-            target.copy_from_slice(part);
-            rest = tail;
-        }
-        Pin::new(&mut *self.stream).poll_write(cx, gathered)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    /// Flushes the socket and records that all output has been sent. Hyper calls this only when its own write buffer is
-    /// empty.
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut *self.stream).poll_flush(cx))?;
-        self.exchange_state.flushed();
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream).poll_shutdown(cx)
     }
 }
 

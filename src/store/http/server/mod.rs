@@ -2,9 +2,11 @@
 
 pub mod connection;
 pub mod framing;
+pub mod http2;
 pub mod open;
 pub mod refusals;
 pub mod response_stream;
 pub mod service;
+pub mod socket;
 pub mod target;
 pub mod watch_stream;

@@ -17,8 +17,9 @@ use super::framing::BodyFraming;
 use super::target::BodyLength;
 use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
 use crate::store::http::metrics::RouteLabel;
-use crate::store::http::origin::ClientConnectionInfo;
 use crate::store::http::router::Router;
+use crate::store::http::v3::grpc::GrpcBody;
+use crate::store::http::v3::{V3Connection, gateway};
 
 /// Warp's body type, which warp does not export.
 type WarpBody = <warp::reply::Response as HasBody>::Body;
@@ -42,6 +43,8 @@ pub struct DeferredResponse {
 pub struct HttpExchangeState {
     /// A request is being answered.
     is_handling_request: AtomicBool,
+    /// The current request is a v3 stream or wait, which must end when the client disconnects.
+    ends_on_disconnect: AtomicBool,
     /// Part of the next request head has arrived.
     is_receiving_headers: AtomicBool,
     /// Whether hyper has buffered the headers of a response whose body will be written directly to the socket.
@@ -63,6 +66,10 @@ impl HttpExchangeState {
     /// Records that hyper has flushed its output.
     pub fn flushed(&self) {
         self.headers_flushed.store(self.headers_buffered.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    pub fn ends_on_disconnect(&self) -> bool {
+        self.ends_on_disconnect.load(Ordering::Relaxed)
     }
 
     pub fn has_partial_head(&self) -> bool {
@@ -103,17 +110,13 @@ impl HttpExchangeState {
 /// Hyper service for one connection.
 pub struct RouterService {
     router: Arc<Router>,
-    connection: Arc<ClientConnectionInfo>,
+    connection: Arc<V3Connection>,
     progress: Arc<HttpExchangeState>,
 }
 
 impl RouterService {
-    pub fn new(
-        router: Arc<Router>,
-        origin: Arc<ClientConnectionInfo>,
-        progress: Arc<HttpExchangeState>,
-    ) -> Self {
-        Self { router, connection: origin, progress }
+    pub fn new(router: Arc<Router>, connection: V3Connection, progress: Arc<HttpExchangeState>) -> Self {
+        Self { router, connection: Arc::new(connection), progress }
     }
 }
 
@@ -128,14 +131,27 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
         let framing = BodyFraming::for_request(&request);
         let route = RouteLabel::from_path(request.uri().path());
         let method = request.method().clone();
-        let (router, origin, progress) =
+        let v3_method = gateway::requested_method(&request);
+        let is_long_running = v3_method.is_some_and(|method| method.is_long_running());
+        self.progress.ends_on_disconnect.store(is_long_running, Ordering::Relaxed);
+        let (router, connection, progress) =
             (self.router.clone(), self.connection.clone(), self.progress.clone());
         Box::pin(async move {
-            let mut response = router.handle(request, &origin).await;
+            let origin = &connection.client;
+            let mut response = match v3_method {
+                // Boxed, to keep the future of v2 requests small.
+                Some(method) => {
+                    Box::pin(gateway::handle(V3Connection::clone(&connection), method, request)).await
+                }
+                None => router.handle(request, origin).await,
+            };
             let deferred =
                 response.extensions_mut().remove::<DeferredBodySlot>().and_then(DeferredBodySlot::take);
-            let route =
-                if matches!(deferred, Some(DeferredBody::Watch(..))) { RouteLabel::Watch } else { route };
+            let route = if is_long_running || matches!(deferred, Some(DeferredBody::Watch(..))) {
+                RouteLabel::Watch
+            } else {
+                route
+            };
             router.store().metrics().http.record_response(route, &method, response.status(), began.elapsed());
             let is_deferred = deferred.is_some();
             // Make the client reconnect, so that it presents its new certificate.
@@ -151,7 +167,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
             }
             Ok(response.map(|body| match is_deferred {
                 true => StoreResponseBody::Deferred { progress },
-                false => StoreResponseBody::Inline { body, progress },
+                false => StoreResponseBody::Inline { body, progress: Some(progress) },
             }))
         })
     }
@@ -161,9 +177,10 @@ pub enum StoreResponseBody {
     /// A body that hyper sends.
     Inline {
         body: WarpBody,
-        /// State of the connection, which is marked idle when this body is dropped.
-        progress: Arc<HttpExchangeState>,
+        /// State of the connection, which is marked idle when this body is dropped. `None` for HTTP/2.
+        progress: Option<Arc<HttpExchangeState>>,
     },
+    Grpc(GrpcBody),
     /// Placeholder body for a watch or large response. Hyper sends only the headers, and the real body is then written
     /// directly to the socket.
     Deferred {
@@ -183,6 +200,7 @@ impl Body for StoreResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, warp::Error>>> {
         match &mut *self {
             Self::Inline { body, .. } => Pin::new(body).poll_frame(cx),
+            Self::Grpc(body) => Pin::new(body).poll_frame(cx),
             Self::Deferred { progress } => {
                 progress.headers_buffered.store(true, Ordering::Relaxed);
                 Poll::Pending
@@ -193,6 +211,7 @@ impl Body for StoreResponseBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Inline { body, .. } => body.is_end_stream(),
+            Self::Grpc(body) => body.is_end_stream(),
             Self::Deferred { .. } => false,
         }
     }
@@ -200,14 +219,16 @@ impl Body for StoreResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Inline { body, .. } => body.size_hint(),
-            Self::Deferred { .. } => SizeHint::default(),
+            Self::Grpc(_) | Self::Deferred { .. } => SizeHint::default(),
         }
     }
 }
 
 impl Drop for StoreResponseBody {
     fn drop(&mut self) {
-        let (Self::Inline { progress, .. } | Self::Deferred { progress }) = self;
-        progress.is_handling_request.store(false, Ordering::Relaxed);
+        if let Self::Inline { progress: Some(progress), .. } | Self::Deferred { progress } = self {
+            progress.is_handling_request.store(false, Ordering::Relaxed);
+            progress.ends_on_disconnect.store(false, Ordering::Relaxed);
+        }
     }
 }

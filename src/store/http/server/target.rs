@@ -4,7 +4,8 @@
 //! To find the next request line, the rewriter scans to the end of the headers and skips the body, whose length hyper
 //! reports. It cannot find the end of a chunked body, so all later input on that connection passes through unchanged.
 
-use crate::store::http::v3::HTTP2_PREFACE;
+/// First bytes that an HTTP/2 client sends.
+pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Length of a request body in bytes; `None` if it is chunked.
 pub type BodyLength = Option<u64>;
@@ -56,8 +57,7 @@ impl RequestTargetRewriter {
                 Some(None) | None => RewriterState::Unknown,
             };
         }
-        // Pass HTTP/2 through unchanged. The rewriter would split the preface at its empty line, and hyper recognizes
-        // the preface only in one piece.
+        // Pass HTTP/2 through unchanged. Its frames have no request targets.
         if self.0 == RewriterState::Start && bytes.starts_with(HTTP2_PREFACE) {
             self.0 = RewriterState::Unknown;
         }

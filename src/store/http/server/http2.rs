@@ -1,0 +1,118 @@
+//! Serves a connection that speaks HTTP/2: gRPC, the JSON gateway, and the routes whose bodies hyper can send.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+
+use super::service::StoreResponseBody;
+use crate::store::http::deferred_body::DeferredBodySlot;
+use crate::store::http::go_compat::path::percent_decode;
+use crate::store::http::response::message_response;
+use crate::store::http::router::Router;
+use crate::store::http::v3::{V3Connection, gateway, grpc};
+
+/// Limit on the calls in progress on one connection. Some clients open a stream for each watch.
+const MAX_STREAMS: u32 = 16_384;
+
+/// Request bytes that a client may send before they are read, for one stream and for the whole connection.
+const STREAM_WINDOW_BYTES: u32 = 512 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
+
+/// Amount of unsent data at which a stream takes no further piece of its response.
+const MAX_SEND_BUFFER_BYTES: usize = 64 << 10;
+
+/// Limit on the headers of a request, as for HTTP/1.
+const MAX_HEADER_BYTES: u32 = 32 << 10;
+
+/// Silence after which the server sends a ping, and the time it waits for the reply. Both are etcd's defaults. TCP
+/// keepalive detects a dead host much sooner.
+const PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Serves requests until the client disconnects. After `connection.stop` is cancelled, accepts no new requests and
+/// returns once the current ones have finished. Dropping the future ends all of them.
+pub async fn serve(
+    socket: impl AsyncRead + AsyncWrite + Unpin,
+    connection: V3Connection,
+    router: Arc<Router>,
+) {
+    let (stop, should_reconnect) = (connection.stop.clone(), Notify::new());
+    let service = service_fn(|request| {
+        // Make the client reconnect, so that it presents its new certificate.
+        if router.store().node().revocations().is_from_previous_ca(connection.client.certificate.as_deref()) {
+            should_reconnect.notify_one();
+        }
+        respond(connection.clone(), &router, request)
+    });
+    let mut serving = pin!(
+        http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .max_concurrent_streams(MAX_STREAMS)
+            // A client that closes thousands of watches at once must not lose its connection.
+            .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_send_buf_size(MAX_SEND_BUFFER_BYTES)
+            .max_header_list_size(MAX_HEADER_BYTES)
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .serve_connection(TokioIo::new(socket), service)
+    );
+    let ended = tokio::select! {
+        biased;
+        result = serving.as_mut() => Some(result),
+        () = stop.cancelled() => None,
+        () = should_reconnect.notified() => None,
+    };
+    let result = match ended {
+        Some(result) => result,
+        None => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "HTTP/2 connection ended");
+    }
+}
+
+fn respond(
+    connection: V3Connection,
+    router: &Arc<Router>,
+    request: Request<Incoming>,
+) -> BoxFuture<'static, Result<Response<StoreResponseBody>, Infallible>> {
+    if grpc::is_grpc_request(&request) {
+        return Box::pin(async { Ok(grpc::handle(connection, request).await.map(StoreResponseBody::Grpc)) });
+    }
+    let router = router.clone();
+    Box::pin(async move {
+        let response = match gateway::requested_method(&request) {
+            Some(method) => gateway::handle(connection, method, request).await,
+            None if needs_http1(request.uri().path()) => http1_required(),
+            None => router.handle(request, &connection.client).await,
+        };
+        let is_deferred = response.extensions().get::<DeferredBodySlot>().is_some();
+        let response = if is_deferred { http1_required() } else { response };
+        Ok(response.map(|body| StoreResponseBody::Inline { body, progress: None }))
+    })
+}
+
+/// Whether the response may be a v2 watch or listing, which are written directly to an HTTP/1 socket.
+fn needs_http1(path: &str) -> bool {
+    percent_decode(path.as_bytes()).is_some_and(|path| path.starts_with(b"/v2/keys"))
+}
+
+fn http1_required() -> warp::reply::Response {
+    message_response(StatusCode::HTTP_VERSION_NOT_SUPPORTED, b"the v2 keys API needs HTTP/1.1")
+}

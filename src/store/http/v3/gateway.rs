@@ -1,0 +1,139 @@
+//! etcd's JSON gateway: each v3 method as a POST below `/v3`, `/v3beta` or `/v3alpha`.
+
+use std::future::poll_fn;
+use std::task::{Poll, ready};
+
+use futures_util::{Stream, stream};
+use hyper::Request;
+use hyper::body::Incoming;
+use warp::Reply as _;
+use warp::http::header::{CONTENT_TYPE, HeaderValue};
+use warp::http::{self, StatusCode};
+use warp::reply::Response;
+
+use super::call::V3Connection;
+use crate::proto::{Bytes, Code, V3Error};
+use crate::store::http::body::ConnectionReuse;
+use crate::store::http::response::{plain_text_error_response, with_content_type, with_cors};
+use crate::store::v3::{CallRecord, Encoding, Method, MethodKind, Reply, ReplyStream, dispatch};
+
+const JSON_CONTENT_TYPE: &str = "application/json";
+
+/// Returns the part of `path` below the gateway's prefix in any etcd 3 release.
+fn route(path: &str) -> Option<&str> {
+    let rest = path.strip_prefix("/v3")?;
+    ["/", "beta/", "alpha/"].iter().find_map(|suffix| rest.strip_prefix(suffix))
+}
+
+/// Returns the method that `request` calls, if it is a valid request to the gateway.
+pub fn requested_method(request: &Request<Incoming>) -> Option<&'static Method> {
+    Method::from_gateway_route(route(request.uri().path())?)
+        .filter(|_| request.method() == http::Method::POST)
+}
+
+/// Answers a request that calls no method, or returns `None` if `path` is outside the gateway. The text differs from
+/// "404 page not found", by which clients such as APISIX detect a missing gateway.
+pub fn reject(path: &str) -> Option<Response> {
+    Some(match Method::from_gateway_route(route(path)?) {
+        Some(_) => plain_text_error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
+        None => plain_text_error_response(StatusCode::NOT_FOUND, "Not Found\n"),
+    })
+}
+
+pub async fn handle(
+    connection: V3Connection,
+    method: &'static Method,
+    request: Request<Incoming>,
+) -> Response {
+    let record =
+        CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.is_long_running());
+    let (call, mut reader) = connection.into_call(method, Encoding::Json, request);
+    let is_stream = method.kind != MethodKind::Unary;
+    let error = match dispatch(method, call, &mut reader).await {
+        Ok(Reply::Whole(body)) => {
+            record.count_sent(body.len());
+            record.finish(Code::Ok);
+            return with_cors(with_content_type(StatusCode::OK, JSON_CONTENT_TYPE, body));
+        }
+        // The headers wait for the first piece, so that an early error gets its HTTP status.
+        Ok(Reply::Stream(mut rest)) => match poll_fn(|context| rest.poll_piece(context)).await {
+            Ok(first) => {
+                let mut response =
+                    warp::reply::stream(chunks(first, rest, record, is_stream)).into_response();
+                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON_CONTENT_TYPE));
+                return with_cors(response);
+            }
+            Err(error) => error,
+        },
+        Err(error) => error,
+    };
+    record.finish(error.code());
+    let body = if is_stream { stream_error_body(&error) } else { error_body(&error) };
+    let mut response = with_content_type(http_status(error.code()), JSON_CONTENT_TYPE, body);
+    if !reader.drain().await {
+        ConnectionReuse::Close.set_header(&mut response);
+    }
+    with_cors(response)
+}
+
+/// Returns the chunks of a response body. An error becomes the last message of a stream, and aborts a unary response.
+fn chunks(
+    mut first: Option<Bytes>,
+    mut rest: ReplyStream,
+    record: CallRecord,
+    is_stream: bool,
+) -> impl Stream<Item = Result<Bytes, V3Error>> {
+    let mut record = Some(record);
+    stream::poll_fn(move |context| {
+        let next = match first.take() {
+            Some(piece) => Ok(Some(piece)),
+            None => ready!(rest.poll_piece(context)),
+        };
+        let error = match next {
+            Ok(Some(piece)) => {
+                record.iter().for_each(|record| record.count_sent(piece.len()));
+                return Poll::Ready(Some(Ok(piece)));
+            }
+            end => end.err(),
+        };
+        if let Some(record) = record.take() {
+            record.finish(error.as_ref().map_or(Code::Ok, V3Error::code));
+        }
+        Poll::Ready(error.map(|error| if is_stream { Ok(stream_error_body(&error)) } else { Err(error) }))
+    })
+}
+
+fn error_body(error: &V3Error) -> Bytes {
+    let (text, code) = (serde_json::Value::from(error.to_string()), error.code() as i32);
+    format!(r#"{{"error":{text},"message":{text},"code":{code}}}"#).into()
+}
+
+fn stream_error_body(error: &V3Error) -> Bytes {
+    let (text, code, status) =
+        (serde_json::Value::from(error.to_string()), error.code(), http_status(error.code()));
+    let (number, reason) = (status.as_u16(), status.canonical_reason().unwrap_or_default());
+    let fields = format!(
+        r#""grpc_code":{},"http_code":{number},"message":{text},"http_status":"{reason}""#,
+        code as i32
+    );
+    format!("{{\"error\":{{{fields}}}}}\n").into()
+}
+
+/// Maps a gRPC code to an HTTP status as etcd 3.4 does.
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::FailedPrecondition => StatusCode::PRECONDITION_FAILED,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}

@@ -1,0 +1,85 @@
+//! gRPC over HTTP/2: the response's headers, messages and status trailers.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use hyper::body::{Body, Frame, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Request, Response};
+use tonic::Status;
+
+use super::call::V3Connection;
+use crate::proto::{Bytes, Code, V3Error};
+use crate::store::v3::{CallRecord, Encoding, Method, Reply, dispatch};
+
+const GRPC_CONTENT_TYPE: &str = "application/grpc";
+
+pub fn is_grpc_request(request: &Request<Incoming>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    request.method() == hyper::Method::POST
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()))
+}
+
+pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Response<GrpcBody> {
+    let Some(method) = Method::from_grpc_path(request.uri().path()) else {
+        return Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
+    };
+    let record =
+        CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.is_long_running());
+    let (call, mut reader) = connection.into_call(method, Encoding::Protobuf, request);
+    match dispatch(method, call, &mut reader).await {
+        Ok(reply) => {
+            let mut response = Response::new(GrpcBody(Some((reply, record))));
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(GRPC_CONTENT_TYPE));
+            response
+        }
+        Err(error) => {
+            record.finish(error.code());
+            Status::from(error).into_http()
+        }
+    }
+}
+
+/// The messages of a response, followed by the trailers. Holds `None` once those have been returned.
+#[derive(Default)]
+pub struct GrpcBody(Option<(Reply, CallRecord)>);
+
+impl Body for GrpcBody {
+    type Data = Bytes;
+    type Error = warp::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let Some((reply, record)) = &mut self.0 else { return Poll::Ready(None) };
+        let next = match reply {
+            Reply::Whole(message) => Ok(Some(std::mem::take(message)).filter(|message| !message.is_empty())),
+            Reply::Stream(stream) => ready!(stream.poll_piece(context)),
+        };
+        let error = match next {
+            Ok(Some(piece)) => {
+                record.count_sent(piece.len());
+                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            }
+            end => end.err(),
+        };
+        if let Some((_, record)) = self.0.take() {
+            record.finish(error.as_ref().map_or(Code::Ok, V3Error::code));
+        }
+        Poll::Ready(Some(Ok(Frame::trailers(trailers(error)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_none()
+    }
+}
+
+fn trailers(error: Option<V3Error>) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(2);
+    let status = error.map_or_else(|| Status::ok(""), Status::from);
+    if status.add_header(&mut trailers).is_err() {
+        trailers.insert(Status::GRPC_STATUS, HeaderValue::from(Code::Internal as i32));
+    }
+    trailers
+}

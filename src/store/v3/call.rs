@@ -1,0 +1,149 @@
+//! One call of a v3 method, and what its handler can do with it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::HeaderMap;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::metrics::V3Metrics;
+use crate::keyspace::v3::auth::V3Principal;
+use crate::keyspace::v3::{V3Command, V3Request, V3Response, V3View};
+use crate::proto::{Code, ResponseHeader, V3Error};
+use crate::store::{Consistency, Store};
+use crate::trust::Certificate;
+
+/// Length of the prefix of a gRPC message: a compression flag and the message's length.
+pub(super) const GRPC_PREFIX_BYTES: usize = 5;
+
+/// A long-running call that requires a leader ends after this many consecutive checks without one, so that it survives an
+/// ordinary election.
+const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// gRPC.
+    Protobuf,
+    /// The gateway.
+    Json,
+}
+
+#[derive(Clone)]
+pub struct V3Call {
+    pub store: Arc<Store>,
+    /// gRPC path of the method, also for a call through the gateway.
+    pub method: &'static str,
+    pub encoding: Encoding,
+    /// gRPC metadata, or the HTTP headers of a gateway request.
+    pub headers: HeaderMap,
+    /// The client's certificate, if the listener takes its common name as a user name.
+    pub certificate: Option<Arc<Certificate>>,
+    pub peer: SocketAddr,
+    /// Whether the connection uses TLS or loopback.
+    pub is_private: bool,
+    /// Whether the client asked, with `hasleader`, to fail while this node has no leader.
+    pub requires_leader: bool,
+    /// End of the client's `grpc-timeout`.
+    pub deadline: Option<Instant>,
+    /// Cancelled when the connection begins to shut down.
+    pub stop: CancellationToken,
+}
+
+impl V3Call {
+    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        let node = self.store.node();
+        let (identity, (raft_term, _)) = (node.identity(), node.term_and_last_index());
+        Some(ResponseHeader { cluster_id: identity.cluster, member_id: identity.member, revision, raft_term })
+    }
+
+    /// Adds the ids and the Raft term to a header from the keyspace, which holds only the revision.
+    pub fn complete_header(&self, header: &mut Option<ResponseHeader>) {
+        *header = self.header(header.as_ref().map_or(0, |header| header.revision));
+    }
+
+    /// Returns a header with this node's current revision.
+    pub fn current_header(&self) -> Option<ResponseHeader> {
+        let revision = self.store.node().state().read().keyspace.v3().revision();
+        self.header(revision)
+    }
+
+    /// Returns a frozen copy of this node's keys and history.
+    pub fn view(&self) -> V3View {
+        self.store.node().state().read().keyspace.v3().view()
+    }
+
+    pub async fn wait_for_consistency(&self, consistency: Consistency) -> Result<(), V3Error> {
+        Ok(self.store.wait_for_consistency(consistency).await?)
+    }
+
+    /// Proposes a write and waits until it is applied.
+    pub async fn propose(&self, request: V3Request) -> Result<V3Response, V3Error> {
+        self.store.propose_v3(V3Command { request, user: V3Principal::Unrestricted }).await
+    }
+
+    /// Runs `work` on the low-priority threads. For work whose cost the client chooses.
+    pub async fn run_in_background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, V3Error> {
+        let task = AbortOnDropHandle::new(self.store.runtimes().responses.spawn(async { work() }));
+        task.await
+            .map_err(|error| V3Error::Other(Code::Internal, format!("a background task failed: {error}")))
+    }
+
+    pub(super) fn metrics(&self) -> &V3Metrics {
+        &self.store.metrics().v3
+    }
+
+    pub(super) fn max_request_bytes(&self) -> usize {
+        self.store.v3_settings().max_request_bytes
+    }
+
+    pub(super) async fn run_until_deadline<T>(
+        &self,
+        work: impl Future<Output = Result<T, V3Error>>,
+    ) -> Result<T, V3Error> {
+        let exceeded = async {
+            match self.deadline {
+                Some(deadline) => tokio::time::sleep_until(deadline).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            result = work => result,
+            () = exceeded => Err(V3Error::Other(Code::DeadlineExceeded, "context deadline exceeded".into())),
+        }
+    }
+
+    /// Runs a long-running call until it ends, its deadline passes, the connection shuts down, or a required leader is lost.
+    pub(super) async fn run_until_interrupted<T>(
+        &self,
+        work: impl Future<Output = Result<T, V3Error>>,
+    ) -> Result<T, V3Error> {
+        tokio::select! {
+            biased;
+            () = self.stop.cancelled() => Err(V3Error::Stopped),
+            () = self.wait_for_leader_loss(), if self.requires_leader => Err(V3Error::NoLeader),
+            result = self.run_until_deadline(work) => result,
+        }
+    }
+
+    async fn wait_for_leader_loss(&self) {
+        let mut checks_without_leader = 0;
+        while checks_without_leader < MAX_CHECKS_WITHOUT_LEADER {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            let has_leader = self.store.node().healthy_leader().is_some();
+            checks_without_leader = if has_leader { 0 } else { checks_without_leader + 1 };
+        }
+    }
+}
+
+/// Returns the error for a response whose kind does not match its request.
+pub(super) fn unexpected_response() -> V3Error {
+    V3Error::Other(Code::Internal, "the keyspace answered a different request".into())
+}

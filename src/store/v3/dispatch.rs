@@ -1,0 +1,66 @@
+//! Admits a call and runs its handler. Every call of both transports passes through here.
+
+use super::call::V3Call;
+use super::methods::Method;
+use super::reply::Reply;
+use super::requests::RequestReader;
+use crate::format::VERSION_0_2;
+use crate::proto::{Code, V3Error};
+
+/// Limit on the calls in progress on one node, apart from long-running ones, which `max_watchers` limits.
+const MAX_SHORT_CALLS: u64 = 16_384;
+
+/// Runs one call. The caller must hold a [`super::CallRecord`] for it, which counts toward the limits.
+pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
+    let running = async {
+        if !method.is_health_check() {
+            admit(&call).await?;
+        }
+        check_call_limit(method, &call)?;
+        (method.run)(&call, reader).await
+    };
+    if method.is_long_running() {
+        Box::pin(call.run_until_interrupted(running)).await
+    } else {
+        call.run_until_deadline(running).await
+    }
+}
+
+async fn admit(call: &V3Call) -> Result<(), V3Error> {
+    if call.requires_leader && call.store.node().healthy_leader().is_none() {
+        return Err(V3Error::NoLeader);
+    }
+    if call.store.node().state().cluster_version().current() < VERSION_0_2 {
+        Box::pin(wait_for_cluster_version(call)).await?;
+    }
+    call.store.wait_for_startup_catch_up().await;
+    if call.store.pending.auth.borrow().is_enabled() {
+        return Err(V3Error::PermissionDenied);
+    }
+    Ok(())
+}
+
+fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
+    let limit = if method.is_long_running() { call.store.v3.max_watchers } else { MAX_SHORT_CALLS };
+    if call.metrics().calls_in_progress(method.is_long_running()).get().unsigned_abs() > limit {
+        call.store.metrics().http.overload_rejections.inc();
+        return Err(V3Error::TooManyRequests);
+    }
+    Ok(())
+}
+
+async fn wait_for_cluster_version(call: &V3Call) -> Result<(), V3Error> {
+    if call.store.wait_for_cluster_version(VERSION_0_2).await.is_ok() {
+        return Ok(());
+    }
+    let node = call.store.node();
+    if node.healthy_leader().is_none() {
+        return Err(V3Error::NoLeader);
+    }
+    let current = node.state().cluster_version().current();
+    let text = format!(
+        "the v3 API needs cluster version {VERSION_0_2}, but the cluster is at {current}: upgrade every member to \
+         Muster {VERSION_0_2} or later"
+    );
+    Err(V3Error::Other(Code::FailedPrecondition, text))
+}

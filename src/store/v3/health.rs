@@ -1,0 +1,24 @@
+//! gRPC's standard health service. As in etcd, it reports that the process serves, not that the cluster has a quorum.
+
+use super::call::V3Call;
+use super::reply::Responses;
+use crate::proto::{Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, V3Error};
+
+pub async fn check(_: &V3Call, request: HealthCheckRequest) -> Result<HealthCheckResponse, V3Error> {
+    if !request.service.is_empty() {
+        return Err(V3Error::Other(Code::NotFound, "unknown service".into()));
+    }
+    Ok(HealthCheckResponse { status: ServingStatus::Serving as i32 })
+}
+
+pub async fn watch(
+    _: &V3Call,
+    request: HealthCheckRequest,
+    out: &Responses<HealthCheckResponse>,
+) -> Result<(), V3Error> {
+    let status =
+        if request.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
+    out.send(&HealthCheckResponse { status: status as i32 }).await?;
+    // The status never changes. The stream ends at shutdown, like every other.
+    std::future::pending().await
+}

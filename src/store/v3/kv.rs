@@ -1,0 +1,85 @@
+//! The KV service.
+
+use super::call::{V3Call, unexpected_response};
+use super::pieces::RangeResult;
+use crate::keyspace::v3::{V3Request, V3Response, is_read_only, validate_range, validate_txn};
+use crate::proto::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, TxnOperation, TxnRequest, TxnResponse, V3Error,
+};
+use crate::store::Consistency;
+
+/// Serves `Range`. [`RangeResult::to_response`] gives the message.
+pub async fn range(call: &V3Call, request: RangeRequest) -> Result<RangeResult, V3Error> {
+    validate_range(&request)?;
+    call.wait_for_consistency(consistency(request.serializable)).await?;
+    call.metrics().ranges.inc();
+    let view = call.view();
+    let revision = view.revision();
+    let selection = match view.is_small_range(&request) {
+        true => view.select(&request)?,
+        false => Box::pin(call.run_in_background(move || view.select(&request))).await??,
+    };
+    Ok(RangeResult { header: call.header(revision), selection })
+}
+
+pub async fn put(call: &V3Call, request: PutRequest) -> Result<PutResponse, V3Error> {
+    let V3Response::Put(mut response) = call.propose(V3Request::Put(request)).await? else {
+        return Err(unexpected_response());
+    };
+    call.complete_header(&mut response.header);
+    Ok(response)
+}
+
+pub async fn delete_range(
+    call: &V3Call,
+    request: DeleteRangeRequest,
+) -> Result<DeleteRangeResponse, V3Error> {
+    let V3Response::DeleteRange(mut response) = call.propose(V3Request::DeleteRange(request)).await? else {
+        return Err(unexpected_response());
+    };
+    call.complete_header(&mut response.header);
+    Ok(response)
+}
+
+pub async fn txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse, V3Error> {
+    let mut response = if is_read_only(&request) {
+        read_only_txn(call, request).await?
+    } else {
+        match call.propose(V3Request::Txn(request)).await? {
+            V3Response::Txn(response) => response,
+            _ => return Err(unexpected_response()),
+        }
+    };
+    call.complete_header(&mut response.header);
+    Ok(response)
+}
+
+async fn read_only_txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse, V3Error> {
+    validate_txn(&request, call.store.v3_settings().max_txn_ops)?;
+    call.wait_for_consistency(consistency(is_serializable(&request))).await?;
+    let view = call.view();
+    match view.is_small_txn(&request) {
+        true => view.txn(&request),
+        false => call.run_in_background(move || view.txn(&request)).await?,
+    }
+}
+
+pub async fn compact(call: &V3Call, request: CompactionRequest) -> Result<CompactionResponse, V3Error> {
+    let V3Response::Compact(mut response) = call.propose(V3Request::Compact(request)).await? else {
+        return Err(unexpected_response());
+    };
+    call.complete_header(&mut response.header);
+    Ok(response)
+}
+
+fn consistency(is_serializable: bool) -> Consistency {
+    if is_serializable { Consistency::Local } else { Consistency::Linearizable }
+}
+
+/// Whether `txn` has operations and all of them accept stale data. Compares alone are linearizable.
+fn is_serializable(txn: &TxnRequest) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure).peekable();
+    operations.peek().is_some()
+        && operations.all(|op| matches!(&op.request, Some(TxnOperation::Range(range)) if range.serializable))
+}

@@ -1,0 +1,96 @@
+//! The Lease service.
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
+
+use super::call::{V3Call, unexpected_response};
+use super::reply::Responses;
+use super::requests::Requests;
+use crate::keyspace::v3::{LeaseTable, V3Request, V3Response};
+use crate::proto::{
+    Bytes, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader, V3Error,
+};
+use crate::store::Consistency;
+
+/// Number of renewals of one stream that may be in progress. A client renews all its leases on one stream, and each
+/// renewal is a Raft proposal.
+const MAX_PENDING_RENEWALS: usize = 256;
+
+pub async fn grant(call: &V3Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, V3Error> {
+    let V3Response::LeaseGrant(mut response) = call.propose(V3Request::LeaseGrant(request)).await? else {
+        return Err(unexpected_response());
+    };
+    call.complete_header(&mut response.header);
+    Ok(response)
+}
+
+pub async fn revoke(call: &V3Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, V3Error> {
+    let V3Response::LeaseRevoke(mut response) = call.propose(V3Request::LeaseRevoke(request)).await? else {
+        return Err(unexpected_response());
+    };
+    call.complete_header(&mut response.header);
+    Ok(response)
+}
+
+/// Answers each renewal, in order, until the client has finished sending.
+pub async fn keep_alive(
+    call: &V3Call,
+    mut requests: Requests<LeaseKeepAliveRequest>,
+    out: &Responses<LeaseKeepAliveResponse>,
+) -> Result<(), V3Error> {
+    let (mut pending, mut is_receiving) = (FuturesOrdered::new(), true);
+    loop {
+        tokio::select! {
+            request = requests.next(call), if is_receiving && pending.len() < MAX_PENDING_RENEWALS => match request? {
+                Some(request) => pending.push_back(renew(call, request)),
+                None => is_receiving = false,
+            },
+            Some(response) = pending.next() => out.send(&response?).await?,
+            else => return Ok(()),
+        }
+    }
+}
+
+async fn renew(call: &V3Call, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, V3Error> {
+    let V3Response::LeaseKeepAlive(mut response) = call.propose(V3Request::LeaseKeepAlive(request)).await?
+    else {
+        return Err(unexpected_response());
+    };
+    call.complete_header(&mut response.header);
+    Ok(response)
+}
+
+/// Serves `LeaseTimeToLive`. An unknown lease has a TTL of -1.
+pub async fn time_to_live(
+    call: &V3Call,
+    request: LeaseTimeToLiveRequest,
+) -> Result<LeaseTimeToLiveResponse, V3Error> {
+    let (id, (header, leases)) = (request.id, read_leases(call).await?);
+    let Some(lease) = leases.get(id) else {
+        return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
+    };
+    let keys = match request.keys {
+        true => call.run_in_background(move || leases.keys(id).map(Bytes::copy_from_slice).collect()).await?,
+        false => Vec::new(),
+    };
+    let ttl = lease.remaining_ttl(call.store.node().read_clock());
+    Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.granted_ttl, keys })
+}
+
+pub async fn leases(call: &V3Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, V3Error> {
+    let (header, table) = read_leases(call).await?;
+    let leases =
+        call.run_in_background(move || table.iter().map(|(id, _)| LeaseStatus { id }).collect()).await?;
+    Ok(LeaseLeasesResponse { header, leases })
+}
+
+async fn read_leases(call: &V3Call) -> Result<(Option<ResponseHeader>, LeaseTable), V3Error> {
+    call.wait_for_consistency(Consistency::Linearizable).await?;
+    let (revision, leases) = {
+        let state = call.store.node().state().read();
+        (state.keyspace.v3().revision(), state.keyspace.v3().leases().clone())
+    };
+    Ok((call.header(revision), leases))
+}

@@ -1,0 +1,143 @@
+//! The table of all v3 methods: gRPC path, gateway routes and handler.
+
+use futures_util::future::BoxFuture;
+
+use super::call::V3Call;
+use super::reply::{Reply, Responses};
+use super::requests::{RequestReader, Requests};
+use super::{health, kv, lease, pieces, watch};
+use crate::proto::{self, Rpc, V3Error};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MethodKind {
+    Unary,
+    ServerStream,
+    BidiStream,
+}
+
+pub struct Method {
+    /// gRPC path, such as `/etcdserverpb.KV/Put`.
+    pub path: &'static str,
+    /// Paths of the JSON gateway, below `/v3/`.
+    pub routes: &'static [&'static str],
+    pub kind: MethodKind,
+    pub(super) run: for<'a> fn(&'a V3Call, &'a mut RequestReader) -> BoxFuture<'a, Result<Reply, V3Error>>,
+}
+
+/// Declares a unary method. The handler's request type gives the gRPC path. With `in_pieces`, a large response is encoded
+/// while it is sent.
+macro_rules! unary {
+    (in_pieces $handler:path $(, $route:literal)*) => {
+        unary!(@ $handler, pieces::reply $(, $route)*)
+    };
+    (@ $handler:path, $reply:path $(, $route:literal)*) => {
+        Method {
+            path: request_path(&$handler),
+            routes: &[$($route),*],
+            kind: MethodKind::Unary,
+            run: |call, reader| Box::pin(async move {
+                let request = reader.single(call).await?;
+                $reply(call, $handler(call, request).await?).await
+            }),
+        }
+    };
+    ($handler:path $(, $route:literal)*) => {
+        unary!(@ $handler, pieces::reply_whole $(, $route)*)
+    };
+}
+
+/// Declares a method that takes one request and streams its responses.
+macro_rules! server_stream {
+    ($path:expr, $handler:path $(, $route:literal)*) => {
+        Method {
+            path: $path,
+            routes: &[$($route),*],
+            kind: MethodKind::ServerStream,
+            run: |call, reader| Box::pin(async move {
+                let request = reader.single(call).await?;
+                Ok(spawn_stream!(call, $handler, request))
+            }),
+        }
+    };
+}
+
+/// Declares a method whose requests and responses are both streams.
+macro_rules! bidi_stream {
+    ($path:expr, $handler:path $(, $route:literal)*) => {
+        Method {
+            path: $path,
+            routes: &[$($route),*],
+            kind: MethodKind::BidiStream,
+            run: |call, reader| Box::pin(async move {
+                let requests = Requests::new(std::mem::take(reader));
+                Ok(spawn_stream!(call, $handler, requests))
+            }),
+        }
+    };
+}
+
+/// Runs a streaming handler on the watchers' runtime.
+macro_rules! spawn_stream {
+    ($call:ident, $handler:path, $input:ident) => {{
+        let call = $call.clone();
+        Reply::spawn(&$call.store.runtimes().watchers, |pieces| async move {
+            let out = Responses::new(pieces, call.encoding);
+            call.run_until_interrupted(Box::pin($handler(&call, $input, &out))).await
+        })
+    }};
+}
+
+/// Lookups are linear, so the most frequent methods come first.
+pub static METHODS: &[Method] = &[
+    unary!(in_pieces kv::range, "kv/range"),
+    unary!(kv::put, "kv/put"),
+    unary!(in_pieces kv::txn, "kv/txn"),
+    unary!(in_pieces kv::delete_range, "kv/deleterange"),
+    unary!(kv::compact, "kv/compaction"),
+    bidi_stream!(proto::WatchRequest::PATH, watch::serve, "watch"),
+    bidi_stream!(proto::LeaseKeepAliveRequest::PATH, lease::keep_alive, "lease/keepalive"),
+    unary!(lease::grant, "lease/grant"),
+    unary!(lease::revoke, "lease/revoke", "kv/lease/revoke"),
+    unary!(lease::time_to_live, "lease/timetolive", "kv/lease/timetolive"),
+    unary!(lease::leases, "lease/leases", "kv/lease/leases"),
+    unary!(health::check),
+    server_stream!(proto::HEALTH_WATCH_PATH, health::watch),
+];
+
+const fn request_path<Request: Rpc, Output>(
+    _handler: &impl AsyncFn(&V3Call, Request) -> Output,
+) -> &'static str {
+    Request::PATH
+}
+
+impl Method {
+    pub fn from_grpc_path(path: &str) -> Option<&'static Self> {
+        METHODS.iter().find(|method| method.path == path)
+    }
+
+    /// Finds the method for a gateway path without its `/v3/`.
+    pub fn from_gateway_route(route: &str) -> Option<&'static Self> {
+        METHODS.iter().find(|method| method.routes.contains(&route))
+    }
+
+    /// Whether a call may last indefinitely. Such calls end at shutdown; the others are allowed to finish.
+    pub fn is_long_running(&self) -> bool {
+        self.kind != MethodKind::Unary
+            || [proto::LockRequest::PATH, proto::CampaignRequest::PATH].contains(&self.path)
+    }
+
+    pub(super) fn is_health_check(&self) -> bool {
+        self.path.starts_with("/grpc.health.")
+    }
+
+    /// Returns the labels of the method's metrics: type, service and method.
+    pub fn labels(&self) -> [&'static str; 3] {
+        let kind = match self.kind {
+            MethodKind::Unary => "unary",
+            MethodKind::ServerStream => "server_stream",
+            MethodKind::BidiStream => "bidi_stream",
+        };
+        let (service, name) = self.path[1..].split_once('/').unwrap_or_default();
+        [kind, service, name]
+    }
+}

@@ -1,0 +1,177 @@
+//! Metrics of the v3 API, under etcd's names.
+
+use std::sync::Arc;
+
+use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+
+use crate::keyspace::Command;
+use crate::keyspace::v3::{V3Request, V3State};
+use crate::proto::Code;
+use crate::raft::metrics::{new_counter, new_gauge, register_metric};
+
+/// Values of the `grpc_code` label, by code.
+const CODE_LABELS: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+#[derive(Debug)]
+pub struct V3Metrics {
+    started: IntCounterVec,
+    handled: IntCounterVec,
+    short_calls: IntGauge,
+    long_running_calls: IntGauge,
+    pub(super) received_bytes: IntCounter,
+    sent_bytes: IntCounter,
+    pub(super) ranges: IntCounter,
+    puts: IntCounter,
+    deletes: IntCounter,
+    txns: IntCounter,
+    leases_granted: IntCounter,
+    leases_renewed: IntCounter,
+    leases_revoked: IntCounter,
+    pub(super) watch_streams: IntGauge,
+    pub(super) watchers: IntGauge,
+    pub(super) events: IntCounter,
+    pub(super) watch_overflows: IntCounter,
+    revision: IntGauge,
+    compact_revision: IntGauge,
+    keys: IntGauge,
+    leases: IntGauge,
+    size: IntGauge,
+    size_in_use: IntGauge,
+    history_size: IntGauge,
+    quota: IntGauge,
+}
+
+impl V3Metrics {
+    pub fn new(r: &Registry) -> prometheus::Result<Arc<Self>> {
+        let counter = |name, help| new_counter(r, name, help);
+        let gauge = |name, help| new_gauge(r, name, help);
+        let labels = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
+        let by_method = |name: &str, help: &str, labels: &[&str]| {
+            register_metric(r, IntCounterVec::new(Opts::new(name, help), labels)?)
+        };
+        Ok(Arc::new(Self {
+            started: by_method("grpc_server_started_total", "v3 calls started.", &labels[..3])?,
+            handled: by_method("grpc_server_handled_total", "v3 calls completed, by result.", &labels)?,
+            short_calls: gauge("muster_v3_calls", "v3 calls in progress, except streams and waits.")?,
+            long_running_calls: gauge(
+                "muster_v3_streams",
+                "Open v3 streams and waits for locks or elections.",
+            )?,
+            received_bytes: counter(
+                "etcd_network_client_grpc_received_bytes_total",
+                "Bytes of v3 requests.",
+            )?,
+            sent_bytes: counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of v3 responses.")?,
+            ranges: counter("etcd_mvcc_range_total", "v3 range requests served by this node.")?,
+            puts: counter("etcd_mvcc_put_total", "v3 put requests applied.")?,
+            deletes: counter("etcd_mvcc_delete_total", "v3 delete requests applied.")?,
+            txns: counter("etcd_mvcc_txn_total", "v3 transactions applied.")?,
+            leases_granted: counter("etcd_debugging_lease_granted_total", "Lease grants applied.")?,
+            leases_renewed: counter("etcd_debugging_lease_renewed_total", "Lease renewals applied.")?,
+            leases_revoked: counter("etcd_debugging_lease_revoked_total", "Lease revocations applied.")?,
+            watch_streams: gauge("etcd_debugging_mvcc_watch_stream_total", "v3 watch streams on this node.")?,
+            watchers: gauge("etcd_debugging_mvcc_watcher_total", "v3 watches on this node.")?,
+            events: counter("etcd_debugging_mvcc_events_total", "Events sent to v3 watches.")?,
+            watch_overflows: counter(
+                "muster_v3_watch_overflows_total",
+                "Times that a v3 watch stream fell behind and continued from the history.",
+            )?,
+            revision: gauge("etcd_debugging_mvcc_current_revision", "Current v3 revision.")?,
+            compact_revision: gauge(
+                "etcd_debugging_mvcc_compact_revision",
+                "Revision of the last compaction.",
+            )?,
+            keys: gauge("etcd_debugging_mvcc_keys_total", "Number of v3 keys.")?,
+            leases: gauge("muster_v3_leases", "Number of leases.")?,
+            size: gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes of v3 keys, history and leases.")?,
+            size_in_use: gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Equals the total size.")?,
+            history_size: gauge("muster_v3_history_bytes", "Bytes of the v3 history.")?,
+            quota: gauge("etcd_server_quota_backend_bytes", "Limit on the total size of the v3 data.")?,
+        }))
+    }
+
+    /// Counts a command that this node has applied.
+    pub fn record_applied(&self, command: &Command) {
+        let Command::V3(command) = command else { return };
+        match command.request {
+            V3Request::Put(_) => self.puts.inc(),
+            V3Request::DeleteRange(_) => self.deletes.inc(),
+            V3Request::Txn(_) => self.txns.inc(),
+            V3Request::LeaseGrant(_) => self.leases_granted.inc(),
+            V3Request::LeaseKeepAlive(_) => self.leases_renewed.inc(),
+            V3Request::LeaseRevoke(_) => self.leases_revoked.inc(),
+            _ => {}
+        }
+    }
+
+    /// Updates the gauges that describe the keyspace. Called at scrape time.
+    pub fn update_gauges(&self, state: &V3State, quota_bytes: u64) {
+        let set = |gauge: &IntGauge, value: u64| gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        self.revision.set(state.revision());
+        self.compact_revision.set(state.compact_revision());
+        set(&self.keys, state.current().key_count() as u64);
+        set(&self.leases, state.leases().len() as u64);
+        set(&self.size, state.size_bytes());
+        set(&self.size_in_use, state.size_bytes());
+        set(&self.history_size, state.history_bytes());
+        set(&self.quota, quota_bytes);
+    }
+
+    pub(super) fn calls_in_progress(&self, is_long_running: bool) -> &IntGauge {
+        if is_long_running { &self.long_running_calls } else { &self.short_calls }
+    }
+}
+
+/// Counts a call from its start until its response has ended. A call that is dropped unfinished counts as cancelled.
+pub struct CallRecord {
+    metrics: Arc<V3Metrics>,
+    labels: [&'static str; 3],
+    is_long_running: bool,
+    code: Code,
+}
+
+impl CallRecord {
+    /// `labels` are the method's type, service and name.
+    pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], is_long_running: bool) -> Self {
+        metrics.started.with_label_values(&labels).inc();
+        metrics.calls_in_progress(is_long_running).inc();
+        Self { metrics, labels, is_long_running, code: Code::Cancelled }
+    }
+
+    pub fn count_sent(&self, bytes: usize) {
+        self.metrics.sent_bytes.inc_by(bytes as u64);
+    }
+
+    pub fn finish(mut self, code: Code) {
+        self.code = code;
+    }
+}
+
+impl Drop for CallRecord {
+    fn drop(&mut self) {
+        let [kind, service, method] = self.labels;
+        self.metrics
+            .handled
+            .with_label_values(&[kind, service, method, CODE_LABELS[self.code as usize]])
+            .inc();
+        self.metrics.calls_in_progress(self.is_long_running).dec();
+    }
+}

@@ -1,0 +1,32 @@
+//! The services of etcd's v3 API, independent of the transport. `http::v3` serves them as gRPC and as JSON.
+//!
+//! - `methods` lists every method with its gRPC path, its gateway routes and its handler.
+//! - `dispatch` admits a call and runs its handler, which gets a [`V3Call`].
+//! - `requests` decodes request messages within the size limits; `reply`, `pieces` and `writer` encode the responses.
+//! - `kv`, `lease`, `watch` and `health` are the handlers.
+//!
+//! A unary handler is `async fn(&V3Call, Request) -> Result<Response, V3Error>`. A streaming handler writes to
+//! `&Responses<Response>` instead, and reads `Requests<Request>` if the client streams too. A handler is dropped when
+//! its client goes away or the call's deadline passes.
+
+mod call;
+mod dispatch;
+mod health;
+mod kv;
+mod lease;
+mod methods;
+mod metrics;
+mod pieces;
+mod reply;
+mod requests;
+mod state;
+mod watch;
+mod writer;
+
+pub use call::{Encoding, V3Call};
+pub use dispatch::dispatch;
+pub use methods::{Method, MethodKind};
+pub use metrics::{CallRecord, V3Metrics};
+pub use reply::{Reply, ReplyStream};
+pub use requests::RequestReader;
+pub use state::V3NodeState;

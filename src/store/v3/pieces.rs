@@ -1,0 +1,275 @@
+//! Turns the result of a unary call into a reply. A large one is encoded on low-priority threads while it is sent.
+
+use std::mem::take;
+
+use futures_util::future::BoxFuture;
+
+use super::call::{Encoding, V3Call};
+use super::reply::Reply;
+use super::state::too_many_large_responses;
+use super::writer::{Field, MessageWriter, list_length};
+use crate::keyspace::v3::RangeSelection;
+use crate::proto::{
+    DeleteRangeResponse, JsonMessage, KeyValue, Message, RangeResponse, ResponseHeader, TxnResponse,
+    TxnResult, V3Error,
+};
+use crate::store::limits::SMALL_RESPONSE_BYTES;
+
+/// Number of keys above which a response counts as large without being measured.
+const MAX_SMALL_RESPONSE_KEYS: usize = 1024;
+
+const KEY_VALUES: Field = Field(2, "kvs");
+const PREVIOUS_KEY_VALUES: Field = Field(3, "prev_kvs");
+const TXN_RESPONSES: Field = Field(3, "responses");
+
+/// The result of a unary call that may hold any number of keys.
+pub trait InPieces: Sized + Send + 'static {
+    /// Returns the encoded response if it is small.
+    fn encode_if_small(&self, encoding: Encoding) -> Option<Reply>;
+
+    /// Returns the memory that the result holds beyond what it shares with the keyspace.
+    fn own_bytes(&self) -> usize;
+
+    fn write(self, writer: &mut MessageWriter<'_>) -> impl Future<Output = Result<(), V3Error>> + Send;
+}
+
+pub async fn reply(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Error> {
+    match result.encode_if_small(call.encoding) {
+        Some(reply) => Ok(reply),
+        None => Box::pin(reply_large(call, result)).await,
+    }
+}
+
+/// Replies with a message that cannot be encoded in pieces.
+pub async fn reply_whole(
+    call: &V3Call,
+    message: impl Message + JsonMessage + 'static,
+) -> Result<Reply, V3Error> {
+    reply(call, Indivisible(message)).await
+}
+
+async fn reply_large(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Error> {
+    let result_memory = call.store.v3.reserve_result_memory(result.own_bytes())?;
+    let piece_memory =
+        call.store.limits().reserve_response_memory().await.ok_or_else(too_many_large_responses)?;
+    let encoding = call.encoding;
+    Ok(Reply::spawn(&call.store.runtimes().responses, |pieces| async move {
+        let _reserved = (result_memory, piece_memory);
+        let mut writer = MessageWriter::for_unary(&pieces, encoding);
+        result.write(&mut writer).await?;
+        writer.flush().await
+    }))
+}
+
+fn encode_if_small(message: &(impl Message + JsonMessage), keys: usize, encoding: Encoding) -> Option<Reply> {
+    (keys <= MAX_SMALL_RESPONSE_KEYS && message.encoded_len() <= SMALL_RESPONSE_BYTES)
+        .then(|| Reply::whole(encoding, message))
+}
+
+struct Indivisible<T>(T);
+
+impl<T: Message + JsonMessage + 'static> InPieces for Indivisible<T> {
+    fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
+        encode_if_small(&self.0, 0, encoding)
+    }
+
+    fn own_bytes(&self) -> usize {
+        self.0.encoded_len()
+    }
+
+    async fn write(self, writer: &mut MessageWriter<'_>) -> Result<(), V3Error> {
+        writer.write_message(&self.0).await
+    }
+}
+
+/// A range response whose keys are still in the keyspace's form.
+pub struct RangeResult {
+    pub header: Option<ResponseHeader>,
+    pub selection: RangeSelection,
+}
+
+impl RangeResult {
+    pub fn to_response(&self) -> RangeResponse {
+        RangeResponse { header: self.header.clone(), ..self.selection.to_response() }
+    }
+}
+
+impl InPieces for RangeResult {
+    fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
+        if self.selection.len() > MAX_SMALL_RESPONSE_KEYS {
+            return None;
+        }
+        encode_if_small(&self.to_response(), 0, encoding)
+    }
+
+    fn own_bytes(&self) -> usize {
+        0
+    }
+
+    async fn write(self, writer: &mut MessageWriter<'_>) -> Result<(), V3Error> {
+        let summary = RangeResponse { header: self.header, ..self.selection.summary() };
+        writer
+            .begin_message(|| summary.encoded_len() + list_length(KEY_VALUES, self.selection.key_values()))?;
+        write_range(writer, summary, self.selection.key_values()).await?;
+        writer.end_message().await
+    }
+}
+
+impl InPieces for DeleteRangeResponse {
+    fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
+        encode_if_small(self, self.prev_kvs.len(), encoding)
+    }
+
+    fn own_bytes(&self) -> usize {
+        size_of_val(&self.prev_kvs[..])
+    }
+
+    async fn write(self, writer: &mut MessageWriter<'_>) -> Result<(), V3Error> {
+        writer.begin_message(|| self.encoded_len())?;
+        write_delete(writer, self).await?;
+        writer.end_message().await
+    }
+}
+
+impl InPieces for TxnResponse {
+    fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
+        encode_if_small(self, count_keys(self), encoding)
+    }
+
+    fn own_bytes(&self) -> usize {
+        count_keys(self) * size_of::<KeyValue>()
+    }
+
+    async fn write(self, writer: &mut MessageWriter<'_>) -> Result<(), V3Error> {
+        writer.begin_message(|| self.encoded_len())?;
+        write_txn(writer, self).await?;
+        writer.end_message().await
+    }
+}
+
+fn count_keys(txn: &TxnResponse) -> usize {
+    let results = txn.responses.iter().filter_map(|operation| operation.response.as_ref());
+    let keys = results.map(|result| match result {
+        TxnResult::Range(range) => range.kvs.len(),
+        TxnResult::Put(_) => 1,
+        TxnResult::DeleteRange(delete) => delete.prev_kvs.len(),
+        TxnResult::Txn(nested) => count_keys(nested),
+    });
+    keys.sum()
+}
+
+/// Writes the fields of a range response. `summary` holds all but the keys.
+async fn write_range(
+    writer: &mut MessageWriter<'_>,
+    mut summary: RangeResponse,
+    key_values: impl Iterator<Item = KeyValue>,
+) -> Result<(), V3Error> {
+    writer.write_fields(&RangeResponse { header: summary.header.take(), ..RangeResponse::default() });
+    writer.write_list(KEY_VALUES, key_values).await?;
+    writer.write_fields(&summary);
+    Ok(())
+}
+
+async fn write_delete(
+    writer: &mut MessageWriter<'_>,
+    mut delete: DeleteRangeResponse,
+) -> Result<(), V3Error> {
+    let previous = take(&mut delete.prev_kvs);
+    writer.write_fields(&delete);
+    writer.write_list(PREVIOUS_KEY_VALUES, previous.into_iter()).await
+}
+
+fn write_txn<'a>(
+    writer: &'a mut MessageWriter<'_>,
+    mut txn: TxnResponse,
+) -> BoxFuture<'a, Result<(), V3Error>> {
+    Box::pin(async move {
+        let operations = take(&mut txn.responses);
+        writer.write_fields(&txn);
+        if operations.is_empty() {
+            return Ok(());
+        }
+        writer.begin_list(TXN_RESPONSES);
+        for operation in operations {
+            writer.begin_item(TXN_RESPONSES, &operation);
+            if let Some(result) = operation.response {
+                write_txn_result(writer, result).await?;
+            }
+            writer.end_nested();
+        }
+        writer.end_list();
+        Ok(())
+    })
+}
+
+async fn write_txn_result(writer: &mut MessageWriter<'_>, result: TxnResult) -> Result<(), V3Error> {
+    match result {
+        TxnResult::Range(mut range) => {
+            writer.begin_field(Field(1, "response_range"), &range);
+            let key_values = take(&mut range.kvs);
+            write_range(writer, range, key_values.into_iter()).await?;
+        }
+        TxnResult::Put(put) => {
+            writer.begin_field(Field(2, "response_put"), &put);
+            writer.write_fields(&put);
+            writer.flush_if_full().await?;
+        }
+        TxnResult::DeleteRange(delete) => {
+            writer.begin_field(Field(3, "response_delete_range"), &delete);
+            write_delete(writer, delete).await?;
+        }
+        TxnResult::Txn(nested) => {
+            writer.begin_field(Field(4, "response_txn"), &nested);
+            write_txn(writer, nested).await?;
+        }
+    }
+    writer.end_nested();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+    use crate::proto::{PutResponse, ResponseOp};
+
+    #[tokio::test]
+    async fn pieces_add_up_to_the_whole_encoding() {
+        let header = Some(ResponseHeader { revision: 7, ..Default::default() });
+        let key_value = KeyValue { key: "a".into(), value: vec![1; 30_000].into(), ..Default::default() };
+        let kvs = vec![key_value.clone(); 5];
+        let txn = |results: Vec<TxnResult>| TxnResponse {
+            header: header.clone(),
+            succeeded: true,
+            responses: results.into_iter().map(|result| ResponseOp { response: Some(result) }).collect(),
+        };
+        let message = txn(vec![
+            TxnResult::Range(RangeResponse {
+                header: header.clone(),
+                kvs: kvs.clone(),
+                more: true,
+                count: 9,
+            }),
+            TxnResult::Range(RangeResponse::default()),
+            TxnResult::Txn(txn(vec![TxnResult::Put(PutResponse { header: None, prev_kv: Some(key_value) })])),
+            TxnResult::Txn(TxnResponse::default()),
+            TxnResult::DeleteRange(DeleteRangeResponse { header: None, deleted: 0, prev_kvs: kvs }),
+        ]);
+        for encoding in [Encoding::Protobuf, Encoding::Json] {
+            let Reply::Whole(whole) = Reply::whole(encoding, &message) else { unreachable!() };
+            let message = message.clone();
+            let reply = Reply::spawn(&tokio::runtime::Handle::current(), |pieces| async move {
+                let mut writer = MessageWriter::for_unary(&pieces, encoding);
+                message.write(&mut writer).await?;
+                writer.flush().await
+            });
+            let Reply::Stream(mut stream) = reply else { unreachable!() };
+            let mut pieces = Vec::new();
+            while let Some(piece) = poll_fn(|context| stream.poll_piece(context)).await.unwrap() {
+                pieces.push(piece);
+            }
+            assert!(pieces.len() > 3 && pieces.concat() == whole, "{encoding:?}");
+        }
+    }
+}

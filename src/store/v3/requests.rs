@@ -1,0 +1,274 @@
+//! Splits a request body into messages and decodes them, within limits on size, memory and time.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use tokio::time::Instant;
+use tokio_util::bytes::{Buf, BytesMut};
+
+use super::call::{Encoding, GRPC_PREFIX_BYTES, V3Call};
+use crate::proto::{Bytes, Code, JsonMessage, Message, V3Error};
+use crate::store::limits::{ResourcePermit, SMALL_BODY_BYTES};
+use crate::store::stall_timeout::MIN_BYTES_PER_SECOND;
+
+/// Amount by which a message may exceed `max_request_bytes` and still be decoded, as in etcd. The limit itself applies
+/// only to writes.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// The JSON form of a message may be this many times as large as the largest protobuf message.
+const JSON_SIZE_FACTOR: usize = 2;
+
+/// Time that a client has to complete a message, in addition to the time its bytes take at the minimum transfer rate.
+const MESSAGE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Limits on discarding the rest of a rejected request.
+const MAX_DRAINED_BYTES: usize = 10 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reads the messages of one call.
+#[derive(Default)]
+pub struct RequestReader {
+    /// `None` after the end of the body.
+    chunks: Option<BoxStream<'static, Result<Bytes, V3Error>>>,
+    buffer: BytesMut,
+    scanner: JsonScanner,
+    /// Time at which the wait for the rest of the current message began.
+    waiting_since: Option<Instant>,
+    /// Memory reserved for a large message, and its size. It is held until the next message is requested.
+    reservation: Option<(ResourcePermit, usize)>,
+}
+
+impl RequestReader {
+    pub fn new(chunks: BoxStream<'static, Result<Bytes, V3Error>>) -> Self {
+        Self { chunks: Some(chunks), ..Self::default() }
+    }
+
+    /// Discards the rest of the body, so that a client that is still sending can read an error. Returns whether the body
+    /// has ended.
+    pub async fn drain(self) -> bool {
+        let Self { chunks: Some(mut chunks), buffer, reservation, .. } = self else { return true };
+        drop((buffer, reservation));
+        let draining = async {
+            let mut discarded = 0;
+            while discarded < MAX_DRAINED_BYTES {
+                match chunks.next().await {
+                    Some(Ok(chunk)) => discarded += chunk.len(),
+                    end => return end.is_none(),
+                }
+            }
+            false
+        };
+        tokio::time::timeout(DRAIN_TIMEOUT, draining).await.unwrap_or(false)
+    }
+
+    /// Reads the whole body and decodes its first message. An empty JSON body is the default message.
+    pub(super) async fn single<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<T, V3Error> {
+        while self.chunks.is_some() {
+            self.message_length(call)?;
+            self.read_chunk(call, true).await?;
+        }
+        match self.take_message(call)? {
+            Some(message) => Ok(message),
+            None if call.encoding == Encoding::Json => Ok(T::default()),
+            None => Err(V3Error::Other(Code::Internal, "grpc: the request has no message".into())),
+        }
+    }
+
+    /// Returns the next message, or `None` at the end of the body. Cancel-safe.
+    async fn next<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
+        loop {
+            if self.buffer.is_empty() {
+                (self.buffer, self.reservation) = (BytesMut::new(), None);
+            }
+            let message = self.take_message(call)?;
+            if message.is_some() || self.chunks.is_none() {
+                return Ok(message);
+            }
+            self.read_chunk(call, !self.buffer.is_empty()).await?;
+        }
+    }
+
+    /// Appends the next chunk of the body to the buffer. Without `has_timeout`, the client may stay silent forever.
+    async fn read_chunk(&mut self, call: &V3Call, has_timeout: bool) -> Result<(), V3Error> {
+        if self.buffer.len() > SMALL_BODY_BYTES {
+            Box::pin(self.reserve_memory(call)).await?;
+        }
+        let Some(chunks) = &mut self.chunks else { return Ok(()) };
+        let chunk = if has_timeout {
+            let earned = Duration::from_secs(self.buffer.len() as u64 / u64::from(MIN_BYTES_PER_SECOND));
+            let deadline =
+                *self.waiting_since.get_or_insert_with(Instant::now) + MESSAGE_STALL_TIMEOUT + earned;
+            let stalled = |_| V3Error::Other(Code::DeadlineExceeded, "timed out reading the request".into());
+            tokio::time::timeout_at(deadline, chunks.next()).await.map_err(stalled)?
+        } else {
+            chunks.next().await
+        };
+        match chunk {
+            Some(chunk) => self.buffer.extend_from_slice(&chunk?),
+            None => self.chunks = None,
+        }
+        Ok(())
+    }
+
+    /// Reserves memory for twice the buffered bytes. Only the first reservation waits, because calls that wait while they
+    /// hold memory could deadlock each other.
+    async fn reserve_memory(&mut self, call: &V3Call) -> Result<(), V3Error> {
+        let (limits, buffered) = (call.store.limits(), self.buffer.len());
+        let max = max_message_bytes(call) * JSON_SIZE_FACTOR;
+        if buffered > max {
+            return Err(too_large(buffered, max));
+        }
+        match &mut self.reservation {
+            Some((_, reserved)) if *reserved >= buffered => {}
+            Some((permit, reserved)) => {
+                let more = limits.try_reserve_body_memory(2 * buffered - *reserved);
+                permit.merge(more.ok_or(V3Error::TooManyRequests)?);
+                *reserved = 2 * buffered;
+            }
+            None => {
+                let permit = limits.reserve_body_memory(2 * buffered).await;
+                self.reservation = Some((permit.ok_or(V3Error::TooManyRequests)?, 2 * buffered));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the first message in the buffer, or `None` if it is incomplete.
+    fn message_length(&mut self, call: &V3Call) -> Result<Option<usize>, V3Error> {
+        if call.encoding == Encoding::Protobuf {
+            return grpc_frame_length(&self.buffer, max_message_bytes(call));
+        }
+        if self.scanner.scanned_bytes == 0 {
+            self.buffer.advance(self.buffer.len() - self.buffer.trim_ascii_start().len());
+        }
+        Ok(self.scanner.find_end(&self.buffer))
+    }
+
+    fn take_message<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
+        let length = match self.message_length(call)? {
+            Some(length) => length,
+            None if self.chunks.is_some() || self.buffer.is_empty() => return Ok(None),
+            None => return Err(V3Error::Other(Code::InvalidArgument, "unexpected EOF".into())),
+        };
+        // Decoding from a slice copies the fields, so a stored key does not keep the buffer alive.
+        let message = match call.encoding {
+            Encoding::Protobuf => T::decode(&self.buffer[GRPC_PREFIX_BYTES..length]).map_err(|error| {
+                V3Error::Other(Code::Internal, format!("grpc: error unmarshalling request: {error}"))
+            })?,
+            Encoding::Json => decode_json(&self.buffer[..length], max_message_bytes(call))?,
+        };
+        call.metrics().received_bytes.inc_by(length as u64);
+        self.buffer.advance(length);
+        (self.scanner, self.waiting_since) = (JsonScanner::default(), None);
+        Ok(Some(message))
+    }
+}
+
+/// The messages of a call whose client streams.
+pub struct Requests<T>(RequestReader, PhantomData<T>);
+
+impl<T: Message + JsonMessage> Requests<T> {
+    pub(super) fn new(reader: RequestReader) -> Self {
+        Self(reader, PhantomData)
+    }
+
+    /// Returns the next message, or `None` once the client has finished sending. Cancel-safe.
+    pub async fn next(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
+        self.0.next(call).await
+    }
+}
+
+fn max_message_bytes(call: &V3Call) -> usize {
+    call.max_request_bytes().saturating_add(MESSAGE_OVERHEAD_BYTES)
+}
+
+fn too_large(bytes: usize, max: usize) -> V3Error {
+    V3Error::Other(
+        Code::ResourceExhausted,
+        format!("grpc: received message larger than max ({bytes} vs. {max})"),
+    )
+}
+
+/// Returns the length of the gRPC frame at the start of `bytes`, or `None` if it is incomplete.
+fn grpc_frame_length(bytes: &[u8], max: usize) -> Result<Option<usize>, V3Error> {
+    let Some(&[is_compressed, a, b, c, d]) = bytes.first_chunk() else { return Ok(None) };
+    if is_compressed != 0 {
+        return Err(V3Error::Other(
+            Code::Unimplemented,
+            "grpc: compressed messages are not supported".into(),
+        ));
+    }
+    match u32::from_be_bytes([a, b, c, d]) as usize {
+        length if length > max => Err(too_large(length, max)),
+        length => Ok(Some(GRPC_PREFIX_BYTES + length).filter(|frame| *frame <= bytes.len())),
+    }
+}
+
+fn decode_json<T: Message + JsonMessage>(text: &[u8], max: usize) -> Result<T, V3Error> {
+    let invalid = |reason: String| V3Error::Other(Code::InvalidArgument, reason);
+    let value = serde_json::from_slice(text).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
+    let message = T::from_json(&value).map_err(|error| invalid(error.0))?;
+    match message.encoded_len() {
+        length if length > max => Err(too_large(length, max)),
+        _ => Ok(message),
+    }
+}
+
+/// Finds the end of a JSON object that arrives in chunks, reading each byte once.
+#[derive(Default)]
+struct JsonScanner {
+    scanned_bytes: usize,
+    depth: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl JsonScanner {
+    /// Returns the length of the object at the start of `text`. If `text` starts with something else, returns its whole
+    /// length, so that the parser reports the error.
+    fn find_end(&mut self, text: &[u8]) -> Option<usize> {
+        if *text.first()? != b'{' {
+            return Some(text.len());
+        }
+        while self.scanned_bytes == 0 || self.depth > 0 {
+            match *text.get(self.scanned_bytes)? {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'"' => self.is_in_string = !self.is_in_string,
+                byte if self.is_in_string => self.is_escaped = byte == b'\\',
+                b'{' => self.depth += 1,
+                b'}' => self.depth -= 1,
+                _ => {}
+            }
+            self.scanned_bytes += 1;
+        }
+        Some(self.scanned_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_object_ends_at_its_own_brace_however_it_is_split() {
+        let object = br#"{"a":{"b":"}\"}\\"},"c":[{}]}"#;
+        let text = [&object[..], b"{}"].concat();
+        let mut scanner = JsonScanner::default();
+        for received in 0..=text.len() {
+            let expected = (received >= object.len()).then_some(object.len());
+            assert_eq!(scanner.find_end(&text[..received]), expected, "after {received} bytes");
+        }
+        assert_eq!(JsonScanner::default().find_end(b"}x"), Some(2));
+    }
+
+    #[test]
+    fn grpc_frame_is_checked_before_its_content_arrives() {
+        assert_eq!(grpc_frame_length(b"\0\0\0\0", 2), Ok(None));
+        assert_eq!(grpc_frame_length(b"\0\0\0\0\x02a", 2), Ok(None));
+        assert_eq!(grpc_frame_length(b"\0\0\0\0\x02abc", 2), Ok(Some(7)));
+        assert_eq!(grpc_frame_length(b"\0\0\0\0\x03", 2), Err(too_large(3, 2)));
+        assert_eq!(grpc_frame_length(b"\x01\0\0\0\0", 2).unwrap_err().code(), Code::Unimplemented);
+    }
+}

@@ -1,0 +1,36 @@
+//! What the v3 calls of one node share.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::watch::WatchHub;
+use crate::proto::{Code, V3Error};
+
+/// Memory budget for large responses that had to be built whole before they are sent.
+const RESULT_BUDGET_BYTES: u32 = 512 << 20;
+
+pub struct V3NodeState {
+    /// Limit on v3 watches, and separately on long-running calls.
+    pub(super) max_watchers: u64,
+    pub(super) hub: WatchHub,
+    result_memory: Arc<Semaphore>,
+}
+
+impl V3NodeState {
+    pub fn new(max_watchers: u64) -> Self {
+        let result_memory = Arc::new(Semaphore::new(RESULT_BUDGET_BYTES as usize));
+        Self { max_watchers, hub: WatchHub::default(), result_memory }
+    }
+
+    /// Counts a response of `bytes` toward the budget. It does not wait, because the memory is in use already.
+    pub(super) fn reserve_result_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, V3Error> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(RESULT_BUDGET_BYTES);
+        self.result_memory.clone().try_acquire_many_owned(bytes).map_err(|_| too_many_large_responses())
+    }
+}
+
+pub(super) fn too_many_large_responses() -> V3Error {
+    let text = "the request was executed, but too many large responses are in progress to send its result";
+    V3Error::Other(Code::ResourceExhausted, text.into())
+}

@@ -1,0 +1,53 @@
+//! A single watch for handlers that wait for keys to change, such as locks and elections.
+
+use super::hub::Subscription;
+use super::index::WatchedRange;
+use super::replay::{Replay, event_revision};
+use crate::keyspace::v3::KeyRange;
+use crate::proto::{Bytes, Event, V3Error};
+use crate::store::v3::call::V3Call;
+
+pub struct KeyWatch<'a> {
+    call: &'a V3Call,
+    subscription: Subscription,
+    range: WatchedRange,
+    start_revision: i64,
+    replay: Replay,
+}
+
+impl<'a> KeyWatch<'a> {
+    /// Watches `key`, or the range up to `range_end`, from `start_revision` on. It checks no permissions.
+    pub fn new(call: &'a V3Call, key: Bytes, range_end: Bytes, start_revision: i64) -> Result<Self, V3Error> {
+        let (mut subscription, range) =
+            (Subscription::new(&call.store), WatchedRange { start: key, end: range_end });
+        let last = subscription.add(0, range.clone())?;
+        Ok(Self { call, subscription, range, start_revision, replay: Replay { next: start_revision, last } })
+    }
+
+    /// Waits for the next events. Cancel-safe.
+    ///
+    /// # Errors
+    /// `Compacted` if events were lost. Read the keys again and start a new watch.
+    pub async fn next(&mut self) -> Result<Vec<Event>, V3Error> {
+        loop {
+            let events = if self.replay.is_finished() {
+                self.subscription.changed().await;
+                let queued = self.subscription.take();
+                if let Some(missed_from) = queued.missed_from {
+                    self.replay =
+                        Replay { next: missed_from.max(self.start_revision), last: queued.revision };
+                }
+                queued.events
+            } else {
+                tokio::task::yield_now().await;
+                let range = KeyRange::new(&self.range.start, &self.range.end);
+                self.replay.next_page(self.call.view(), range).map_err(|_| V3Error::Compacted)?
+            };
+            let wanted = events.iter().filter(|event| event_revision(event) >= self.start_revision);
+            let events: Vec<_> = wanted.map(|event| Event::clone(event)).collect();
+            if !events.is_empty() {
+                return Ok(events);
+            }
+        }
+    }
+}

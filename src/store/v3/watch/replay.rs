@@ -1,0 +1,53 @@
+//! Reads past events page by page. No view is held between pages, so a slow client keeps no old data in memory.
+
+use std::sync::Arc;
+
+use crate::keyspace::v3::{EventsCompacted, KeyRange, V3View};
+use crate::proto::{Event, KeyValue};
+
+/// Approximate size of the events that are read, and sent in one message, at a time.
+pub const PAGE_BYTES: usize = 256 << 10;
+
+pub const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
+
+/// The revisions from `next` to `last`, inclusive, that are still to be read.
+pub struct Replay {
+    pub next: i64,
+    pub last: i64,
+}
+
+impl Replay {
+    pub fn is_finished(&self) -> bool {
+        self.next > self.last
+    }
+
+    /// Returns the next events in `range`, possibly none.
+    pub fn next_page(
+        &mut self,
+        view: V3View,
+        range: KeyRange<'_>,
+    ) -> Result<Vec<Arc<Event>>, EventsCompacted> {
+        let page = view.events(range, self.next, PAGE_BYTES)?;
+        self.next = page.next_revision.min(self.last + 1);
+        Ok(page
+            .events
+            .into_iter()
+            .take_while(|event| event_revision(event) <= self.last)
+            .map(Arc::new)
+            .collect())
+    }
+}
+
+pub fn event_key(event: &Event) -> &[u8] {
+    event.kv.as_ref().map_or(&[], |kv| &kv.key)
+}
+
+pub fn event_revision(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// Returns the memory that `event` keeps in use.
+pub fn event_bytes(event: &Event) -> usize {
+    let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len();
+    size_of::<Event>() + event.kv.iter().chain(&event.prev_kv).map(bytes).sum::<usize>()
+}

@@ -1,0 +1,361 @@
+//! Serves the watches of one `Watch` call.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::hub::Subscription;
+use super::index::WatchedRange;
+use super::replay::{ALL_KEYS, PAGE_BYTES, Replay, event_bytes, event_key, event_revision};
+use crate::keyspace::auth::AuthState;
+use crate::keyspace::v3::KeyRange;
+use crate::proto::{
+    Bytes, Event, EventType, Message, ResponseHeader, V3Error, WatchCreateRequest, WatchFilter,
+    WatchOperation, WatchRequest, WatchResponse,
+};
+use crate::store::v3::call::V3Call;
+use crate::store::v3::reply::Responses;
+use crate::store::v3::requests::Requests;
+use crate::store::v3::writer::{Field, MessageWriter, list_length};
+
+/// Watch id of a response that belongs to no single watch.
+const NO_WATCH_ID: i64 = -1;
+
+const EVENTS: Field = Field(11, "events");
+
+/// Number of events above which a batch holds so much memory that the client must read it without stalling.
+const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
+
+/// Time between the notifications of a quiet watch with `progress_notify`, as in etcd.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
+
+struct Watcher {
+    /// Events before this revision have been sent already, or were not asked for.
+    next_revision: i64,
+    wants_puts: bool,
+    wants_deletes: bool,
+    wants_previous: bool,
+    wants_fragments: bool,
+    wants_progress: bool,
+    /// Whether an event was sent since the last round of progress notifications.
+    has_new_events: bool,
+}
+
+impl Watcher {
+    fn new(request: &WatchCreateRequest, next_revision: i64) -> Self {
+        Self {
+            next_revision,
+            wants_puts: !request.filters.contains(&(WatchFilter::NoPut as i32)),
+            wants_deletes: !request.filters.contains(&(WatchFilter::NoDelete as i32)),
+            wants_previous: request.prev_kv,
+            wants_fragments: request.fragment,
+            wants_progress: request.progress_notify,
+            has_new_events: false,
+        }
+    }
+
+    fn wants(&self, event: &Event) -> bool {
+        event_revision(event) >= self.next_revision
+            && if event.kind() == EventType::Put { self.wants_puts } else { self.wants_deletes }
+    }
+
+    fn to_message(&self, event: &Event) -> Event {
+        let prev_kv = event.prev_kv.as_ref().filter(|_| self.wants_previous).cloned();
+        Event { kind: event.kind, kv: event.kv.clone(), prev_kv }
+    }
+}
+
+struct WatchStream<'a> {
+    call: &'a V3Call,
+    writer: MessageWriter<'a>,
+    subscription: Subscription,
+    watchers: BTreeMap<i64, Watcher>,
+    /// Lowest id that may be picked for a watch whose client chose none.
+    next_id: i64,
+    /// Time of the next round of progress notifications; `None` if no watch wants them.
+    progress_due: Option<Instant>,
+    auth: watch::Receiver<Arc<AuthState>>,
+}
+
+/// Serves `Watch`. The watches continue after the client has finished sending.
+pub async fn serve(
+    call: &V3Call,
+    mut requests: Requests<WatchRequest>,
+    out: &Responses<WatchResponse>,
+) -> Result<(), V3Error> {
+    let mut stream = WatchStream {
+        call,
+        writer: MessageWriter::for_stream(&out.pieces, out.encoding),
+        subscription: Subscription::new(&call.store),
+        watchers: BTreeMap::new(),
+        next_id: 0,
+        progress_due: None,
+        auth: call.store.auth(),
+    };
+    let mut is_receiving = true;
+    loop {
+        let progress_due = stream.progress_due;
+        let progress = async {
+            Box::pin(tokio::time::sleep_until(progress_due?)).await;
+            Some(())
+        };
+        // The handlers are boxed, so that an idle stream holds little memory.
+        tokio::select! {
+            Ok(()) = stream.auth.changed() => Box::pin(stream.cancel_forbidden()).await?,
+            () = stream.subscription.changed() => drop(Box::pin(stream.send_queued()).await?),
+            Some(()) = progress => Box::pin(stream.notify_progress()).await?,
+            request = requests.next(call), if is_receiving => match request? {
+                Some(request) => Box::pin(stream.handle(request)).await?,
+                None => is_receiving = false,
+            },
+        }
+        stream.writer.flush().await?;
+    }
+}
+
+impl WatchStream<'_> {
+    /// Fails unless the caller may read `range`.
+    fn check_access(&self, _range: &WatchedRange) -> Result<(), V3Error> {
+        if self.auth.borrow().is_enabled() { Err(V3Error::PermissionDenied) } else { Ok(()) }
+    }
+
+    /// Cancels the watches whose ranges the caller may no longer read.
+    async fn cancel_forbidden(&mut self) -> Result<(), V3Error> {
+        self.auth.mark_unchanged();
+        let denied = |id: &i64| Some((*id, self.check_access(self.subscription.range(*id)?).err()?));
+        for (id, error) in self.watchers.keys().filter_map(denied).collect::<Vec<_>>() {
+            let (header, cancel_reason) = (self.call.current_header(), cancel_reason(&error));
+            self.cancel(id, WatchResponse { header, cancel_reason, ..Default::default() }).await?;
+        }
+        Ok(())
+    }
+
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), V3Error> {
+        match request.request_union {
+            Some(WatchOperation::Create(create)) => self.create(create).await,
+            Some(WatchOperation::Cancel(cancel)) => {
+                let response = WatchResponse { header: self.call.current_header(), ..Default::default() };
+                self.cancel(cancel.watch_id, response).await
+            }
+            Some(WatchOperation::Progress(_)) => {
+                self.subscription.catch_up();
+                let revision = self.send_queued().await?;
+                let header = self.call.header(revision);
+                self.writer
+                    .write_message(&WatchResponse { header, watch_id: NO_WATCH_ID, ..Default::default() })
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Creates a watch and sends it the past events that it asks for.
+    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), V3Error> {
+        // No key is empty, so the lowest possible key stands in for an empty one.
+        let start = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
+        let range = WatchedRange { start, end: request.range_end.clone() };
+        let header = self.call.current_header();
+        let now = header.as_ref().map_or(0, |header| header.revision);
+        let created = WatchResponse { header, created: true, ..Default::default() };
+        let (watch_id, queued_after) = match self.subscribe(request.watch_id, &range) {
+            Ok(subscribed) => subscribed,
+            Err(cancel_reason) => {
+                let refusal =
+                    WatchResponse { watch_id: NO_WATCH_ID, canceled: true, cancel_reason, ..created };
+                return self.writer.write_message(&refusal).await;
+            }
+        };
+        let first = if request.start_revision == 0 { now + 1 } else { request.start_revision };
+        self.watchers.insert(watch_id, Watcher::new(&request, first));
+        if request.progress_notify {
+            self.progress_due.get_or_insert_with(|| Instant::now() + PROGRESS_INTERVAL);
+        }
+        self.writer.write_message(&WatchResponse { watch_id, ..created }).await?;
+        self.send_history(Replay { next: first, last: queued_after }, Some((watch_id, &range))).await?;
+        if let Some(watcher) = self.watchers.get_mut(&watch_id) {
+            // The queue may hold earlier events for other watches.
+            watcher.next_revision = watcher.next_revision.max(queued_after + 1);
+        }
+        Ok(())
+    }
+
+    /// Returns the new watch's id and the revision after which its events are queued, or the reason for refusing it.
+    fn subscribe(&mut self, requested_id: i64, range: &WatchedRange) -> Result<(i64, i64), String> {
+        self.check_access(range).map_err(|error| cancel_reason(&error))?;
+        if range.is_empty() {
+            return Err("mvcc: watcher range is empty".into());
+        }
+        if requested_id != 0 && self.watchers.contains_key(&requested_id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
+        }
+        let mut id = requested_id;
+        if requested_id == 0 {
+            id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default();
+            self.next_id = id + 1;
+        }
+        Ok((id, self.subscription.add(id, range.clone()).map_err(|error| error.to_string())?))
+    }
+
+    /// Ends a watch, if it exists, with `response` as its last message.
+    async fn cancel(&mut self, watch_id: i64, response: WatchResponse) -> Result<(), V3Error> {
+        if self.watchers.remove(&watch_id).is_none() {
+            return Ok(());
+        }
+        self.subscription.remove(watch_id);
+        self.writer.write_message(&WatchResponse { watch_id, canceled: true, ..response }).await
+    }
+
+    /// Sends the queued events. Returns the revision up to which every watch has been served.
+    async fn send_queued(&mut self) -> Result<i64, V3Error> {
+        let queued = self.subscription.take();
+        if let Some(next) = queued.missed_from {
+            Box::pin(self.send_history(Replay { next, last: queued.revision }, None)).await?;
+        }
+        let mut rest = &queued.events[..];
+        while let Some(batch) = rest.split_off(..batch_length(rest)).filter(|batch| !batch.is_empty()) {
+            self.send_batch(batch, None, None).await?;
+        }
+        Ok(queued.revision)
+    }
+
+    /// Sends past events to all watches, or `only` to one. Cancels those whose events are compacted.
+    async fn send_history(
+        &mut self,
+        mut replay: Replay,
+        only: Option<(i64, &WatchedRange)>,
+    ) -> Result<(), V3Error> {
+        let range = only.map_or(ALL_KEYS, |(_, range)| KeyRange::new(&range.start, &range.end));
+        let only = only.map(|(id, _)| id);
+        while !replay.is_finished() && only.is_none_or(|id| self.watchers.contains_key(&id)) {
+            match replay.next_page(self.call.view(), range) {
+                Ok(events) => {
+                    let own_bytes = events.len() * size_of::<Event>();
+                    let is_large = events.len() > MAX_SMALL_BATCH_EVENTS;
+                    let _memory =
+                        is_large.then(|| self.call.store.v3.reserve_result_memory(own_bytes)).transpose()?;
+                    self.send_batch(&events, only, Some(replay.next - 1)).await?;
+                }
+                Err(compacted) => {
+                    replay.next = compacted.compact_revision;
+                    self.cancel_compacted(compacted.compact_revision, only).await?;
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    async fn cancel_compacted(&mut self, compact_revision: i64, only: Option<i64>) -> Result<(), V3Error> {
+        let candidates = self.watchers.range(only.map_or(i64::MIN..=i64::MAX, |id| id..=id));
+        let behind = candidates.filter(|(_, watcher)| watcher.next_revision < compact_revision);
+        for id in behind.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let response =
+                WatchResponse { header: self.call.header(0), compact_revision, ..Default::default() };
+            self.cancel(id, response).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends each watch its share of `events`, which are whole revisions. A response's header has `revision`, or else the
+    /// revision of its last event. It never has a later one, because clients resume from it.
+    async fn send_batch(
+        &mut self,
+        events: &[Arc<Event>],
+        only: Option<i64>,
+        revision: Option<i64>,
+    ) -> Result<(), V3Error> {
+        if self.auth.has_changed().unwrap_or(true) {
+            Box::pin(self.cancel_forbidden()).await?;
+        }
+        let mut matches: BTreeMap<&WatchedRange, (&BTreeSet<i64>, Range<usize>)> = BTreeMap::new();
+        for (position, event) in events.iter().enumerate() {
+            self.subscription.index().for_each_match(event_key(event), |range, ids| {
+                matches.entry(range).or_insert((ids, position..position)).1.end = position + 1;
+            });
+        }
+        let header = self.call.header(0).unwrap_or_default();
+        self.writer.require_fast_reader(events.len() > MAX_SMALL_BATCH_EVENTS);
+        for (range, (ids, positions)) in matches {
+            for &watch_id in ids.range(only.map_or(i64::MIN..=i64::MAX, |id| id..=id)) {
+                let Some(watcher) = self.watchers.get_mut(&watch_id) else { continue };
+                let mut wanted: Vec<&Event> = events[positions.clone()].iter().map(Arc::as_ref).collect();
+                wanted.retain(|event| range.contains(event_key(event)) && watcher.wants(event));
+                let Some(last) = wanted.last().map(|event| event_revision(event)) else { continue };
+                (watcher.next_revision, watcher.has_new_events) = (last + 1, true);
+                let header = Some(ResponseHeader { revision: revision.unwrap_or(last), ..header.clone() });
+                let response = WatchResponse { header, watch_id, ..Default::default() };
+                write_events(&mut self.writer, response, watcher, &wanted, self.call.max_request_bytes())
+                    .await?;
+                self.call.metrics().events.inc_by(wanted.len() as u64);
+            }
+        }
+        self.writer.require_fast_reader(false);
+        Ok(())
+    }
+
+    /// Tells each quiet watch that asked for it up to which revision it has missed nothing.
+    async fn notify_progress(&mut self) -> Result<(), V3Error> {
+        let revision = self.send_queued().await?;
+        let header = self.call.header(revision);
+        self.progress_due = None;
+        for (&watch_id, watcher) in self.watchers.iter_mut().filter(|(_, watcher)| watcher.wants_progress) {
+            self.progress_due.get_or_insert_with(|| Instant::now() + PROGRESS_INTERVAL);
+            if !std::mem::take(&mut watcher.has_new_events) && watcher.next_revision <= revision + 1 {
+                let response = WatchResponse { header: header.clone(), watch_id, ..Default::default() };
+                self.writer.write_message(&response).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes `events` as one response, or as fragments of up to `fragment_bytes` if the watcher asked for them.
+async fn write_events(
+    writer: &mut MessageWriter<'_>,
+    mut response: WatchResponse,
+    watcher: &Watcher,
+    mut events: &[&Event],
+    fragment_bytes: usize,
+) -> Result<(), V3Error> {
+    while !events.is_empty() {
+        let mut count = events.len();
+        if watcher.wants_fragments {
+            let mut bytes = response.encoded_len();
+            let is_too_much = |event: &&Event| {
+                bytes += list_length(EVENTS, std::iter::once(watcher.to_message(event)));
+                bytes >= fragment_bytes
+            };
+            count = events.iter().position(is_too_much).unwrap_or(count).max(1);
+        }
+        let (fragment, rest) = events.split_at(count);
+        (response.fragment, events) = (!rest.is_empty(), rest);
+        let messages = || (0..count).map(|index| watcher.to_message(fragment[index]));
+        writer.begin_message(|| response.encoded_len() + list_length(EVENTS, messages()))?;
+        writer.write_fields(&response);
+        writer.write_list(EVENTS, messages()).await?;
+        writer.end_message().await?;
+    }
+    Ok(())
+}
+
+/// Returns the number of events at the start of `events` that go into one response: whole revisions, until a page is full.
+fn batch_length(events: &[Arc<Event>]) -> usize {
+    let (mut length, mut bytes) = (0, 0);
+    for revision in events.chunk_by(|a, b| event_revision(a) == event_revision(b)) {
+        if bytes >= PAGE_BYTES {
+            break;
+        }
+        length += revision.len();
+        bytes += revision.iter().map(|event| event_bytes(event)).sum::<usize>();
+    }
+    length
+}
+
+/// Formats `error` as Go prints a gRPC error, which is the text that etcd's clients look for.
+fn cancel_reason(error: &V3Error) -> String {
+    format!("rpc error: code = {:?} desc = {error}", error.code())
+}

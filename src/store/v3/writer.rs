@@ -1,0 +1,227 @@
+//! Encodes a message part by part and sends it in pieces, so that its whole encoding is never in memory.
+
+use std::time::{Duration, Instant};
+
+use prost::encoding::{WireType, encode_key, encode_varint};
+
+use super::call::Encoding;
+use super::reply::{JSON_STREAM_PREFIX, JSON_STREAM_SUFFIX, PieceSender, append_grpc_prefix};
+use crate::proto::{Code, JsonMessage, JsonStyle, Message, V3Error};
+use crate::store::limits::RESPONSE_CHUNK_BYTES;
+use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+
+/// Size up to which a message of a JSON stream is one HTTP chunk. Some clients parse each chunk as a message.
+const MAX_UNSPLIT_JSON_BYTES: usize = 4 << 20;
+
+/// Time that a client may stall, or fall behind the minimum transfer rate, while it reads a large response.
+const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Largest message that gRPC's libraries can receive.
+const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
+
+/// Protobuf number and JSON name of a field that holds messages.
+#[derive(Clone, Copy)]
+pub struct Field(pub u32, pub &'static str);
+
+pub struct MessageWriter<'a> {
+    pieces: &'a PieceSender,
+    encoding: Encoding,
+    /// Whether the messages belong to a stream, as opposed to a unary response.
+    is_stream: bool,
+    buffer: Vec<u8>,
+    /// Whether the current JSON object or array has a member already.
+    needs_comma: bool,
+    stall_timeout: Option<StallTimeout>,
+}
+
+impl<'a> MessageWriter<'a> {
+    pub fn for_stream(pieces: &'a PieceSender, encoding: Encoding) -> Self {
+        Self {
+            pieces,
+            encoding,
+            is_stream: true,
+            buffer: Vec::new(),
+            needs_comma: false,
+            stall_timeout: None,
+        }
+    }
+
+    pub fn for_unary(pieces: &'a PieceSender, encoding: Encoding) -> Self {
+        let mut writer = Self { is_stream: false, ..Self::for_stream(pieces, encoding) };
+        writer.require_fast_reader(true);
+        writer
+    }
+
+    /// Sets whether sending fails if the client reads too slowly. It must while the sender holds much memory.
+    pub fn require_fast_reader(&mut self, is_required: bool) {
+        self.stall_timeout = is_required.then(|| StallTimeout::new(READER_STALL_TIMEOUT));
+    }
+
+    /// Begins a top-level message. `length` returns the length of its protobuf form.
+    pub fn begin_message(&mut self, length: impl FnOnce() -> usize) -> Result<(), V3Error> {
+        self.needs_comma = false;
+        match self.encoding {
+            Encoding::Protobuf => match length() {
+                length @ ..=MAX_MESSAGE_BYTES => append_grpc_prefix(&mut self.buffer, length),
+                length => {
+                    let text = format!(
+                        "grpc: trying to send message larger than max ({length} vs. {MAX_MESSAGE_BYTES})"
+                    );
+                    return Err(V3Error::Other(Code::ResourceExhausted, text));
+                }
+            },
+            Encoding::Json if self.is_stream => self.buffer.extend([JSON_STREAM_PREFIX, b"{"].concat()),
+            Encoding::Json => self.buffer.push(b'{'),
+        }
+        Ok(())
+    }
+
+    /// Ends a top-level message. Small gRPC messages share a piece, so call [`Self::flush`] after the last one.
+    pub async fn end_message(&mut self) -> Result<(), V3Error> {
+        self.close(b'}');
+        if self.encoding == Encoding::Protobuf {
+            return self.flush_if_full().await;
+        }
+        if self.is_stream {
+            self.buffer.extend_from_slice(JSON_STREAM_SUFFIX);
+        }
+        self.flush().await
+    }
+
+    /// Writes a whole top-level message.
+    pub async fn write_message(&mut self, message: &(impl Message + JsonMessage)) -> Result<(), V3Error> {
+        self.begin_message(|| message.encoded_len())?;
+        self.write_fields(message);
+        self.end_message().await
+    }
+
+    /// Adds the fields of `part` that are set to the current message.
+    pub fn write_fields(&mut self, part: &(impl Message + JsonMessage)) {
+        if self.encoding == Encoding::Protobuf {
+            return part.encode_raw(&mut self.buffer);
+        }
+        let object = part.to_json(JsonStyle::Gateway);
+        let fields = &object.as_bytes()[1..object.len() - 1];
+        if !fields.is_empty() {
+            self.write_comma();
+            self.buffer.extend_from_slice(fields);
+            self.needs_comma = true;
+        }
+    }
+
+    /// Adds a repeated field to the current message.
+    pub async fn write_list<T: Message + JsonMessage>(
+        &mut self,
+        field: Field,
+        items: impl Iterator<Item = T>,
+    ) -> Result<(), V3Error> {
+        let mut is_open = false;
+        for item in items {
+            if !std::mem::replace(&mut is_open, true) {
+                self.begin_list(field);
+            }
+            match self.encoding {
+                Encoding::Protobuf => prost::encoding::message::encode(field.0, &item, &mut self.buffer),
+                Encoding::Json => {
+                    self.write_comma();
+                    item.write_json(&mut self.buffer, JsonStyle::Gateway);
+                    self.needs_comma = true;
+                }
+            }
+            self.flush_if_full().await?;
+        }
+        if is_open {
+            self.end_list();
+        }
+        Ok(())
+    }
+
+    pub fn begin_list(&mut self, field: Field) {
+        self.write_name(field);
+        self.open(b'[');
+    }
+
+    pub fn end_list(&mut self) {
+        self.close(b']');
+    }
+
+    /// Begins `message` as the value of a field that is not repeated.
+    pub fn begin_field(&mut self, field: Field, message: &impl Message) {
+        self.write_name(field);
+        self.begin_item(field, message);
+    }
+
+    /// Begins `message` as the next item of the current list.
+    pub fn begin_item(&mut self, field: Field, message: &impl Message) {
+        if self.encoding == Encoding::Protobuf {
+            encode_key(field.0, WireType::LengthDelimited, &mut self.buffer);
+            encode_varint(message.encoded_len() as u64, &mut self.buffer);
+        }
+        self.open(b'{');
+    }
+
+    /// Ends the innermost field or item.
+    pub fn end_nested(&mut self) {
+        self.close(b'}');
+    }
+
+    fn write_name(&mut self, field: Field) {
+        if self.encoding == Encoding::Json {
+            self.write_comma();
+            self.buffer.extend([b"\"", field.1.as_bytes(), b"\":"].concat());
+        }
+    }
+
+    fn open(&mut self, bracket: u8) {
+        if self.encoding == Encoding::Json {
+            self.write_comma();
+            self.buffer.push(bracket);
+        }
+    }
+
+    fn close(&mut self, bracket: u8) {
+        if self.encoding == Encoding::Json {
+            self.buffer.push(bracket);
+            self.needs_comma = true;
+        }
+    }
+
+    fn write_comma(&mut self) {
+        if std::mem::take(&mut self.needs_comma) {
+            self.buffer.push(b',');
+        }
+    }
+
+    pub async fn flush_if_full(&mut self) -> Result<(), V3Error> {
+        let is_json_stream = self.is_stream && self.encoding == Encoding::Json;
+        let limit = if is_json_stream { MAX_UNSPLIT_JSON_BYTES } else { RESPONSE_CHUNK_BYTES };
+        if self.buffer.len() < limit { Ok(()) } else { self.flush().await }
+    }
+
+    /// Sends what has been written.
+    pub async fn flush(&mut self) -> Result<(), V3Error> {
+        let piece = std::mem::take(&mut self.buffer);
+        if piece.is_empty() {
+            return Ok(());
+        }
+        let Some(stall_timeout) = &mut self.stall_timeout else { return self.pieces.send(piece).await };
+        // The wait for this piece is the time that the client needs for an earlier one, which may be as large.
+        let (began, bytes) = (Instant::now(), piece.len());
+        let allowance = Duration::from_secs(bytes as u64 / u64::from(MIN_BYTES_PER_SECOND));
+        let sending =
+            Box::pin(tokio::time::timeout(stall_timeout.remaining() + allowance, self.pieces.send(piece)));
+        sending.await.map_err(|_| {
+            let text =
+                format!("the client reads a large response slower than {} KiB/s", MIN_BYTES_PER_SECOND >> 10);
+            V3Error::Other(Code::Unavailable, text)
+        })??;
+        stall_timeout.record_wait(began.elapsed());
+        stall_timeout.record_bytes(bytes);
+        Ok(())
+    }
+}
+
+/// Returns the length of a repeated field's protobuf form.
+pub fn list_length<T: Message>(field: Field, items: impl Iterator<Item = T>) -> usize {
+    items.map(|item| prost::encoding::message::encoded_len(field.0, &item)).sum()
+}

@@ -1,0 +1,6 @@
+//! Integration tests of etcd's v3 API with real node processes and real clients.
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod serving;
