@@ -33,6 +33,7 @@ topics! {
     "certificates", "certificates";
     "containers", "containers";
     "etcd-api", "store";
+    "etcd-v3", "etcd-v3";
     "etcdctl", "etcdctl";
     "fleet", "fleet";
     "folders", "apply";
