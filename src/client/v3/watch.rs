@@ -6,7 +6,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{V3Client, V3ClientError, V3Stream};
 use crate::proto::{
-    Code, V3Error, WatchCreateRequest, WatchOperation, WatchProgressRequest, WatchRequest, WatchResponse,
+    Code, ResponseHeader, V3Error, WatchCreateRequest, WatchOperation, WatchProgressRequest, WatchRequest,
+    WatchResponse,
 };
 
 /// Minimum time between two attempts to open the stream.
@@ -19,6 +20,7 @@ pub struct V3Watch {
     request: WatchCreateRequest,
     stream: Option<V3Stream<WatchRequest>>,
     next_attempt: Instant,
+    last_header: Option<ResponseHeader>,
 }
 
 impl V3Client {
@@ -27,7 +29,13 @@ impl V3Client {
     pub fn watch(&self, request: WatchCreateRequest) -> V3Watch {
         // Without fragments, a response holds whole revisions, so the watch can resume after any response.
         let request = WatchCreateRequest { fragment: false, ..request };
-        V3Watch { client: self.clone(), request, stream: None, next_attempt: Instant::now() }
+        V3Watch {
+            client: self.clone(),
+            request,
+            stream: None,
+            next_attempt: Instant::now(),
+            last_header: None,
+        }
     }
 }
 
@@ -35,6 +43,11 @@ impl V3Watch {
     /// Returns the first revision whose events have not been delivered; 0 before a watch "from now" has connected.
     pub fn next_revision(&self) -> i64 {
         self.request.start_revision
+    }
+
+    /// Returns the header of the last response, even if that canceled the watch.
+    pub fn last_header(&self) -> Option<&ResponseHeader> {
+        self.last_header.as_ref()
     }
 
     /// Ensures that a server has created the watch.
@@ -58,6 +71,7 @@ impl V3Watch {
         let request = WatchRequest { request_union: Some(WatchOperation::Create(self.request.clone())) };
         let mut stream = self.client.open_stream(request).await?;
         let created = stream.next().await?.unwrap_or_default();
+        self.last_header.clone_from(&created.header);
         check_not_canceled(&created)?;
         if self.request.start_revision == 0 {
             self.request.start_revision = created.header.map_or(0, |header| header.revision + 1);
@@ -85,7 +99,10 @@ impl V3Watch {
             self.connect().await?;
             let Some(stream) = &mut self.stream else { continue };
             let outcome = match stream.next().await {
-                Ok(Some(response)) => check_not_canceled(&response).map(|()| response),
+                Ok(Some(response)) => {
+                    self.last_header.clone_from(&response.header);
+                    check_not_canceled(&response).map(|()| response)
+                }
                 Ok(None) | Err(V3ClientError::Unavailable { .. }) => {
                     self.stream = None;
                     continue;
