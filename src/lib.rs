@@ -22,6 +22,7 @@
 //! | [`overview`] | the cluster's state as people see it: rows, reasons, problems and dry runs | |
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
 //! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
+//! | [`timeline`] | events and their causes, from the store's journal | interpretation, causes |
 //! | [`registry`] | submitted unit files, their revisions and unit records, changed by command or over HTTP | |
 //! | [`reboot`] | the reboot lock and the phases of a reboot | semaphore, lifecycle, preconditions |
 //! | [`heartbeat`] | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
@@ -53,8 +54,9 @@
 //! `tests/layout.rs` enforces these:
 //!
 //! - Pure modules use no runtime, disk, D-Bus, clock, socket or hash-ordered collection.
-//! - `openraft` and `sled` appear only in `raft`, `warp` only in `store::http`, `zbus` only in `systemd`, `reqwest` and
-//!   the DNS resolver only in `client`, and TLS and certificate crates only in `trust`.
+//! - `openraft` appears only in `raft`, `sled` only in `raft` and `store::journal`, `warp` only in `store::http`,
+//!   `zbus` only in `systemd`, `reqwest` and the DNS resolver only in `client`, and TLS and certificate crates only in
+//!   `trust`.
 //! - Helpers never use `store`, `raft` or `keyspace`.
 //! - Dependencies point downwards; the test lists those allowed for each module. `store` may use `client`, because a
 //!   node without data finds its cluster as a client.
@@ -118,4 +120,5 @@ pub mod serve;
 pub mod session;
 pub mod store;
 pub mod systemd;
+pub mod timeline;
 pub mod trust;

@@ -44,6 +44,8 @@ const PURE_MODULES: &[&str] = &[
     "reboot/trigger_policy",
     "heartbeat/tracker",
     "session/queue",
+    "timeline/explain",
+    "timeline/interpret/",
 ];
 
 /// Names that pure modules must not use: runtimes, I/O, clocks, randomness and hash ordering.
@@ -93,7 +95,7 @@ const CONFINED_CRATES: [(&str, &str); 14] = [
 ];
 
 /// Each top-level module with the modules that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 24] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 25] = [
     (
         "cli",
         &[
@@ -116,6 +118,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 24] = [
             "session",
             "store",
             "systemd",
+            "timeline",
             "trust",
         ],
     ),
@@ -145,6 +148,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 24] = [
         "reboot",
         &["chain", "claim", "client", "clock", "config", "ids", "model", "schedule", "serve", "systemd"],
     ),
+    ("timeline", &["client", "clock", "ids", "model"]),
     ("serve", &["config", "trust"]),
     ("registry", &["client", "clock", "ids", "model"]),
     ("claim", &["client", "ids", "model", "repeats"]),
@@ -213,7 +217,8 @@ fn pure_modules_use_no_io_clock_or_randomness() {
 fn external_crates_are_confined_to_one_module() {
     for source in sources() {
         for (name, prefix) in CONFINED_CRATES {
-            let allowed = source.path.starts_with(prefix);
+            let is_journal_database = name == "sled" && source.path == "store/journal/part.rs";
+            let allowed = source.path.starts_with(prefix) || is_journal_database;
             assert!(
                 allowed || !contains_word(&source.code, name),
                 "src/{} names {name}: see src/{prefix}",

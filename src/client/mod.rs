@@ -28,6 +28,7 @@ pub use api::auth::{AuthRole, PermissionKind, RolePermissions, UserInfo};
 pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;
 pub use api::directory::RemoteDirectory;
+pub use api::journal::JournalError;
 pub use api::one_off::send_json_request;
 pub use api::{probe, prometheus};
 pub use endpoints::backoff::{Backoff, jitter};

@@ -17,6 +17,7 @@ pub mod fuzz_test;
 pub mod heartbeat_options;
 pub mod heartbeat_record;
 pub mod job;
+pub mod journal;
 pub mod lint;
 pub mod lookup;
 pub mod machine;

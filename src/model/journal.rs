@@ -1,0 +1,398 @@
+//! Requests to a store node's journal of changes (`GET /muster/v1/journal`), and its answers.
+
+use std::fmt;
+use std::str::FromStr;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::{LOCKSMITH_DIR, ROOT};
+
+pub const JOURNAL_PATH: &str = "/muster/v1/journal";
+
+/// Maximum number of entries in one [`JournalPage`].
+pub const MAX_PAGE_ENTRIES: usize = 2000;
+
+/// Maximum of [`JournalQuery::wait_seconds`].
+pub const MAX_WAIT_SECONDS: u64 = 60;
+
+/// Topic of every entry that has a topic.
+pub const CLUSTER_TOPIC: &str = "cluster";
+
+/// Place of an entry in the journal, written `INDEX` or `INDEX.TERM`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct JournalPosition {
+    pub index: u64,
+    /// The Raft term of an election, which takes no store index and follows the change at `index`; otherwise 0.
+    pub term: u64,
+}
+
+impl JournalPosition {
+    /// Returns the position of the change with this store index.
+    pub fn at(index: u64) -> Self {
+        Self { index, term: 0 }
+    }
+}
+
+impl fmt::Display for JournalPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.term {
+            0 => write!(f, "{}", self.index),
+            term => write!(f, "{}.{term}", self.index),
+        }
+    }
+}
+
+impl FromStr for JournalPosition {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (index, term) = text.split_once('.').unwrap_or((text, "0"));
+        Ok(Self { index: index.parse()?, term: term.parse()? })
+    }
+}
+
+impl From<JournalPosition> for String {
+    fn from(position: JournalPosition) -> Self {
+        position.to_string()
+    }
+}
+
+impl TryFrom<String> for JournalPosition {
+    type Error = std::num::ParseIntError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JournalSelector {
+    /// Changes of one key, including its removal with a directory.
+    Key { key: String, recursive: bool },
+    /// Entries with any of these topics; see [`topics_of_key`].
+    Topics(Vec<String>),
+}
+
+/// Selects entries. Gaps within the range are always selected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JournalQuery {
+    pub selector: JournalSelector,
+    /// Exclusive bound.
+    pub after: Option<JournalPosition>,
+    /// Exclusive bound.
+    pub before: Option<JournalPosition>,
+    /// Inclusive bound.
+    pub since: Option<Timestamp>,
+    /// Inclusive bound.
+    pub until: Option<Timestamp>,
+    pub newest_first: bool,
+    pub limit: usize,
+    /// How long the node waits for a first entry if there is none yet.
+    pub wait_seconds: u64,
+}
+
+impl JournalQuery {
+    pub fn new(selector: JournalSelector) -> Self {
+        Self {
+            selector,
+            after: None,
+            before: None,
+            since: None,
+            until: None,
+            newest_first: false,
+            limit: MAX_PAGE_ENTRIES,
+            wait_seconds: 0,
+        }
+    }
+
+    pub fn for_key(key: &str, recursive: bool) -> Self {
+        Self::new(JournalSelector::Key { key: key.into(), recursive })
+    }
+
+    /// Narrows the range to what follows `position` in the query's order.
+    pub fn continue_from(&mut self, position: JournalPosition) {
+        *(if self.newest_first { &mut self.before } else { &mut self.after }) = Some(position);
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalPage {
+    pub entries: Vec<JournalEntry>,
+    /// Present if a limit ended the page; see [`JournalQuery::continue_from`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<JournalPosition>,
+    /// Position up to which the journal was written.
+    pub head: JournalPosition,
+    /// The journal holds no changes up to this store index.
+    pub begins_after: u64,
+    /// Time of the oldest entry.
+    #[serde(default, with = "rfc3339::optional", skip_serializing_if = "Option::is_none")]
+    pub begins_at: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalEntry {
+    pub index: u64,
+    #[serde(with = "rfc3339")]
+    pub time: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    #[serde(flatten)]
+    pub change: JournalChange,
+}
+
+impl JournalEntry {
+    pub fn position(&self) -> JournalPosition {
+        let term = if let JournalChange::Leader { term, .. } = self.change { term } else { 0 };
+        JournalPosition { index: self.index, term }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub enum JournalChange {
+    Key(JournalKeyChange),
+    /// The node learned of a new Raft leader. `member` is its name, or its id if it has none yet.
+    Leader {
+        member: String,
+        term: u64,
+    },
+    /// The member list changed.
+    Member {
+        text: String,
+    },
+    /// Users, roles or the access control setting changed.
+    Access {
+        text: String,
+    },
+    /// Changes after `after_index`, up to the entry's own index, are missing.
+    Gap {
+        after_index: u64,
+        reason: String,
+    },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JournalKeyChange {
+    /// etcd's name of the action, such as `set` or `expire`.
+    pub action: String,
+    pub key: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dir: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<i64>,
+    pub created_index: u64,
+    /// Store index of the key's previous change; absent if the key did not exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prev_index: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prev_value: Option<String>,
+    /// Whether the values were left out because one is secret or too large.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub withheld: bool,
+    /// Keys that were removed with this directory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<String>,
+    /// Whether the directory held more keys than the journal lists.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub removed_more: bool,
+}
+
+impl JournalKeyChange {
+    pub fn is_removal(&self) -> bool {
+        matches!(self.action.as_str(), "delete" | "compareAndDelete" | "expire")
+    }
+}
+
+/// Returns the topics that hold the events of a unit: its own and its template's, or for a template those of all
+/// instances.
+pub fn unit_topics(unit: &str) -> Vec<String> {
+    match split_instance(unit) {
+        Some((prefix, "", suffix)) => vec![format!("unit:{prefix}@*.{suffix}")],
+        Some((prefix, _, suffix)) => vec![format!("unit:{unit}"), format!("unit:{prefix}@.{suffix}")],
+        None => vec![format!("unit:{unit}")],
+    }
+}
+
+/// Returns the topic of a machine's presence, settings and reboots.
+pub fn machine_topic(id: &str) -> String {
+    format!("machine:{id}")
+}
+
+/// Returns the topic of the units and heartbeats on a machine.
+pub fn machine_units_topic(id: &str) -> String {
+    format!("on:{id}")
+}
+
+/// Splits `web@2.service` into `web`, `2` and `service`.
+pub fn split_instance(unit: &str) -> Option<(&str, &str, &str)> {
+    let (prefix, rest) = unit.split_once('@')?;
+    let (instance, suffix) = rest.rsplit_once('.')?;
+    Some((prefix, instance, suffix))
+}
+
+/// A key that the timeline interprets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterKey<'a> {
+    Unit(&'a str),
+    Placement(&'a str),
+    Update(&'a str),
+    UnitState {
+        machine: &'a str,
+        unit: &'a str,
+    },
+    Heartbeat {
+        machine: &'a str,
+        name: &'a str,
+    },
+    Presence(&'a str),
+    MachineInfo(&'a str),
+    MachineSettings(&'a str),
+    RebootRequest(&'a str),
+    Reboot(&'a str),
+    RebootPause {
+        group: &'a str,
+        machine: Option<&'a str>,
+    },
+    RebootLock,
+    SchedulerLease,
+    /// Another record that users write, with a noun for it and its name.
+    Record(&'static str, &'a str),
+}
+
+impl<'a> ClusterKey<'a> {
+    pub fn parse(key: &'a str) -> Option<Self> {
+        if key.starts_with(LOCKSMITH_DIR) {
+            return key.ends_with("/semaphore").then_some(Self::RebootLock);
+        }
+        let parts: Vec<&str> = key.strip_prefix(ROOT)?.strip_prefix('/')?.splitn(5, '/').collect();
+        Some(match parts[..] {
+            ["units", unit] => Self::Unit(unit),
+            ["schedule", "updates"] | ["settings", "adopted"] => return None,
+            ["schedule", unit] => Self::Placement(unit),
+            ["schedule", "updates", unit] => Self::Update(unit),
+            ["machines", id] => Self::Presence(id),
+            ["machines", id, "info"] => Self::MachineInfo(id),
+            ["machines", machine, "units" | "adopted", unit] => Self::UnitState { machine, unit },
+            ["machines", machine, "beats", name] | ["heartbeats", name, machine] => {
+                Self::Heartbeat { machine, name }
+            }
+            ["settings", id] => Self::MachineSettings(id),
+            ["reboot", _, "requests", id] => Self::RebootRequest(id),
+            ["reboot", _, "holders", id] => Self::Reboot(id),
+            ["reboot", group, "pause"] => Self::RebootPause { group, machine: None },
+            ["reboot", group, "pauses", id] => Self::RebootPause { group, machine: Some(id) },
+            ["lease", "engine"] => Self::SchedulerLease,
+            ["budgets", name] => Self::Record("budget", name),
+            ["runs", id, "run"] => Self::Record("command run", id),
+            ["balance", "request"] => Self::Record("rebalancing", "request"),
+            ["settings", "adopted", _, unit] => Self::Record("adoption of", unit),
+            ["certificates", "barred", id] => Self::Record("certificate revocation", id),
+            ["tokens", _] => Self::Record("join", "token"),
+            _ => return None,
+        })
+    }
+}
+
+/// Returns the topics under which the journal indexes a change of `key` between `values`, the old and the new one.
+pub fn topics_of_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
+    #[derive(Deserialize)]
+    struct MachineReferences {
+        machine: Option<String>,
+        #[serde(default)]
+        holders: Vec<String>,
+    }
+    let Some(key) = ClusterKey::parse(key) else { return Vec::new() };
+    let referenced = || {
+        let records =
+            values.into_iter().filter_map(|it| serde_json::from_slice::<MachineReferences>(it).ok());
+        records.flat_map(|record| record.machine.into_iter().chain(record.holders))
+    };
+    let mut topics = vec![CLUSTER_TOPIC.to_string()];
+    let mut add_unit = |unit: &str| {
+        topics.push(format!("unit:{unit}"));
+        topics.extend(split_instance(unit).map(|(prefix, _, suffix)| format!("unit:{prefix}@*.{suffix}")));
+    };
+    match key {
+        ClusterKey::Unit(unit) | ClusterKey::Update(unit) => add_unit(unit),
+        ClusterKey::Placement(unit) => {
+            add_unit(unit);
+            topics.extend(referenced().map(|id| machine_units_topic(&id)));
+        }
+        ClusterKey::UnitState { machine, unit } | ClusterKey::Heartbeat { machine, name: unit } => {
+            add_unit(unit);
+            topics.push(machine_units_topic(machine));
+        }
+        ClusterKey::Presence(id)
+        | ClusterKey::MachineInfo(id)
+        | ClusterKey::MachineSettings(id)
+        | ClusterKey::RebootRequest(id)
+        | ClusterKey::Reboot(id)
+        | ClusterKey::RebootPause { machine: Some(id), .. } => topics.push(machine_topic(id)),
+        ClusterKey::RebootLock => topics.extend(referenced().map(|id| machine_topic(&id))),
+        ClusterKey::RebootPause { .. } | ClusterKey::SchedulerLease | ClusterKey::Record(..) => {}
+    }
+    topics
+}
+
+/// Serializes a [`Timestamp`] as RFC 3339 text with milliseconds.
+pub mod rfc3339 {
+    use jiff::Timestamp;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub fn serialize<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{time:.3}"))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(Error::custom)
+    }
+
+    pub mod optional {
+        use super::{Deserialize, Deserializer, Error, Serializer, Timestamp};
+
+        pub fn serialize<S: Serializer>(time: &Option<Timestamp>, serializer: S) -> Result<S::Ok, S::Error> {
+            match time {
+                Some(time) => super::serialize(time, serializer),
+                None => serializer.serialize_none(),
+            }
+        }
+
+        pub fn deserialize<'de, D: Deserializer<'de>>(
+            deserializer: D,
+        ) -> Result<Option<Timestamp>, D::Error> {
+            Option::<String>::deserialize(deserializer)?
+                .map(|text| text.parse().map_err(Error::custom))
+                .transpose()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_shares_topics_with_its_template_but_not_with_its_siblings() {
+        let selects = |unit: &str, key: &str| {
+            unit_topics(unit).iter().any(|topic| topics_of_key(key, [b"", b""]).contains(topic))
+        };
+        assert!(selects("web@2.service", "/muster/machines/a/units/web@2.service"));
+        assert!(selects("web@2.service", "/muster/schedule/updates/web@.service"));
+        assert!(selects("web@.service", "/muster/schedule/web@2.service"));
+        assert!(!selects("web@2.service", "/muster/schedule/web@1.service"));
+        assert!(!selects("web.service", "/musterx/units/web.service"));
+    }
+
+    #[test]
+    fn a_move_concerns_both_machines() {
+        let topics =
+            topics_of_key("/muster/schedule/a.service", [br#"{"machine":"x"}"#, br#"{"machine":"y"}"#]);
+        assert_eq!(topics, ["cluster", "unit:a.service", "on:x", "on:y"]);
+    }
+}

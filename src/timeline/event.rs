@@ -1,0 +1,195 @@
+//! The events of the timeline, and the causes that `why` derives from them.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::model::journal::{JournalPosition, rfc3339};
+
+/// One line of the timeline.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimelineEvent {
+    /// Store index of the change. Several events can share one index.
+    pub index: u64,
+    /// The leader's wall clock when it accepted the change.
+    #[serde(with = "rfc3339")]
+    pub time: Timestamp,
+    pub kind: EventKind,
+    pub severity: Severity,
+    /// Full unit name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unit: Option<String>,
+    /// Machine id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+    /// Host name of `machine`, if the cluster has ever known it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
+    /// Id of the machine that a moved, preempted or pending unit has left.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_machine: Option<String>,
+    /// User who made the change; absent for changes that Muster's services make, and without access control.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// State from this event on: that of `unit` on `machine` if the event names a unit, else that of `machine`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<State>,
+    /// The reason that a user or the scheduler gave, or how a unit failed. `text` includes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// One line for people, without the time and the user.
+    pub text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EventKind {
+    UnitSubmitted,
+    UnitChanged,
+    StartRequested,
+    RestartRequested,
+    StopRequested,
+    UnitRemoved,
+    UnitPlaced,
+    UnitMoved,
+    UnitPending,
+    UnitPreempted,
+    UnitStarting,
+    UnitStarted,
+    UnitStopped,
+    UnitFinished,
+    UnitFailed,
+    /// The unit's machine became unreachable, so the unit's state is unknown.
+    UnitLost,
+    UpdateStarted,
+    UpdateProgress,
+    UpdateDone,
+    UpdateFailed,
+    UpdateRolledBack,
+    MachineUp,
+    MachineLost,
+    AgentStopped,
+    MachineCordoned,
+    MachineDrained,
+    MachineUncordoned,
+    MachineChanged,
+    RebootRequested,
+    RebootCancelled,
+    RebootLock,
+    RebootProgress,
+    RebootStarted,
+    RebootDone,
+    RebootStuck,
+    RebootsPaused,
+    RebootsResumed,
+    HeartbeatUp,
+    HeartbeatLost,
+    HeartbeatStopped,
+    SchedulerElected,
+    LeaderElected,
+    MemberChanged,
+    AccessChanged,
+    /// A change of another record below `/muster`, such as a budget.
+    RecordChanged,
+    /// The journal misses changes here.
+    Gap,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    Info,
+    Warning,
+    Error,
+}
+
+/// State of a unit or a machine, for drawing bars.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    Pending,
+    Starting,
+    Running,
+    Stopped,
+    Finished,
+    Failed,
+    /// The unit's machine is unreachable.
+    Unknown,
+    /// The unit no longer exists.
+    Removed,
+    Up,
+    Cordoned,
+    Draining,
+    Rebooting,
+    Unreachable,
+}
+
+/// Selects events. The default selects the newest events of the whole cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TimelineQuery {
+    pub since: Option<Timestamp>,
+    pub until: Option<Timestamp>,
+    /// Full unit name. A template such as `web@.service` also selects its instances.
+    pub unit: Option<String>,
+    /// Full machine id.
+    pub machine: Option<String>,
+    /// Returns only the newest events, at most this many; `None` means [`MAX_EVENTS`].
+    pub limit: Option<usize>,
+}
+
+/// Maximum number of events in one [`Timeline`].
+pub const MAX_EVENTS: usize = 20_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timeline {
+    /// Oldest first.
+    pub events: Vec<TimelineEvent>,
+    /// Whether the limit left out older events.
+    pub truncated: bool,
+    /// Time of the journal's oldest change; nothing is known about earlier times.
+    #[serde(default, with = "rfc3339::optional")]
+    pub journal_since: Option<Timestamp>,
+    /// Store index up to which the journal was read. Pass it to `TimelineFeed::new` to continue.
+    pub index: u64,
+    /// Like `index`, but exact among elections, which take no store index.
+    #[serde(skip)]
+    pub position: JournalPosition,
+}
+
+/// The unit or machine that `why` explains.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Subject {
+    /// Full unit name.
+    Unit(String),
+    /// Full machine id.
+    Machine(String),
+}
+
+/// The present state of a unit or machine, and the events that led to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Explanation {
+    pub subject: Subject,
+    /// `None` if the journal holds nothing about the subject.
+    pub state: Option<State>,
+    #[serde(default, with = "rfc3339::optional")]
+    pub since: Option<Timestamp>,
+    /// The present state without its time, such as `web@2.service runs on m3`.
+    pub summary: String,
+    /// The direct cause first, then the cause of that, and so on.
+    pub causes: Vec<Cause>,
+    /// Limits of the answer, such as a gap in the journal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cause {
+    pub index: u64,
+    #[serde(with = "rfc3339")]
+    pub time: Timestamp,
+    pub kind: EventKind,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// A clause in plain words, without the time, that names the user if there is one.
+    pub text: String,
+}

@@ -1,0 +1,360 @@
+//! Finds the present state of a unit or machine in its events, and follows that state back to its causes.
+
+use std::collections::BTreeMap;
+
+use super::event::EventKind::{self, *};
+use super::event::{Cause, Explanation, State, Subject, TimelineEvent};
+use crate::model::journal::split_instance;
+
+/// Maximum length of a chain of causes. A unit that fails in a loop has an endless one.
+const MAX_CAUSES: usize = 8;
+
+/// Events by which a user or an update makes a unit start.
+const START_REQUESTS: [EventKind; 6] =
+    [UnitSubmitted, UnitChanged, StartRequested, RestartRequested, UpdateFailed, UpdateRolledBack];
+
+const PLACEMENTS: [EventKind; 4] = [UnitPlaced, UnitMoved, UnitPending, UnitPreempted];
+
+const REPORTS: [EventKind; 6] = [UnitStarting, UnitStarted, UnitStopped, UnitFinished, UnitFailed, UnitLost];
+
+const REBOOT_STEPS: [EventKind; 6] =
+    [RebootRequested, RebootProgress, RebootStarted, RebootStuck, RebootDone, RebootCancelled];
+
+const RESTRICTIONS: [EventKind; 3] = [MachineCordoned, MachineDrained, MachineUncordoned];
+
+/// A subject's state, with the position of the event that began it.
+struct PresentState {
+    at: usize,
+    state: State,
+    summary: String,
+    /// Positions of the first causes; the chain continues from the last one.
+    causes: Vec<usize>,
+}
+
+/// Explains `subject`, which people know as `name`. `events` are those of the subject and its machines, oldest first.
+pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -> Explanation {
+    let mut history = EventHistory { events, unit: "" };
+    let present = match subject {
+        Subject::Unit(unit) => {
+            let instances = history.instances_of(unit);
+            let worst = instances.iter().max_by_key(|(_, present)| (urgency(present.state), present.at));
+            history.unit = worst.map_or(unit, |(instance, _)| instance);
+            history.unit_state().map(|present| with_instance_counts(present, &instances))
+        }
+        Subject::Machine(id) => history.machine_state(id, name),
+    };
+    let mut explanation = Explanation {
+        subject: subject.clone(),
+        state: None,
+        since: None,
+        summary: format!("the journal holds nothing about {name}"),
+        causes: Vec::new(),
+        notes: Vec::new(),
+    };
+    let mut oldest = 0;
+    if let Some(PresentState { at, state, summary, mut causes }) = present {
+        while let Some(more) = causes.last().map(|last| history.causes_of(*last))
+            && !more.is_empty()
+            && causes.len() < MAX_CAUSES
+        {
+            causes.extend(more);
+        }
+        oldest = causes.iter().copied().min().unwrap_or(0);
+        (explanation.state, explanation.since, explanation.summary) =
+            (Some(state), Some(events[at].time), summary);
+        explanation.causes = causes.iter().map(|at| cause_from(&events[*at])).collect();
+        explanation.notes.extend(history.unanswered_request(at));
+    }
+    let gap = events[oldest..].iter().rfind(|event| event.kind == Gap);
+    explanation.notes.extend(gap.map(|gap| format!("this answer may be incomplete, because {}", gap.text)));
+    explanation
+}
+
+fn cause_from(event: &TimelineEvent) -> Cause {
+    let by = event.user.as_ref().map(|user| format!(", asked for by {user}")).unwrap_or_default();
+    let TimelineEvent { index, time, kind, .. } = *event;
+    Cause { index, time, kind, user: event.user.clone(), text: format!("{}{by}", event.text) }
+}
+
+/// Ranks the states of a unit's copies; the highest one needs an explanation most.
+fn urgency(state: State) -> u8 {
+    match state {
+        State::Failed => 5,
+        State::Pending => 4,
+        State::Starting => 3,
+        State::Running => 2,
+        State::Unknown => 1,
+        _ => 0,
+    }
+}
+
+fn with_instance_counts(mut present: PresentState, instances: &[(&str, PresentState)]) -> PresentState {
+    let running = instances.iter().filter(|(_, instance)| instance.state == State::Running).count();
+    if instances.len() > 1 {
+        present.summary = format!("{running} of {} instances run; {}", instances.len(), present.summary);
+    }
+    present
+}
+
+/// Events, oldest first, seen from one unit. Events are referred to by their positions.
+#[derive(Clone, Copy)]
+struct EventHistory<'a> {
+    events: &'a [TimelineEvent],
+    /// Empty if a machine is explained.
+    unit: &'a str,
+}
+
+impl<'a> EventHistory<'a> {
+    fn last(&self, before: usize, matches: impl Fn(&TimelineEvent) -> bool) -> Option<usize> {
+        self.events[..before].iter().rposition(matches)
+    }
+
+    /// Whether `event` is about the unit or its template.
+    fn concerns_unit(&self, event: &TimelineEvent) -> bool {
+        event.unit.as_deref().is_some_and(|unit| unit == self.unit || is_template_of(unit, self.unit))
+    }
+
+    fn last_of_unit(&self, before: usize, kinds: &[EventKind]) -> Option<usize> {
+        self.last(before, |event| kinds.contains(&event.kind) && self.concerns_unit(event))
+    }
+
+    fn last_of_unit_on(&self, before: usize, machine: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
+        self.last(before, |event| {
+            kinds.contains(&event.kind) && self.concerns_unit(event) && event.machine.as_deref() == machine
+        })
+    }
+
+    fn last_of_machine(&self, before: usize, id: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
+        self.last(before, |event| {
+            kinds.contains(&event.kind) && id.is_some() && event.machine.as_deref() == id
+        })
+    }
+
+    fn is(&self, at: usize, kinds: &[EventKind]) -> bool {
+        kinds.contains(&self.events[at].kind)
+    }
+
+    /// Returns the states of a template's instances, without those that a scale-down or an update has stopped.
+    fn instances_of(&self, template: &str) -> Vec<(&'a str, PresentState)> {
+        let units = self.events.iter().filter_map(|event| event.unit.as_deref());
+        let mut names: Vec<&str> = units.filter(|unit| is_template_of(template, unit)).collect();
+        names.sort_unstable();
+        names.dedup();
+        let mut instances: Vec<_> =
+            names.into_iter().filter_map(|unit| Some((unit, Self { unit, ..*self }.unit_state()?))).collect();
+        if instances.iter().any(|(_, present)| urgency(present.state) > 0) {
+            instances.retain(|(_, present)| !matches!(present.state, State::Stopped | State::Removed));
+        }
+        instances
+    }
+
+    /// Returns the report that decides the unit's state: that of its machine, or the most urgent of a global unit.
+    fn deciding_report(&self, placement: Option<usize>) -> Option<usize> {
+        if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
+            return self.last_of_unit_on(self.events.len(), Some(machine), &REPORTS);
+        }
+        let reports = self.events.iter().enumerate();
+        let reports = reports.filter(|(_, event)| REPORTS.contains(&event.kind) && self.concerns_unit(event));
+        let newest: BTreeMap<_, _> = reports.map(|(at, event)| (&event.machine, at)).collect();
+        newest.into_values().max_by_key(|at| (self.events[*at].state.map_or(0, urgency), *at))
+    }
+
+    fn unit_state(&self) -> Option<PresentState> {
+        let (end, unit) = (self.events.len(), self.unit);
+        let own_cause = |at, state, what: &str| {
+            Some(PresentState { at, state, summary: format!("{unit} {what}"), causes: vec![at] })
+        };
+        let request = self.last_of_unit(end, &[UnitSubmitted, StartRequested, StopRequested, UnitRemoved]);
+        if let Some(at) = request.filter(|at| self.is(*at, &[UnitRemoved])) {
+            return own_cause(at, State::Removed, "does not exist");
+        }
+        let placement = self.last_of_unit(end, &PLACEMENTS);
+        let report = self.deciding_report(placement);
+        if let Some(at) = placement.filter(|at| self.is(*at, &[UnitPending, UnitPreempted])) {
+            if let Some(stop) = request.filter(|stop| *stop > at && self.is(*stop, &[StopRequested])) {
+                return own_cause(stop, State::Stopped, "is stopped");
+            }
+            // A global unit that has found a machine starts without a new placement.
+            if !report.is_some_and(|report| report > at && self.is(report, &[UnitStarted, UnitFinished])) {
+                return own_cause(at, State::Pending, "is pending");
+            }
+        }
+        let Some(at) = report else {
+            let is_wanted = request.is_some_and(|at| self.is(at, &[StartRequested]));
+            return match is_wanted {
+                true => own_cause(placement.max(request)?, State::Pending, "has not started yet"),
+                false => own_cause(request.or(placement)?, State::Stopped, "is not started"),
+            };
+        };
+        let event = &self.events[at];
+        let (state, host) = (event.state?, host_of(event));
+        let heartbeat = self.last_of_unit_on(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
+        if let Some(lost) =
+            heartbeat.filter(|it| *it > at && self.is(*it, &[HeartbeatLost]) && state == State::Running)
+        {
+            return own_cause(lost, state, &format!("runs on {host} without a heartbeat"));
+        }
+        let summary = match state {
+            State::Failed => return own_cause(at, state, &format!("is failed on {host}")),
+            State::Running => format!("{unit} runs on {host}"),
+            State::Starting => format!("{unit} is starting on {host}"),
+            State::Finished => format!("{unit} is finished on {host}"),
+            State::Unknown => format!("{unit} is in an unknown state on {host}"),
+            _ => format!("{unit} is stopped"),
+        };
+        Some(PresentState { at, state, summary, causes: self.causes_of(at) })
+    }
+
+    /// Describes a request that is newer than the event at `at` and contradicts it.
+    fn unanswered_request(&self, at: usize) -> Option<String> {
+        let request =
+            self.last_of_unit(self.events.len(), &[StartRequested, StopRequested]).filter(|it| *it > at)?;
+        let is_running = self.events[at].state == Some(State::Running);
+        (is_running == self.is(request, &[StopRequested]))
+            .then(|| format!("since then, {}", cause_from(&self.events[request]).text))
+    }
+
+    fn machine_state(&self, id: &str, name: &str) -> Option<PresentState> {
+        let last = |kinds: &[EventKind]| self.last_of_machine(self.events.len(), Some(id), kinds);
+        let presence = last(&[MachineUp, MachineLost, AgentStopped]);
+        let reboot = last(&REBOOT_STEPS);
+        let ongoing_reboot = reboot.filter(|at| !self.is(*at, &[RebootDone, RebootCancelled]));
+        let restriction = last(&RESTRICTIONS).filter(|at| !self.is(*at, &[MachineUncordoned]));
+        let kind = |at: Option<usize>| at.map(|at| self.events[at].kind);
+        let has_shut_down = last(&[RebootStarted]) > last(&[RebootDone, RebootCancelled]);
+        let (at, state, what) = match (kind(presence), kind(ongoing_reboot), kind(restriction)) {
+            (_, Some(RebootStuck), _) => (ongoing_reboot?, State::Rebooting, "is unhealthy after its reboot"),
+            (_, Some(_), _) if has_shut_down => (last(&[RebootStarted])?, State::Rebooting, "is rebooting"),
+            (Some(MachineLost), ..) => (presence?, State::Unreachable, "is unreachable"),
+            (Some(AgentStopped), ..) => (presence?, State::Unreachable, "has no running agent"),
+            (_, _, Some(MachineDrained)) => (restriction?, State::Draining, "is drained"),
+            (_, _, Some(_)) => (restriction?, State::Cordoned, "is cordoned"),
+            (_, Some(_), _) => (ongoing_reboot?, State::Up, "is up and has a pending reboot"),
+            _ => (presence.or(reboot)?, State::Up, "is up"),
+        };
+        Some(PresentState { at, state, summary: format!("{name} {what}"), causes: vec![at] })
+    }
+
+    /// Returns the direct causes of the event at `at`. All precede it, and the chain continues from the last one.
+    fn causes_of(&self, at: usize) -> Vec<usize> {
+        let event = &self.events[at];
+        let machine = event.machine.as_deref();
+        let cause = match event.kind {
+            UnitStarting | UnitStarted | UnitFinished | UnitFailed => self.cause_of_run(at),
+            UnitStopped => {
+                let kinds = [
+                    StopRequested,
+                    RestartRequested,
+                    UnitRemoved,
+                    UnitChanged,
+                    UnitPreempted,
+                    UnitMoved,
+                    UnitPending,
+                ];
+                let started = self.last_of_unit_on(at, machine, &[UnitStarted]);
+                self.last_of_unit(at, &kinds).filter(|cause| Some(*cause) > started)
+            }
+            UnitLost => self.last_of_machine(at, machine, &[MachineLost]),
+            UnitPlaced | UnitMoved | UnitPending => return self.causes_of_placement(at),
+            UpdateRolledBack => self.last_of_unit(at, &[UpdateFailed, UnitChanged]),
+            UpdateFailed => self.last_of_unit(at, &[UnitChanged]),
+            MachineLost | AgentStopped => {
+                let earlier = self.last_of_machine(at, machine, &[MachineUp, RebootDone, RebootCancelled]);
+                let reboot =
+                    self.last_of_machine(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
+                reboot.or(self.last_of_machine(at, machine, &[AgentStopped]).filter(|it| Some(*it) > earlier))
+            }
+            MachineUp => {
+                let earlier = self.last_of_machine(at, machine, &[MachineUp, RebootCancelled]);
+                let reboot =
+                    self.last_of_machine(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
+                reboot.or(self
+                    .last_of_machine(at, machine, &[MachineLost, AgentStopped])
+                    .filter(|it| Some(*it) > earlier))
+            }
+            RebootStuck | RebootDone => self.last_of_machine(at, machine, &[RebootStarted]),
+            RebootStarted | RebootProgress => self
+                .last_of_machine(at, machine, &[RebootRequested, RebootDone, RebootCancelled])
+                .filter(|it| self.is(*it, &[RebootRequested])),
+            _ => None,
+        };
+        cause.into_iter().collect()
+    }
+
+    /// Returns what started the run that the report at `at` belongs to.
+    fn cause_of_run(&self, at: usize) -> Option<usize> {
+        let machine = self.events[at].machine.as_deref();
+        let placed = self.last_of_unit_on(at, machine, &[UnitPlaced, UnitMoved]);
+        let requested = self.last_of_unit(at, &START_REQUESTS);
+        let booted = self.last_of_machine(at, machine, &[MachineUp]);
+        let broke = self.last_of_unit_on(at, machine, &[UnitFailed, HeartbeatLost]);
+        let broke = broke.filter(|_| !self.is(at, &[UnitFailed]));
+        let cause = placed.max(requested).max(booted).max(broke)?;
+        // A cause that an earlier start has answered does not explain a restart.
+        let is_answered =
+            self.is(at, &[UnitStarted]) && self.last_of_unit_on(at, machine, &[UnitStarted]) > Some(cause);
+        (!is_answered).then_some(cause)
+    }
+
+    /// Follows the reason that the scheduler stored with a placement.
+    fn causes_of_placement(&self, at: usize) -> Vec<usize> {
+        let event = &self.events[at];
+        let reason = event.reason.as_deref().unwrap_or_default();
+        let says = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
+        let from = event.from_machine.as_deref();
+        let of_source = |kinds: &[EventKind]| self.last_of_machine(at, from, kinds);
+        let evicted = match () {
+            () if says(&["is absent"]) => of_source(&[MachineLost]),
+            () if says(&["heartbeat lost on"]) => self.last_of_unit(at, &[HeartbeatLost]),
+            () if says(&["failed on", "refused by"]) => self.last_of_unit(at, &[UnitFailed]),
+            () if says(&["about to reboot"]) => of_source(&[RebootProgress, RebootStarted]),
+            () if says(&["drained"]) => of_source(&[MachineDrained]),
+            () if says(&["stopped agent"]) => of_source(&[AgentStopped]),
+            () if says(&["leaving the cluster", "lacks"]) => of_source(&[MachineChanged]),
+            () => None,
+        };
+        let mut causes = Vec::new();
+        let earlier = self.last_of_unit(at, &[UnitPending, UnitPreempted, UnitPlaced, UnitMoved]);
+        let waited = earlier.filter(|it| self.is(*it, &[UnitPending, UnitPreempted]));
+        if event.kind == UnitPending && says(&["cordoned", "drained"]) {
+            causes = self.restrictions_named_in(at, reason);
+            causes.retain(|cause| Some(*cause) != evicted);
+        } else if waited.is_some() {
+            let freed = self.last_of_machine(
+                at,
+                event.machine.as_deref(),
+                &[MachineUncordoned, MachineUp, MachineChanged],
+            );
+            causes.extend(freed.filter(|it| Some(*it) > waited));
+        }
+        let requested = self.last_of_unit(at, &START_REQUESTS).filter(|it| Some(*it) > earlier);
+        causes.extend(evicted.or(requested.max(waited)));
+        causes
+    }
+
+    /// Returns the cordons and drains that were in force at `at` on the machines that `reason` names.
+    fn restrictions_named_in(&self, at: usize, reason: &str) -> Vec<usize> {
+        let is_named =
+            |event: &TimelineEvent| reason.split([' ', ',', ';', '(']).any(|word| word == host_of(event));
+        let changes = self.events[..at].iter().enumerate();
+        let changes = changes.filter(|(_, event)| RESTRICTIONS.contains(&event.kind) && is_named(event));
+        let newest: BTreeMap<_, _> = changes.map(|(at, event)| (&event.machine, at)).collect();
+        let mut causes: Vec<usize> =
+            newest.into_values().filter(|it| !self.is(*it, &[MachineUncordoned])).collect();
+        causes.sort_unstable_by(|a, b| b.cmp(a));
+        causes
+    }
+}
+
+fn host_of(event: &TimelineEvent) -> &str {
+    event.hostname.as_deref().or(event.machine.as_deref()).unwrap_or_default()
+}
+
+pub(super) fn is_template_of(template: &str, unit: &str) -> bool {
+    match (split_instance(template), split_instance(unit)) {
+        (Some((prefix, "", suffix)), Some(other)) => {
+            (prefix, suffix) == (other.0, other.2) && !other.1.is_empty()
+        }
+        _ => false,
+    }
+}

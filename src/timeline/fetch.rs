@@ -1,0 +1,305 @@
+//! Reads and follows the timeline through a client.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::event::{EventKind, Explanation, MAX_EVENTS, Subject, Timeline, TimelineEvent, TimelineQuery};
+use super::explain::{explain, is_template_of};
+use super::interpret::{Interpreter, hostname_or_id};
+use crate::client::{Client, ClientError, GetOptions, JournalError};
+use crate::model::journal::{
+    CLUSTER_TOPIC, ClusterKey, JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery,
+    JournalSelector, MAX_PAGE_ENTRIES, machine_topic, machine_units_topic, topics_of_key, unit_topics,
+};
+use crate::model::tree::DirectoryTree;
+use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
+
+/// Maximum number of journal entries that one timeline is made from.
+const MAX_ENTRIES: usize = 5 * MAX_EVENTS;
+
+/// Number of newest entries that `why` reads about a unit, and about machines.
+const MAX_ENTRIES_FOR_WHY: usize = 5000;
+
+/// Maximum number of machines whose events `why` reads for one unit.
+const MAX_MACHINES_FOR_WHY: usize = 32;
+
+/// Up to this many host names are looked up one by one. More come from one listing of all machines.
+const MAX_HOSTNAME_LOOKUPS: usize = 32;
+
+const LONG_POLL_SECONDS: u64 = 30;
+
+/// Delay before a feed asks again after a long poll that ended without an entry, as on a node that stops.
+const EMPTY_POLL_DELAY: Duration = Duration::from_millis(100);
+
+impl TimelineQuery {
+    fn to_journal_query(&self) -> JournalQuery {
+        let topics = match (&self.unit, &self.machine) {
+            (Some(unit), _) => unit_topics(unit),
+            (None, Some(id)) => vec![machine_topic(id), machine_units_topic(id)],
+            (None, None) => vec![CLUSTER_TOPIC.into()],
+        };
+        JournalQuery {
+            since: self.since,
+            until: self.until,
+            ..JournalQuery::new(JournalSelector::Topics(topics))
+        }
+    }
+
+    fn selects(&self, event: &TimelineEvent) -> bool {
+        let has_unit = |wanted: &String| match &event.unit {
+            Some(unit) => unit == wanted || is_template_of(unit, wanted) || is_template_of(wanted, unit),
+            None => event.kind == EventKind::MachineLost,
+        };
+        let has_machine = |_| event.machine == self.machine || event.from_machine == self.machine;
+        event.kind == EventKind::Gap
+            || self.unit.as_ref().is_none_or(has_unit) && self.machine.as_ref().is_none_or(has_machine)
+    }
+
+    fn events_of(&self, interpreter: &mut Interpreter, entries: &[JournalEntry]) -> Vec<TimelineEvent> {
+        entries
+            .iter()
+            .flat_map(|entry| interpreter.events_of(entry))
+            .filter(|event| self.selects(event))
+            .collect()
+    }
+}
+
+/// Returns the newest events that `query` selects.
+pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, JournalError> {
+    let limit = query.limit.unwrap_or(MAX_EVENTS).min(MAX_EVENTS);
+    // Many entries yield no event.
+    let page_limit = (limit * 4 + 16).min(MAX_PAGE_ENTRIES);
+    let mut request = JournalQuery { newest_first: true, limit: page_limit, ..query.to_journal_query() };
+    let mut page = client.read_journal(&request).await?;
+    let (position, journal_since) = (page.head, page.begins_at);
+    let (mut entries, mut found) = (Vec::new(), 0);
+    let is_cut_short = loop {
+        found += query.events_of(&mut Interpreter::default(), &page.entries).len();
+        entries.append(&mut page.entries);
+        match page.next {
+            Some(next) if found <= limit && entries.len() < MAX_ENTRIES => request.continue_from(next),
+            next => break next.is_some(),
+        }
+        page = client.read_journal(&request).await?;
+    };
+    entries.reverse();
+    let mut interpreter = Interpreter::default();
+    look_up_hostnames(client, &mut interpreter, &entries).await?;
+    let mut events = query.events_of(&mut interpreter, &entries);
+    let excess = events.len().saturating_sub(limit);
+    events.drain(..excess);
+    Ok(Timeline {
+        events,
+        truncated: is_cut_short || excess > 0,
+        journal_since,
+        index: position.index,
+        position,
+    })
+}
+
+/// Follows the timeline.
+#[derive(Debug)]
+pub struct TimelineFeed {
+    client: Client,
+    query: TimelineQuery,
+    position: JournalPosition,
+    interpreter: Interpreter,
+}
+
+impl TimelineFeed {
+    /// Follows the events after store index `after_index`. The query's limit is ignored.
+    pub fn new(client: Client, query: TimelineQuery, after_index: u64) -> Self {
+        Self::after(client, query, JournalPosition { index: after_index, term: u64::MAX })
+    }
+
+    /// Like [`Self::new`], from [`Timeline::position`].
+    pub fn after(client: Client, query: TimelineQuery, position: JournalPosition) -> Self {
+        Self { client, query, position, interpreter: Interpreter::default() }
+    }
+
+    /// Waits for at least one event. After an error or a cancellation, the next call continues without a loss.
+    pub async fn next(&mut self) -> Result<Vec<TimelineEvent>, JournalError> {
+        loop {
+            let (after, wait_seconds) = (Some(self.position), LONG_POLL_SECONDS);
+            let request = JournalQuery { after, wait_seconds, ..self.query.to_journal_query() };
+            let page = self.client.read_journal(&request).await?;
+            look_up_hostnames(&self.client, &mut self.interpreter, &page.entries).await?;
+            if page.entries.is_empty() && page.next.is_none() {
+                tokio::time::sleep(EMPTY_POLL_DELAY).await;
+            }
+            self.position = self.position.max(page.next.unwrap_or(page.head));
+            let events = self.query.events_of(&mut self.interpreter, &page.entries);
+            if !events.is_empty() {
+                return Ok(events);
+            }
+        }
+    }
+}
+
+fn machines_in(events: &[TimelineEvent]) -> impl DoubleEndedIterator<Item = &String> {
+    events.iter().flat_map(|event| event.machine.iter().chain(&event.from_machine))
+}
+
+fn hostname_in(info: &str) -> Option<String> {
+    serde_json::from_str::<Value>(info).ok()?["hostname"].as_str().map(String::from)
+}
+
+/// Reads a directory; empty if the user may not read it, as the journal then hides its changes too.
+async fn read_if_allowed(client: &Client, directory: &str) -> Result<DirectoryTree, ClientError> {
+    match client.read_tree(directory).await {
+        Err(error) if error.is_denied() => Ok(DirectoryTree::default()),
+        result => result,
+    }
+}
+
+/// Gives `interpreter` the host names of the machines in `entries`. A machine without a known name is shown by its id.
+async fn look_up_hostnames(
+    client: &Client,
+    interpreter: &mut Interpreter,
+    entries: &[JournalEntry],
+) -> Result<(), JournalError> {
+    let mut trial = Interpreter::default();
+    let events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
+    let names = &mut interpreter.hostnames;
+    names.append(&mut trial.hostnames);
+    let mut unknown: BTreeSet<&String> = machines_in(&events).filter(|id| !names.contains_key(*id)).collect();
+    if unknown.len() > MAX_HOSTNAME_LOOKUPS {
+        for (key, file) in read_if_allowed(client, MACHINES_DIR).await?.files {
+            if let Some(ClusterKey::MachineInfo(id)) = ClusterKey::parse(&key) {
+                names.extend(hostname_in(&file.value).map(|name| (id.to_string(), name)));
+            }
+        }
+        unknown.retain(|id| !names.contains_key(*id));
+    }
+    let lookups = unknown.iter().take(MAX_HOSTNAME_LOOKUPS).map(|id| read_hostname(client, id));
+    let found = try_join_all(lookups.collect::<Vec<_>>()).await?;
+    names.extend(unknown.into_iter().zip(found).filter_map(|(id, name)| Some((id.clone(), name?))));
+    Ok(())
+}
+
+/// Returns a machine's host name from its presence key or, if it is absent, from the journal.
+async fn read_hostname(client: &Client, id: &str) -> Result<Option<String>, JournalError> {
+    let key = format!("{MACHINES_DIR}/{id}/info");
+    // A local read, so that the timeline also works during an outage.
+    match client.get(&key, &GetOptions { quorum: Some(false), ..GetOptions::default() }).await {
+        Ok(response) => return Ok(response.node.value.as_deref().and_then(hostname_in)),
+        Err(error) if error.is_denied() => return Ok(None),
+        Err(ClientError::Api(_)) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let query = JournalQuery { newest_first: true, limit: 3, ..JournalQuery::for_key(&key, false) };
+    Ok(client.read_journal(&query).await?.entries.iter().find_map(|entry| match &entry.change {
+        JournalChange::Key(change) => hostname_in(change.value.as_ref()?),
+        _ => None,
+    }))
+}
+
+/// Explains the present state of a unit or machine.
+pub async fn why(client: &Client, subject: &Subject) -> Result<Explanation, JournalError> {
+    let read = |topics: Vec<String>| async move {
+        let selector = JournalSelector::Topics(topics);
+        let query =
+            JournalQuery { newest_first: true, limit: MAX_ENTRIES_FOR_WHY, ..JournalQuery::new(selector) };
+        client.read_journal_pages(&query).await
+    };
+    let mut topics = match subject {
+        Subject::Unit(unit) => unit_topics(unit),
+        Subject::Machine(id) => vec![machine_topic(id)],
+    };
+    let page = read(topics.clone()).await?;
+    let records = Box::pin(read_present_records(client)).await?;
+    let mut entries = page.entries;
+    entries.reverse();
+    add_unrecorded(&mut entries, &records, &topics, page.begins_at);
+    let mut interpreter = Interpreter::default();
+    for entry in &records {
+        if matches!(&entry.change, JournalChange::Key(change) if change.key.ends_with("/info")) {
+            interpreter.events_of(entry);
+        }
+    }
+    if let Subject::Unit(_) = subject {
+        topics = related_machines(&interpreter, &entries).iter().map(|id| machine_topic(id)).collect();
+        if !topics.is_empty() {
+            entries.extend(read(topics.clone()).await?.entries);
+            add_unrecorded(&mut entries, &records, &topics, page.begins_at);
+        }
+    }
+    look_up_hostnames(client, &mut interpreter, &entries).await?;
+    let events: Vec<_> = entries.iter().flat_map(|entry| interpreter.events_of(entry)).collect();
+    let name = match subject {
+        Subject::Unit(unit) => unit.clone(),
+        Subject::Machine(id) => hostname_or_id(&interpreter.hostnames, id),
+    };
+    let mut explanation = explain(subject, &name, &events);
+    if explanation.state.is_some()
+        && explanation.causes.last().is_some_and(|it| it.index <= page.begins_after)
+    {
+        explanation.notes.push("the journal begins later; this answer comes from the present records".into());
+    }
+    Ok(explanation)
+}
+
+/// Returns the machines that a unit was on most recently, and those that the reasons of its placements name.
+fn related_machines(known: &Interpreter, entries: &[JournalEntry]) -> BTreeSet<String> {
+    let mut trial = Interpreter::default();
+    let events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
+    let reasons = events.iter().rev().filter(|event| event.kind == EventKind::UnitPending).take(2);
+    let words: BTreeSet<&str> = reasons.flat_map(|event| event.text.split([' ', ',', ';', '('])).collect();
+    let named = known.hostnames.iter().filter(|(_, name)| words.contains(name.as_str())).map(|(id, _)| id);
+    let mut machines = BTreeSet::new();
+    for id in named.chain(machines_in(&events).rev()) {
+        if machines.len() < MAX_MACHINES_FOR_WHY {
+            machines.insert(id.clone());
+        }
+    }
+    machines
+}
+
+/// Returns the present records of units and machines as if each had just been created, at its own `since` if it has
+/// one.
+async fn read_present_records(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
+    let directories = [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR];
+    let trees = try_join_all(directories.map(|directory| read_if_allowed(client, directory))).await?;
+    let entries = trees.into_iter().flat_map(|tree| tree.files).map(|(key, file)| {
+        let record: Value = serde_json::from_str(&file.value).unwrap_or_default();
+        let time = record["since"].as_str().and_then(|since| since.parse().ok()).unwrap_or(Timestamp::MIN);
+        let change =
+            JournalKeyChange { action: "set".into(), key, value: Some(file.value), ..Default::default() };
+        JournalEntry { index: file.modified_index, time, user: None, change: JournalChange::Key(change) }
+    });
+    Ok(entries.collect())
+}
+
+/// Adds the present records of `topics` whose keys do not occur in `entries`, because they have not changed since the
+/// journal began. Then sorts `entries`.
+fn add_unrecorded(
+    entries: &mut Vec<JournalEntry>,
+    records: &[JournalEntry],
+    topics: &[String],
+    journal_since: Option<Timestamp>,
+) {
+    fn change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
+        if let JournalChange::Key(change) = &entry.change { Some(change) } else { None }
+    }
+    let recorded: BTreeSet<&str> = entries.iter().filter_map(change_of).map(|it| it.key.as_str()).collect();
+    let is_missing = |change: &JournalKeyChange| {
+        !recorded.contains(change.key.as_str())
+            && topics_of_key(&change.key, [b"", b""]).iter().any(|topic| topics.contains(topic))
+    };
+    let mut missing: Vec<JournalEntry> =
+        records.iter().filter(|record| change_of(record).is_some_and(is_missing)).cloned().collect();
+    // A record without a time of its own is at least as old as the next one that has a time.
+    missing.sort_by_key(|record| record.index);
+    let mut later = journal_since.unwrap_or_else(crate::clock::wall_time);
+    for record in missing.iter_mut().rev() {
+        record.time = if record.time == Timestamp::MIN { later } else { record.time };
+        later = record.time;
+    }
+    entries.append(&mut missing);
+    entries.sort_by_key(JournalEntry::position);
+    entries.dedup_by_key(|entry| entry.position());
+}

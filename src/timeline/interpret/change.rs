@@ -1,0 +1,97 @@
+//! One change of a record, with helpers to describe it.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::model::journal::JournalKeyChange;
+use crate::timeline::event::{EventKind, Severity, State, TimelineEvent};
+
+/// Number of digits that stand for a machine whose host name is unknown.
+const SHORT_ID_CHARS: usize = 8;
+
+/// Reasons are cut to this length, so that an event stays one line.
+const MAX_REASON_CHARS: usize = 400;
+
+pub(super) struct Change<'a> {
+    pub raw: &'a JournalKeyChange,
+    /// `Null` if the record did not exist or is no JSON.
+    pub old: Value,
+    pub new: Value,
+    /// An event with the change's index, time and user.
+    pub blank: TimelineEvent,
+    pub hostnames: &'a BTreeMap<String, String>,
+}
+
+impl Change<'_> {
+    pub fn parse_values(raw: &JournalKeyChange) -> (Value, Value) {
+        let parse = |text: &Option<String>| text.as_ref().and_then(|text| serde_json::from_str(text).ok());
+        (parse(&raw.prev_value).unwrap_or_default(), parse(&raw.value).unwrap_or_default())
+    }
+
+    pub fn is_new(&self) -> bool {
+        self.raw.prev_index.is_none()
+    }
+
+    pub fn differs(&self, field: &str) -> bool {
+        self.old[field] != self.new[field]
+    }
+
+    /// Whether the change switches the flag `field` on.
+    pub fn sets(&self, field: &str) -> bool {
+        self.new[field] == true && self.differs(field)
+    }
+
+    pub fn host(&self, id: &str) -> String {
+        hostname_or_id(self.hostnames, id)
+    }
+
+    pub fn event(&self, kind: EventKind, text: String) -> TimelineEvent {
+        self.blank.clone().of(kind, text)
+    }
+}
+
+pub(in crate::timeline) fn hostname_or_id(hostnames: &BTreeMap<String, String>, id: &str) -> String {
+    hostnames.get(id).cloned().unwrap_or_else(|| id.chars().take(SHORT_ID_CHARS).collect())
+}
+
+/// Returns a JSON string's text; empty for any other value.
+pub(super) fn text_of(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+impl TimelineEvent {
+    pub(super) fn of(self, kind: EventKind, text: impl Into<String>) -> Self {
+        Self { kind, text: text.into(), ..self }
+    }
+
+    pub(super) fn about(self, unit: &str) -> Self {
+        Self { unit: Some(unit.into()), ..self }
+    }
+
+    pub(super) fn on(self, machine: &str) -> Self {
+        Self { machine: Some(machine.into()), ..self }
+    }
+
+    pub(super) fn entering(self, state: State) -> Self {
+        Self { state: Some(state), ..self }
+    }
+
+    pub(super) fn warning(self) -> Self {
+        Self { severity: Severity::Warning, ..self }
+    }
+
+    pub(super) fn error(self) -> Self {
+        Self { severity: Severity::Error, ..self }
+    }
+
+    /// Sets the reason and appends it to the text, unless it is empty.
+    pub(super) fn because(self, reason: &str) -> Self {
+        let words: Vec<&str> = reason.split_whitespace().collect();
+        let reason: String = words.join(" ").chars().take(MAX_REASON_CHARS).collect();
+        if reason.is_empty() {
+            return self;
+        }
+        Self { text: format!("{}: {reason}", self.text), reason: Some(reason), ..self }
+    }
+}

@@ -1,0 +1,134 @@
+//! Turns journal entries into timeline events.
+//!
+//! An entry holds a key's old and new value, so it can be read without the entries before it. Records are read field by
+//! field, because the journal outlives the releases that wrote them.
+
+mod change;
+mod machines;
+mod units;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::event::{EventKind, Severity, State, TimelineEvent};
+use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
+use crate::model::journal::{ClusterKey, JournalChange, JournalEntry, JournalKeyChange};
+pub(super) use change::hostname_or_id;
+use change::{Change, text_of};
+
+#[derive(Debug, Default)]
+pub(super) struct Interpreter {
+    /// Host names by machine id.
+    pub hostnames: BTreeMap<String, String>,
+    /// Machines that are shutting down for a reboot, so that their absence is no failure.
+    rebooting: BTreeSet<String>,
+    /// Machines that are cordoned or drained, so that they return to that state after a reboot.
+    restricted: BTreeMap<String, State>,
+}
+
+impl Interpreter {
+    /// Returns the events of one entry. Call it in the order of the journal.
+    pub fn events_of(&mut self, entry: &JournalEntry) -> Vec<TimelineEvent> {
+        let is_person =
+            |name: &String| !name.starts_with(MACHINE_USER_PREFIX) && !name.starts_with(STORE_USER_PREFIX);
+        let blank = TimelineEvent {
+            index: entry.index,
+            time: entry.time,
+            kind: EventKind::RecordChanged,
+            severity: Severity::Info,
+            unit: None,
+            machine: None,
+            hostname: None,
+            from_machine: None,
+            user: entry.user.clone().filter(is_person),
+            state: None,
+            reason: None,
+            text: String::new(),
+        };
+        let mut events = match &entry.change {
+            JournalChange::Key(change) => self.key_events(change, blank),
+            JournalChange::Leader { member, term } => {
+                let text = format!("{member} became the store's leader (term {term})");
+                vec![blank.of(EventKind::LeaderElected, text)]
+            }
+            JournalChange::Member { text } => vec![blank.of(EventKind::MemberChanged, text)],
+            JournalChange::Access { text } => vec![blank.of(EventKind::AccessChanged, text)],
+            JournalChange::Gap { after_index, reason } => {
+                let text = format!("the journal misses the changes after index {after_index}");
+                vec![blank.of(EventKind::Gap, text).because(reason).warning()]
+            }
+        };
+        for event in &mut events {
+            event.hostname = event.machine.as_ref().and_then(|id| self.hostnames.get(id)).cloned();
+            self.apply_machine_context(event);
+        }
+        events
+    }
+
+    fn key_events(&mut self, raw: &JournalKeyChange, blank: TimelineEvent) -> Vec<TimelineEvent> {
+        let Some(key) = ClusterKey::parse(&raw.key) else { return Vec::new() };
+        if raw.dir != matches!(key, ClusterKey::Presence(_)) {
+            return Vec::new();
+        }
+        let (old, new) = Change::parse_values(raw);
+        if let ClusterKey::MachineInfo(id) = key
+            && !text_of(&new["hostname"]).is_empty()
+        {
+            self.hostnames.insert(id.into(), text_of(&new["hostname"]).into());
+        }
+        let change = Change { raw, old, new, blank, hostnames: &self.hostnames };
+        let event = match key {
+            ClusterKey::Unit(unit) => return units::record(&change, unit),
+            ClusterKey::Presence(id) => return machines::presence(&change, id),
+            ClusterKey::RebootLock => return machines::reboot_lock(&change),
+            ClusterKey::Placement(unit) => units::placement(&change, unit),
+            ClusterKey::Update(unit) => units::update(&change, unit),
+            ClusterKey::UnitState { machine, unit } => units::state(&change, machine, unit),
+            ClusterKey::Heartbeat { machine, name } => units::heartbeat(&change, machine, name),
+            ClusterKey::MachineInfo(id) => machines::info(&change, id),
+            ClusterKey::MachineSettings(id) => machines::settings(&change, id),
+            ClusterKey::RebootRequest(id) => machines::reboot_request(&change, id),
+            ClusterKey::Reboot(id) => machines::reboot(&change, id),
+            ClusterKey::RebootPause { group, machine } => {
+                Some(machines::reboot_pause(&change, group, machine))
+            }
+            ClusterKey::SchedulerLease => machines::scheduler_lease(&change),
+            ClusterKey::Record(noun, name) => other_record(&change, noun, name),
+        };
+        event.into_iter().collect()
+    }
+
+    /// Corrects severity and state by what earlier events have shown about the event's machine.
+    fn apply_machine_context(&mut self, event: &mut TimelineEvent) {
+        let Some(id) = &event.machine else { return };
+        match (event.kind, event.state) {
+            (EventKind::RebootStarted, _) => drop(self.rebooting.insert(id.clone())),
+            (EventKind::RebootDone | EventKind::RebootCancelled | EventKind::MachineUp, _) => {
+                self.rebooting.remove(id);
+            }
+            (EventKind::MachineCordoned | EventKind::MachineDrained, Some(state)) => {
+                self.restricted.insert(id.clone(), state);
+            }
+            (EventKind::MachineUncordoned, _) => drop(self.restricted.remove(id)),
+            (EventKind::MachineLost, _) if self.rebooting.contains(id) => {
+                event.text = format!("{} went offline for its reboot", hostname_or_id(&self.hostnames, id));
+                (event.severity, event.state) = (Severity::Info, Some(State::Rebooting));
+            }
+            _ => {}
+        }
+        if event.state == Some(State::Up) {
+            event.state = self.restricted.get(id).copied().or(event.state);
+        }
+    }
+}
+
+/// Reports what users do to a record, but not the bookkeeping that services keep in it.
+fn other_record(change: &Change, noun: &str, name: &str) -> Option<TimelineEvent> {
+    let verb = match (change.is_new(), change.raw.is_removal()) {
+        (true, _) => "created",
+        _ if change.raw.action == "expire" => return None,
+        (_, true) => "removed",
+        _ if change.blank.user.is_none() || change.differs("holders") => return None,
+        _ => "changed",
+    };
+    Some(change.event(EventKind::RecordChanged, format!("{noun} {name} was {verb}")))
+}

@@ -1,0 +1,122 @@
+//! Finds the value that a key had at an earlier store index or time, from the changes on both sides of that point.
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::client::{Client, GetOptions, JournalError};
+use crate::model::journal::{JournalChange, JournalEntry, JournalPage, JournalPosition, JournalQuery};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PointInTime {
+    /// Just after the change with this store index.
+    Index(u64),
+    Time(Timestamp),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PastValue {
+    Missing,
+    Directory,
+    /// `created_index` is 0 if it is unknown.
+    Value {
+        value: String,
+        created_index: u64,
+        modified_index: u64,
+    },
+}
+
+/// Returns what `key` held at `point`.
+///
+/// # Errors
+/// `NoJournal` if the journal cannot tell exactly.
+pub async fn read_past_value(
+    client: &Client,
+    key: &str,
+    point: PointInTime,
+) -> Result<PastValue, JournalError> {
+    // Read first: if the journal then shows no change since `point`, this is also the value at `point`.
+    let present = match client.get(key, &GetOptions::linearizable()).await {
+        Ok(response) if response.node.dir => PastValue::Directory,
+        Ok(response) => PastValue::Value {
+            value: response.node.value.unwrap_or_default(),
+            created_index: response.node.created_index,
+            modified_index: response.node.modified_index,
+        },
+        Err(crate::client::ClientError::Api(_)) => PastValue::Missing,
+        Err(error) => return Err(error.into()),
+    };
+    let mut later = JournalQuery { limit: 1, ..JournalQuery::for_key(key, false) };
+    let mut earlier = JournalQuery { newest_first: true, ..later.clone() };
+    match point {
+        PointInTime::Index(index) => {
+            later.after = Some(JournalPosition::at(index));
+            earlier.before = Some(JournalPosition { index, term: 1 });
+        }
+        PointInTime::Time(time) => {
+            later.since = Some(time.checked_add(SignedDuration::from_nanos(1)).unwrap_or(time));
+            earlier.until = Some(time);
+        }
+    }
+    let (earlier, later) =
+        (client.read_journal_pages(&earlier).await?, client.read_journal_pages(&later).await?);
+    decide(point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
+}
+
+/// Decides from the last entry up to `point`, the page with the first entry after it, and the present value.
+fn decide(
+    point: PointInTime,
+    earlier: Option<&JournalEntry>,
+    later: &JournalPage,
+    present: PastValue,
+) -> Result<PastValue, String> {
+    let JournalPage { head, begins_after, begins_at, .. } = *later;
+    match (point, begins_at) {
+        (PointInTime::Index(index), _) if index > head.index => {
+            return Err(format!("index {index} is in the future: the store is at index {}", head.index));
+        }
+        (PointInTime::Index(index), _) if index < begins_after => {
+            return Err(format!("the journal reaches back only to index {begins_after}"));
+        }
+        (PointInTime::Time(time), Some(begin)) if time < begin && begins_after > 0 => {
+            return Err(format!("the journal reaches back only to {begin:.0}"));
+        }
+        (PointInTime::Time(_), None) if begins_after > 0 => return Err("the journal is still empty".into()),
+        _ => {}
+    }
+    let next = later.entries.first().map(|entry| &entry.change);
+    let gap_error = |reason: &str| Err(format!("the journal has a gap there: {reason}"));
+    if let Some(JournalChange::Gap { after_index, reason }) = next
+        && !matches!(point, PointInTime::Index(index) if index <= *after_index)
+    {
+        return gap_error(reason);
+    }
+    let withheld = || Err("the journal left this value out, because it is secret or too large".into());
+    if let Some(JournalEntry { index, change: JournalChange::Key(change), .. }) = earlier {
+        match &change.value {
+            // Writing a key creates its parent directories without an entry for them.
+            _ if change.is_removal() && present == PastValue::Directory => {}
+            _ if change.is_removal() => return Ok(PastValue::Missing),
+            _ if change.dir => return Ok(PastValue::Directory),
+            Some(value) => {
+                let (value, created_index) = (value.clone(), change.created_index);
+                return Ok(PastValue::Value { value, created_index, modified_index: *index });
+            }
+            None => return withheld(),
+        }
+    }
+    match next {
+        None => Ok(present),
+        Some(JournalChange::Key(change)) if change.removed_more || !change.removed.is_empty() => {
+            Err("the key was written before the journal began, and removed with its directory".into())
+        }
+        Some(JournalChange::Key(change)) => match (change.prev_index, &change.prev_value) {
+            (None, _) => Ok(PastValue::Missing),
+            (Some(modified_index), Some(value)) => {
+                Ok(PastValue::Value { value: value.clone(), created_index: 0, modified_index })
+            }
+            _ if change.withheld => withheld(),
+            _ => Ok(PastValue::Directory),
+        },
+        Some(JournalChange::Gap { reason, .. }) => gap_error(reason),
+        Some(_) => Err("the journal answered with an entry of another kind".into()),
+    }
+}
