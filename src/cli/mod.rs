@@ -23,6 +23,7 @@ mod demo;
 mod dns;
 mod doctor;
 mod etcd;
+mod etcd_snapshot;
 mod etcdctl;
 mod failure;
 mod fleetctl;
@@ -35,6 +36,7 @@ mod instance;
 mod journal;
 mod journal_format;
 mod kv;
+mod kv_v3;
 mod lock;
 mod locksmithctl;
 mod logging;
@@ -147,6 +149,12 @@ pub fn main() -> ExitCode {
         // Ignore write errors: a reader such as `head` may close the pipe early.
         let _ = terminal::say::print_text(format_args!("{help}"));
         return ExitCode::from(EX_USAGE);
+    }
+    if kv_v3::native::is_selected(std::env::args_os()) {
+        return match kv_v3::native::clap_command().try_get_matches() {
+            Ok(matches) => exit_code(kv_v3::native::run(&matches)),
+            Err(error) => report_parse_error(&error),
+        };
     }
     let cli = match parse_arguments() {
         Ok(cli) => cli,

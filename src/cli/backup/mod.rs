@@ -3,7 +3,7 @@
 mod file;
 mod summary;
 
-pub(super) use file::{display_name, open_backup};
+pub(super) use file::{BackupTarget, display_name, open_backup};
 pub(super) use summary::{format_checksum, render_summary};
 
 use std::io::IsTerminal;
@@ -16,7 +16,6 @@ use crate::client::{BackupDownload, BackupTransferError, Client};
 use crate::store::{
     self, BackupError, BackupReader, BackupSummary, KeyCounts, OfflineBackupError, read_backup,
 };
-use file::BackupTarget;
 
 /// Back up all keys of the running cluster to a file, or verify a backup.
 ///

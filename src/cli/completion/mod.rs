@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use clap_complete::env::{CompleteEnv, Elvish, Fish, Powershell, Shells, Zsh};
 
-use super::{Cli, Failure, manual};
+use super::{Cli, Failure, kv_v3, manual};
 use crate::cli::terminal::say;
 
 /// Environment variable that asks `muster` for completions instead of running a command. The completion script sets it
@@ -47,7 +47,12 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
 
 /// Handles a shell's completion request. Returns `None` for a normal invocation.
 pub(super) fn handle_completion_request() -> Option<ExitCode> {
-    let command = || candidates::attach_completers(manual::add_help_topics(Cli::command()));
+    let command = || {
+        if kv_v3::native::is_selected(std::env::args_os().skip_while(|word| word != "--").skip(1)) {
+            return kv_v3::native::clap_command();
+        }
+        candidates::attach_completers(manual::add_help_topics(Cli::command()))
+    };
     let shells = CompleteEnv::with_factory(command).var(COMPLETION_ENV_VAR).shells(SHELLS);
     match shells.try_complete(std::env::args_os(), None) {
         Ok(true) => Some(ExitCode::SUCCESS),

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::client::{Client, GetOptions, KeyNode, PutOptions};
+use super::output::{KvOutput, KvOutputFormat};
+use crate::cli::kv_v3::copy::copy_keys;
+use crate::cli::{Failure, Format};
+use crate::client::{Client, ClientError, GetOptions, KeyNode, PutOptions, V3Client};
 use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
@@ -16,7 +17,8 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 #[command(
     after_help = "Copies directories, values and remaining TTLs without modifying the source store. Existing keys are overwritten \
      and none are removed, so you can repeat the copy before switching clients over. Hidden keys, whose names start \
-     with _, are copied only if you name them, such as /_coreos.com."
+     with _, are copied only if you name them, such as /_coreos.com.\n\n\
+     If the source has no v2 API, or with --api 3, the command copies the v3 keys and their leases instead."
 )]
 pub(super) struct CopyKeys {
     /// Client URLs of the source store
@@ -41,7 +43,12 @@ pub(super) struct CopyKeys {
 }
 
 impl CopyKeys {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub async fn run(
+        self,
+        client: &Client,
+        settings: &ClientSettings,
+        output: &KvOutput,
+    ) -> Result<(), Failure> {
         let tls = ClientTlsFragment {
             trusted_ca_file: self.from_cacert,
             cert_file: self.from_cert,
@@ -54,11 +61,21 @@ impl CopyKeys {
             tls: has_tls.then_some(tls),
             ..ClientFragment::default()
         };
-        let source = Client::new(&ClientSettings::try_from(fragment)?)
-            .map_err(|error| output.report_store_error(error))?;
+        let source_settings = ClientSettings::try_from(fragment)?;
+        let source = Client::new(&source_settings).map_err(|error| output.report_store_error(error))?;
         let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
-        let response =
-            source.get(&self.key, &options).await.map_err(|error| output.report_store_error(error))?;
+        let response = match source.get(&self.key, &options).await {
+            Err(ClientError::Malformed { attempt }) if attempt.message.starts_with("status 404") => {
+                errln!(
+                    "muster: the source store has no v2 API; copying its v3 keys, which `muster kv --api 3` reads"
+                );
+                let prefix = if self.key == "/" { "" } else { &self.key };
+                let (source, destination) = (V3Client::new(&source_settings)?, V3Client::new(settings)?);
+                let prints_json = output.format == KvOutputFormat::Known(Format::Json);
+                return Box::pin(copy_keys(&source, &destination, prefix.as_bytes(), prints_json)).await;
+            }
+            outcome => outcome.map_err(|error| output.report_store_error(error))?,
+        };
         let mut nodes = Vec::new();
         flatten_tree(response.node, &mut nodes);
         let (directories, keys): (Vec<KeyNode>, Vec<KeyNode>) = nodes.into_iter().partition(|node| node.dir);

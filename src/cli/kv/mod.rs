@@ -26,6 +26,7 @@ use clap::Subcommand;
 use super::{Context, Failure, block_on};
 use crate::cli::terminal::say::MessageStyle;
 use crate::client::Client;
+use crate::config::{ClientApi, ClientSettings};
 use output::{KvOutput, KvOutputFormat};
 
 /// Read, write and watch keys
@@ -39,6 +40,12 @@ use output::{KvOutput, KvOutputFormat};
      --recursive --sort /app\n  muster kv watch --recursive --forever /app"
 )]
 pub struct Args {
+    // `cli::kv_v3` takes the command line if the version is 3.
+    /// Version of etcd's API; for the commands of version 3, see `muster kv --api 3 --help` [default: the setting
+    /// client.api, or 2]
+    #[arg(long, global = true, value_name = "VERSION", value_parser = ["2", "3"])]
+    api: Option<String>,
+
     #[command(subcommand)]
     verb: KvSubcommand,
 }
@@ -90,14 +97,14 @@ enum KvSubcommand {
 /// `muster user` is short for `muster kv user`.
 impl From<user::UserCommand> for Args {
     fn from(command: user::UserCommand) -> Self {
-        Self { verb: KvSubcommand::User(command) }
+        Self { api: None, verb: KvSubcommand::User(command) }
     }
 }
 
 /// `muster role` is short for `muster kv role`.
 impl From<role::RoleCommand> for Args {
     fn from(command: role::RoleCommand) -> Self {
-        Self { verb: KvSubcommand::Role(command) }
+        Self { api: None, verb: KvSubcommand::Role(command) }
     }
 }
 
@@ -108,8 +115,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         style: MessageStyle::Muster,
         unreachable_hint,
     };
-    let client =
-        Client::new(&context.client_settings()?).map_err(|error| output.report_store_error(error))?;
+    let settings = ClientSettings { api: ClientApi::V2, ..context.client_settings()? };
+    let client = Client::new(&settings).map_err(|error| output.report_store_error(error))?;
     block_on(async {
         match args.verb {
             KvSubcommand::Ls(command) => command.run(&client, &output).await,
@@ -130,7 +137,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             KvSubcommand::Role(command) => command.run(&client, &output).await,
             KvSubcommand::Auth(command) => command.run(&client, &output).await,
             KvSubcommand::Backup(command) => command.run().await,
-            KvSubcommand::Copy(command) => command.run(&client, &output).await,
+            KvSubcommand::Copy(command) => command.run(&client, &settings, &output).await,
             KvSubcommand::Import(command) => command.run(&client, &output).await,
         }
     })

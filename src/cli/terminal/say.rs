@@ -111,13 +111,22 @@ pub(in crate::cli) fn data(text: &str) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() { verbatim(&strip_controls_per_line(text)) } else { verbatim(text) }
 }
 
+/// Like [`data`], for bytes that need not be UTF-8.
+pub(in crate::cli) fn binary_data(bytes: &[u8]) -> Result<(), Failure> {
+    if std::io::stdout().is_terminal() { data(&String::from_utf8_lossy(bytes)) } else { write_stdout(bytes) }
+}
+
 /// Prints text to standard output without filtering it.
 ///
 /// # Errors
 /// Fails on a write error. A closed pipe fails silently with status 141.
 pub(in crate::cli) fn verbatim(text: &str) -> Result<(), Failure> {
+    write_stdout(text.as_bytes())
+}
+
+fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+    out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
         ErrorKind::BrokenPipe => Failure::with_code(BROKEN_PIPE_STATUS, ""),
         _ => Failure::new(format!("cannot write to standard output: {error}")),
     })

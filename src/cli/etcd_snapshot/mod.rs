@@ -1,0 +1,110 @@
+//! etcd's snapshot file: a bbolt database, followed by its SHA-256 unless it was copied from a data directory.
+//!
+//! The bucket `key` holds every change since the last compaction, by revision. Other buckets hold leases, users and
+//! roles. Members and alarms are not read, because they belong to the old cluster.
+
+mod bolt;
+
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+
+use super::Failure;
+use super::backup::open_backup;
+use bolt::{BoltFile, damaged};
+
+const SHA256_BYTES: u64 = 32;
+/// The size of a database is a multiple of this, so the rest of a file's size shows whether it has a checksum.
+const BLOCK_BYTES: u64 = 512;
+
+/// The figures of `snapshot status`.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotStatus {
+    pub hash: u32,
+    pub revision: i64,
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+pub(super) struct EtcdSnapshot {
+    database: BoltFile,
+    has_checksum: bool,
+}
+
+impl EtcdSnapshot {
+    /// Opens the file and verifies its checksum, if it has one. Returns `None` if it is not a bbolt database.
+    pub fn open(path: &Path) -> Result<Option<Self>, Failure> {
+        let file = open_backup(path)?;
+        if !bolt::has_magic(&file) {
+            return Ok(None);
+        }
+        let open = || {
+            let has_checksum = verify_checksum(&file)?;
+            Ok(Some(Self { database: BoltFile::open(file)?, has_checksum }))
+        };
+        open().map_err(|error| file_failure(path, &error))
+    }
+
+    /// Counts and hashes the entries of all buckets, as etcdctl does.
+    pub fn status(&self) -> io::Result<SnapshotStatus> {
+        let (mut status, mut crc) =
+            (SnapshotStatus { bytes: self.database.size(), ..Default::default() }, !0);
+        self.database.for_each_bucket(&mut |name, header| {
+            crc = update_crc32c(crc, name);
+            self.database.for_each_entry(header, &mut |key, value| {
+                crc = update_crc32c(update_crc32c(crc, key), value);
+                status.keys += 1;
+                if name == b"key" {
+                    status.revision = main_revision(key)?;
+                }
+                Ok(())
+            })
+        })?;
+        Ok(SnapshotStatus { hash: !crc, ..status })
+    }
+}
+
+pub(super) fn file_failure(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(format!("{}: {error}", path.display()))
+}
+
+/// Returns whether the file ends with a SHA-256 of the rest, and fails if that is wrong.
+fn verify_checksum(mut file: &File) -> io::Result<bool> {
+    let length = file.metadata()?.len();
+    if length % BLOCK_BYTES != SHA256_BYTES {
+        return Ok(false);
+    }
+    let (mut content, mut hash, mut buffer) =
+        (file.take(length - SHA256_BYTES), Sha256::new(), vec![0; 1 << 16]);
+    while let count @ 1.. = content.read(&mut buffer)? {
+        hash.update(&buffer[..count]);
+    }
+    let mut expected = [0; SHA256_BYTES as usize];
+    file.read_exact(&mut expected)?;
+    if hash.finalize()[..] == expected { Ok(true) } else { Err(damaged("its SHA-256 does not match")) }
+}
+
+/// Reads the revision that starts a key of the bucket `key`.
+fn main_revision(key: &[u8]) -> io::Result<i64> {
+    key.first_chunk().copied().map(i64::from_be_bytes).ok_or_else(|| damaged("a revision is too short"))
+}
+
+/// Continues a CRC with the Castagnoli polynomial.
+fn update_crc32c(crc: u32, bytes: &[u8]) -> u32 {
+    static TABLE: [u32; 256] = {
+        let (mut table, mut index) = ([0; 256], 0);
+        while index < 256 {
+            let (mut value, mut bit) = (index as u32, 0);
+            while bit < 8 {
+                (value, bit) = (value >> 1 ^ ((value & 1) * 0x82f6_3b78), bit + 1);
+            }
+            table[index] = value;
+            index += 1;
+        }
+        table
+    };
+    bytes.iter().fold(crc, |crc, byte| TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
+}

@@ -1,0 +1,234 @@
+//! The `auth`, `user` and `role` commands.
+
+use std::io::{BufRead, Read};
+
+use super::arguments::{Arguments, lossy};
+use super::context::V3Context;
+use super::go_text::quote;
+use super::keys::{ZERO_BYTE, prefix_range};
+use super::output::{Lines, OutputFormat, bad_arguments};
+use crate::cli::Failure;
+use crate::cli::terminal::password;
+use crate::proto::{self, Bytes, Permission, PermissionType, V3Error, prefix_range_end};
+
+const MAX_PASSWORD_BYTES: u64 = 1 << 16;
+
+/// Sends a request whose response has only a header, and prints the formatted text in the format `simple`.
+macro_rules! confirm {
+    ($context:expr, $request:expr, $($text:tt)+) => {{
+        let response = $context.call($request).await?;
+        let simple = |lines: &mut Lines| lines.line(format!($($text)+));
+        $context.printer.print(&response, simple, |lines| lines.header_fields(&response.header))
+    }};
+}
+
+pub(super) async fn auth(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    args.require(0..=0, &format!("auth {command} command does not accept any arguments"))?;
+    if command == "disable" {
+        return context.print_confirmation(
+            &context.call(proto::AuthDisableRequest {}).await?,
+            "Authentication Disabled",
+        );
+    }
+    let response = match context.client.call(proto::AuthEnableRequest {}).await {
+        Err(error) if error.is(&V3Error::RootRoleMissing) => {
+            match context.client.call(proto::AuthRoleAddRequest { name: "root".into() }).await {
+                Err(error) if !error.is(&V3Error::RoleExists) => return Err(context.failure(&error)),
+                _ => {}
+            }
+            context
+                .call(proto::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
+                .await?;
+            context.call(proto::AuthEnableRequest {}).await?
+        }
+        outcome => outcome.map_err(|error| context.failure(&error))?,
+    };
+    context.print_confirmation(&response, "Authentication Enabled")
+}
+
+pub(super) async fn user(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let (count, message) = match command {
+        "list" => (0, "list command requires no arguments".into()),
+        "grant-role" => (2, "grant command requires user name and role name as its argument".into()),
+        "revoke-role" => (2, "revoke-role requires user name and role name as its argument".into()),
+        _ => (1, format!("{command} command requires user name as its argument")),
+    };
+    args.require(count..=count, &format!("user {message}"))?;
+    let (user, role) = (args.word(0), args.word(1));
+    let name = user.clone();
+    match command {
+        "add" => {
+            let request = new_user(args, context)?;
+            confirm!(context, request.clone(), "User {} created", request.name)
+        }
+        "get" => print_user(name, args.is_on("detail"), context).await,
+        "list" => {
+            let response = context.call(proto::AuthUserListRequest {}).await?;
+            context.printer.print_text(
+                &response,
+                &response.users.iter().map(|name| format!("{name}\n")).collect::<String>(),
+            )
+        }
+        "passwd" => {
+            let password = read_password(&name, args, context)?;
+            let request = proto::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+            confirm!(context, request, "Password updated")
+        }
+        "grant-role" => {
+            let request = proto::AuthUserGrantRoleRequest { user: name, role: role.clone() };
+            confirm!(context, request, "Role {role} is granted to user {user}")
+        }
+        "revoke-role" => {
+            let request = proto::AuthUserRevokeRoleRequest { name, role: role.clone() };
+            confirm!(context, request, "Role {role} is revoked from user {user}")
+        }
+        _ => confirm!(context, proto::AuthUserDeleteRequest { name }, "User {user} deleted"),
+    }
+}
+
+fn new_user(args: &Arguments, context: &V3Context) -> Result<proto::AuthUserAddRequest, Failure> {
+    let (operand, no_password) = (args.word(0), args.is_on("no-password"));
+    let (name, password) = match (args.text("new-user-password"), operand.split_once(':')) {
+        _ if no_password => (&*operand, String::new()),
+        ("", Some(("", _))) => return Err(bad_arguments("empty user name is not allowed")),
+        ("", Some((name, password))) => (name, password.into()),
+        ("", None) => (&*operand, read_password(&operand, args, context)?),
+        (password, _) => (&*operand, password.into()),
+    };
+    let options = Some(proto::UserAddOptions { no_password });
+    Ok(proto::AuthUserAddRequest { name: name.into(), password, options, ..Default::default() })
+}
+
+fn read_password(name: &str, args: &Arguments, context: &V3Context) -> Result<String, Failure> {
+    let password = if args.is_on("interactive") {
+        let first = password::prompt(&format!("Password of {name}: "), context.style)?;
+        let again = format!("Type password of {name} again for confirmation: ");
+        if !first.is_empty() && password::prompt(&again, context.style)? != first {
+            return Err(bad_arguments("given passwords are different"));
+        }
+        first
+    } else {
+        let mut line = String::new();
+        std::io::stdin().lock().take(MAX_PASSWORD_BYTES).read_line(&mut line)?;
+        line.trim_end_matches(['\r', '\n']).into()
+    };
+    if password.is_empty() { Err(bad_arguments("empty password")) } else { Ok(password) }
+}
+
+async fn print_user(name: String, with_permissions: bool, context: &V3Context) -> Result<(), Failure> {
+    let response = context.call(proto::AuthUserGetRequest { name: name.clone() }).await?;
+    if !with_permissions {
+        let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
+        return context.printer.print_text(&response, &format!("User: {name}\nRoles:{roles}\n"));
+    }
+    let has_headings = context.is_link() || context.printer.is(OutputFormat::Simple);
+    if has_headings {
+        outln!("User: {name}");
+    }
+    for role in response.roles {
+        if has_headings {
+            outln!();
+        }
+        print_role(role, context).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn role(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let (count, message) = match command {
+        "list" => (0..=0, "list command requires no arguments".into()),
+        "grant-permission" => (
+            3..=4,
+            "grant command requires role name, permission type, and key [endkey] as its argument".into(),
+        ),
+        "revoke-permission" => {
+            (2..=3, format!("{command} command requires role name and key [endkey] as its argument"))
+        }
+        _ => (1..=1, format!("{command} command requires role name as its argument")),
+    };
+    args.require(count, &format!("role {message}"))?;
+    let name = args.word(0);
+    let role = name.clone();
+    match command {
+        "add" => confirm!(context, proto::AuthRoleAddRequest { name: role }, "Role {name} created"),
+        "get" => print_role(role, context).await,
+        "list" => {
+            let response = context.call(proto::AuthRoleListRequest {}).await?;
+            let simple = |lines: &mut Lines| response.roles.iter().for_each(|role| lines.line(role));
+            context.printer.print(&response, simple, |lines| {
+                lines.header_fields(&response.header);
+                let roles: String = response.roles.iter().map(|role| format!(" {}", quote(role))).collect();
+                lines.line(format!("\"Roles\" :{roles}"));
+            })
+        }
+        "grant-permission" => {
+            let kind =
+                (0..).zip(PermissionType::NAMES).find(|(_, known)| known.eq_ignore_ascii_case(&args.word(1)));
+            let (perm_type, _) =
+                kind.ok_or_else(|| bad_arguments(format!("invalid permission type: {}", args.word(1))))?;
+            let (key, range_end) = permission_range(args, 2)?;
+            let perm = Some(Permission { perm_type, key, range_end });
+            confirm!(
+                context,
+                proto::AuthRoleGrantPermissionRequest { name: role, perm },
+                "Role {name} updated"
+            )
+        }
+        "revoke-permission" => {
+            let (key, range_end) = permission_range(args, 1)?;
+            let range = match &range_end[..] {
+                b"" => format!("key {}", args.word(1)),
+                b"\0" => format!("range [{}, <open ended>", args.word(1)),
+                end => format!("range [{}, {})", args.word(1), lossy(end)),
+            };
+            let request = proto::AuthRoleRevokePermissionRequest { role, key, range_end };
+            confirm!(context, request, "Permission of {range} is revoked from role {name}")
+        }
+        _ => confirm!(context, proto::AuthRoleDeleteRequest { role }, "Role {name} deleted"),
+    }
+}
+
+/// Returns the range that starts with the operand at `position`.
+fn permission_range(args: &Arguments, position: usize) -> Result<(Bytes, Bytes), Failure> {
+    let (key, has_end) = (args.operand(position), args.operands.len() > position + 1);
+    match (args.is_on("prefix"), args.is_on("from-key")) {
+        (true, true) => Err(bad_arguments("--from-key and --prefix flags are mutually exclusive")),
+        (true, _) if has_end => Err(bad_arguments("unexpected endkey argument with --prefix flag")),
+        (_, true) if has_end => Err(bad_arguments("unexpected endkey argument with --from-key flag")),
+        (true, _) => Ok(prefix_range(&key)),
+        (_, true) => Ok((prefix_range(&key).0, ZERO_BYTE)),
+        _ => Ok((key, args.operand(position + 1))),
+    }
+}
+
+async fn print_role(role: String, context: &V3Context) -> Result<(), Failure> {
+    let response = context.call(proto::AuthRoleGetRequest { role: role.clone() }).await?;
+    let simple = |lines: &mut Lines| {
+        lines.line(format!("Role {role}"));
+        for (heading, excluded) in [("KV Read:", PermissionType::Write), ("KV Write:", PermissionType::Read)]
+        {
+            lines.line(heading);
+            for permission in response.perm.iter().filter(|permission| permission.perm_type() != excluded) {
+                lines.line(format!("\t{}", describe_range(permission)));
+            }
+        }
+    };
+    context.printer.print(&response, simple, |lines| {
+        lines.header_fields(&response.header);
+        for permission in &response.perm {
+            lines.field("PermType", format!(" {}", permission.perm_type().name()));
+            lines.field("Key", quote(&permission.key));
+            lines.field("RangeEnd", quote(&permission.range_end));
+        }
+    })
+}
+
+fn describe_range(permission: &Permission) -> String {
+    let key = lossy(&permission.key);
+    match &permission.range_end[..] {
+        b"" => key,
+        b"\0" => format!("[{key}, <open ended>"),
+        end if prefix_range_end(&permission.key) == end => format!("[{key}, {}) (prefix {key})", lossy(end)),
+        end => format!("[{key}, {})", lossy(end)),
+    }
+}

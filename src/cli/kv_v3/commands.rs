@@ -1,0 +1,295 @@
+//! The table of commands and flags, and the help that is built from it.
+
+use clap::{Arg, ArgAction, Command, value_parser};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FlagType {
+    Boolean,
+    Integer,
+    Duration,
+    /// Text, with the name of the value in the help.
+    Text(&'static str),
+}
+
+#[derive(Debug)]
+pub(super) struct Flag {
+    pub name: &'static str,
+    pub short: Option<char>,
+    pub kind: FlagType,
+    pub default: &'static str,
+    help: &'static str,
+}
+
+type Text = &'static str;
+
+const fn switch(name: Text, help: Text) -> Flag {
+    Flag { name, short: None, kind: FlagType::Boolean, default: "", help }
+}
+
+const fn text(name: Text, value_name: Text, help: Text) -> Flag {
+    Flag { kind: FlagType::Text(value_name), ..switch(name, help) }
+}
+
+const fn integer(name: Text, help: Text) -> Flag {
+    Flag { kind: FlagType::Integer, ..switch(name, help) }
+}
+
+const fn duration(name: Text, default: Text, help: Text) -> Flag {
+    Flag { kind: FlagType::Duration, default, ..switch(name, help) }
+}
+
+impl Flag {
+    const fn or(self, default: Text) -> Self {
+        Self { default, ..self }
+    }
+
+    const fn short(self, letter: char) -> Self {
+        Self { short: Some(letter), ..self }
+    }
+
+    pub fn to_clap(&self) -> Arg {
+        let default =
+            if self.default.is_empty() { String::new() } else { format!(" [default: {}]", self.default) };
+        let arg =
+            Arg::new(self.name).long(self.name).short(self.short).help(format!("{}{default}", self.help));
+        match self.kind {
+            FlagType::Boolean if self.default.is_empty() => arg.num_args(0).default_missing_value("true"),
+            FlagType::Boolean => {
+                arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name("BOOL")
+            }
+            FlagType::Integer => arg.value_name("NUMBER").allow_negative_numbers(true),
+            FlagType::Duration => arg.value_name("TIME"),
+            FlagType::Text(value_name) => arg.value_name(value_name),
+        }
+        .action(ArgAction::Set)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct CommandSpec {
+    /// One word, or a group and a word, such as `lease grant`.
+    pub path: Text,
+    operands: Text,
+    about: Text,
+    pub flags: &'static [Flag],
+}
+
+const fn command(path: Text, operands: Text, about: Text, flags: &'static [Flag]) -> CommandSpec {
+    CommandSpec { path, operands, about, flags }
+}
+
+pub(super) const OUTPUT_FLAGS: &[Flag] = &[
+    text("write-out", "FORMAT", "Output format: simple, json, fields, table or protobuf")
+        .short('w')
+        .or("simple"),
+    switch("hex", "Print keys and values in hexadecimal"),
+];
+
+/// Global flags of the link. `muster kv` has Muster's global flags instead.
+pub(super) const CONNECTION_FLAGS: &[Flag] = &[
+    text("endpoints", "URLS", "Client URLs of the members").or("127.0.0.1:2379"),
+    text("cacert", "FILE", "CA certificate for verifying servers"),
+    text("cert", "FILE", "Client certificate"),
+    text("key", "FILE", "Private key of the client certificate"),
+    text("user", "NAME[:PASSWORD]", "User to authenticate as; prompts if there is no password"),
+    text("password", "PASSWORD", "Password of --user"),
+    duration("command-timeout", "5s", "Timeout of one request"),
+    duration("dial-timeout", "2s", "Timeout for connecting"),
+    duration("keepalive-time", "2s", "Interval of pings; at least 10s is used"),
+    duration("keepalive-timeout", "6s", "Time to wait for the reply to a ping"),
+    text("discovery-srv", "DOMAIN", "Find the endpoints in this domain's SRV records").short('d'),
+    text("discovery-srv-name", "NAME", "Suffix of the SRV service name"),
+    switch("insecure-discovery", "Accept SRV records of endpoints without TLS").or("true"),
+    switch("insecure-transport", "Use no TLS unless a certificate or an https URL is given").or("true"),
+    switch("insecure-skip-tls-verify", "Accept any server certificate"),
+    switch("debug", "Print the endpoints in use"),
+];
+
+const PREFIX: Flag = switch("prefix", "Select all keys that start with the key");
+const FROM_KEY: Flag = switch("from-key", "Select the key and all keys that sort after it");
+const PREV_KV: Flag = switch("prev-kv", "Also print the previous keys and values");
+const CLUSTER: Flag = switch("cluster", "Use the endpoints of all members");
+const PEER_URLS: Flag = text("peer-urls", "URLS", "Peer URLs of the member");
+const PROMPT: Flag =
+    switch("interactive", "Prompt twice; false reads one line from standard input").or("true");
+const LOAD: Flag = text("load", "SIZE", "Size of the load: s, m, l or xl").or("s");
+const AUTO_COMPACT: Flag = switch("auto-compact", "Compact the whole history afterwards");
+const AUTO_DEFRAG: Flag = switch("auto-defrag", "Defragment the endpoints afterwards");
+const CHECK_PREFIX: Flag = text("prefix", "PREFIX", "Prefix of the keys to write and delete");
+
+const PUT_FLAGS: &[Flag] = &[
+    text("lease", "ID", "Lease to attach the key to, in hexadecimal"),
+    PREV_KV,
+    switch("ignore-value", "Keep the key's value"),
+    switch("ignore-lease", "Keep the key's lease"),
+];
+const GET_FLAGS: &[Flag] = &[
+    PREFIX,
+    FROM_KEY,
+    integer("rev", "Read the keys as they were at this revision"),
+    integer("limit", "Maximum number of keys"),
+    text("sort-by", "FIELD", "Sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
+    text("order", "ORDER", "ASCEND or DESCEND"),
+    text("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)").or("l"),
+    switch("keys-only", "Read no values"),
+    switch("count-only", "Read only the number of keys"),
+    switch("print-value-only", "Print no keys"),
+];
+const WATCH_FLAGS: &[Flag] = &[
+    PREFIX,
+    PREV_KV,
+    integer("rev", "Start at this revision"),
+    switch("progress-notify", "Print the revision from time to time while nothing changes"),
+    switch("interactive", "Read `watch …` and `progress` lines from standard input").short('i'),
+];
+const RESTORE_FLAGS: &[Flag] = &[
+    text("data-dir", "DIR", "Data directory to create [default: NAME.etcd]"),
+    text("name", "NAME", "Name of the member").or("default"),
+    text("initial-cluster", "NAME=URL,...", "Members of the new cluster [default: this member]"),
+    text("initial-advertise-peer-urls", "URLS", "Peer URLs of the member").or("http://localhost:2380"),
+    text("initial-cluster-token", "TOKEN", "Token that distinguishes clusters").or("etcd-cluster"),
+    switch("skip-hash-check", "Accept a database that was copied from etcd's data directory"),
+    text("wal-dir", "DIR", "Not supported: the log is in the data directory"),
+];
+const USER_ADD_FLAGS: &[Flag] = &[
+    PROMPT,
+    text("new-user-password", "PASSWORD", "Password of the user; visible in the process list"),
+    switch("no-password", "Let the user authenticate only with a certificate"),
+];
+const MIRROR_FLAGS: &[Flag] = &[
+    text("prefix", "PREFIX", "Mirror only the keys with this prefix"),
+    text("dest-prefix", "PREFIX", "Replace --prefix with this prefix at the destination"),
+    switch("no-dest-prefix", "Remove --prefix at the destination"),
+    text("dest-cacert", "FILE", "CA certificate for verifying the destination"),
+    text("dest-cert", "FILE", "Client certificate for the destination"),
+    text("dest-key", "FILE", "Private key of --dest-cert"),
+    text("dest-user", "NAME[:PASSWORD]", "User at the destination; prompts if there is no password"),
+    switch("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given").or("true"),
+];
+const COPY_FLAGS: &[Flag] = &[
+    text("from", "URLS", "Client URLs of the source store"),
+    text("from-cacert", "FILE", "CA certificate for verifying the source store"),
+    text("from-cert", "FILE", "Client certificate for the source store"),
+    text("from-key", "FILE", "Private key of --from-cert"),
+    text("from-user", "NAME[:PASSWORD]", "User at the source store; prompts if there is no password"),
+];
+const MIGRATE_FLAGS: &[Flag] = &[
+    text("data-dir", "DIR", "Not supported"),
+    text("wal-dir", "DIR", "Not supported"),
+    text("transformer", "FILE", "Not supported"),
+    switch("no-ttl", "Not supported"),
+];
+
+#[rustfmt::skip]
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    command("put", "KEY [VALUE]", "Write a key; without VALUE, read the value from standard input", PUT_FLAGS),
+    command("get", "KEY [RANGE_END]", "Print a key or a range of keys", GET_FLAGS),
+    command("del", "KEY [RANGE_END]", "Delete a key or a range of keys", &[PREFIX, FROM_KEY, PREV_KV]),
+    command("txn", "", "Run a transaction that is read from standard input",
+        &[switch("interactive", "Prompt for each part").short('i')]),
+    command("watch", "KEY [RANGE_END] [-- COMMAND...]", "Print changes, and run COMMAND for each", WATCH_FLAGS),
+    command("compaction", "REVISION", "Discard the history before a revision",
+        &[switch("physical", "Wait until the space is free")]),
+    command("lease grant", "SECONDS", "Create a lease", &[]),
+    command("lease revoke", "ID", "End a lease and delete its keys", &[]),
+    command("lease timetolive", "ID", "Print the time that a lease has left", &[switch("keys", "Also print its keys")]),
+    command("lease keep-alive", "ID", "Renew a lease until interrupted", &[switch("once", "Renew it once and exit")]),
+    command("lease list", "", "List the leases", &[]),
+    command("lock", "NAME [COMMAND...]", "Hold a lock while COMMAND runs, or until interrupted",
+        &[integer("ttl", "Seconds after which the lock of a dead client is released").or("10")]),
+    command("elect", "NAME [PROPOSAL]", "Campaign in an election, or observe it",
+        &[switch("listen", "Print each leader").short('l')]),
+    command("member list", "", "List the members", &[]),
+    command("member add", "NAME", "Add a member", &[PEER_URLS, switch("learner", "Add it without a vote")]),
+    command("member update", "ID", "Change a member's peer URLs", &[PEER_URLS]),
+    command("member promote", "ID", "Make a learner a voter", &[]),
+    command("member remove", "ID", "Remove a member", &[]),
+    command("endpoint health", "", "Check that each endpoint serves a linearizable read", &[CLUSTER]),
+    command("endpoint status", "", "Print the version, size and Raft state of each endpoint", &[CLUSTER]),
+    command("endpoint hashkv", "", "Print a hash of each endpoint's keys",
+        &[CLUSTER, integer("rev", "Hash up to this revision")]),
+    command("alarm list", "", "List the alarms", &[]),
+    command("alarm disarm", "", "Clear all alarms", &[]),
+    command("defrag", "", "Defragment each endpoint", &[CLUSTER, text("data-dir", "DIR", "Not supported")]),
+    command("move-leader", "ID", "Transfer leadership to a member", &[]),
+    command("snapshot save", "FILE", "Save a snapshot of one endpoint", &[]),
+    command("snapshot status", "FILE", "Verify a snapshot of Muster or etcd, and print its summary", &[]),
+    command("snapshot restore", "FILE", "Create a data directory from a snapshot of Muster or etcd", RESTORE_FLAGS),
+    command("auth enable", "", "Turn authentication on", &[]),
+    command("auth disable", "", "Turn authentication off", &[]),
+    command("user add", "NAME[:PASSWORD]", "Create a user", USER_ADD_FLAGS),
+    command("user get", "NAME", "Print a user's roles", &[switch("detail", "Also print their permissions")]),
+    command("user list", "", "List the users", &[]),
+    command("user passwd", "NAME", "Change a user's password", &[PROMPT]),
+    command("user grant-role", "NAME ROLE", "Give a role to a user", &[]),
+    command("user revoke-role", "NAME ROLE", "Take a role from a user", &[]),
+    command("user delete", "NAME", "Delete a user", &[]),
+    command("role add", "NAME", "Create a role", &[]),
+    command("role get", "NAME", "Print a role's permissions", &[]),
+    command("role list", "", "List the roles", &[]),
+    command("role grant-permission", "NAME read|write|readwrite KEY [RANGE_END]", "Give a role access to keys",
+        &[PREFIX, FROM_KEY]),
+    command("role revoke-permission", "NAME KEY [RANGE_END]", "Take a permission from a role", &[PREFIX, FROM_KEY]),
+    command("role delete", "NAME", "Delete a role", &[]),
+    command("copy", "--from URLS [PREFIX]", "Copy keys and their leases from another store, once", COPY_FLAGS),
+    command("make-mirror", "DESTINATION", "Copy keys to another store, and keep copying changes", MIRROR_FLAGS),
+    command("check perf", "", "Write for a minute and judge throughput and latency",
+        &[LOAD, CHECK_PREFIX.or("/etcdctl-check-perf/"), AUTO_COMPACT, AUTO_DEFRAG]),
+    command("check datascale", "", "Measure the memory that a number of keys takes",
+        &[LOAD, CHECK_PREFIX.or("/etcdctl-check-datascale/"), AUTO_COMPACT, AUTO_DEFRAG]),
+    command("migrate", "", "Not supported: Muster serves v2 keys as they are", MIGRATE_FLAGS),
+    command("version", "", "Print the version of etcdctl that these commands follow", &[]),
+];
+
+const GROUPS: [(Text, Text); 9] = [
+    ("lease", "Manage leases, which delete their keys when they expire"),
+    ("member", "List and change the members"),
+    ("endpoint", "Check each endpoint"),
+    ("alarm", "List and clear alarms"),
+    ("snapshot", "Save, inspect and restore snapshots"),
+    ("auth", "Turn authentication on or off"),
+    ("user", "Manage users"),
+    ("role", "Manage roles and their permissions"),
+    ("check", "Put a test load on the cluster"),
+];
+
+const TXN_HELP: Text = "The input has three parts, each ended by an empty line: comparisons, the requests to run if all \
+    hold, and the requests to run otherwise. Compare value, version, create, mod or lease with =, !=, < or >.\n\n\
+    Example:\n  value(\"a\") = \"1\"\n\n  put a 2\n\n  get a\n";
+
+/// Ids of the clap arguments for the operands before and after `--`.
+pub(super) const OPERAND_IDS: [Text; 2] = ["operands", "operands-after-separator"];
+
+pub(super) fn find_command(path: &str) -> Option<&'static CommandSpec> {
+    COMMANDS.iter().find(|command| command.path == path)
+}
+
+pub(super) fn is_group(name: &str) -> bool {
+    GROUPS.iter().any(|(group, _)| *group == name)
+}
+
+/// Adds all commands to `root`. `program` starts their usage lines.
+pub(super) fn add_to_clap(mut root: Command, program: &str) -> Command {
+    for spec in COMMANDS {
+        let (group, name) = spec.path.split_once(' ').unwrap_or(("", spec.path));
+        let [before, after] =
+            OPERAND_IDS.map(|id| Arg::new(id).num_args(1..).action(ArgAction::Append).hide(true));
+        let operands =
+            [before, after.last(true)].map(|arg| arg.value_parser(value_parser!(std::ffi::OsString)));
+        let leaf = Command::new(name)
+            .about(spec.about)
+            .override_usage(format!("{program} {} [OPTIONS] {}", spec.path, spec.operands))
+            .args(spec.flags.iter().map(Flag::to_clap))
+            .args(operands);
+        let leaf = if name == "txn" { leaf.after_help(TXN_HELP) } else { leaf };
+        let Some((group, about)) = GROUPS.into_iter().find(|(known, _)| *known == group) else {
+            root = root.subcommand(leaf);
+            continue;
+        };
+        if root.find_subcommand(group).is_none() {
+            root = root.subcommand(Command::new(group).about(about).subcommand_required(true));
+        }
+        root = root.mut_subcommand(group, |group| group.subcommand(leaf));
+    }
+    root
+}

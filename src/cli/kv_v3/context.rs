@@ -1,0 +1,137 @@
+//! The client and the output settings of one command.
+
+use std::path::PathBuf;
+
+use url::Url;
+
+use super::arguments::Arguments;
+use super::output::{CONNECTION_STATUS, OutputFormat, Printer, bad_arguments, json, json_string, print_json};
+use crate::cli::Failure;
+use crate::cli::terminal::password;
+use crate::cli::terminal::say::MessageStyle;
+use crate::client::{V3Client, V3ClientError};
+use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment, Credentials};
+use crate::proto::{JsonMessage, ResponseHeader, Rpc, V3Error};
+
+pub(super) struct V3Context {
+    pub client: V3Client,
+    pub settings: ClientSettings,
+    /// Each endpoint with the name that the user gave it.
+    pub endpoints: Vec<(String, Url)>,
+    pub printer: Printer,
+    pub style: MessageStyle,
+}
+
+impl V3Context {
+    pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
+        self.client.call(request).await.map_err(|error| self.failure(&error))
+    }
+
+    pub fn is_link(&self) -> bool {
+        self.style == MessageStyle::Etcdctl
+    }
+
+    pub fn failure(&self, error: &V3ClientError) -> Failure {
+        let cannot_log_in = error.is_unavailable() && self.settings.credentials.is_some() && self.is_link();
+        let status = if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_STATUS } else { 1 };
+        Failure::with_code(status, self.describe(error))
+    }
+
+    /// Returns the text of `error`. The link has etcdctl's text for a missing response, and logs the cause as etcdctl does.
+    pub fn describe(&self, error: &V3ClientError) -> String {
+        match error {
+            V3ClientError::Unavailable { .. } | V3ClientError::UnknownOutcome { .. } if self.is_link() => {
+                self.warn(&error.to_string());
+                match error {
+                    V3ClientError::UnknownOutcome { attempt }
+                        if !attempt.message.starts_with("timed out") =>
+                    {
+                        attempt.message.to_string()
+                    }
+                    _ => "context deadline exceeded".into(),
+                }
+            }
+            V3ClientError::Server(V3Error::UserEmpty | V3Error::PermissionDenied) if !self.is_link() => {
+                format!("{error}; pass -u USER or --cert and --key of a user with this permission")
+            }
+            _ => error.to_string(),
+        }
+    }
+
+    /// Returns whether `muster kv` must print JSON. etcdctl prints some results as text in every format.
+    pub fn needs_json(&self) -> bool {
+        !self.is_link() && self.printer.is(OutputFormat::Json)
+    }
+
+    /// Prints a result that etcdctl prints as text in every format.
+    pub fn print_confirmation(&self, response: &impl JsonMessage, text: &str) -> Result<(), Failure> {
+        if self.needs_json() {
+            return print_json(&json(response));
+        }
+        outln!("{text}");
+        Ok(())
+    }
+
+    pub fn warn(&self, text: &str) {
+        match self.style {
+            MessageStyle::Etcdctl => errln!("{{\"level\":\"warn\",\"msg\":{}}}", json_string(text)),
+            MessageStyle::Muster => errln!("muster: {text}"),
+        }
+    }
+}
+
+pub(super) fn revision(header: &Option<ResponseHeader>) -> i64 {
+    header.as_ref().map_or(0, |header| header.revision)
+}
+
+pub(super) fn endpoint_name(url: &Url) -> String {
+    url.origin().ascii_serialization()
+}
+
+/// Builds the settings for `endpoints` from the flags `cacert`, `cert`, `key`, `user`, `password` and
+/// `insecure-transport`, each with `prefix` before its name.
+pub(super) fn settings_from_flags(
+    endpoints: &str,
+    args: &Arguments,
+    prefix: &str,
+    style: MessageStyle,
+) -> Result<ClientSettings, Failure> {
+    let flag = |name: &str| format!("{prefix}{name}");
+    let file = |name: &str| match args.text(&flag(name)) {
+        "" if args.is_given(&flag(name)) => {
+            Err(bad_arguments(format!("empty string is passed to --{prefix}{name} option")))
+        }
+        "" => Ok(None),
+        path => match std::fs::File::open(path) {
+            Ok(_) => Ok(Some(PathBuf::from(path))),
+            Err(error) => Err(bad_arguments(format!("open {path}: {}", os_error_text(&error)))),
+        },
+    };
+    let (cert_file, key_file, trusted_ca_file) = (file("cert")?, file("key")?, file("cacert")?);
+    let skips_verification = args.is_on(&flag("insecure-skip-tls-verify"));
+    let is_tls_requested =
+        args.is_given(&flag("insecure-transport")) && !args.is_on(&flag("insecure-transport"));
+    let has_file = [&cert_file, &key_file, &trusted_ca_file].iter().any(|file| file.is_some());
+    let tls = ClientTlsFragment { trusted_ca_file, cert_file, key_file, ..ClientTlsFragment::default() };
+    let fragment = ClientFragment {
+        endpoints: Some(endpoints.split(',').map(|text| text.trim().into()).collect()),
+        tls: (has_file || is_tls_requested || skips_verification).then_some(tls),
+        ..ClientFragment::default()
+    };
+    let mut settings = ClientSettings::try_from(fragment).map_err(bad_arguments)?;
+    settings.tls.skip_verification = skips_verification;
+    let (user, given) = (args.text(&flag("user")), args.text(&flag("password")));
+    let (username, password) = match user.split_once(':') {
+        _ if user.is_empty() => return Ok(settings),
+        _ if !given.is_empty() => (user, given.into()),
+        Some((name, password)) => (name, password.into()),
+        None => (user, password::prompt("Password: ", style)?),
+    };
+    settings.credentials = Some(Credentials { username: username.into(), password });
+    Ok(settings)
+}
+
+/// Formats an I/O error as Go does: in lower case and without its number.
+pub(super) fn os_error_text(error: &std::io::Error) -> String {
+    error.to_string().split(" (os error").next().unwrap_or_default().to_lowercase()
+}

@@ -1,0 +1,210 @@
+//! `copy` and `make-mirror`: keys from one store to another.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::arguments::{Arguments, lossy};
+use super::context::{V3Context, revision, settings_from_flags};
+use super::keys::prefix_range;
+use super::output::{bad_arguments, print_json};
+use crate::cli::Failure;
+use crate::client::{V3Client, V3ClientError};
+use crate::proto::{
+    Bytes, DeleteRangeRequest, EventType, KeyValue, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
+    RangeRequest, RequestOp, TxnOperation, TxnRequest, V3Error, WatchCreateRequest,
+};
+
+/// Keys in one read. With etcd's largest values, a page stays below 400 MB.
+const KEYS_PER_PAGE: i64 = 256;
+const MAX_CONCURRENT_WRITES: usize = 32;
+/// etcd's default limit for the operations of a transaction.
+const MAX_TXN_OPERATIONS: usize = 128;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Reads the keys with a prefix in pages, all at the revision of the first page.
+struct PagedRead<'a> {
+    client: &'a V3Client,
+    request: RangeRequest,
+    has_more: bool,
+}
+
+impl<'a> PagedRead<'a> {
+    fn new(client: &'a V3Client, prefix: &[u8]) -> Self {
+        let (key, range_end) = prefix_range(prefix);
+        Self {
+            client,
+            request: RangeRequest { key, range_end, limit: KEYS_PER_PAGE, ..Default::default() },
+            has_more: true,
+        }
+    }
+
+    async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Failure> {
+        if !self.has_more {
+            return Ok(None);
+        }
+        let page = self.client.call(self.request.clone()).await.map_err(source_failure)?;
+        if self.request.revision == 0 {
+            self.request.revision = revision(&page.header);
+        }
+        self.has_more = page.more && !page.kvs.is_empty();
+        if let Some(last) = page.kvs.last() {
+            self.request.key = [&last.key[..], b"\0"].concat().into();
+        }
+        Ok(Some(page.kvs))
+    }
+}
+
+fn source_failure(error: V3ClientError) -> Failure {
+    Failure::new(format!("cannot read the source store: {error}"))
+}
+
+async fn put_all(client: &V3Client, requests: Vec<PutRequest>) -> Result<(), Failure> {
+    let put = |request: PutRequest| async move {
+        let (key, has_lease) = (request.key.clone(), request.lease != 0);
+        match client.call(request).await {
+            // The lease has just expired, and the key with it.
+            Err(error) if has_lease && error.is(&V3Error::LeaseNotFound) => Ok(()),
+            outcome => outcome
+                .map(drop)
+                .map_err(|error| Failure::new(format!("cannot write {}: {error}", lossy(&key)))),
+        }
+    };
+    stream::iter(requests).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_WRITES, put).await
+}
+
+pub(super) async fn copy(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    args.require(0..=1, "copy takes at most one prefix")?;
+    if args.text("from").is_empty() {
+        return Err(bad_arguments("copy needs --from URLS"));
+    }
+    let mut source = settings_from_flags(args.text("from"), args, "from-", context.style)?;
+    source.request_timeout = context.settings.request_timeout;
+    copy_keys(&V3Client::new(&source)?, &context.client, &args.operand(0), context.needs_json()).await
+}
+
+/// Copies the keys with `prefix` and their leases, and prints a summary.
+pub(in crate::cli) async fn copy_keys(
+    source: &V3Client,
+    destination: &V3Client,
+    prefix: &[u8],
+    prints_json: bool,
+) -> Result<(), Failure> {
+    let mut pages = PagedRead::new(source, prefix);
+    let (mut is_alive, mut keys) = (BTreeMap::new(), 0);
+    while let Some(page) = pages.next().await? {
+        let mut requests = Vec::new();
+        for KeyValue { key, value, lease, .. } in page {
+            if lease != 0 && !is_alive.contains_key(&lease) {
+                is_alive.insert(lease, copy_lease(source, destination, lease).await?);
+            }
+            if is_alive.get(&lease) != Some(&false) {
+                requests.push(PutRequest { key, value, lease, ..PutRequest::default() });
+            }
+        }
+        keys += requests.len();
+        put_all(destination, requests).await?;
+    }
+    let (leases, revision) =
+        (is_alive.values().filter(|is_alive| **is_alive).count(), pages.request.revision);
+    if prints_json {
+        return print_json(&format!(r#"{{"keys":{keys},"leases":{leases},"revision":{revision}}}"#));
+    }
+    let count = |number: usize, noun: &str| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
+    outln!(
+        "copied {} and {}, as of revision {revision} of the source store",
+        count(keys, "key"),
+        count(leases, "lease")
+    );
+    Ok(())
+}
+
+/// Grants a lease with the same id and its full TTL, so that its holder can go on renewing it. Returns `false` if the
+/// lease has expired at the source.
+async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Result<bool, Failure> {
+    let lease = source.call(LeaseTimeToLiveRequest { id, keys: false }).await.map_err(source_failure)?;
+    if lease.ttl < 0 {
+        return Ok(false);
+    }
+    match destination.call_idempotent(LeaseGrantRequest { id, ttl: lease.granted_ttl }).await {
+        Err(error) if !error.is(&V3Error::LeaseExists) => {
+            Err(Failure::new(format!("cannot grant lease {id:x}: {error}")))
+        }
+        _ => Ok(true),
+    }
+}
+
+pub(super) async fn mirror(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let destination = args.single("make-mirror takes one destination argument")?;
+    let (prefix, new_prefix) = match (args.text("dest-prefix"), args.is_on("no-dest-prefix")) {
+        ("", false) => (args.text("prefix"), args.text("prefix")),
+        (new_prefix @ "", true) | (new_prefix, false) => (args.text("prefix"), new_prefix),
+        _ => {
+            return Err(bad_arguments(
+                "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
+            ));
+        }
+    };
+    let mut settings = settings_from_flags(&destination, args, "dest-", context.style)?;
+    settings.request_timeout = context.settings.request_timeout;
+    let destination = V3Client::new(&settings)?.waiting_for_server();
+    let rename = |key: &[u8]| {
+        Bytes::from([new_prefix.as_bytes(), key.get(prefix.len()..).unwrap_or_default()].concat())
+    };
+    let total = Cell::new(0);
+    let mut mirroring = Box::pin(mirror_keys(context, &destination, prefix.as_bytes(), rename, &total));
+    loop {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut mirroring).await {
+            Ok(outcome) => return outcome,
+            Err(_) => outln!("{}", total.get()),
+        }
+    }
+}
+
+/// Copies the keys, then applies each later revision as one transaction, split only if it is too large. Leases are not
+/// copied: the deletion of an expired key is mirrored like any other.
+async fn mirror_keys(
+    context: &V3Context,
+    destination: &V3Client,
+    prefix: &[u8],
+    rename: impl Fn(&[u8]) -> Bytes,
+    total: &Cell<usize>,
+) -> Result<(), Failure> {
+    let put = |pair: &KeyValue| PutRequest {
+        key: rename(&pair.key),
+        value: pair.value.clone(),
+        ..Default::default()
+    };
+    let mut pages = PagedRead::new(&context.client, prefix);
+    while let Some(page) = pages.next().await? {
+        put_all(destination, page.iter().map(put).collect()).await?;
+        total.set(total.get() + page.len());
+    }
+    let ((key, range_end), start_revision) = (prefix_range(prefix), pages.request.revision + 1);
+    let mut watch =
+        context.client.watch(WatchCreateRequest { key, range_end, start_revision, ..Default::default() });
+    loop {
+        let response = match watch.next().await {
+            Err(error) if error.is_unavailable() => continue,
+            outcome => outcome.map_err(|error| context.failure(&error))?,
+        };
+        let changes: Vec<_> =
+            response.events.iter().filter_map(|event| Some((event.kind(), event.kv.as_ref()?))).collect();
+        let revisions = changes.chunk_by(|(_, one), (_, other)| one.mod_revision == other.mod_revision);
+        for batch in revisions.flat_map(|changes| changes.chunks(MAX_TXN_OPERATIONS)) {
+            let operations = batch.iter().map(|(kind, pair)| match kind {
+                EventType::Put => TxnOperation::Put(put(pair)),
+                EventType::Delete => TxnOperation::DeleteRange(DeleteRangeRequest {
+                    key: rename(&pair.key),
+                    ..Default::default()
+                }),
+            });
+            let success = operations.map(|operation| RequestOp { request: Some(operation) }).collect();
+            let request = TxnRequest { success, ..TxnRequest::default() };
+            destination.call(request).await.map_err(|error| context.failure(&error))?;
+            total.set(total.get() + batch.len());
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Runs a command by its name.
+
+use futures_util::FutureExt;
+
+use super::arguments::Arguments;
+use super::context::V3Context;
+use super::output::{OutputFormat, Printer, print_json, unsupported};
+use super::{access, check, copy, endpoints, keys, leases, locks, members, snapshot, txn, watch};
+use crate::cli::Failure;
+use crate::config::StoreFragment;
+
+/// Commands that need no connection.
+pub(super) const OFFLINE_COMMANDS: [&str; 4] = ["snapshot status", "snapshot restore", "migrate", "version"];
+
+/// Runs one of [`OFFLINE_COMMANDS`]. `store` holds the configured defaults for a restored member.
+pub(super) fn run_offline(
+    path: &str,
+    args: &Arguments,
+    printer: Printer,
+    store: StoreFragment,
+) -> Result<(), Failure> {
+    match path {
+        "snapshot status" => snapshot::status(args, printer),
+        "snapshot restore" => snapshot::restore(args, printer, store),
+        "migrate" => Err(unsupported(
+            "migrate is not supported: Muster serves v2 and v3 keys side by side, so v2 keys need no conversion; \
+             copy them from etcd with `muster kv --api 2 copy`",
+        )),
+        _ if printer.is(OutputFormat::Json) => print_json(r#"{"etcdctl":"3.4.23","api":"3.4"}"#),
+        _ => {
+            outln!("etcdctl version: 3.4.23\nAPI version: 3.4");
+            Ok(())
+        }
+    }
+}
+
+pub(super) async fn run(path: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let (group, name) = path.split_once(' ').unwrap_or((path, ""));
+    let command = match (group, name) {
+        ("put", _) => keys::put(args, context).boxed_local(),
+        ("get", _) => keys::get(args, context).boxed_local(),
+        ("del", _) => keys::delete(args, context).boxed_local(),
+        ("compaction", _) => keys::compact(args, context).boxed_local(),
+        ("txn", _) => txn::run(args, context).boxed_local(),
+        ("watch", _) => watch::run(args, context).boxed_local(),
+        ("lease", "grant") => leases::grant(args, context).boxed_local(),
+        ("lease", "revoke") => leases::revoke(args, context).boxed_local(),
+        ("lease", "timetolive") => leases::time_to_live(args, context).boxed_local(),
+        ("lease", "keep-alive") => leases::keep_alive(args, context).boxed_local(),
+        ("lease", _) => leases::list(context).boxed_local(),
+        ("lock", _) => locks::lock(args, context).boxed_local(),
+        ("elect", _) => locks::elect(args, context).boxed_local(),
+        ("member", "list") => members::list(context).boxed_local(),
+        ("member", "add") => members::add(args, context).boxed_local(),
+        ("member", _) => members::change(name, args, context).boxed_local(),
+        ("move-leader", _) => members::move_leader(args, context).boxed_local(),
+        ("endpoint", "health") => endpoints::health(args, context).boxed_local(),
+        ("endpoint", "status") => endpoints::status(args, context).boxed_local(),
+        ("endpoint", _) => endpoints::hash(args, context).boxed_local(),
+        ("alarm", _) => endpoints::alarms(name, args, context).boxed_local(),
+        ("defrag", _) => endpoints::defragment(args, context).boxed_local(),
+        ("snapshot", _) => snapshot::save(args, context).boxed_local(),
+        ("auth", _) => access::auth(name, args, context).boxed_local(),
+        ("user", _) => access::user(name, args, context).boxed_local(),
+        ("role", _) => access::role(name, args, context).boxed_local(),
+        ("copy", _) => copy::copy(args, context).boxed_local(),
+        ("make-mirror", _) => copy::mirror(args, context).boxed_local(),
+        ("check", "perf") => check::performance(args, context).boxed_local(),
+        ("check", _) => check::data_scale(args, context).boxed_local(),
+        _ => return Err(Failure::new(format!("unknown command {path:?}"))),
+    };
+    command.await
+}

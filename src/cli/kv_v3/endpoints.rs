@@ -1,0 +1,214 @@
+//! The `endpoint` and `alarm` commands, and `defrag`.
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use url::Url;
+
+use super::arguments::Arguments;
+use super::context::V3Context;
+use super::go_text::{self, quote};
+use super::output::{Lines, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported};
+use crate::cli::Failure;
+use crate::proto::{
+    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest,
+    MemberListRequest, RangeRequest, Rpc, StatusRequest, StatusResponse, V3Error,
+};
+
+/// Returns the given endpoints, or all members' endpoints with `--cluster`.
+async fn selected_endpoints(args: &Arguments, context: &V3Context) -> Result<Vec<(String, Url)>, Failure> {
+    if !args.is_on("cluster") {
+        return Ok(context.endpoints.clone());
+    }
+    let members = context.call(MemberListRequest::default()).await.map_err(|failure| {
+        Failure::new(format!("failed to fetch endpoints from etcd cluster member list: {}", failure.message))
+    })?;
+    let names = members.members.into_iter().flat_map(|member| member.client_urls);
+    names.map(|name| Ok((name.clone(), Url::parse(&name)?))).collect()
+}
+
+/// One endpoint's part of the output, in each format.
+struct EndpointReport {
+    row: Vec<String>,
+    json: String,
+    fields: Lines,
+}
+
+fn print_reports(printer: Printer, headings: &[&str], reports: Vec<EndpointReport>) -> Result<(), Failure> {
+    let reports = reports.into_iter();
+    match printer.format {
+        OutputFormat::Simple | OutputFormat::Table => {
+            printer.print_rows(headings, &reports.map(|report| report.row).collect::<Vec<_>>())
+        }
+        OutputFormat::Json => print_json(&json_list(reports.map(|report| report.json))),
+        OutputFormat::Fields => reports.into_iter().try_for_each(|mut report| {
+            report.fields.line("");
+            report.fields.print()
+        }),
+        OutputFormat::Protobuf => Err(printer.format.not_supported()),
+    }
+}
+
+pub(super) async fn health(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let probes = selected_endpoints(args, context).await?.into_iter().map(|(name, url)| async move {
+        let (start, request) =
+            (Instant::now(), RangeRequest { key: "health".into(), ..RangeRequest::default() });
+        let outcome = context.client.with_endpoint(url).call(request).await;
+        // The read passed through Raft before it was denied.
+        let error = outcome.err().filter(|error| !error.is(&V3Error::PermissionDenied));
+        (
+            name,
+            format!("{:?}", start.elapsed()),
+            error.map(|error| context.describe(&error)).unwrap_or_default(),
+        )
+    });
+    let (mut reports, mut is_healthy) = (Vec::new(), true);
+    for (name, took, error) in join_all(probes).await {
+        let is_up = error.is_empty();
+        is_healthy &= is_up;
+        if context.printer.is(OutputFormat::Simple) {
+            let verdict = match is_up {
+                true => format!("healthy: successfully committed proposal: took = {took}"),
+                false => format!("unhealthy: failed to commit proposal: {error}"),
+            };
+            if context.is_link() {
+                errln!("{name} is {verdict}")
+            } else {
+                outln!("{name} is {verdict}")
+            }
+            continue;
+        }
+        let mut fields = context.printer.lines();
+        fields.field("Endpoint", quote(&name));
+        fields.field("Health", is_up);
+        fields.field("Took", &took);
+        fields.field("Error", &error);
+        let reason = if is_up { String::new() } else { format!(r#","error":{}"#, json_string(&error)) };
+        let json =
+            format!(r#"{{"endpoint":{},"health":{is_up},"took":"{took}"{reason}}}"#, json_string(&name));
+        reports.push(EndpointReport { row: vec![name, is_up.to_string(), took, error], json, fields });
+    }
+    print_reports(context.printer, &["ENDPOINT", "HEALTH", "TOOK", "ERROR"], reports)?;
+    if is_healthy { Ok(()) } else { Err(Failure::new("unhealthy cluster")) }
+}
+
+/// Sends `request` to each endpoint and reports those that fail. Returns the responses and the last error.
+async fn ask_each<R: Rpc>(
+    args: &Arguments,
+    context: &V3Context,
+    subject: &str,
+    request: R,
+) -> Result<(Vec<(String, R::Response)>, Option<String>), Failure> {
+    let calls = selected_endpoints(args, context).await?.into_iter().map(|(name, url)| {
+        let request = request.clone();
+        async move { (name, context.client.with_endpoint(url).call(request).await) }
+    });
+    let (mut responses, mut last_error) = (Vec::new(), None);
+    for (name, outcome) in join_all(calls).await {
+        match outcome {
+            Ok(response) => responses.push((name, response)),
+            Err(error) => {
+                let error = last_error.insert(context.describe(&error));
+                errln!("Failed to get the {subject} of endpoint {name} ({error})");
+            }
+        }
+    }
+    Ok((responses, last_error))
+}
+
+pub(super) async fn status(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    const HEADINGS: &str =
+        "ENDPOINT,ID,VERSION,DB SIZE,IS LEADER,IS LEARNER,RAFT TERM,RAFT INDEX,RAFT APPLIED INDEX,ERRORS";
+    let (responses, error) = ask_each(args, context, "status", StatusRequest {}).await?;
+    let reports = responses.into_iter().map(|(name, status)| status_report(context.printer, name, &status));
+    print_reports(context.printer, &HEADINGS.split(',').collect::<Vec<_>>(), reports.collect())?;
+    error.map_or(Ok(()), |_| Err(Failure::new("")))
+}
+
+fn status_report(printer: Printer, name: String, status: &StatusResponse) -> EndpointReport {
+    let mut fields = printer.lines();
+    fields.header_fields(&status.header);
+    fields.field("Version", quote(&status.version));
+    fields.field("DBSize", status.db_size);
+    fields.field("Leader", status.leader);
+    fields.field("IsLearner", status.is_learner);
+    fields.field("RaftIndex", status.raft_index);
+    fields.field("RaftTerm", status.raft_term);
+    fields.field("RaftAppliedIndex", status.raft_applied_index);
+    fields.field("Errors", format!("[{}]", status.errors.join(" ")));
+    fields.field("Endpoint", quote(&name));
+    let json = format!(r#"{{"Endpoint":{},"Status":{}}}"#, json_string(&name), json(status));
+    let id = status.header.as_ref().map_or(0, |header| header.member_id);
+    let mut row =
+        vec![name, format!("{id:x}"), status.version.clone(), go_text::size(status.db_size.unsigned_abs())];
+    row.extend([status.leader == id, status.is_learner].map(|flag| flag.to_string()));
+    row.extend(
+        [status.raft_term, status.raft_index, status.raft_applied_index].map(|number| number.to_string()),
+    );
+    row.push(status.errors.join(", "));
+    EndpointReport { row, json, fields }
+}
+
+pub(super) async fn hash(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let (responses, error) =
+        ask_each(args, context, "hash", HashKvRequest { revision: args.integer("rev") }).await?;
+    let reports = responses.into_iter().map(|(name, response)| {
+        let mut fields = context.printer.lines();
+        fields.header_fields(&response.header);
+        fields.field("Endpoint", quote(&name));
+        fields.field("Hash", response.hash);
+        let json = format!(r#"{{"Endpoint":{},"HashKV":{}}}"#, json_string(&name), json(&response));
+        EndpointReport { row: vec![name, response.hash.to_string()], json, fields }
+    });
+    print_reports(context.printer, &["ENDPOINT", "HASH"], reports.collect())?;
+    error.map_or(Ok(()), |error| Err(Failure::new(error)))
+}
+
+pub(super) async fn defragment(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    if args.is_given("data-dir") {
+        return Err(unsupported(
+            "--data-dir is not supported: Muster's data directory needs no defragmentation",
+        ));
+    }
+    let mut outcome = Ok(());
+    for (name, url) in selected_endpoints(args, context).await? {
+        match context.client.with_endpoint(url).call(DefragmentRequest {}).await {
+            Ok(_) if context.needs_json() => {
+                print_json(&format!(r#"{{"endpoint":{}}}"#, json_string(&name)))?
+            }
+            Ok(_) => outln!("Finished defragmenting etcd member[{name}]"),
+            Err(error) => {
+                errln!("Failed to defragment etcd member[{name}] ({})", context.describe(&error));
+                outcome = Err(Failure::new(""));
+            }
+        }
+    }
+    outcome
+}
+
+/// Runs `alarm list` or `alarm disarm`.
+pub(super) async fn alarms(name: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    args.require(0..=0, &format!("alarm {name} command accepts no arguments"))?;
+    let listed = context.client.call_idempotent(AlarmRequest::default()).await;
+    let mut response = listed.map_err(|error| context.failure(&error))?;
+    if name == "disarm" {
+        let mut cleared = AlarmResponse::default();
+        for AlarmMember { member_id, alarm } in response.alarms {
+            let request = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm };
+            cleared.alarms.extend(context.call(request).await?.alarms);
+        }
+        response = cleared;
+    }
+    let simple = |lines: &mut Lines| {
+        for alarm in &response.alarms {
+            lines.line(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().name()));
+        }
+    };
+    context.printer.print(&response, simple, |lines| {
+        lines.header_fields(&response.header);
+        for alarm in &response.alarms {
+            lines.field("MemberID", alarm.member_id);
+            lines.field("AlarmType", alarm.alarm().name());
+            lines.line("");
+        }
+    })
+}

@@ -1,0 +1,190 @@
+//! `put`, `get`, `del` and `compaction`.
+
+use std::io::Read;
+
+use super::arguments::Arguments;
+use super::context::V3Context;
+use super::go_text;
+use super::output::{Lines, OutputFormat, Printer, bad_arguments, unsupported};
+use crate::cli::Failure;
+use crate::proto::{
+    Bytes, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, SortOrder, SortTarget, prefix_range_end,
+};
+
+/// Limit of what is read from standard input; far above any server's limit for a request.
+pub(super) const MAX_INPUT_BYTES: u64 = 256 << 20;
+/// As a key it is the smallest one, and as the end of a range it means "no end".
+pub(super) const ZERO_BYTE: Bytes = Bytes::from_static(b"\0");
+
+/// Returns the start and the end of the range of all keys with `prefix`.
+pub(super) fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
+    (if prefix.is_empty() { ZERO_BYTE } else { Bytes::copy_from_slice(prefix) }, prefix_range_end(prefix))
+}
+
+/// Returns the range that the operands, `--prefix` and `--from-key` select.
+fn selected_range(args: &Arguments, command: &str) -> Result<(Bytes, Bytes), Failure> {
+    args.require(
+        1..,
+        &format!("{command} command needs one argument as key and an optional argument as range_end"),
+    )?;
+    let key = args.operand(0);
+    match (args.is_on("prefix"), args.is_on("from-key")) {
+        (false, false) => Ok((key, args.operand(1))),
+        (true, true) => {
+            Err(bad_arguments("`--prefix` and `--from-key` cannot be set at the same time, choose one"))
+        }
+        _ if args.operands.len() > 1 => Err(bad_arguments(
+            "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
+        )),
+        (true, false) => Ok(prefix_range(&key)),
+        (false, true) => Ok((prefix_range(&key).0, ZERO_BYTE)),
+    }
+}
+
+pub(super) fn put_request(args: &Arguments, input: impl Read) -> Result<PutRequest, Failure> {
+    const MISSING_VALUE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
+    args.require(1.., MISSING_VALUE)?;
+    let (ignore_value, mut value) = (args.is_on("ignore-value"), args.operand(1));
+    if ignore_value {
+        args.require(1..=1, "put command needs only 1 argument when 'ignore-value' is set")?;
+    } else if args.operands.len() == 1 {
+        let mut bytes = Vec::new();
+        match input.take(MAX_INPUT_BYTES).read_to_end(&mut bytes)? as u64 {
+            0 => return Err(bad_arguments(MISSING_VALUE)),
+            MAX_INPUT_BYTES => return Err(bad_arguments("the value is too large")),
+            _ => value = bytes.into(),
+        }
+    }
+    let lease = go_text::parse_int(if args.is_given("lease") { args.text("lease") } else { "0" }, 16)
+        .map_err(|error| bad_arguments(format!("bad lease ID ({error}), expecting ID in Hex")))?;
+    let (prev_kv, ignore_lease) = (args.is_on("prev-kv"), args.is_on("ignore-lease"));
+    Ok(PutRequest { key: args.operand(0), value, lease, prev_kv, ignore_value, ignore_lease })
+}
+
+pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
+    let (key, range_end) = selected_range(args, "get")?;
+    let serializable = match args.text("consistency") {
+        "l" => false,
+        "s" => true,
+        other => return Err(unsupported(format!("unknown consistency flag {other:?}"))),
+    };
+    let order = match &*args.text("order").to_uppercase() {
+        "" => SortOrder::None,
+        "ASCEND" => SortOrder::Ascend,
+        "DESCEND" => SortOrder::Descend,
+        _ => return Err(unsupported(format!("bad sort order {}", args.text("order")))),
+    };
+    let target = match &*args.text("sort-by").to_uppercase() {
+        "" | "KEY" => SortTarget::Key,
+        "CREATE" => SortTarget::Create,
+        "MODIFY" => SortTarget::Mod,
+        "VALUE" => SortTarget::Value,
+        "VERSION" => SortTarget::Version,
+        _ => return Err(unsupported(format!("bad sort target {}", args.text("sort-by")))),
+    };
+    // Keys are stored in this order, and a server that need not sort can stop at the limit.
+    let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
+    Ok(RangeRequest {
+        key,
+        range_end,
+        limit: args.integer("limit"),
+        revision: args.integer("rev").max(0),
+        sort_order: order.into(),
+        sort_target: target.into(),
+        serializable,
+        keys_only: args.is_on("keys-only"),
+        count_only: args.is_on("count-only"),
+        ..RangeRequest::default()
+    })
+}
+
+pub(super) fn delete_request(args: &Arguments) -> Result<DeleteRangeRequest, Failure> {
+    let (key, range_end) = selected_range(args, "del")?;
+    Ok(DeleteRangeRequest { key, range_end, prev_kv: args.is_on("prev-kv") })
+}
+
+/// etcdctl ignores surplus operands, which usually come from missing quotes. `muster kv` rejects them.
+fn reject_surplus_operands(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    if context.is_link() {
+        Ok(())
+    } else {
+        args.require(..=2, "too many arguments; quote a key or value with spaces")
+    }
+}
+
+pub(super) async fn put(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    reject_surplus_operands(args, context)?;
+    let response = context.call(put_request(args, std::io::stdin())?).await?;
+    context.printer.print(
+        &response,
+        |lines| simple_put(lines, &response),
+        |lines| put_fields(lines, &response),
+    )
+}
+
+pub(super) async fn get(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    reject_surplus_operands(args, context)?;
+    let (request, is_simple) = (range_request(args)?, context.printer.is(OutputFormat::Simple));
+    if args.is_on("print-value-only") && !is_simple {
+        return Err(bad_arguments("print-value-only is only for `--write-out=simple`"));
+    }
+    let response = context.call(request).await?;
+    let mut lines = context.printer.lines();
+    if args.is_on("count-only") && is_simple {
+        lines.line(response.count);
+    } else if args.is_on("print-value-only") {
+        response.kvs.iter().for_each(|pair| lines.data(&pair.value));
+    } else {
+        return print_range(context.printer, &response);
+    }
+    lines.print()
+}
+
+pub(super) async fn delete(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    reject_surplus_operands(args, context)?;
+    let response = context.call(delete_request(args)?).await?;
+    context.printer.print(
+        &response,
+        |lines| simple_delete(lines, &response),
+        |lines| delete_fields(lines, &response),
+    )
+}
+
+pub(super) async fn compact(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let revision = go_text::parse_int(&args.single("compaction command needs 1 argument")?, 10)?;
+    let response = context.call(CompactionRequest { revision, physical: args.is_on("physical") }).await?;
+    context.print_confirmation(&response, &format!("compacted revision {revision}"))
+}
+
+pub(super) fn print_range(printer: Printer, response: &RangeResponse) -> Result<(), Failure> {
+    printer.print(response, |lines| lines.pairs(&response.kvs), |lines| range_fields(lines, response))
+}
+
+pub(super) fn simple_put(lines: &mut Lines, response: &PutResponse) {
+    lines.line("OK");
+    lines.pairs(&response.prev_kv);
+}
+
+pub(super) fn simple_delete(lines: &mut Lines, response: &DeleteRangeResponse) {
+    lines.line(response.deleted);
+    lines.pairs(&response.prev_kvs);
+}
+
+pub(super) fn put_fields(lines: &mut Lines, response: &PutResponse) {
+    lines.header_fields(&response.header);
+    lines.pair_fields("Prev", &response.prev_kv);
+}
+
+pub(super) fn range_fields(lines: &mut Lines, response: &RangeResponse) {
+    lines.header_fields(&response.header);
+    lines.pair_fields("", &response.kvs);
+    lines.field("More", response.more);
+    lines.field("Count", response.count);
+}
+
+pub(super) fn delete_fields(lines: &mut Lines, response: &DeleteRangeResponse) {
+    lines.header_fields(&response.header);
+    lines.field("Deleted", response.deleted);
+    lines.pair_fields("Prev", &response.prev_kvs);
+}

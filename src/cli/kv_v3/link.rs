@@ -1,0 +1,185 @@
+//! Entry point of the link `etcdctl` with `ETCDCTL_API=3`: etcdctl's global flags, variables and form of errors.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Command;
+
+use super::arguments::{Arguments, from_os, lossy};
+use super::commands::{self, CONNECTION_FLAGS, FlagType, OUTPUT_FLAGS};
+use super::context::{V3Context, endpoint_name, settings_from_flags};
+use super::dispatch;
+use super::output::{CONNECTION_STATUS, OutputFormat, Printer, bad_arguments};
+use crate::cli::terminal::say::MessageStyle;
+use crate::cli::{Failure, block_on};
+use crate::client::v3::ConnectionOptions;
+use crate::client::{V3Client, srv};
+use crate::config::StoreFragment;
+use crate::proto::Bytes;
+
+/// Go's gRPC library never pings more often, and servers rely on that.
+const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(in crate::cli) fn is_selected() -> bool {
+    std::env::var_os("ETCDCTL_API").is_some_and(|version| version == "3")
+}
+
+pub(in crate::cli) fn main() -> ExitCode {
+    let Err(failure) = run(std::env::args_os().skip(1).map(from_os).collect()) else {
+        return ExitCode::SUCCESS;
+    };
+    if !failure.message.is_empty() {
+        errln!("Error: {}", failure.message);
+    }
+    ExitCode::from(failure.code)
+}
+
+fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
+    let mut path = take_command_word(&mut words).unwrap_or_default();
+    let is_help = path == "help";
+    if is_help {
+        path = take_command_word(&mut words).unwrap_or_default();
+    }
+    if path == "completion" {
+        return print_completion(&take_command_word(&mut words).unwrap_or_default());
+    }
+    if commands::is_group(&path) {
+        let subcommand = take_command_word(&mut words).map(|name| format!("{path} {name}"));
+        path = subcommand.filter(|path| commands::find_command(path).is_some()).unwrap_or(path);
+    }
+    let command = commands::find_command(&path);
+    if command.is_none() && !path.is_empty() && !commands::is_group(&path) {
+        return Err(Failure::new(format!(
+            "unknown command {path:?} for \"etcdctl\"\nRun 'etcdctl --help' for usage."
+        )));
+    }
+    let flags = command.map_or(&[][..], |command| command.flags);
+    let mut args =
+        Arguments::parse(&[flags, OUTPUT_FLAGS, CONNECTION_FLAGS], &words).map_err(Failure::new)?;
+    if is_help || args.wants_help || command.is_none() {
+        return print_help(&path);
+    }
+    let is_offline = dispatch::OFFLINE_COMMANDS.contains(&path.as_str());
+    if !is_offline {
+        apply_variables(&mut args)?;
+    }
+    let printer = Printer { format: OutputFormat::parse(args.text("write-out"))?, is_hex: args.is_on("hex") };
+    if is_offline {
+        return dispatch::run_offline(&path, &args, printer, StoreFragment::default());
+    }
+    block_on(async { dispatch::run(&path, &args, &connect(&args, printer).await?).await })
+}
+
+/// Removes and returns the first word that is neither a flag nor a flag's value.
+fn take_command_word(words: &mut Vec<Bytes>) -> Option<String> {
+    let cluster_flag = commands::find_command("endpoint health")?.flags;
+    let known = Arguments::new(&[OUTPUT_FLAGS, CONNECTION_FLAGS, cluster_flag]);
+    let mut position = 0;
+    loop {
+        let word = lossy(words.get(position).filter(|word| *word != "--")?);
+        if !word.starts_with('-') {
+            words.remove(position);
+            return Some(word);
+        }
+        let takes_next = matches!(known.find_flag(&word), Ok((flag, None)) if flag.kind != FlagType::Boolean);
+        position += 1 + usize::from(takes_next);
+    }
+}
+
+/// Sets global flags from their `ETCDCTL_*` variables. As in etcdctl, a flag must not be given in both ways.
+fn apply_variables(args: &mut Arguments) -> Result<(), Failure> {
+    for flag in OUTPUT_FLAGS.iter().chain(CONNECTION_FLAGS) {
+        let name = format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
+        let Some(value) = std::env::var(&name).ok().filter(|value| !value.is_empty()) else { continue };
+        if args.is_given(flag.name) {
+            return Err(Failure::new(format!(
+                "conflicting environment variable {name:?} is shadowed by corresponding command-line flag (either \
+                 unset environment variable or disable flag)"
+            )));
+        }
+        args.set(flag, &value).map_err(|error| Failure::new(format!("{name}: {error}")))?;
+    }
+    Ok(())
+}
+
+async fn connect(args: &Arguments, printer: Printer) -> Result<V3Context, Failure> {
+    let (domain, style) = (args.text("discovery-srv"), MessageStyle::Etcdctl);
+    let mut names = if domain.is_empty() { Vec::new() } else { discover_endpoints(domain, args).await? };
+    if names.is_empty() {
+        names = args.text("endpoints").split(',').map(|name| name.trim().into()).collect();
+    }
+    if args.is_on("debug") {
+        errln!("ETCDCTL_ENDPOINTS=[{}]", names.join(","));
+    }
+    let mut settings = settings_from_flags(&names.join(","), args, "", style)?;
+    settings.request_timeout = args.duration("command-timeout");
+    if !domain.is_empty() && !args.is_on("insecure-discovery") {
+        // Forged SRV records must not choose the name that the certificate is checked against.
+        settings.tls.server_name = Some(domain.into());
+    }
+    let options = ConnectionOptions {
+        connect_timeout: Some(args.duration("dial-timeout")).filter(|timeout| !timeout.is_zero()),
+        ping_interval: args.duration("keepalive-time").max(MIN_PING_INTERVAL),
+        ping_timeout: args.duration("keepalive-timeout").max(Duration::from_secs(1)),
+    };
+    let client = V3Client::with_options(&settings, options)
+        .map_err(|error| Failure::with_code(CONNECTION_STATUS, error))?
+        .waiting_for_server();
+    let endpoints = names.into_iter().zip(settings.endpoints.clone()).collect();
+    Ok(V3Context { client, settings, endpoints, printer, style })
+}
+
+async fn discover_endpoints(domain: &str, args: &Arguments) -> Result<Vec<String>, Failure> {
+    let suffix = Some(args.text("discovery-srv-name")).filter(|name| !name.is_empty());
+    let mut names = Vec::new();
+    for url in srv::client_urls(domain, suffix, None).await? {
+        if url.scheme() == "https" || args.is_on("insecure-discovery") {
+            names.push(endpoint_name(&url));
+        } else {
+            errln!("ignoring discovered insecure endpoint {:?}", endpoint_name(&url));
+        }
+    }
+    Ok(names)
+}
+
+fn clap_command() -> Command {
+    let global = OUTPUT_FLAGS.iter().chain(CONNECTION_FLAGS);
+    let root = Command::new("etcdctl")
+        .about("Muster's etcdctl for the v3 API. Each global option can also be set as ETCDCTL_NAME.")
+        .max_term_width(100)
+        .args(global.map(|flag| flag.to_clap().global(true).help_heading("Global options")));
+    commands::add_to_clap(root, "etcdctl")
+        .subcommand(Command::new("completion").about("Print a script for bash, fish, powershell or zsh"))
+}
+
+fn print_help(path: &str) -> Result<(), Failure> {
+    let mut command = clap_command();
+    command.build();
+    for name in path.split_whitespace() {
+        command = command.find_subcommand(name).cloned().unwrap_or(command);
+    }
+    out!("{}", command.render_help());
+    Ok(())
+}
+
+fn print_completion(shell: &str) -> Result<(), Failure> {
+    let shell: clap_complete::Shell =
+        shell.parse().map_err(|_| bad_arguments("completion needs bash, fish, powershell or zsh"))?;
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut clap_command(), "etcdctl", &mut script);
+    out!("{}", lossy(&script));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_may_follow_global_flags() {
+        let mut words = ["--endpoints", "get", "--hex", "-w", "json", "put", "a"].map(Bytes::from).to_vec();
+        assert_eq!(take_command_word(&mut words).unwrap(), "put");
+        assert_eq!(words.len(), 6);
+        clap_command().debug_assert();
+    }
+}

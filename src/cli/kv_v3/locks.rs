@@ -1,0 +1,204 @@
+//! `lock` and `elect`, with the keys of etcd's client library, so that both kinds of client exclude each other.
+//!
+//! Each contender creates the key `NAME/LEASE`, attached to its lease. The key with the lowest create revision wins.
+
+use std::pin::pin;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::time::Instant;
+
+use super::arguments::{Arguments, lossy, to_os};
+use super::context::{V3Context, revision};
+use super::keys::{prefix_range, print_range};
+use super::leases::renew_until_lost;
+use super::output::bad_arguments;
+use super::watch::describe_exit;
+use crate::cli::Failure;
+use crate::cli::failure::propagate_exit_status;
+use crate::cli::terminal::signals::ShutdownSignals;
+use crate::client::{V3ClientError, V3Watch};
+use crate::proto::{
+    Bytes, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, SortOrder,
+    SortTarget, V3Error, WatchCreateRequest, WatchFilter, WatchResponse,
+};
+
+const DEFAULT_TTL_SECONDS: i64 = 60;
+const SESSION_EXPIRED: &str = "session expired";
+
+pub(super) async fn lock(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    args.require(1.., "lock takes a lock name argument and an optional command to execute")?;
+    let ttl = Some(args.integer("ttl")).filter(|ttl| *ttl > 0).unwrap_or(DEFAULT_TTL_SECONDS);
+    contend(context, &args.operand(0), Bytes::new(), ttl, &args.operands[1..]).await
+}
+
+pub(super) async fn elect(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    args.require(1..=2, "elect takes one election name argument and an optional proposal argument")?;
+    let name = args.operand(0);
+    match (args.operands.get(1), args.is_on("listen")) {
+        (None, false) => Err(bad_arguments("no proposal argument but -l not set")),
+        (Some(_), true) => Err(bad_arguments("proposal given but -l is set")),
+        (Some(proposal), false) => contend(context, &name, proposal.clone(), DEFAULT_TTL_SECONDS, &[]).await,
+        (None, true) => {
+            let mut signals = ShutdownSignals::listen()?;
+            tokio::select! {
+                outcome = observe(context, &name) => outcome,
+                _ = signals.recv() => Ok(()),
+            }
+        }
+    }
+}
+
+/// Waits for the lock, holds it while `command` runs or until a signal arrives, and releases it.
+async fn contend(
+    context: &V3Context,
+    name: &[u8],
+    value: Bytes,
+    ttl: i64,
+    command: &[Bytes],
+) -> Result<(), Failure> {
+    let (mut signals, sent_at) = (ShutdownSignals::listen()?, Instant::now());
+    let lease = context.call(LeaseGrantRequest { ttl, id: 0 }).await?;
+    let mut lost = pin!(async {
+        let outcome = renew_until_lost(context, lease.id, sent_at, lease.ttl, |_| Ok(())).await;
+        outcome.err().unwrap_or_else(|| Failure::new(SESSION_EXPIRED))
+    });
+    let key = Bytes::from([name, format!("/{:x}", lease.id).as_bytes()].concat());
+    let put = PutRequest { key, value, lease: lease.id, ..PutRequest::default() };
+    let hold = async {
+        let held = tokio::select! {
+            held = Box::pin(acquire(context, name, put)) => held?,
+            failure = &mut lost => return Err(failure),
+            _ = signals.recv() => return Err(Failure::new("context canceled")),
+        };
+        if !command.is_empty() {
+            return run_command(context, command, &held, &mut signals, &mut lost).await;
+        }
+        print_range(context.printer, &held)?;
+        tokio::select! {
+            failure = &mut lost => Err(failure),
+            _ = signals.recv() => Ok(()),
+        }
+    };
+    let outcome = hold.await;
+    // Revoking the lease deletes the key.
+    match context.client.call_idempotent(LeaseRevokeRequest { id: lease.id }).await {
+        Err(error) if !error.is(&V3Error::LeaseNotFound) => {
+            outcome.and_then(|()| Err(context.failure(&error)))
+        }
+        _ => outcome,
+    }
+}
+
+/// Selects the contender that sorts first by create revision in `order`.
+fn contender(name: &[u8], order: SortOrder) -> RangeRequest {
+    let (key, range_end) = prefix_range(&[name, b"/"].concat());
+    let (sort_order, sort_target) = (order.into(), SortTarget::Create.into());
+    RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
+}
+
+/// Joins the queue and waits until no earlier contender is left. Returns the contender's own key.
+async fn acquire(context: &V3Context, name: &[u8], put: PutRequest) -> Result<RangeResponse, Failure> {
+    let own_key = RangeRequest { key: put.key.clone(), ..RangeRequest::default() };
+    // A repeated put keeps the create revision, and so the place in the queue.
+    context.client.call_idempotent(put).await.map_err(|error| context.failure(&error))?;
+    loop {
+        let own = context.call(own_key.clone()).await?;
+        let created = own.kvs.first().ok_or_else(|| Failure::new(SESSION_EXPIRED))?.create_revision;
+        let at = revision(&own.header);
+        let earlier = RangeRequest {
+            max_create_revision: created - 1,
+            revision: at,
+            ..contender(name, SortOrder::Descend)
+        };
+        let earlier = match context.client.call(earlier).await {
+            Err(error) if error.is(&V3Error::Compacted) => continue,
+            outcome => outcome.map_err(|error| context.failure(&error))?,
+        };
+        let Some(previous) = earlier.kvs.into_iter().next() else { return Ok(own) };
+        let filters = vec![WatchFilter::NoPut.into()];
+        let request =
+            WatchCreateRequest { key: previous.key, start_revision: at, filters, ..Default::default() };
+        next_change(&mut context.client.watch(request), context).await?;
+    }
+}
+
+/// Waits for events through any outage. Returns `None` if events were compacted.
+async fn next_change(watch: &mut V3Watch, context: &V3Context) -> Result<Option<WatchResponse>, Failure> {
+    loop {
+        match watch.next().await {
+            Ok(response) => return Ok(Some(response)),
+            Err(V3ClientError::WatchCompacted { .. }) => return Ok(None),
+            Err(error) if error.is_unavailable() => {}
+            Err(error) => return Err(context.failure(&error)),
+        }
+    }
+}
+
+/// Runs `command` to its end. Sends it SIGTERM if the lock is lost or this process receives SIGTERM.
+async fn run_command(
+    context: &V3Context,
+    command: &[Bytes],
+    held: &RangeResponse,
+    signals: &mut ShutdownSignals,
+    mut lost: impl Future<Output = Failure> + Unpin,
+) -> Result<(), Failure> {
+    let key = held.kvs.first().map(|pair| to_os(&pair.key)).unwrap_or_default();
+    let mut child = tokio::process::Command::new(to_os(&command[0]))
+        .args(command[1..].iter().map(|operand| to_os(operand)))
+        .env("ETCD_LOCK_KEY", key)
+        .env("ETCD_LOCK_REV", revision(&held.header).to_string())
+        .spawn()
+        .map_err(|error| Failure::new(format!("cannot run {}: {error}", lossy(&command[0]))))?;
+    let mut failure = None;
+    let status = loop {
+        tokio::select! {
+            status = child.wait() => break status?,
+            reason = &mut lost, if failure.is_none() => failure = Some(reason),
+            // The terminal sends SIGINT to the child too.
+            name = signals.recv() => if name == "SIGINT" { continue },
+        }
+        if let Some(id) = child.id().and_then(|id| i32::try_from(id).ok()) {
+            // An error means that the child has just exited.
+            let _ = kill(Pid::from_raw(id), Signal::SIGTERM);
+        }
+    };
+    match failure {
+        Some(failure) => Err(failure),
+        None if context.is_link() && !status.success() => Err(Failure::new(describe_exit(status))),
+        None => propagate_exit_status(status),
+    }
+}
+
+/// Prints the leader's key whenever the leader or its value changes.
+async fn observe(context: &V3Context, name: &[u8]) -> Result<(), Failure> {
+    let leader = contender(name, SortOrder::Ascend);
+    let mut printed = 0;
+    let mut print_if_new = |response: RangeResponse| match response.kvs.first() {
+        Some(pair) if pair.mod_revision != printed => {
+            printed = pair.mod_revision;
+            print_range(context.printer, &RangeResponse { more: false, count: 0, ..response })
+        }
+        _ => Ok(()),
+    };
+    'read: loop {
+        let current = context.call(leader.clone()).await?;
+        let (key, range_end, start_revision) =
+            (leader.key.clone(), leader.range_end.clone(), revision(&current.header) + 1);
+        print_if_new(current)?;
+        let mut watch =
+            context.client.watch(WatchCreateRequest { key, range_end, start_revision, ..Default::default() });
+        while let Some(response) = next_change(&mut watch, context).await? {
+            for pair in response.events.iter().filter_map(|event| event.kv.as_ref()) {
+                match context
+                    .client
+                    .call(RangeRequest { revision: pair.mod_revision, ..leader.clone() })
+                    .await
+                {
+                    Err(error) if error.is(&V3Error::Compacted) => continue 'read,
+                    outcome => print_if_new(outcome.map_err(|error| context.failure(&error))?)?,
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The commands of etcdctl 3.4 for the v3 API, as `muster kv --api 3` and as the link `etcdctl` with `ETCDCTL_API=3`.
+//!
+//! - `commands` is the table of commands and flags; `arguments` parses a command line against it.
+//! - `native` and `link` are the two entry points. They differ in global flags, help and the form of errors.
+//! - `dispatch` runs a command. The other files hold one group of commands each, with its output in every format.
+//!
+//! `contrib/doc/etcdctl.md` lists the intentional differences from etcdctl.
+
+mod access;
+mod arguments;
+mod check;
+mod commands;
+mod context;
+pub(super) mod copy;
+mod dispatch;
+mod endpoints;
+mod go_text;
+mod keys;
+mod leases;
+pub(super) mod link;
+mod locks;
+mod members;
+pub(super) mod native;
+mod output;
+mod snapshot;
+mod txn;
+mod watch;

@@ -1,0 +1,166 @@
+//! Entry point of `muster kv --api 3`: Muster's global flags, configuration and form of errors.
+//!
+//! The two APIs share command names but not flags, so the API is chosen before the command line is parsed.
+
+use std::ffi::OsString;
+
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+
+use super::arguments::{Arguments, from_os};
+use super::commands::{self, OPERAND_IDS, OUTPUT_FLAGS};
+use super::context::{V3Context, endpoint_name};
+use super::dispatch;
+use super::output::{BAD_ARGUMENTS_STATUS, OutputFormat, Printer};
+use crate::cli::terminal::say::MessageStyle;
+use crate::cli::{Context, EX_USAGE, Failure, Format, GlobalArgs, block_on};
+use crate::client::V3Client;
+use crate::config::{ClientApi, ClientFragment};
+
+const AFTER_HELP: &str = "These are the commands of etcdctl 3.4. The v2 keys are separate: use --api 2 for them.\n\n\
+    Exit status: 0 success; 1 the store rejected the request or is unreachable; 2 authentication failed; 3 invalid \
+    input; 4 unsupported option; 5 the store canceled the watch; 64 usage error.\n\n\
+    Examples:\n  muster kv --api 3 put /app/greeting 'hello world'\n  muster kv --api 3 get --prefix /app/\n  \
+    muster kv --api 3 watch --prefix /app/\n  muster kv --api 3 endpoint status --cluster -w table";
+
+/// Returns whether `words`, which start with the program's name, are a `muster kv` command for the v3 API.
+pub(in crate::cli) fn is_selected(words: impl Iterator<Item = OsString>) -> bool {
+    let global = GlobalArgs::augment_args(Command::new("muster"));
+    let takes_value = |word: &str| {
+        let is_named = |arg: &Arg| match word.strip_prefix("--") {
+            Some(long) => arg.get_long() == Some(long),
+            None => arg.get_short().is_some_and(|letter| word == format!("-{letter}")),
+        };
+        word == "--api" || global.get_arguments().any(is_named)
+    };
+    let mut words = words.skip(1).map(|word| word.to_string_lossy().into_owned());
+    let (mut is_kv, mut api, mut config_flags) = (false, None, vec!["muster".to_string()]);
+    while let Some(mut word) = words.next().filter(|word| word != "--") {
+        if takes_value(&word) {
+            word = format!("{word}={}", words.next().unwrap_or_default());
+        }
+        match word.split_once('=') {
+            Some(("--api", version)) => api = Some(version == "3"),
+            Some(("--config", _)) => config_flags.push(word),
+            _ if is_kv || word.starts_with('-') || word == "help" => {}
+            _ if word == "kv" => is_kv = true,
+            _ => return false,
+        }
+    }
+    // The v2 commands report an invalid configuration.
+    let configured_api = || {
+        let matches = global.clone().try_get_matches_from(config_flags).ok()?;
+        Context::load(GlobalArgs::from_arg_matches(&matches).ok()?)
+            .ok()?
+            .section::<ClientFragment>()
+            .ok()?
+            .api
+    };
+    is_kv && api.unwrap_or_else(|| configured_api() == Some(ClientApi::V3))
+}
+
+/// Returns the syntax of `muster` with `kv` for the v3 API as its only command.
+pub(in crate::cli) fn clap_command() -> Command {
+    let api = Arg::new("api").long("api").value_name("VERSION").value_parser(["2", "3"]).global(true);
+    let kv = Command::new("kv")
+        .about("Read, write and watch the keys of the v3 API")
+        .after_help(AFTER_HELP)
+        .subcommand_required(true)
+        .arg(api.help("Version of etcd's API [default: the setting client.api, or 2]"))
+        .args(OUTPUT_FLAGS.iter().map(|flag| flag.to_clap().global(true)));
+    GlobalArgs::augment_args(Command::new("muster"))
+        .mut_arg("username", |arg| arg.alias("user"))
+        .version(env!("CARGO_PKG_VERSION"))
+        .propagate_version(true)
+        .max_term_width(100)
+        .subcommand_required(true)
+        .subcommand(commands::add_to_clap(kv, "muster kv --api 3"))
+}
+
+pub(in crate::cli) fn run(matches: &ArgMatches) -> Result<(), Failure> {
+    let context = Context::load(GlobalArgs::from_arg_matches(matches)?)?;
+    run_in_context(matches, &context).map_err(|failure| match failure.code {
+        BAD_ARGUMENTS_STATUS => Failure::with_code(EX_USAGE, format!("{} (see --help)", failure.message)),
+        _ => context.add_hint_to_failure(failure),
+    })
+}
+
+fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure> {
+    let (path, args) = to_arguments(matches)?;
+    let format = match context.output {
+        _ if context.service_format.is_some() => {
+            return Err(Failure::usage("-o takes simple, extended or json"));
+        }
+        _ if args.is_given("write-out") => OutputFormat::parse(args.text("write-out"))?,
+        Format::Simple => OutputFormat::Simple,
+        Format::Extended if has_table(&path) => OutputFormat::Table,
+        Format::Extended => OutputFormat::Fields,
+        Format::Json => OutputFormat::Json,
+    };
+    // etcdctl finds this out only after it has sent the request.
+    if format == OutputFormat::Table && !has_table(&path) {
+        return Err(format.not_supported());
+    }
+    let lacks_fields =
+        matches!(&*path, "user get" | "user list" | "move-leader") || path.starts_with("member ");
+    let is_replaced = format == OutputFormat::Fields && lacks_fields && path != "member list";
+    let printer = Printer {
+        format: if is_replaced { OutputFormat::Simple } else { format },
+        is_hex: args.is_on("hex"),
+    };
+    if dispatch::OFFLINE_COMMANDS.contains(&path.as_str()) {
+        return dispatch::run_offline(&path, &args, printer, context.section()?);
+    }
+    let settings = context.client_settings()?;
+    let endpoints = settings.endpoints.iter().map(|url| (endpoint_name(url), url.clone())).collect();
+    let client = V3Client::new(&settings)?;
+    let context = V3Context { client, settings, endpoints, printer, style: MessageStyle::Muster };
+    block_on(dispatch::run(&path, &args, &context))
+}
+
+fn has_table(path: &str) -> bool {
+    matches!(path, "member list" | "snapshot status") || path.starts_with("endpoint ")
+}
+
+fn to_arguments(mut matches: &ArgMatches) -> Result<(String, Arguments), Failure> {
+    let mut names = Vec::new();
+    while let Some((name, inner)) = matches.subcommand() {
+        names.push(name);
+        matches = inner;
+    }
+    let path = names.get(1..).unwrap_or_default().join(" ");
+    let command = commands::find_command(&path).ok_or_else(|| Failure::usage("a command is required"))?;
+    let mut args = Arguments::new(&[command.flags, OUTPUT_FLAGS]);
+    for flag in command.flags.iter().chain(OUTPUT_FLAGS) {
+        if let Some(value) = matches.get_one::<String>(flag.name) {
+            args.set(flag, value).map_err(Failure::usage)?;
+        }
+    }
+    let [before, after] = OPERAND_IDS.map(|id| matches.get_many::<OsString>(id).unwrap_or_default());
+    args.separator = (after.len() > 0).then_some(before.len());
+    args.operands = before.chain(after).cloned().map(from_os).collect();
+    Ok((path, args))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_api_flag_may_be_anywhere_before_the_separator() {
+        let selects = |line: &str| is_selected(line.split(' ').map(OsString::from));
+        assert!(selects("muster -o json --endpoints a kv --api 3 get x"));
+        assert!(selects("muster kv get x --api=3"));
+        assert!(!selects("muster kv --api 2 set x -- --api=3"));
+        assert!(!selects("muster -u kv status --api 3"));
+    }
+
+    #[test]
+    fn clap_yields_the_same_arguments_as_the_link() {
+        clap_command().debug_assert();
+        let line = "muster kv -w json --api 3 watch a --prefix --rev 4 -- echo -n";
+        let (path, args) = to_arguments(&clap_command().get_matches_from(line.split(' '))).unwrap();
+        assert_eq!((&*path, args.separator, args.word(2)), ("watch", Some(1), "-n".into()));
+        assert!(args.is_on("prefix") && !args.is_on("prev-kv"));
+        assert_eq!((args.integer("rev"), args.text("write-out")), (4, "json"));
+    }
+}

@@ -1,0 +1,177 @@
+//! etcdctl's output formats and exit statuses.
+
+use std::fmt::Display;
+
+use super::go_text::{self, quote};
+use crate::cli::Failure;
+use crate::cli::terminal::say;
+use crate::proto::{JsonMessage, JsonStyle, KeyValue, Message, ResponseHeader};
+
+pub(super) const CONNECTION_STATUS: u8 = 2;
+pub(super) const INVALID_INPUT_STATUS: u8 = 3;
+pub(super) const UNSUPPORTED_STATUS: u8 = 4;
+pub(super) const INTERRUPTED_STATUS: u8 = 5;
+pub(super) const BAD_ARGUMENTS_STATUS: u8 = 128;
+
+pub(super) fn bad_arguments(message: impl Display) -> Failure {
+    Failure::with_code(BAD_ARGUMENTS_STATUS, message)
+}
+
+pub(super) fn invalid_input(message: impl Display) -> Failure {
+    Failure::with_code(INVALID_INPUT_STATUS, message)
+}
+
+pub(super) fn unsupported(message: impl Display) -> Failure {
+    Failure::with_code(UNSUPPORTED_STATUS, message)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OutputFormat {
+    Simple,
+    Json,
+    Fields,
+    Table,
+    Protobuf,
+}
+
+impl OutputFormat {
+    pub fn parse(name: &str) -> Result<Self, Failure> {
+        let all = [Self::Simple, Self::Json, Self::Fields, Self::Table, Self::Protobuf];
+        all.into_iter()
+            .find(|format| format.name() == name)
+            .ok_or_else(|| unsupported("unsupported output format"))
+    }
+
+    fn name(self) -> &'static str {
+        ["simple", "json", "fields", "table", "protobuf"][self as usize]
+    }
+
+    /// Returns the failure of a command that lacks this format.
+    pub fn not_supported(self) -> Failure {
+        unsupported(format!("{} not supported as output format", self.name()))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Printer {
+    pub format: OutputFormat,
+    pub is_hex: bool,
+}
+
+impl Printer {
+    /// Prints `response` as JSON or protobuf, or prints the lines that `simple` or `fields` writes.
+    pub fn print(
+        self,
+        response: &(impl Message + JsonMessage),
+        simple: impl FnOnce(&mut Lines),
+        fields: impl FnOnce(&mut Lines),
+    ) -> Result<(), Failure> {
+        let mut lines = self.lines();
+        match self.format {
+            OutputFormat::Simple => simple(&mut lines),
+            OutputFormat::Fields => fields(&mut lines),
+            OutputFormat::Json => return print_json(&json(response)),
+            OutputFormat::Protobuf => lines.bytes = response.encode_to_vec(),
+            OutputFormat::Table => return Err(self.format.not_supported()),
+        }
+        lines.print()
+    }
+
+    /// Like `print`, for a response without the format `fields`.
+    pub fn print_text(self, response: &(impl Message + JsonMessage), text: &str) -> Result<(), Failure> {
+        if self.format == OutputFormat::Fields {
+            return Err(self.format.not_supported());
+        }
+        self.print(response, |lines| lines.bytes.extend(text.bytes()), |_| {})
+    }
+
+    /// Prints rows as a table, or with commas in any other format.
+    pub fn print_rows(self, headings: &[&str], rows: &[Vec<String>]) -> Result<(), Failure> {
+        match self.format {
+            OutputFormat::Table => out!("{}", go_text::table(headings, rows)),
+            _ => out!("{}", rows.iter().map(|row| row.join(", ") + "\n").collect::<String>()),
+        }
+        Ok(())
+    }
+
+    pub fn lines(self) -> Lines {
+        Lines { bytes: Vec::new(), is_hex: self.is_hex }
+    }
+
+    pub fn is(self, format: OutputFormat) -> bool {
+        self.format == format
+    }
+}
+
+pub(super) fn json(message: &impl JsonMessage) -> String {
+    message.to_json(JsonStyle::Etcdctl)
+}
+
+pub(super) fn json_list(items: impl IntoIterator<Item = String>) -> String {
+    format!("[{}]", items.into_iter().collect::<Vec<_>>().join(","))
+}
+
+pub(super) fn json_string(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// Prints a document with the escapes that Go adds for HTML.
+pub(super) fn print_json(document: &str) -> Result<(), Failure> {
+    jsonln!(document.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026"));
+    Ok(())
+}
+
+/// Output in the format `simple` or `fields`.
+pub(super) struct Lines {
+    bytes: Vec<u8>,
+    is_hex: bool,
+}
+
+impl Lines {
+    pub fn print(self) -> Result<(), Failure> {
+        say::binary_data(&self.bytes)
+    }
+
+    pub fn line(&mut self, text: impl Display) {
+        self.bytes.extend(format!("{text}\n").bytes());
+    }
+
+    /// Writes a key or a value, in hexadecimal with `--hex`.
+    pub fn data(&mut self, data: &[u8]) {
+        if self.is_hex {
+            return self.line(go_text::hex_escapes(data));
+        }
+        self.bytes.extend_from_slice(data);
+        self.bytes.push(b'\n');
+    }
+
+    pub fn pairs<'a>(&mut self, pairs: impl IntoIterator<Item = &'a KeyValue>) {
+        for pair in pairs {
+            self.data(&pair.key);
+            self.data(&pair.value);
+        }
+    }
+
+    pub fn field(&mut self, name: &str, value: impl Display) {
+        self.line(format_args!("\"{name}\" : {value}"));
+    }
+
+    pub fn header_fields(&mut self, header: &Option<ResponseHeader>) {
+        let header = header.clone().unwrap_or_default();
+        self.field("ClusterID", header.cluster_id);
+        self.field("MemberID", header.member_id);
+        self.field("Revision", header.revision);
+        self.field("RaftTerm", header.raft_term);
+    }
+
+    pub fn pair_fields<'a>(&mut self, prefix: &str, pairs: impl IntoIterator<Item = &'a KeyValue>) {
+        for pair in pairs {
+            self.field(&format!("{prefix}Key"), quote(&pair.key));
+            self.field(&format!("{prefix}CreateRevision"), pair.create_revision);
+            self.field(&format!("{prefix}ModRevision"), pair.mod_revision);
+            self.field(&format!("{prefix}Version"), pair.version);
+            self.field(&format!("{prefix}Value"), quote(&pair.value));
+            self.field(&format!("{prefix}Lease"), pair.lease);
+        }
+    }
+}

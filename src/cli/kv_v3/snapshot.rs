@@ -1,0 +1,147 @@
+//! The `snapshot` commands, for snapshots of Muster and of etcd.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use super::arguments::{Arguments, to_os};
+use super::context::{V3Context, os_error_text};
+use super::go_text;
+use super::output::{
+    INTERRUPTED_STATUS, OutputFormat, Printer, bad_arguments, json_string, print_json, unsupported,
+};
+use crate::cli::Failure;
+use crate::cli::backup::{BackupTarget, open_backup, verify_backup_file};
+use crate::cli::etcd_snapshot::{EtcdSnapshot, SnapshotStatus, file_failure};
+use crate::config::{StoreFragment, StoreSettings};
+use crate::proto::SnapshotRequest;
+use crate::store;
+
+/// Minimum time to wait for each part of a snapshot after the first.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const SHA256_BYTES: usize = 32;
+
+fn file_operand(args: &Arguments, message: &str) -> Result<PathBuf, Failure> {
+    args.require(1..=1, message).map(|()| to_os(&args.operand(0)).into())
+}
+
+pub(super) async fn save(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let path = file_operand(args, "snapshot save expects one argument")?;
+    if context.is_link() && context.endpoints.len() > 1 {
+        let names: Vec<&str> = context.endpoints.iter().map(|(name, _)| name.as_str()).collect();
+        let message =
+            format!("snapshot must be requested to one selected node, not multiple [{}]", names.join(" "));
+        return Err(Failure::with_code(INTERRUPTED_STATUS, message));
+    }
+    let mut target = BackupTarget::open(&path, true)?;
+    if let Err(failure) = download(context, &mut target).await {
+        target.discard();
+        return Err(if context.is_link() {
+            Failure { code: INTERRUPTED_STATUS, ..failure }
+        } else {
+            failure
+        });
+    }
+    let is_stdout = target.is_stdout();
+    target.finish()?;
+    if !is_stdout && context.needs_json() {
+        print_json(&format!(r#"{{"file":{}}}"#, json_string(&args.word(0))))?;
+    } else if !is_stdout {
+        outln!("Snapshot saved at {}", path.display());
+    }
+    Ok(())
+}
+
+/// Writes the snapshot to `target` and checks the SHA-256 at its end.
+async fn download(context: &V3Context, target: &mut BackupTarget) -> Result<(), Failure> {
+    let failure = |error| context.failure(&error);
+    let mut stream = context.client.open_server_stream(SnapshotRequest {}).await.map_err(failure)?;
+    let (mut hash, mut tail) = (Sha256::new(), Vec::new());
+    loop {
+        let next =
+            tokio::time::timeout(STALL_TIMEOUT.max(context.settings.request_timeout), stream.next()).await;
+        let next = next.map_err(|_| Failure::new("the server stopped sending the snapshot"))?;
+        let Some(part) = next.map_err(failure)? else { break };
+        target.write(&part.blob)?;
+        tail.extend_from_slice(&part.blob);
+        let hashed = tail.len().saturating_sub(SHA256_BYTES);
+        hash.update(tail.drain(..hashed).as_slice());
+    }
+    if hash.finalize()[..] == tail {
+        Ok(())
+    } else {
+        Err(Failure::new("the snapshot's SHA-256 does not match"))
+    }
+}
+
+pub(super) fn status(args: &Arguments, printer: Printer) -> Result<(), Failure> {
+    let path = file_operand(args, "snapshot status requires exactly one argument")?;
+    std::fs::metadata(&path)
+        .map_err(|error| format!("stat {}: {}", path.display(), os_error_text(&error)))?;
+    let SnapshotStatus { hash, revision, keys, bytes } = match EtcdSnapshot::open(&path)? {
+        Some(snapshot) => snapshot.status().map_err(|error| file_failure(&path, &error))?,
+        None => backup_status(&path)?,
+    };
+    match printer.format {
+        OutputFormat::Simple | OutputFormat::Table => {
+            let row = vec![format!("{hash:x}"), revision.to_string(), keys.to_string(), go_text::size(bytes)];
+            printer.print_rows(&["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"], &[row])
+        }
+        OutputFormat::Json => print_json(&format!(
+            r#"{{"hash":{hash},"revision":{revision},"totalKey":{keys},"totalSize":{bytes}}}"#
+        )),
+        OutputFormat::Fields => {
+            let mut lines = printer.lines();
+            lines.field("Hash", hash);
+            lines.field("Revision", revision);
+            lines.field("Keys", keys);
+            lines.field("Size", bytes);
+            lines.print()
+        }
+        OutputFormat::Protobuf => Err(printer.format.not_supported()),
+    }
+}
+
+/// Summarizes a Muster backup. The hash is the start of its SHA-256, and the keys are those of both APIs.
+fn backup_status(path: &Path) -> Result<SnapshotStatus, Failure> {
+    let summary = verify_backup_file(path)?;
+    let [a, b, c, d, ..] = summary.sha256;
+    let (revision, keys) = (0, summary.counts.keys);
+    Ok(SnapshotStatus { hash: u32::from_be_bytes([a, b, c, d]), revision, keys, bytes: summary.bytes })
+}
+
+pub(super) fn restore(args: &Arguments, printer: Printer, configured: StoreFragment) -> Result<(), Failure> {
+    let path = file_operand(args, "snapshot restore requires exactly one argument")?;
+    if !args.text("wal-dir").is_empty() {
+        return Err(unsupported("Muster has no separate WAL directory: omit --wal-dir"));
+    }
+    let given = |name: &str| args.is_given(name).then(|| args.text(name).to_string());
+    let name = given("name").or(configured.name).unwrap_or_else(|| args.text("name").into());
+    let peer_urls =
+        given("initial-advertise-peer-urls").map(|urls| urls.split(',').map(Into::into).collect());
+    let settings = StoreSettings::try_from(StoreFragment {
+        data_dir: Some(given("data-dir").unwrap_or_else(|| format!("{name}.etcd")).into()),
+        name: Some(name),
+        initial_advertise_peer_urls: peer_urls.or(configured.initial_advertise_peer_urls),
+        initial_cluster: given("initial-cluster").or(configured.initial_cluster),
+        initial_cluster_token: given("initial-cluster-token").or(configured.initial_cluster_token),
+        ..StoreFragment::default()
+    })
+    .map_err(bad_arguments)?;
+    if std::fs::read_dir(&settings.data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(Failure::new(format!("data-dir {:?} exists", settings.data_dir)));
+    }
+    let summary = verify_backup_file(&path)?;
+    let restored = store::restore_data_dir(&settings, &summary, &mut open_backup(&path)?)?;
+    let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
+    let data_dir = settings.data_dir.display().to_string();
+    let document = serde_json::json!({
+        "data_dir": data_dir, "member": member, "cluster": cluster, 
+    });
+    if printer.is(OutputFormat::Json) {
+        return print_json(&document.to_string());
+    }
+    errln!("Restored into {data_dir} for member {member} of cluster {cluster}");
+    Ok(())
+}

@@ -1,0 +1,234 @@
+//! `watch`, with a command for each event and with the interactive mode.
+
+use std::io::{BufRead, Read};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{Notify, mpsc};
+
+use super::arguments::{Arguments, from_os, lossy, to_os};
+use super::commands::find_command;
+use super::context::{V3Context, revision};
+use super::go_text::{self, quote};
+use super::keys::{MAX_INPUT_BYTES, prefix_range};
+use super::output::{
+    INTERRUPTED_STATUS, Lines, OutputFormat, Printer, bad_arguments, invalid_input, json, json_list,
+    print_json,
+};
+use crate::cli::Failure;
+use crate::client::{V3ClientError, V3Watch};
+use crate::proto::{Bytes, V3Error, WatchCreateRequest, WatchResponse};
+
+/// A watch and the command to run for each of its events.
+struct Subscription {
+    watch: V3Watch,
+    command: Vec<Bytes>,
+}
+
+pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    if let ("", range_end) = (&*lossy(&variable("KEY")), variable("RANGE_END"))
+        && !range_end.is_empty()
+    {
+        let range_end = quote(range_end);
+        return Err(bad_arguments(format!(
+            "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={range_end}"
+        )));
+    }
+    if args.is_on("interactive") {
+        return interact(context).await;
+    }
+    let mut subscription = subscribe(args, context).map_err(bad_arguments)?;
+    if !context.is_link() {
+        // etcdctl waits for a server without a limit.
+        match subscription.watch.connect().await {
+            Err(error) if error.is_unavailable() => return Err(context.failure(&error)),
+            _ => {}
+        }
+    }
+    follow(subscription, &Notify::new(), context).await?;
+    Err(Failure::with_code(INTERRUPTED_STATUS, "watch is canceled by the server"))
+}
+
+fn variable(name: &str) -> Bytes {
+    from_os(std::env::var_os(format!("ETCDCTL_WATCH_{name}")).unwrap_or_default())
+}
+
+fn subscribe(args: &Arguments, context: &V3Context) -> Result<Subscription, &'static str> {
+    let (range, command) = args.operands.split_at(args.separator.unwrap_or(args.operands.len()));
+    if args.separator.is_some() && command.is_empty() {
+        return Err("bad number of arguments (found separator --, but no commands)");
+    }
+    let (key, range_end) = match (range, variable("KEY").is_empty()) {
+        ([], true) => return Err("bad number of arguments"),
+        ([], false) => (variable("KEY"), variable("RANGE_END")),
+        (_, false) => return Err("bad number of arguments (found conflicting environment key)"),
+        ([key, range_end], true) => (key.clone(), range_end.clone()),
+        ([_, _, ..], true) if !context.is_link() => {
+            return Err("too many arguments; put -- before a command");
+        }
+        ([key, ..], true) => (key.clone(), Bytes::new()),
+    };
+    let (key, range_end) = match args.is_on("prefix") {
+        true if !range_end.is_empty() => return Err("`range_end` and `--prefix` are mutually exclusive"),
+        true => prefix_range(&key),
+        false => (key, range_end),
+    };
+    let request = WatchCreateRequest {
+        key,
+        range_end,
+        start_revision: args.integer("rev"),
+        prev_kv: args.is_on("prev-kv"),
+        progress_notify: args.is_on("progress-notify"),
+        ..WatchCreateRequest::default()
+    };
+    Ok(Subscription { watch: context.client.watch(request), command: command.to_vec() })
+}
+
+async fn interact(context: &V3Context) -> Result<(), Failure> {
+    let (sender, mut lines) = mpsc::channel(1);
+    // A read on the runtime's blocking pool would keep the process from exiting.
+    std::thread::spawn(move || {
+        let mut input = std::io::stdin().lock().take(MAX_INPUT_BYTES).split(b'\n');
+        while input.next().and_then(Result::ok).is_some_and(|line| sender.blocking_send(line).is_ok()) {}
+    });
+    let progress = Notify::new();
+    let mut running = FuturesUnordered::new();
+    loop {
+        let line = tokio::select! {
+            biased;
+            Some(outcome) = running.next() => { outcome?; continue }
+            line = lines.recv() => line.ok_or_else(|| invalid_input("Error reading watch request line: EOF"))?,
+        };
+        let words = go_text::split_words(&line).unwrap_or_default();
+        let subscription = match words.split_first() {
+            Some((name, _)) if name == "progress" => {
+                progress.notify_waiters();
+                continue;
+            }
+            Some((name, [])) if name == "watch" && variable("KEY").is_empty() => {
+                Err("command type or key is not provided".into())
+            }
+            Some((name, rest)) if name == "watch" => {
+                Arguments::parse(&[find_command("watch").map_or(&[], |watch| watch.flags)], rest)
+                    .and_then(|args| Ok(subscribe(&args, context)?))
+            }
+            Some(_) => Err("only support watch".into()),
+            None => Err("watch and progress supported".into()),
+        };
+        match subscription {
+            Ok(mut subscription) => {
+                // The next line may ask for progress. `follow` tries again and reports an error.
+                let _ = subscription.watch.connect().await;
+                running.push(follow(subscription, &progress, context));
+            }
+            Err(reason) => errln!("Invalid command {} ({reason})", lossy(&line)),
+        }
+    }
+}
+
+/// Prints events until the server cancels the watch.
+async fn follow(subscription: Subscription, progress: &Notify, context: &V3Context) -> Result<(), Failure> {
+    let Subscription { mut watch, command } = subscription;
+    let mut has_warned = false;
+    loop {
+        let outcome = tokio::select! {
+            outcome = watch.next() => outcome,
+            () = progress.notified() => { watch.request_progress().await; continue }
+        };
+        let response = match outcome {
+            Ok(response) => response,
+            Err(error) if error.is_unavailable() => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    context.warn(&format!("{error}; trying again"));
+                }
+                continue;
+            }
+            Err(error) => return report_cancellation(&watch, &error, context),
+        };
+        has_warned = false;
+        if response.events.is_empty() && !context.needs_json() {
+            outln!("progress notify: {}", revision(&response.header));
+        }
+        print_events(context.printer, &response)?;
+        run_for_each_event(&command, &response).await?;
+    }
+}
+
+fn report_cancellation(watch: &V3Watch, error: &V3ClientError, context: &V3Context) -> Result<(), Failure> {
+    let (compact_revision, prefix) = match error {
+        V3ClientError::WatchCompacted { compact_revision } => (*compact_revision, ""),
+        V3ClientError::Server(V3Error::PermissionDenied) => (0, "rpc error: code = PermissionDenied desc = "),
+        V3ClientError::Server(reason) if *reason != V3Error::AuthFailed => (0, ""),
+        _ => return Err(context.failure(error)),
+    };
+    match (context.is_link(), compact_revision) {
+        (true, _) => errln!("watch was canceled ({prefix}{error})"),
+        (false, 0) => context.warn(&context.describe(error)),
+        (false, oldest) => context.warn(&format!("{error}; the oldest revision is {oldest}")),
+    }
+    let header = watch.last_header().cloned();
+    print_events(
+        context.printer,
+        &WatchResponse { header, canceled: true, compact_revision, ..Default::default() },
+    )
+}
+
+fn print_events(printer: Printer, response: &WatchResponse) -> Result<(), Failure> {
+    if printer.is(OutputFormat::Json) {
+        return print_json(&format!(
+            r#"{{"Header":{},"Events":{},"CompactRevision":{},"Canceled":{},"Created":false}}"#,
+            json(&response.header.clone().unwrap_or_default()),
+            json_list(response.events.iter().map(json)),
+            response.compact_revision,
+            response.canceled,
+        ));
+    }
+    let simple = |lines: &mut Lines| {
+        for event in &response.events {
+            lines.line(event.kind().name());
+            lines.pairs(event.prev_kv.iter().chain(&event.kv));
+        }
+    };
+    let fields = |lines: &mut Lines| {
+        lines.header_fields(&response.header);
+        for event in &response.events {
+            lines.field("Type", event.kind().name());
+            lines.pair_fields("Prev", &event.prev_kv);
+            lines.pair_fields("", &event.kv);
+        }
+    };
+    printer.print(response, simple, fields)
+}
+
+async fn run_for_each_event(command: &[Bytes], response: &WatchResponse) -> Result<(), Failure> {
+    let Some((program, operands)) = command.split_first() else { return Ok(()) };
+    for event in &response.events {
+        let pair = event.kv.clone().unwrap_or_default();
+        let status = tokio::process::Command::new(to_os(program))
+            .args(operands.iter().map(|operand| to_os(operand)))
+            .env("ETCD_WATCH_REVISION", revision(&response.header).to_string())
+            .env("ETCD_WATCH_EVENT_TYPE", quote(event.kind().name()))
+            .env("ETCD_WATCH_KEY", quote(&pair.key))
+            .env("ETCD_WATCH_VALUE", quote(&pair.value))
+            .stdin(std::process::Stdio::null())
+            .status()
+            .await;
+        let reason = match status {
+            Ok(status) if status.success() => continue,
+            Ok(status) => describe_exit(status),
+            Err(error) => error.to_string(),
+        };
+        errln!("command [{}] error ({reason})", command.iter().map(quote).collect::<Vec<_>>().join(" "));
+        return Err(Failure::new(""));
+    }
+    Ok(())
+}
+
+pub(super) fn describe_exit(status: ExitStatus) -> String {
+    match status.code() {
+        Some(code) => format!("exit status {code}"),
+        None => format!("signal: {}", status.signal().unwrap_or(0)),
+    }
+}
