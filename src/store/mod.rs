@@ -34,14 +34,17 @@ mod run_error;
 mod runtimes;
 mod stall_timeout;
 mod v3;
+mod v3_compaction;
 mod v3_write;
 mod watch;
 
 pub use crate::client::{MemberInfo, MemberStatuses};
 pub use crate::keyspace::KeyCounts;
 pub use crate::keyspace::backup::{BackupError, BackupInfo, BackupReader, BackupSummary};
+pub use crate::keyspace::v3::{V3Counts, V3Import, V3ImportError};
 pub use crate::raft::lower_thread_priority;
 pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
+pub use backup::imported::write_imported_backup;
 pub use bootstrap::discovery::DiscoveryError;
 pub use bootstrap::offline_backup::{
     OfflineBackupError, RestoredDataDir, backup_data_dir, read_backup, restore_data_dir,
@@ -69,7 +72,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch as watched};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::wall_time;
-use crate::config::{AuditScope, AuthorityFiles, StoreSettings};
+use crate::config::{AuditScope, AuthorityFiles, StoreSettings, V3Settings};
 use crate::keyspace::auth::AuthState;
 use crate::keyspace::{Command, CommandError, History, Key, OperationCount, OperationCounters};
 use crate::raft::metrics::GaugeGuard;
@@ -113,6 +116,7 @@ pub struct Store {
     /// Wakes waiting tasks once this member has published its name and client URLs.
     published_notify: Notify,
     ca_files: AuthorityFiles,
+    v3_settings: V3Settings,
     v3: v3::V3NodeState,
 }
 
@@ -120,13 +124,20 @@ struct StoreOptions {
     name: String,
     authority: AuthorityFiles,
     audit: AuditScope,
+    v3_settings: V3Settings,
     max_watchers: u64,
 }
 
 impl StoreOptions {
     fn from_settings(settings: &StoreSettings) -> Self {
         let StoreSettings { name, authority, audit, max_watchers, .. } = settings;
-        Self { name: name.clone(), authority: authority.clone(), audit: *audit, max_watchers: *max_watchers }
+        Self {
+            name: name.clone(),
+            authority: authority.clone(),
+            audit: *audit,
+            v3_settings: settings.v3,
+            max_watchers: *max_watchers,
+        }
     }
 }
 
@@ -147,7 +158,7 @@ impl Store {
         runtimes: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let StoreOptions { name, authority, audit, max_watchers } = options;
+        let StoreOptions { v3_settings, name, authority, audit, max_watchers } = options;
         let commands = batcher::CommandQueue::start(node.clone(), pending.clone());
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
         node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
@@ -178,6 +189,7 @@ impl Store {
             published: AtomicBool::new(false),
             published_notify: Notify::new(),
             ca_files: authority,
+            v3_settings,
             v3: v3::V3NodeState::new(max_watchers),
         });
         store.node.spawn_supervised("key expiry", expire::run_expiry_loop(store.clone(), stop.clone()));
@@ -189,6 +201,10 @@ impl Store {
             "empty directory cleanup",
             empty_dir_cleanup::run_cleanup_loop(store.clone(), stop.clone()),
         );
+        if let Some(mode) = v3_settings.auto_compaction {
+            let compaction = v3_compaction::run_compaction_loop(store.clone(), mode, stop.clone());
+            store.node.spawn_supervised("automatic compaction", compaction);
+        }
         Ok(store)
     }
 

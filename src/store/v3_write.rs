@@ -1,18 +1,11 @@
 //! Proposes v3 writes. The member that receives a request checks its form, its size and the quota.
 
 use super::{Store, StoreError};
+use crate::config::V3Settings;
 use crate::keyspace::Command;
 use crate::keyspace::v3::auth::V3Principal;
 use crate::keyspace::v3::{V3Command, V3Request, V3Response, V3Result, validate_request};
 use crate::proto::{AlarmAction, AlarmRequest, AlarmType, Code, V3Error};
-
-/// Limits of the v3 API.
-#[derive(Clone, Copy, Debug)]
-pub struct V3Settings {
-    pub quota_bytes: u64,
-    pub max_request_bytes: usize,
-    pub max_txn_ops: usize,
-}
 
 impl From<StoreError> for V3Error {
     fn from(error: StoreError) -> Self {
@@ -31,7 +24,7 @@ impl From<StoreError> for V3Error {
 
 impl Store {
     pub fn v3_settings(&self) -> &V3Settings {
-        &V3Settings { quota_bytes: 2 << 30, max_request_bytes: 1_572_864, max_txn_ops: 128 }
+        &self.v3_settings
     }
 
     /// Watches this node's v3 revision. A change of the users and roles is published before any later revision.

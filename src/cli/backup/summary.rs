@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::super::{Failure, Format};
 use super::display_name;
-use crate::store::{BackupSummary, KeyCounts};
+use crate::store::{BackupSummary, KeyCounts, V3Counts};
 
 #[derive(Serialize)]
 struct BackupSummaryJson<'a> {
@@ -15,6 +15,8 @@ struct BackupSummaryJson<'a> {
     index: u64,
     #[serde(flatten)]
     counts: KeyCounts,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    v3: Option<V3Counts>,
     bytes: u64,
     sha256: String,
     cluster: String,
@@ -42,6 +44,7 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
                 file: &file,
                 index,
                 counts,
+                v3: summary.v3,
                 bytes,
                 sha256: checksum,
                 cluster,
@@ -55,6 +58,9 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
             let KeyCounts { keys, directories, expiring } = counts;
             let mut text =
                 format!("File: {file}\nIndex: {index}\nKeys: {keys}\nBytes: {bytes}\nSHA-256: {checksum}\n");
+            if let Some(V3Counts { revision, keys, leases }) = summary.v3 {
+                text += &format!("V3 revision: {revision}\nV3 keys: {keys}\nV3 leases: {leases}\n");
+            }
             if format == Format::Extended {
                 text += &format!("Directories: {directories}\nExpiring: {expiring}\n");
                 text += &format!(
@@ -83,6 +89,7 @@ mod tests {
             required_version: needs,
             index: 4,
             counts,
+            v3: None,
             bytes: 5,
             sha256,
             chunks: 1,

@@ -64,6 +64,7 @@ const fn flag(
 }
 
 const V3_ONLY_REASON: &str = "it applies to the v3 API, and Muster serves only v2";
+const NO_DATABASE_REASON: &str = "the store keeps its keys in memory, not in a bbolt database";
 const NO_PROXY_REASON: &str =
     "there is no proxy mode; use a read replica instead (see `muster store --join`)";
 const REMOVED_FLAG_REASON: &str = "etcd removed it in 2.0";
@@ -123,27 +124,24 @@ const MEMBER_FLAGS: &[EtcdFlag] = &[
     ),
     flag("max-snapshots", Number("5"), Ignored(AUTO_RETENTION_REASON), "Snapshots to keep"),
     flag("max-wals", Number("5"), Ignored(AUTO_RETENTION_REASON), "Log files to keep"),
-    flag("quota-backend-bytes", Number("0"), Ignored(V3_ONLY_REASON), "Size of the v3 database"),
     flag(
         "backend-batch-interval",
         Text(""),
-        Ignored(V3_ONLY_REASON),
+        Ignored(NO_DATABASE_REASON),
         "Time between commits of the v3 database",
     ),
     flag(
         "backend-batch-limit",
         Number("0"),
-        Ignored(V3_ONLY_REASON),
+        Ignored(NO_DATABASE_REASON),
         "Operations between commits of the v3 database",
     ),
     flag(
         "backend-bbolt-freelist-type",
         Text(""),
-        Ignored(V3_ONLY_REASON),
+        Ignored(NO_DATABASE_REASON),
         "Kind of free list in the v3 database",
     ),
-    flag("max-txn-ops", Number("128"), Ignored(V3_ONLY_REASON), "Operations in one v3 transaction"),
-    flag("max-request-bytes", Number("1572864"), Ignored(V3_ONLY_REASON), "Largest v3 request"),
     flag("max-concurrent-streams", Number("4294967295"), Ignored(V3_ONLY_REASON), "v3 streams of one client"),
     flag("grpc-keepalive-min-time", Text("5s"), Ignored(V3_ONLY_REASON), "Shortest time between v3 pings"),
     flag("grpc-keepalive-interval", Text("2h"), Ignored(V3_ONLY_REASON), "Time between v3 pings"),
@@ -184,13 +182,6 @@ const CLUSTERING_FLAGS: &[EtcdFlag] = &[
         Switch("false"),
         Ignored("pre-vote is always enabled"),
         "Run Raft's pre-vote phase before an election",
-    ),
-    flag("auto-compaction-retention", Text("0"), Ignored(V3_ONLY_REASON), "How much v3 history to keep"),
-    flag(
-        "auto-compaction-mode",
-        Choice(&["periodic", "revision"], "periodic"),
-        Ignored(V3_ONLY_REASON),
-        "Interpretation of --auto-compaction-retention",
     ),
     flag(
         "enable-v2",

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use super::declare::EtcdSyntax::{Choice, Number, Switch, Text, Urls};
 use super::declare::{SettingDeclaration, declare_store_settings};
+use super::retention::Retention;
 use super::{AuditScope, AuthorityFragment};
 use crate::config::lists::string_list;
 use crate::config::{ClientCertAuth, ConfigSection, ListenerTlsFragment, MillisDuration, parse_bool};
@@ -111,6 +112,24 @@ declare_store_settings! {
 
         #[arg(value_name = "N")]
         max_watchers: u64 = "100000", "Maximum number of concurrent watches; further ones are rejected";
+
+        #[arg(value_name = "BYTES")]
+        quota_backend_bytes: u64 = "0",
+            "Size of v3 keys and history at which the NOSPACE alarm stops writes; 0 means 2 GiB", etcd: Number;
+
+        #[arg(value_name = "BYTES")]
+        max_request_bytes: u64 = "1572864", "Maximum size of a v3 write, at most 10 MiB", etcd: Number;
+
+        #[arg(value_name = "N")]
+        max_txn_ops: u64 = "128", "Maximum number of operations in a v3 transaction", etcd: Number;
+
+        #[arg(value_name = "MODE")]
+        auto_compaction_mode: String = "periodic",
+            "Unit of --auto-compaction-retention: \"periodic\" (time) or \"revision\"", etcd: Choice(&["periodic", "revision"]);
+
+        #[arg(value_name = "AMOUNT")]
+        auto_compaction_retention: Retention = "0",
+            "v3 history to keep: hours, a duration such as 30m, or revisions; 0 compacts only by size", etcd: Text;
 
         #[arg(value_name = "KIND")]
         auth_token: String = "simple",

@@ -8,8 +8,10 @@ mod declare;
 mod fragment;
 mod join;
 mod legacy;
+mod retention;
 mod settings;
 pub mod urls;
+mod v3;
 
 pub use audit::AuditScope;
 pub use auth_token::{AuthTokenSettings, JwtSettings};
@@ -18,3 +20,4 @@ pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery, UrlDiscove
 pub use declare::{EtcdSyntax, SettingDeclaration};
 pub use fragment::{STORE_SETTINGS, StoreFragment, StoreTlsFlags};
 pub use settings::StoreSettings;
+pub use v3::{AutoCompaction, V3Settings};

@@ -9,7 +9,7 @@ use url::Url;
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
 use super::urls::{format_urls, parse_urls, same_urls, setting_error};
-use super::{AuditScope, AuthTokenSettings, AuthorityFiles, StoreFragment, join, legacy};
+use super::{AuditScope, AuthTokenSettings, AuthorityFiles, StoreFragment, V3Settings, join, legacy};
 use crate::config::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
 };
@@ -56,6 +56,7 @@ pub struct StoreSettings {
     pub force_new_cluster: bool,
     pub audit: AuditScope,
     pub auth_token: AuthTokenSettings,
+    pub v3: V3Settings,
     /// TLS for `https` client listeners.
     pub tls: Option<ListenerTls>,
     /// TLS for `https` peer listeners and for connections to peers.
@@ -72,6 +73,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
         let f = legacy::translate_settings(f)?;
         let bootstrap = bootstrap::parse_bootstrap_method(&f)?;
+        let v3 = V3Settings::parse(&f)?;
         let name = validate_name(f.name)?;
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
         let urls = |key, given: Option<Vec<String>>| {
@@ -134,6 +136,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
             audit: f.audit.unwrap_or_default(),
             auth_token: AuthTokenSettings::parse(f.auth_token.as_deref(), f.auth_token_ttl)?,
+            v3,
             tls,
             peer_tls,
             authority: f.authority.unwrap_or_default().into(),

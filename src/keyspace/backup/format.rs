@@ -17,6 +17,7 @@ use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::step::Digest;
 use crate::format::{self, FileFormatError, FileHeader, Version, record, with_encoding_version};
 use crate::keyspace::KeyspaceRecord;
+use crate::keyspace::v3::V3Counts;
 
 /// File type that appears in the header line of a backup file.
 const FILE_KIND: &str = "backup";
@@ -69,6 +70,8 @@ pub struct BackupSummary {
     /// Store index at backup time.
     pub index: u64,
     pub counts: KeyCounts,
+    /// `None` if the cluster never used the v3 API.
+    pub v3: Option<V3Counts>,
     /// File size.
     pub bytes: u64,
     /// The SHA-256 of the whole file, as `sha256sum` prints it.
@@ -309,6 +312,7 @@ impl BackupReader {
             required_version,
             index,
             counts: validator.counts(),
+            v3: validator.v3_counts(),
             bytes,
             sha256,
             chunks,

@@ -6,7 +6,7 @@
 //! - Both are persistent lists (`list`), so a view costs nothing and large ranges are cut in logarithmic time.
 //! - `validate` has the checks that run before a request is proposed.
 //! - [`auth`] has the users and roles.
-//! - `record` has the form in snapshots and backups.
+//! - `record` has the form in snapshots and backups; `import` builds a state from the data of another store.
 
 pub mod auth;
 mod change;
@@ -14,6 +14,7 @@ mod command;
 mod compact;
 mod compare;
 mod entry;
+mod import;
 mod key_range;
 mod lease;
 mod list;
@@ -27,6 +28,7 @@ mod write;
 pub use command::{V3Command, V3Request, is_read_only};
 pub use compact::MAX_HISTORY_BYTES;
 pub use entry::KeyEntry;
+pub use import::{V3Import, V3ImportError};
 pub use key_range::KeyRange;
 pub use lease::{Lease, LeaseTable, MAX_LEASE_TTL_SECONDS, MIN_LEASE_TTL_SECONDS};
 pub use record::{V3Counts, V3Record, V3RecordValidator};
@@ -296,3 +298,8 @@ impl V3State {
         Ok(AlarmResponse { header: header(self.revision()), alarms })
     }
 }
+
+#[cfg(test)]
+mod model_test;
+#[cfg(test)]
+mod tests;

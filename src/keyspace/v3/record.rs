@@ -181,15 +181,21 @@ impl V3State {
                 self.current.history.push(Change::Put { entry, previous });
             }
             V3Record::Delete { revision, key } => {
-                let positions = KeyRange::new(&key, &[]).positions(&self.current.keys);
-                let previous = self.current.keys.range(positions.clone()).next().cloned();
-                let previous = previous.ok_or("its v3 history deletes a key that it does not hold")?;
-                self.current.keys.remove(positions);
-                self.leases.detach(&previous);
+                let previous =
+                    self.remove_entry(&key).ok_or("its v3 history deletes a key that it does not hold")?;
                 self.current.history.push(Change::Delete { revision, previous });
             }
         }
         Ok(())
+    }
+
+    /// Removes a key without recording the change.
+    pub(super) fn remove_entry(&mut self, key: &[u8]) -> Option<KeyEntry> {
+        let positions = KeyRange::new(key, &[]).positions(&self.current.keys);
+        let previous = self.current.keys.range(positions.clone()).next()?.clone();
+        self.current.keys.remove(positions);
+        self.leases.detach(&previous);
+        Some(previous)
     }
 
     fn load_entry(&mut self, entry: KeyEntry) -> Option<KeyEntry> {

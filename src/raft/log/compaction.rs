@@ -101,7 +101,8 @@ fn disk_usage(log: &LogStore, state: &StateMachine, covered: u64, sizes: Snapsho
     let (live, applied) = {
         let replica = state.read();
         let (keys, size) = (replica.keyspace.len() as u64, replica.keyspace.size());
-        (DiskBudget::estimate_data_bytes(keys, size.bytes), replica.applied.map_or(0, |id| id.index))
+        let live = DiskBudget::estimate_data_bytes(keys, size.bytes) + replica.keyspace.v3().size_bytes();
+        (live, replica.applied.map_or(0, |id| id.index))
     };
     let SnapshotSizes { complete: complete_snapshots, partial, newest } = sizes;
     let (first_uncovered, first_unapplied) = (covered + 1, applied.max(covered) + 1);

@@ -1,0 +1,26 @@
+//! Writes v3 data from another store as a backup file.
+
+use std::io::{self, Write};
+
+use crate::format::VERSION_0_2;
+use crate::keyspace::backup::{BackupEncoder, BackupInfo};
+use crate::keyspace::v3::V3Import;
+
+/// Writes `import` to `output`. The backup names no source and no time, so the same data gives the same bytes. Members
+/// that each convert one snapshot need that, because their cluster id depends on the backup's checksum.
+pub fn write_imported_backup(import: &V3Import, output: &mut impl Write) -> io::Result<()> {
+    let info = BackupInfo {
+        cluster_id: 0,
+        member_id: 0,
+        created_unix_nanos: 0,
+        version: env!("CARGO_PKG_VERSION").into(),
+    };
+    let (mut encoder, first) = BackupEncoder::begin(&info, VERSION_0_2).map_err(io::Error::other)?;
+    output.write_all(&first)?;
+    for record in import.backup_records() {
+        if let Some(frame) = encoder.push(&record).map_err(io::Error::other)? {
+            output.write_all(&frame)?;
+        }
+    }
+    output.write_all(&encoder.finish().map_err(io::Error::other)?)
+}
