@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::client::{Backoff, Client, ClientError, GetOptions, KeyNode, PutOptions};
+use crate::config::ClientApi;
 use crate::ids::MachineId;
 use crate::model;
 use crate::model::duplicate_id::{DuplicateIdDetector, PresenceObservation, PresenceOwner, presence_owner};
@@ -42,15 +43,17 @@ pub struct StoredRegistration {
     pub dir: KeyNode,
     /// Store index at which the machine's `info` key was last written, or `None` if the key is missing.
     pub info_index: Option<u64>,
+    /// Raft term in which the registration was read.
+    raft_term: u64,
 }
 
 impl StoredRegistration {
-    fn new(dir: KeyNode, boot_id: &str) -> Self {
+    fn new(dir: KeyNode, raft_term: u64, boot_id: &str) -> Self {
         let file = dir.nodes.iter().find(|node| node.key.ends_with("/info"));
         let info_index = file.map(|file| file.modified_index);
         let description = file.and_then(|file| serde_json::from_str(file.value.as_deref()?).ok());
         let expires = dir.ttl.is_some() || dir.expiration.is_some();
-        Self { owner: presence_owner(description, expires, boot_id), info_index, dir }
+        Self { owner: presence_owner(description, expires, boot_id), info_index, dir, raft_term }
     }
 
     /// Converts this registration into the input for duplicate machine id detection: its remaining TTL, its expiry time
@@ -102,7 +105,7 @@ pub async fn read_registration(
 ) -> Result<Option<StoredRegistration>, ClientError> {
     let options = GetOptions { recursive: with_units, ..GetOptions::linearizable() };
     match client.get(&model::machine_dir(id), &options).await {
-        Ok(answer) => Ok(Some(StoredRegistration::new(answer.node, boot_id))),
+        Ok(answer) => Ok(Some(StoredRegistration::new(answer.node, answer.raft_term, boot_id))),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     }
@@ -125,17 +128,27 @@ pub async fn wait_until_id_available(
     let mut detector = DuplicateIdDetector::default();
     let mut backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
     let wait_log = LogThrottle::log_once_until_reset();
+    let mut last_term = 0;
     loop {
         let began = epoch.elapsed();
         match read_registration(client, id, boot_id, with_units).await {
             Ok(Some(found)) => match &found.owner {
                 PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
                 PresenceOwner::OtherBoot(other) => {
-                    if detector.confirms_duplicate(
-                        &found.to_observation(&other.boot_id),
-                        began,
-                        epoch.elapsed(),
-                    ) {
+                    // A v3 lease has no expiry time that only a refresh changes. It proves a refresh if it still has
+                    // time left after its TTL, unless an election has extended it.
+                    let is_lease = client.api() == ClientApi::V3;
+                    if is_lease && std::mem::replace(&mut last_term, found.raft_term) != found.raft_term {
+                        detector.reset();
+                    }
+                    let is_ending = is_lease && found.dir.ttl <= Some(1);
+                    if !is_ending
+                        && detector.confirms_duplicate(
+                            &found.to_observation(&other.boot_id),
+                            began,
+                            epoch.elapsed(),
+                        )
+                    {
                         let (other, boot_id) = (other.hostname.clone(), other.boot_id.clone());
                         return Err(DuplicateMachineId { id: id.clone(), other, boot_id });
                     }

@@ -1,4 +1,4 @@
-//! HTTP client for any server with the etcd v2 API.
+//! Client for any server with the etcd v2 API. With `[client] api = 3`, `backend` serves the same calls through v3.
 //!
 //! A [`Client`] knows several endpoints, prefers the one that responded last, and fails over to the others;
 //! `endpoints::failover` explains which requests are retried. A [`KeyWatch`] survives lost connections and endpoints
@@ -10,6 +10,7 @@
 
 mod access_denied;
 mod api;
+mod backend;
 mod endpoints;
 mod error;
 mod http;
@@ -29,6 +30,7 @@ pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;
 pub use api::directory::RemoteDirectory;
 pub use api::journal::JournalError;
+pub use api::members::EarlyExpiryRisk;
 pub use api::one_off::send_json_request;
 pub use api::{probe, prometheus};
 pub use endpoints::backoff::{Backoff, jitter};
@@ -50,19 +52,23 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{Method, redirect};
+use reqwest::redirect;
 use url::Url;
 
-use crate::config::{ClientSettings, Credentials};
+use crate::config::{ClientApi, ClientSettings, Credentials};
 use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
 use crate::model::tree::DirectoryTree;
 use crate::repeats::LogThrottle;
 use crate::trust::{self, Certificate};
+use backend::{Backend, RemainingTtls, V3Backend};
 use endpoints::Endpoints;
 use request::{EndpointRequest, HttpReply};
 
 /// Target of the log messages that show each request as a curl command.
 pub const CURL_LOG_TARGET: &str = "muster::client::curl";
+/// Error message for an operation that is not available with `[client] api = 3`.
+pub const NEEDS_MUSTER_STORE: &str = "this needs a Muster store, but client.api is 3; use etcd's own tools for an \
+                                      etcd, or set MUSTER_CLIENT_API=2 for a Muster store";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connect timeout with TLS; longer because the handshake needs CPU time on both sides.
@@ -101,6 +107,8 @@ pub struct Client {
     /// Idle time after which a watch replaces its long-poll request with a new one. Normally the server ends the idle
     /// request after this time. The client waits slightly longer before it ends the request itself.
     poll_renewal_interval: Duration,
+    /// Set if the keys are in the v3 keyspace.
+    v3_backend: Option<Arc<V3Backend>>,
 }
 
 /// Creates a connection pool with the given TCP keep-alive interval and user timeout.
@@ -154,7 +162,12 @@ impl Client {
             return Err(ClientError::Setup { problem: "no endpoints are configured".into() });
         }
         let endpoints = Arc::new(Endpoints::new(settings.endpoints.clone()));
+        let v3_backend = match settings.api {
+            ClientApi::V2 => None,
+            ClientApi::V3 => Some(Arc::new(V3Backend::new(settings, endpoints.clone(), user_name.clone())?)),
+        };
         Ok(Self {
+            v3_backend,
             http,
             watch_http,
             endpoints,
@@ -168,7 +181,26 @@ impl Client {
         })
     }
 
-    /// Sets the timeout for each endpoint that a request tries.
+    pub fn api(&self) -> ClientApi {
+        if self.v3_backend.is_some() { ClientApi::V3 } else { ClientApi::V2 }
+    }
+
+    fn backend(&self) -> &dyn Backend {
+        match &self.v3_backend {
+            Some(backend) => &**backend,
+            None => self,
+        }
+    }
+
+    /// Fails if this client uses the v3 API, for requests that only a store with the v2 keyspace can serve.
+    fn require_v2(&self) -> Result<(), ClientError> {
+        match self.api() {
+            ClientApi::V2 => Ok(()),
+            ClientApi::V3 => Err(ClientError::Http { status: 400, message: NEEDS_MUSTER_STORE.into() }),
+        }
+    }
+
+    /// Sets the timeout for each endpoint that a v2 request tries.
     pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
         Self { attempt_timeout, ..self }
     }
@@ -177,19 +209,24 @@ impl Client {
     pub fn with_separate_connections(&self) -> Result<Self, ClientError> {
         let http = self.pool_factory.0(KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT)?;
         let watch_http = self.pool_factory.0(WATCH_KEEPALIVE_INTERVAL, WATCH_TCP_USER_TIMEOUT)?;
-        Ok(Self { http, watch_http, ..self.clone() })
+        let v3_backend =
+            self.v3_backend.as_ref().map(|backend| backend.with_separate_connections().map(Arc::new));
+        Ok(Self { http, watch_http, v3_backend: v3_backend.transpose()?, ..self.clone() })
     }
 
     /// Returns a clone that uses only `endpoint`.
     pub fn with_endpoint(&self, endpoint: Url) -> Self {
-        Self { endpoints: Arc::new(Endpoints::new(vec![endpoint])), ..self.clone() }
+        let endpoints = Arc::new(Endpoints::new(vec![endpoint]));
+        let v3_backend =
+            self.v3_backend.as_ref().map(|backend| Arc::new(backend.with_endpoints(endpoints.clone())));
+        Self { endpoints, v3_backend, ..self.clone() }
     }
 
     /// Reads all keys below `directory` and their values, with a recursive quorum read. A missing directory gives an
     /// empty result.
     pub async fn read_tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
         let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
-        match self.get(directory, &options).await {
+        match self.backend().read(directory, &options, RemainingTtls::Unused).await {
             Ok(response) => Ok(watch::tree_from_response(&response)),
             Err(error) if error.is_not_found() => Ok(DirectoryTree::default()),
             Err(error) => Err(error),
@@ -201,8 +238,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Api`] with code 100 if the key is missing.
     pub async fn get(&self, key: &str, options: &GetOptions) -> Result<KeyResponse, ClientError> {
-        self.send_key_request(EndpointRequest::for_key(Method::GET, key, options.query_string(), None), true)
-            .await
+        self.backend().read(key, options, RemainingTtls::Needed).await
     }
 
     /// Writes a key if the conditions in `options` hold.
@@ -212,20 +248,16 @@ impl Client {
     /// exists). [`ClientError::UnknownOutcome`] if the response is lost, except for an idempotent refresh, which is
     /// retried.
     pub async fn put(&self, key: &str, options: &PutOptions) -> Result<KeyResponse, ClientError> {
-        let request =
-            EndpointRequest::for_key(Method::PUT, key, options.query_string(), Some(options.form_body()));
-        self.send_key_request(request, options.is_idempotent()).await
+        self.backend().write(key, options).await
     }
 
     /// Creates a key with a generated name in the directory `dir`. The name is the 20-digit store index of the write, so
-    /// names sort in creation order.
+    /// names sort in creation order. With the v3 API the name is random, and only `created_index` gives the order.
     ///
     /// # Errors
     /// As [`Client::put`], or etcd error code 104 if `dir` is a file.
     pub async fn post(&self, dir: &str, value: &str, ttl: Option<u64>) -> Result<KeyResponse, ClientError> {
-        let form = options::encode_form(Some(value), ttl);
-        self.send_key_request(EndpointRequest::for_key(Method::POST, dir, String::new(), Some(form)), false)
-            .await
+        self.backend().append(dir, value, ttl).await
     }
 
     /// Deletes a key if the conditions in `options` hold.
@@ -233,11 +265,7 @@ impl Client {
     /// # Errors
     /// As [`Client::put`], or etcd error code 108 if the key is a directory that is not empty.
     pub async fn delete(&self, key: &str, options: &DeleteOptions) -> Result<KeyResponse, ClientError> {
-        self.send_key_request(
-            EndpointRequest::for_key(Method::DELETE, key, options.query_string(), None),
-            false,
-        )
-        .await
+        self.backend().remove(key, options).await
     }
 
     /// Creates a watch on `key`, including its descendants if `recursive` is set.
@@ -245,7 +273,7 @@ impl Client {
     /// The watch reports the events after store index `after`. To continue from a read, pass the `index` of its
     /// [`KeyResponse`]. If `after` is `None`, the watch starts at the first call of [`KeyWatch::next`].
     pub fn watch(&self, key: &str, recursive: bool, after: Option<u64>) -> KeyWatch {
-        KeyWatch::new(self.clone(), key, recursive, after)
+        KeyWatch(self.backend().open_watch(key, recursive, after))
     }
 
     /// Sends `GET path` to one endpoint and returns the status and body, even for an error status.
@@ -283,19 +311,6 @@ impl Client {
     /// Returns the configured endpoints in order, followed by those learned from the member list.
     pub fn endpoints(&self) -> Vec<Url> {
         self.endpoints.urls()
-    }
-
-    async fn send_key_request(
-        &self,
-        request: EndpointRequest,
-        is_idempotent: bool,
-    ) -> Result<KeyResponse, ClientError> {
-        let (reply, endpoint) = if is_idempotent {
-            self.send_idempotent(&request).await?
-        } else {
-            self.send_at_most_once(&request).await?
-        };
-        reply.parse_key_response(&endpoint)
     }
 }
 

@@ -75,16 +75,8 @@ async fn probe_member(client: &Client, member: &MemberInfo, locality: Option<boo
     probed
 }
 
-/// Queries `/health`. Accepts `health` as the string `"true"` or as a boolean (etcd 2.3 to 3.5).
 async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_raw(endpoint, "/health")).await;
-    let Ok(Ok((200, body))) = response else { return false };
-    let Ok(body) = serde_json::from_str::<serde_json::Value>(&body) else { return false };
-    match body.get("health") {
-        Some(serde_json::Value::String(text)) => text == "true",
-        Some(serde_json::Value::Bool(healthy)) => *healthy,
-        _ => false,
-    }
+    tokio::time::timeout(REQUEST_TIMEOUT, client.is_member_healthy(endpoint)).await.unwrap_or(false)
 }
 
 /// Returns the latest store index that the member at `endpoint` has applied.

@@ -6,7 +6,7 @@ use super::change::{error_if_replica, record_to_json, update_unit_record};
 use super::text::{self, ParsedUnit};
 use super::update::{VersionsInUse, request_update};
 use super::{RegistryError, history};
-use crate::client::{Client, DeleteOptions, PutOptions};
+use crate::client::{Client, DeleteOptions, EarlyExpiryRisk, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::machine::MachineInfo;
@@ -14,17 +14,26 @@ use crate::model::tree::VersionedValue;
 use crate::model::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::model::{self, MachineKey, RecordTime, UNITS_DIR, lint, unitfile};
 
-/// Rejects a unit with `OnPartition=stop` unless the store is Muster's own. Other stores measure TTLs with clocks that
-/// can jump. A machine's lease key could then expire early, and the unit could run on two machines.
+/// Rejects a unit with `OnPartition=stop` if the store could expire a machine's lease key early. The unit could then run
+/// on two machines.
 async fn require_monotonic_ttl(
     client: &Client,
     unit: &UnitName,
     record: &UnitRecord,
 ) -> Result<(), RegistryError> {
-    if record.on_partition == PartitionPolicy::Keep || client.member_statuses().await?.is_some() {
+    if record.on_partition == PartitionPolicy::Keep {
         return Ok(());
     }
-    let reason = "OnPartition=stop requires a Muster store: with other stores, a clock jump could make the unit run twice";
+    let reason = match client.early_expiry_risk().await? {
+        None => return Ok(()),
+        Some(EarlyExpiryRisk::ClockJump) => {
+            "OnPartition=stop requires a Muster store: with other stores, a clock jump could make the unit run twice".into()
+        }
+        Some(EarlyExpiryRisk::StalledLeader(member)) => format!(
+            "OnPartition=stop requires etcd 3.4.31, 3.5.13 or later, but {member}: with older versions, a stalled \
+             leader could make the unit run twice"
+        ),
+    };
     let hint = if record.options.job.is_scheduled() { "; set OnPartition=keep in this job" } else { "" };
     Err(RegistryError::refused(unit, format!("{reason}{hint}")))
 }

@@ -161,6 +161,9 @@ impl Client {
 
     /// Returns whether access control is enabled. Needs no credentials.
     pub async fn is_auth_enabled(&self) -> Result<bool, ClientError> {
+        if let Some(backend) = &self.v3_backend {
+            return backend.is_auth_enabled().await;
+        }
         let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/auth/enable")).await?;
         Ok(reply.parse::<AuthEnabledJson>(&endpoint)?.enabled)
     }

@@ -54,6 +54,7 @@ pub struct RestoreUpload {
 impl Client {
     /// Starts downloading a full backup from the first endpoint that serves one.
     pub async fn download_backup(&self) -> Result<BackupDownload, BackupTransferError> {
+        self.require_v2()?;
         let request = EndpointRequest::get("/muster/v1/backup");
         let mut attempts = Vec::new();
         for position in self.endpoints.failover_order() {

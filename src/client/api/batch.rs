@@ -115,7 +115,7 @@ impl Client {
     /// Sends `writes` in one batch request. Returns `None` without writing anything if there are fewer than two writes
     /// or the server has no batch API.
     async fn write_batch(&self, writes: &[WriteOp]) -> Option<Vec<Result<KeyResponse, ClientError>>> {
-        if writes.len() < 2 || self.batch_unsupported.load(Ordering::Relaxed) {
+        if writes.len() < 2 || self.v3_backend.is_some() || self.batch_unsupported.load(Ordering::Relaxed) {
             return None;
         }
         let operations: Vec<Value> = writes

@@ -21,6 +21,9 @@ impl Client {
         user: &str,
         unit: &UnitName,
     ) -> Result<Option<UnitPermissions>, ClientError> {
+        if self.v3_backend.is_some() {
+            return Ok(None);
+        }
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("user", user)
             .append_pair("unit", unit.as_str())

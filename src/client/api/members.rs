@@ -13,7 +13,7 @@ use url::{Host, Url};
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::request::{EndpointRequest, HttpReply};
-use crate::client::response::{MemberInfo, MemberStatuses, MembersResponse};
+use crate::client::response::{MemberInfo, MemberStatuses};
 
 const ENDPOINT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -36,10 +36,32 @@ struct MemberChangeBody<'a> {
     is_learner: bool,
 }
 
+/// A reason why a store may expire a key before its TTL has passed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EarlyExpiryRisk {
+    /// etcd measures v2 TTLs with the wall clock.
+    ClockJump,
+    /// Before etcd 3.4.31 and 3.5.13, a leader that stalls can revoke leases which its successor has renewed. The text
+    /// names a member that may be affected.
+    StalledLeader(String),
+}
+
 impl Client {
     pub async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
-        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/members")).await?;
-        Ok(reply.parse::<MembersResponse>(&endpoint)?.members)
+        self.backend().list_members().await
+    }
+
+    /// Returns whether the member at `endpoint` responds and is part of a quorum.
+    pub async fn is_member_healthy(&self, endpoint: &Url) -> bool {
+        self.backend().check_health(endpoint).await
+    }
+
+    /// Returns why the store could expire a key before its TTL has passed, or `None` if it cannot.
+    pub async fn early_expiry_risk(&self) -> Result<Option<EarlyExpiryRisk>, ClientError> {
+        Ok(match &self.v3_backend {
+            Some(backend) => backend.member_with_early_expiry().await?.map(EarlyExpiryRisk::StalledLeader),
+            None => self.member_statuses().await?.is_none().then_some(EarlyExpiryRisk::ClockJump),
+        })
     }
 
     /// Starts a task that periodically adds the members' URLs to the endpoint list. A daemon can then reach the store
@@ -76,12 +98,15 @@ impl Client {
 
     /// Returns the leader. Fails with [`ClientError::Unavailable`] if there is none.
     pub async fn leader(&self) -> Result<MemberInfo, ClientError> {
-        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/members/leader")).await?;
-        reply.parse(&endpoint)
+        self.backend().find_leader().await
     }
 
-    /// Returns the members with their replication status, or `None` if the server is not Muster.
+    /// Returns the members with their replication status, or `None` if the server is not Muster. With the v3 API, every
+    /// server counts as etcd.
     pub async fn member_statuses(&self) -> Result<Option<MemberStatuses>, ClientError> {
+        if self.v3_backend.is_some() {
+            return Ok(None);
+        }
         let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/muster/v1/members")).await?;
         if reply.status == 404 {
             return Ok(None);

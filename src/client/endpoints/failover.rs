@@ -26,6 +26,7 @@ impl Client {
         &self,
         request: &EndpointRequest,
     ) -> Result<(HttpReply, Url), ClientError> {
+        self.require_v2()?;
         let deadline = Instant::now() + self.timeout;
         let mut waiting = self.endpoints.failover_order().into_iter();
         let patience =
@@ -73,6 +74,7 @@ impl Client {
         &self,
         request: &EndpointRequest,
     ) -> Result<(HttpReply, Url), ClientError> {
+        self.require_v2()?;
         let deadline = Instant::now() + self.timeout;
         let mut attempts = Vec::new();
         for position in self.endpoints.failover_order() {

@@ -148,6 +148,11 @@ impl V3Client {
         Self { endpoints: Arc::new(Endpoints::new(vec![endpoint])), ..self.clone() }
     }
 
+    /// Returns a clone that uses `endpoints`, and so follows the failovers of the other clients that use them.
+    pub(super) fn sharing_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
+        Self { endpoints, ..self.clone() }
+    }
+
     /// Returns a clone with another request timeout; see also [`NO_TIMEOUT`].
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: timeout.min(NO_TIMEOUT), ..self.clone() }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::client::backend::RemainingTtls;
 use crate::client::endpoints::backoff::Backoff;
 use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
@@ -190,7 +191,7 @@ async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
 
 async fn read_directory(client: &Client, dir: &str) -> Result<DirectoryTree, ClientError> {
     let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
-    match client.get(dir, &options).await {
+    match client.backend().read(dir, &options, RemainingTtls::Unused).await {
         Ok(response) => Ok(tree_from_response(&response)),
         Err(error) if error.is_not_found() => {
             let index = error.etcd_error().map_or(0, |api| api.index);

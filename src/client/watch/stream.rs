@@ -37,13 +37,13 @@ const IDLE_TIMEOUT_EVENT_ACTION: &str = "idle";
 /// Time for which a long poll must stay open before the retry backoff is reset.
 const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);
 
-/// A watch on a key; made by [`Client::watch`].
-pub struct KeyWatch {
+/// The v2 implementation of [`crate::client::KeyWatch`].
+pub(in crate::client) struct LongPollWatch {
     spec: WatchSpec,
     position: WatchPosition,
-    /// Long-poll request that [`KeyWatch::start`] opened and whose response body has not been read yet.
+    /// Long-poll request that [`LongPollWatch::start`] opened and whose response body has not been read yet.
     accepted_poll: Option<OpenLongPoll>,
-    /// Poll in progress, stored here to make [`KeyWatch::next`] cancel-safe.
+    /// Poll in progress, stored here to make [`LongPollWatch::next`] cancel-safe.
     pending_poll: Option<BoxFuture<'static, PollResult>>,
     /// Events received but not yet returned to the caller.
     buffered_events: VecDeque<WatchEvent>,
@@ -67,7 +67,7 @@ struct WatchPosition {
     cluster_id: Option<String>,
 }
 
-impl KeyWatch {
+impl LongPollWatch {
     pub(in crate::client) fn new(client: Client, key: &str, recursive: bool, after: Option<u64>) -> Self {
         let spec = WatchSpec { client, key: key.into(), recursive };
         Self {
@@ -79,11 +79,6 @@ impl KeyWatch {
         }
     }
 
-    /// Opens the watch immediately, trying each endpoint once. After success, the watch reports every later event. This
-    /// call is optional: [`KeyWatch::next`] also opens the watch, but retries forever.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`] if no endpoint responds; otherwise as [`KeyWatch::next`].
     pub async fn start(&mut self) -> Result<(), ClientError> {
         let endpoints = self.spec.client.endpoints.clone();
         let mut attempts = Vec::new();
@@ -110,12 +105,6 @@ impl KeyWatch {
         Err(ClientError::Unavailable { attempts })
     }
 
-    /// Waits for the next event, retrying forever while the store is unreachable. Cancel-safe.
-    ///
-    /// # Errors
-    /// [`ClientError::HistoryCleared`] if events were lost because the history was trimmed or the cluster was replaced:
-    /// read the keys again and start a new watch from that index. Any other error means that the server will not serve
-    /// this watch.
     pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
         loop {
             if let Some(event) = self.buffered_events.pop_front() {
@@ -140,7 +129,6 @@ impl KeyWatch {
         outcome
     }
 
-    /// Returns the index up to which all events have been reported, or `None` if the watch has no start index yet.
     pub fn index(&self) -> Option<u64> {
         self.position.after_index
     }

@@ -1,0 +1,62 @@
+//! The operations that Muster's services need from a store, and one implementation for each version of etcd's API.
+//!
+//! The contract is that of the v2 API: a tree of keys, TTLs, conditional writes, and its error codes. [`Client`]
+//! forwards to the back end that `[client] api` selects.
+//!
+//! [`Client`]: super::Client
+
+mod v2;
+mod v3;
+
+pub(super) use v3::V3Backend;
+
+use futures_util::future::BoxFuture;
+use url::Url;
+
+use super::error::ClientError;
+use super::options::{DeleteOptions, GetOptions, PutOptions};
+use super::response::{KeyResponse, MemberInfo, WatchEvent};
+
+pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
+
+/// Whether the caller of a read uses remaining TTLs. With the v3 API they cost one request per lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RemainingTtls {
+    Needed,
+    Unused,
+}
+
+/// The methods of [`super::Client`] document the results and errors.
+pub(super) trait Backend: Send + Sync {
+    fn read<'a>(
+        &'a self,
+        key: &'a str,
+        options: &'a GetOptions,
+        ttls: RemainingTtls,
+    ) -> Reply<'a, KeyResponse>;
+
+    fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> Reply<'a, KeyResponse>;
+
+    /// Creates a key with a generated name in `dir`.
+    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> Reply<'a, KeyResponse>;
+
+    fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> Reply<'a, KeyResponse>;
+
+    fn open_watch(&self, key: &str, recursive: bool, after: Option<u64>) -> Box<dyn BackendWatch>;
+
+    fn list_members(&self) -> Reply<'_, Vec<MemberInfo>>;
+
+    fn find_leader(&self) -> Reply<'_, MemberInfo>;
+
+    /// Returns whether the member at `endpoint` responds and is part of a quorum.
+    fn check_health<'a>(&'a self, endpoint: &'a Url) -> BoxFuture<'a, bool>;
+}
+
+/// The methods of [`super::KeyWatch`] document the results and errors.
+pub(super) trait BackendWatch: Send {
+    fn connect(&mut self) -> Reply<'_, ()>;
+
+    fn next_event(&mut self) -> Reply<'_, WatchEvent>;
+
+    fn reported_index(&self) -> Option<u64>;
+}

@@ -1,0 +1,93 @@
+//! Members, their health and their versions.
+
+use futures_util::future::join_all;
+use url::Url;
+
+use super::V3Backend;
+use super::path::{self, MUSTER_ROOT};
+use crate::client::error::ClientError;
+use crate::client::response::MemberInfo;
+use crate::client::v3::V3ClientError;
+use crate::proto::{AuthenticateRequest, Code, MemberListRequest, RangeRequest, StatusRequest, V3Error};
+
+impl V3Backend {
+    pub(super) async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
+        let listed = self.calls.call(MemberListRequest::default()).await;
+        let mut members = listed.map_err(|error| self.translate_error(error, "list the members"))?.members;
+        members.sort_by_key(|member| member.id);
+        let members = members.into_iter().map(|member| MemberInfo {
+            id: format!("{:x}", member.id),
+            name: member.name,
+            peer_urls: member.peer_urls,
+            client_urls: member.client_urls,
+            is_learner: member.is_learner,
+        });
+        Ok(members.collect())
+    }
+
+    pub(super) async fn leader(&self) -> Result<MemberInfo, ClientError> {
+        let status = self.calls.call(StatusRequest {}).await;
+        let id =
+            format!("{:x}", status.map_err(|error| self.translate_error(error, "find the leader"))?.leader);
+        let leader = self.members().await?.into_iter().find(|member| member.id == id);
+        leader.ok_or_else(|| self.unavailable(&V3Error::NoLeader.to_string()))
+    }
+
+    /// Tries a linearizable read at `endpoint`. A learner serves none, so it is healthy if it has a leader.
+    pub(super) async fn is_healthy(&self, endpoint: &Url) -> bool {
+        let member = self.calls.with_endpoint(endpoint.clone());
+        let read = RangeRequest { key: path::marker(MUSTER_ROOT), count_only: true, ..Default::default() };
+        let (read, status) = tokio::join!(member.call(read), member.call(StatusRequest {}));
+        match status {
+            // The errors include alarms, such as a full database.
+            Ok(status) => status.errors.is_empty() && (read.is_ok() || status.is_learner),
+            // Some versions of etcd tell their status only to root.
+            Err(_) => read.is_ok(),
+        }
+    }
+
+    /// Tests with a login that cannot succeed, because etcd 3.4 has no request for this.
+    pub async fn is_auth_enabled(&self) -> Result<bool, ClientError> {
+        match self.calls.call_idempotent(AuthenticateRequest::default()).await {
+            Err(V3ClientError::Server(V3Error::AuthNotEnabled)) => Ok(false),
+            Err(V3ClientError::Server(error)) if error.code() == Code::InvalidArgument => Ok(true),
+            Err(error) => Err(self.translate_error(error, "authenticate")),
+            Ok(_) => Ok(true),
+        }
+    }
+
+    /// Describes a member that could revoke a lease before its TTL has passed; `None` if there is no such member.
+    pub async fn member_with_early_expiry(&self) -> Result<Option<String>, ClientError> {
+        let members = self.members().await?;
+        if members.len() == 1 {
+            return Ok(None);
+        }
+        let versions = join_all(members.iter().map(|member| self.version_of(member))).await;
+        let risk =
+            members.iter().zip(versions).find_map(|(MemberInfo { name, .. }, version)| match version {
+                Some(version) if ignores_deposed_leaders(&version) => None,
+                Some(version) => Some(format!("member {name} runs {version}")),
+                None => Some(format!("member {name} does not report its version")),
+            });
+        Ok(risk)
+    }
+
+    async fn version_of(&self, member: &MemberInfo) -> Option<String> {
+        for url in member.client_urls.iter().filter_map(|url| Url::parse(url).ok()) {
+            if let Ok(status) = self.calls.with_endpoint(url).call(StatusRequest {}).await {
+                return Some(status.version);
+            }
+        }
+        None
+    }
+}
+
+/// Returns whether etcd `version` ignores the revocations of a leader that was replaced while it was stalled.
+pub(super) fn ignores_deposed_leaders(version: &str) -> bool {
+    let numbers: Vec<u32> = version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect();
+    match numbers[..] {
+        [3, 4, patch, ..] => patch >= 31,
+        [major, minor, patch, ..] => (major, minor, patch) >= (3, 5, 13),
+        _ => false,
+    }
+}

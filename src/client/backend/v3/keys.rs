@@ -1,0 +1,233 @@
+//! Reads and writes of keys. A write reads the [`PathState`], decides, and commits; after a conflict it starts over.
+
+use std::collections::BTreeSet;
+
+use super::V3Backend;
+use super::leases::{Renewal, remaining_seconds, set_remaining_ttl};
+use super::path::KeyPath;
+use super::plan::{self, CheckedPut};
+use super::state::{self, PathState};
+use crate::client::backend::RemainingTtls;
+use crate::client::error::ClientError;
+use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
+use crate::client::response::{KeyNode, KeyResponse};
+use crate::client::v3::V3ClientError;
+use crate::proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V3Error};
+
+/// Maximum number of keys in one response of a listing.
+const PAGE_KEYS: i64 = 1000;
+/// Number of keys below its path that a write reads, to tell whether the path is a directory with contents.
+const PROBE_KEYS: i64 = 8;
+/// Maximum number of times that a listing starts over because its revision was compacted.
+const MAX_READ_ATTEMPTS: u32 = 5;
+/// Maximum number of times that a write starts over because other clients changed the same keys.
+const MAX_WRITE_ATTEMPTS: u32 = 100;
+
+impl V3Backend {
+    pub(super) async fn get(
+        &self,
+        key: &str,
+        options: &GetOptions,
+        ttls: RemainingTtls,
+    ) -> Result<KeyResponse, ClientError> {
+        let path = KeyPath::parse(key)?;
+        let failed = |error| self.read_error(error, &path);
+        let state = self.read_contents(&path, options).await.map_err(failed)?;
+        let mut ids = BTreeSet::new();
+        let mut node = state.listing(options.recursive, &mut |_, id| _ = ids.insert(id))?;
+        let mut header = state.header.clone();
+        if ttls == RemainingTtls::Needed && !ids.is_empty() {
+            let leases = self.describe_leases(ids).await.map_err(failed)?;
+            let remaining = |id| leases.get(&id).map_or(0, remaining_seconds);
+            node =
+                state.listing(options.recursive, &mut |node, id| set_remaining_ttl(node, remaining(id)))?;
+            // An election extends all leases, so the response names the latest term that may have changed a TTL.
+            let terms = leases.values().filter_map(|lease| Some(lease.header.as_ref()?.raft_term));
+            header.raft_term = terms.fold(header.raft_term, u64::max);
+        }
+        Ok(state::response("get", node, None, &header))
+    }
+
+    async fn read_state(
+        &self,
+        path: &KeyPath,
+        limit: i64,
+        serializable: bool,
+    ) -> Result<PathState, V3ClientError> {
+        let response = self.calls.call_idempotent(PathState::request(path, limit, serializable)).await?;
+        PathState::parse(path, response).ok_or_else(|| V3ClientError::Malformed {
+            attempt: self.attempt("expected one result per range"),
+        })
+    }
+
+    /// Reads the state with the contents that `options` ask for, in pages of one revision.
+    async fn read_contents(&self, path: &KeyPath, options: &GetOptions) -> Result<PathState, V3ClientError> {
+        let serializable = options.quorum == Some(false);
+        let mut attempts = 0;
+        'read: loop {
+            attempts += 1;
+            let mut state = self.read_state(path, PAGE_KEYS, serializable).await?;
+            while let Some(key) = state.next_page_start(options.recursive) {
+                let revision = state.header.revision;
+                let request =
+                    RangeRequest { key, limit: PAGE_KEYS, revision, serializable, ..path.contents() };
+                match self.calls.call(request).await {
+                    Ok(page) => state.add_page(page.kvs, page.more),
+                    Err(V3ClientError::Server(V3Error::Compacted | V3Error::FutureRevision))
+                        if attempts < MAX_READ_ATTEMPTS =>
+                    {
+                        continue 'read;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            return Ok(state);
+        }
+    }
+
+    pub(super) async fn put(&self, key: &str, options: &PutOptions) -> Result<KeyResponse, ClientError> {
+        let path = KeyPath::parse(key)?;
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            match self.try_put(&path, options).await {
+                Ok(None) => {}
+                Ok(Some(response)) => return Ok(response),
+                // As with the v2 API, the caller may repeat such a write.
+                Err(ClientError::UnknownOutcome { attempt }) if options.is_idempotent() => {
+                    return Err(ClientError::Unavailable { attempts: vec![attempt] });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(self.contention_error(&path))
+    }
+
+    /// Returns `None` after a conflict.
+    async fn try_put(
+        &self,
+        path: &KeyPath,
+        options: &PutOptions,
+    ) -> Result<Option<KeyResponse>, ClientError> {
+        let failed = |error| self.preparation_error(error, path);
+        let mut state = self.read_state(path, PROBE_KEYS, false).await.map_err(failed)?;
+        let mut checked = plan::check_put(&state, options)?;
+        if let (true, Some(ttl), Some(id)) = (options.refresh, options.ttl, state.own_lease()) {
+            match self.renew(id, ttl, &state).await.map_err(failed)? {
+                Renewal::Renewed(seconds) => {
+                    let mut node = state.require_node()?;
+                    set_remaining_ttl(&mut node, seconds);
+                    return Ok(Some(state::response(checked.action, node, state.node(), &state.header)));
+                }
+                Renewal::ReadAgain => return Ok(None),
+                Renewal::OtherTtl => {}
+            }
+        }
+        if state.is_dir() && state.more_after.is_some() {
+            let everything = GetOptions { recursive: true, ..GetOptions::linearizable() };
+            state = self.read_contents(path, &everything).await.map_err(failed)?;
+            checked = plan::check_put(&state, options)?;
+        }
+        self.commit_put(&state, checked, options.ttl).await
+    }
+
+    async fn commit_put(
+        &self,
+        state: &PathState,
+        checked: CheckedPut,
+        ttl: Option<u64>,
+    ) -> Result<Option<KeyResponse>, ClientError> {
+        let granted = match ttl {
+            Some(ttl) => {
+                Some(self.grant(ttl).await.map_err(|error| self.preparation_error(error, &state.path))?)
+            }
+            None => None,
+        };
+        let lease = granted.as_ref().map(|granted| granted.id);
+        let outcome = match plan::put_txn(state, &checked, lease) {
+            Ok(txn) => self.commit(txn, &state.path).await,
+            Err(error) => Err(error),
+        };
+        let unused_lease = match &outcome {
+            Ok(Some(_)) => state.own_lease(),
+            // The transaction may still be applied, or the store is unreachable anyway.
+            Err(ClientError::UnknownOutcome { .. } | ClientError::Unavailable { .. }) => None,
+            Ok(None) | Err(_) => lease,
+        };
+        self.clean_up(None, unused_lease.into_iter().collect()).await;
+        let Some(response) = outcome? else { return Ok(None) };
+        let header = response.header.unwrap_or_default();
+        let mut node = state::node(&KeyValue {
+            create_revision: state
+                .entries
+                .get(&checked.key)
+                .map_or(header.revision, |entry| entry.create_revision),
+            mod_revision: header.revision,
+            key: checked.key,
+            value: checked.value,
+            ..Default::default()
+        });
+        if let Some(granted) = granted {
+            set_remaining_ttl(&mut node, granted.ttl);
+        }
+        Ok(Some(state::response(checked.action, node, state.node(), &header)))
+    }
+
+    /// Creates a key with a random name, because the revision of a write is not known in advance.
+    pub(super) async fn post(
+        &self,
+        dir: &str,
+        value: &str,
+        ttl: Option<u64>,
+    ) -> Result<KeyResponse, ClientError> {
+        let name = crate::random::u64().map_err(|error| ClientError::Setup {
+            problem: format!("cannot generate a key name: {error}"),
+        })?;
+        let options =
+            PutOptions { value: Some(value.into()), ttl, prev_exist: Some(false), ..Default::default() };
+        self.put(&format!("{dir}/{name:016x}"), &options).await
+    }
+
+    pub(super) async fn delete(
+        &self,
+        key: &str,
+        options: &DeleteOptions,
+    ) -> Result<KeyResponse, ClientError> {
+        let path = KeyPath::parse(key)?;
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            let state = self.read_state(&path, PROBE_KEYS, false).await;
+            let state = state.map_err(|error| self.preparation_error(error, &path))?;
+            let checked = plan::check_delete(&state, options)?;
+            let Some(response) = self.commit(checked.txn, &path).await? else { continue };
+            let deleted = response.responses.into_iter().flat_map(|result| match result.response {
+                Some(TxnResult::DeleteRange(deletion)) => deletion.prev_kvs,
+                _ => Vec::new(),
+            });
+            let leases =
+                deleted.map(|entry| entry.lease).filter(|id| ![0, state.inherited_lease()].contains(id));
+            self.clean_up(checked.tombstone, leases.collect()).await;
+            let header = response.header.unwrap_or_default();
+            let node = KeyNode {
+                value: None,
+                modified_index: state::index(header.revision),
+                ..state.require_node()?
+            };
+            return Ok(state::response(checked.action, node, state.node(), &header));
+        }
+        Err(self.contention_error(&path))
+    }
+
+    /// Returns `None` if the transaction changed nothing because a key or a lease is no longer as it was read.
+    async fn commit(&self, txn: TxnRequest, path: &KeyPath) -> Result<Option<TxnResponse>, ClientError> {
+        match self.calls.call(txn).await {
+            Ok(response) => Ok(response.succeeded.then_some(response)),
+            Err(V3ClientError::Server(V3Error::LeaseNotFound | V3Error::KeyNotFound)) => Ok(None),
+            Err(error) => Err(self.write_error(error, path)),
+        }
+    }
+
+    fn contention_error(&self, path: &KeyPath) -> ClientError {
+        self.unavailable(&format!(
+            "{} changed during each of {MAX_WRITE_ATTEMPTS} attempts to write it",
+            path.as_str()
+        ))
+    }
+}

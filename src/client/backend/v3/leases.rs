@@ -1,0 +1,109 @@
+//! The leases that stand for TTLs. Each belongs to one file or directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::V3Backend;
+use super::state::PathState;
+use crate::client::response::KeyNode;
+use crate::client::v3::V3ClientError;
+use crate::clock::wall_time;
+use crate::proto::{
+    Bytes, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, V3Error,
+};
+
+const MAX_CONCURRENT_LEASE_REQUESTS: usize = 32;
+/// Time for removing a tombstone and unused leases after a write. Whatever is left expires with its TTL.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Renewal {
+    /// The lease lasts for this number of seconds.
+    Renewed(i64),
+    /// The lease was granted with another TTL, which cannot be changed.
+    OtherTtl,
+    /// The lease is gone, or a deposed leader may have renewed it.
+    ReadAgain,
+}
+
+pub(super) fn set_remaining_ttl(node: &mut KeyNode, seconds: i64) {
+    let expires_at = wall_time().checked_add(jiff::SignedDuration::from_secs(seconds));
+    node.expiration = Some(format!("{:.0}", expires_at.unwrap_or(jiff::Timestamp::MAX)));
+    node.ttl = Some(seconds);
+}
+
+/// Returns the remaining TTL rounded up, as the v2 API reports it. The v3 API rounds down, and reports -1 after expiry.
+pub(super) fn remaining_seconds(lease: &LeaseTimeToLiveResponse) -> i64 {
+    lease.ttl.saturating_add(1).min(lease.granted_ttl).max(0)
+}
+
+fn seconds(ttl: u64) -> i64 {
+    ttl.try_into().unwrap_or(i64::MAX).max(1)
+}
+
+impl V3Backend {
+    pub(super) async fn grant(&self, ttl: u64) -> Result<LeaseGrantResponse, V3ClientError> {
+        let granted = self.calls.call(LeaseGrantRequest { ttl: seconds(ttl), id: 0 }).await?;
+        if granted.ttl > seconds(ttl) {
+            self.min_lease_seconds.store(granted.ttl, Ordering::Relaxed);
+        }
+        Ok(granted)
+    }
+
+    /// Renews the lease `id`, which `state` has shown to be in use.
+    ///
+    /// A leader renews a lease without asking a quorum. The renewal therefore counts only in the term of the
+    /// linearizable read that produced `state`, or in a later one. Each later leader starts with the full TTL.
+    pub(super) async fn renew(&self, id: i64, ttl: u64, state: &PathState) -> Result<Renewal, V3ClientError> {
+        let renewed = match self.calls.call(LeaseKeepAliveRequest { id }).await {
+            Err(error) if error.is(&V3Error::LeaseNotFound) => return Ok(Renewal::ReadAgain),
+            outcome => outcome?,
+        };
+        let term = renewed.header.map_or(0, |header| header.raft_term);
+        Ok(if renewed.ttl <= 0 || term < state.header.raft_term {
+            Renewal::ReadAgain
+        } else if renewed.ttl == seconds(ttl).max(self.min_lease_seconds.load(Ordering::Relaxed)) {
+            Renewal::Renewed(renewed.ttl)
+        } else {
+            Renewal::OtherTtl
+        })
+    }
+
+    pub(super) async fn describe_leases(
+        &self,
+        ids: BTreeSet<i64>,
+    ) -> Result<BTreeMap<i64, LeaseTimeToLiveResponse>, V3ClientError> {
+        let describe =
+            |id| async move { Ok((id, self.calls.call(LeaseTimeToLiveRequest { id, keys: false }).await?)) };
+        stream::iter(ids).map(describe).buffer_unordered(MAX_CONCURRENT_LEASE_REQUESTS).try_collect().await
+    }
+
+    /// Removes `tombstone`, and revokes those of `leases` that have no keys. A lease may still have keys if another
+    /// program has attached one of Muster's keys to its own lease.
+    pub(super) async fn clean_up(&self, tombstone: Option<Bytes>, leases: BTreeSet<i64>) {
+        let revoke_if_unused = |id| async move {
+            let lease = self.calls.call(LeaseTimeToLiveRequest { id, keys: true }).await?;
+            if lease.keys.is_empty() && lease.ttl >= 0 {
+                self.calls.call(LeaseRevokeRequest { id }).await?;
+            }
+            Ok::<(), V3ClientError>(())
+        };
+        let cleanup = async {
+            if let Some(key) = tombstone {
+                self.calls.call(DeleteRangeRequest { key, ..Default::default() }).await?;
+            }
+            stream::iter(leases)
+                .map(Ok)
+                .try_for_each_concurrent(MAX_CONCURRENT_LEASE_REQUESTS, revoke_if_unused)
+                .await
+        };
+        let outcome = tokio::time::timeout(CLEANUP_TIMEOUT, cleanup).await;
+        if !matches!(outcome, Ok(Ok(()))) {
+            tracing::debug!(?outcome, "cannot revoke an unused lease; it will expire");
+        }
+    }
+}

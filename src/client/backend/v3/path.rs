@@ -1,0 +1,116 @@
+//! The v3 keys that stand for a path in the tree.
+
+use crate::client::error::ClientError;
+use crate::model::LOCKSMITH_DIR;
+use crate::proto::{Bytes, RangeRequest};
+
+/// Directories that hold all of Muster's keys. They always exist and have no marker, so that permissions for the
+/// prefixes `ROOT/` suffice.
+const ROOTS: [&str; 2] = [MUSTER_ROOT, LOCKSMITH_DIR];
+pub(super) const MUSTER_ROOT: &str = "/muster";
+
+/// Maximum number of names in a path. A write compares two keys for each, and etcd allows 128 comparisons.
+const MAX_DEPTH: usize = 24;
+
+/// Ending of a tombstone: a key that is written together with the deletion of a leased key, and removed right after. It
+/// tells watchers that the key did not expire. It sorts between the key and the key's marker.
+pub(super) const TOMBSTONE_SUFFIX: &str = "#deleted";
+
+/// Value of the marker of a directory that was written itself. The marker of a directory that was created as a parent
+/// is empty, and causes no event.
+pub(super) const EXPLICIT_MARKER_VALUE: &str = r#"{"dir":true}"#;
+
+/// An absolute path at or below one of the roots, without a trailing slash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct KeyPath {
+    text: String,
+    root_bytes: usize,
+}
+
+impl KeyPath {
+    /// Normalizes `key` as the v2 API does. Fails if the key may belong to another program.
+    pub fn parse(key: &str) -> Result<Self, ClientError> {
+        let mut names = Vec::new();
+        for name in key.split('/') {
+            match name {
+                "" | "." => {}
+                ".." => drop(names.pop()),
+                name => names.push(name),
+            }
+        }
+        let text = format!("/{}", names.join("/"));
+        let invalid = |reason: String| ClientError::Http {
+            status: 400,
+            message: format!("cannot use the key {text} with client.api = 3: {reason}"),
+        };
+        let Some(root) = ROOTS.iter().find(|root| text == **root || relative(&text, root).is_some()) else {
+            return Err(invalid(format!("it is not below {}", ROOTS.join(" or "))));
+        };
+        if names.len() > MAX_DEPTH {
+            return Err(invalid(format!("it has more than {MAX_DEPTH} levels")));
+        }
+        if names.iter().any(|name| name.ends_with(TOMBSTONE_SUFFIX)) {
+            return Err(invalid(format!("names that end in {TOMBSTONE_SUFFIX} are reserved")));
+        }
+        Ok(Self { root_bytes: root.len(), text })
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    pub fn is_root(&self) -> bool {
+        self.text.len() == self.root_bytes
+    }
+
+    /// Returns the directories between the root and this path, outermost first.
+    pub fn parents(&self) -> impl Iterator<Item = &str> {
+        let slashes = self.text.match_indices('/').filter(|(position, _)| *position > self.root_bytes);
+        slashes.map(|(position, _)| &self.text[..position])
+    }
+
+    /// Returns the range of the directory's marker and everything below it.
+    pub fn contents(&self) -> RangeRequest {
+        RangeRequest { key: marker(&self.text), range_end: contents_end(&self.text), ..Default::default() }
+    }
+
+    /// Returns the start and end of a range with the key, its tombstone, its marker and, if `recursive`, everything
+    /// below. The range also holds neighbors such as `KEY.bak`.
+    pub fn watch_range(&self, recursive: bool) -> (Bytes, Bytes) {
+        let start = if self.is_root() { marker(&self.text) } else { bytes(&self.text) };
+        (start, if recursive { contents_end(&self.text) } else { format!("{}/\0", self.text).into() })
+    }
+}
+
+pub(super) fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+/// Returns the key that stands for the directory `dir`.
+pub(super) fn marker(dir: &str) -> Bytes {
+    format!("{dir}/").into()
+}
+
+/// Returns the first key after the contents of `dir`. `0` follows `/` in ASCII.
+pub(super) fn contents_end(dir: &str) -> Bytes {
+    format!("{dir}0").into()
+}
+
+pub(super) fn tombstone(path: &str) -> Bytes {
+    format!("{path}{TOMBSTONE_SUFFIX}").into()
+}
+
+pub(super) fn is_tombstone(key: &[u8]) -> bool {
+    key.ends_with(TOMBSTONE_SUFFIX.as_bytes())
+}
+
+/// Returns the part of `key` after `dir` and a slash, or `None` if the key is not in that directory.
+pub(super) fn relative<'a>(key: &'a str, dir: &str) -> Option<&'a str> {
+    key.strip_prefix(dir)?.strip_prefix('/')
+}
+
+/// Returns whether listings and watches of a directory leave out the key with this relative path. These are the hidden
+/// keys of the v2 API, and v3 keys that are no path.
+pub(super) fn is_hidden(relative: &str) -> bool {
+    relative.starts_with(['_', '/']) || relative.contains("/_") || relative.contains("//")
+}

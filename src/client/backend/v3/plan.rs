@@ -1,0 +1,207 @@
+//! Checks a write against a [`PathState`] by the rules of the v2 API, and builds the transaction that applies it.
+//!
+//! Each transaction succeeds only if the keys that the decision depends on are unchanged.
+
+use super::path::{self, EXPLICIT_MARKER_VALUE};
+use super::state::{self, PathState, Refusal, operation};
+use crate::client::error::ClientError;
+use crate::client::options::{DeleteOptions, PutOptions};
+use crate::proto::{
+    Bytes, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RequestOp,
+    TxnOperation, TxnRequest,
+};
+
+/// Number of puts in one nested transaction. By default, etcd allows 128 operations for a transaction and one of its
+/// nested transactions together.
+const PUTS_PER_NESTED_TXN: usize = 64;
+/// Maximum number of keys that move to a new lease with their directory.
+pub(super) const MAX_MOVED_KEYS: usize = 3840;
+
+/// A put whose conditions hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct CheckedPut {
+    pub action: &'static str,
+    /// The file or marker to write.
+    pub key: Bytes,
+    pub value: Bytes,
+    /// Whether missing parents are created.
+    pub creates_parents: bool,
+}
+
+pub(super) fn check_put(state: &PathState, options: &PutOptions) -> Result<CheckedPut, ClientError> {
+    if state.path.is_root() {
+        return Err(state.refuse(Refusal::RootIsReadOnly));
+    }
+    state.require_parents_are_dirs()?;
+    let value = options.value.as_deref().unwrap_or_default();
+    let (action, is_dir) = if options.prev_exist == Some(false) {
+        if state.node().is_some() {
+            return Err(state.refuse(Refusal::KeyExists));
+        }
+        ("create", options.dir)
+    } else if options.prev_index.is_some() || options.prev_value.is_some() {
+        check_conditions(state, options.prev_value.as_deref(), options.prev_index)?;
+        ("compareAndSwap", false)
+    } else if options.prev_exist == Some(true) {
+        if state.require_node()?.dir && !value.is_empty() {
+            return Err(state.refuse(Refusal::NotAFile));
+        }
+        ("update", state.is_dir())
+    } else {
+        if options.refresh {
+            state.require_node()?;
+        }
+        if state.is_dir() {
+            return Err(state.refuse(Refusal::NotAFile));
+        }
+        ("set", options.dir)
+    };
+    let (key, value) = match state.file() {
+        _ if is_dir => (path::marker(state.path.as_str()), path::bytes(EXPLICIT_MARKER_VALUE)),
+        Some(file) if options.refresh => (file.key.clone(), file.value.clone()),
+        _ => (path::bytes(state.path.as_str()), path::bytes(value)),
+    };
+    Ok(CheckedPut { action, key, value, creates_parents: !options.refresh })
+}
+
+fn check_conditions(state: &PathState, value: Option<&str>, index: Option<u64>) -> Result<(), ClientError> {
+    let node = state.require_node()?;
+    let Some(found) = &node.value else { return Err(state.refuse(Refusal::NotAFile)) };
+    let wrong_value = value.filter(|value| value != found).map(|value| format!("[{value} != {found}]"));
+    let wrong_index = index
+        .filter(|index| ![0, node.modified_index].contains(index))
+        .map(|index| format!("[{index} != {}]", node.modified_index));
+    let failures: Vec<String> = wrong_value.into_iter().chain(wrong_index).collect();
+    match failures.is_empty() {
+        true => Ok(()),
+        false => Err(state.refuse_with_cause(Refusal::CompareFailed, &failures.join(" "))),
+    }
+}
+
+/// Returns the transaction for `checked`. `own_lease` stands for its TTL. If the path is an existing directory, `state`
+/// must have all its contents, which move to the directory's new lease.
+pub(super) fn put_txn(
+    state: &PathState,
+    checked: &CheckedPut,
+    own_lease: Option<i64>,
+) -> Result<TxnRequest, ClientError> {
+    let lease = own_lease.unwrap_or_else(|| state.inherited_lease());
+    let mut txn = TxnRequest { compare: unchanged_entries(state), ..Default::default() };
+    if checked.creates_parents {
+        txn.success.extend(missing_markers(state));
+    }
+    if let Some(file) = state.file().filter(|file| file.key != checked.key) {
+        txn.success.push(delete(DeleteRangeRequest { key: file.key.clone(), ..Default::default() }));
+    }
+    txn.success.push(put(checked.key.clone(), checked.value.clone(), lease));
+    if checked.key.ends_with(b"/") {
+        txn.compare.push(no_new_contents(state));
+        txn.success.extend(move_contents(state, lease)?);
+    }
+    Ok(txn)
+}
+
+/// Attaches the directory's contents to `lease`, except for keys with a TTL of their own.
+fn move_contents(state: &PathState, lease: i64) -> Result<Vec<RequestOp>, ClientError> {
+    let old_lease = state.own_lease().unwrap_or_else(|| state.inherited_lease());
+    let moved =
+        state.contents.iter().filter(|entry| [0, old_lease].contains(&entry.lease) && entry.lease != lease);
+    let attach = |key| {
+        operation(TxnOperation::Put(PutRequest { key, lease, ignore_value: true, ..Default::default() }))
+    };
+    let puts: Vec<RequestOp> = moved.map(|entry| attach(entry.key.clone())).collect();
+    if puts.len() > MAX_MOVED_KEYS {
+        let dir = state.path.as_str();
+        let message = format!("cannot change the TTL of {dir}: it has more than {MAX_MOVED_KEYS} keys");
+        return Err(ClientError::Http { status: 400, message });
+    }
+    let nested = |puts: &[RequestOp]| TxnRequest { success: puts.to_vec(), ..Default::default() };
+    Ok(puts.chunks(PUTS_PER_NESTED_TXN).map(|puts| operation(TxnOperation::Txn(nested(puts)))).collect())
+}
+
+/// A deletion whose conditions hold.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct CheckedDelete {
+    pub action: &'static str,
+    /// Its first operation returns the deleted keys.
+    pub txn: TxnRequest,
+    pub tombstone: Option<Bytes>,
+}
+
+pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result<CheckedDelete, ClientError> {
+    if state.path.is_root() {
+        return Err(state.refuse(Refusal::RootIsReadOnly));
+    }
+    let is_conditional = options.prev_index.is_some() || options.prev_value.is_some();
+    if is_conditional {
+        check_conditions(state, options.prev_value.as_deref(), options.prev_index)?;
+    }
+    let mut txn = TxnRequest { compare: unchanged_entries(state), ..Default::default() };
+    let (key, range_end) = match state.require_node()?.dir {
+        false => (path::bytes(state.path.as_str()), Bytes::new()),
+        true => (path::marker(state.path.as_str()), path::contents_end(state.path.as_str())),
+    };
+    if state.is_dir() && !options.recursive {
+        if !options.dir {
+            return Err(state.refuse(Refusal::NotAFile));
+        }
+        if state.has_contents() {
+            return Err(state.refuse(Refusal::DirectoryNotEmpty));
+        }
+        txn.compare.push(no_new_contents(state));
+    }
+    txn.success.push(delete(DeleteRangeRequest { key, range_end, prev_kv: true }));
+    let lease = state.entry().map_or(0, |entry| entry.lease);
+    let tombstone = (lease != 0).then(|| path::tombstone(state.path.as_str()));
+    match &tombstone {
+        // With the lease, the tombstone disappears even if this client does not remove it.
+        Some(tombstone) => txn.success.push(put(tombstone.clone(), Bytes::new(), lease)),
+        // A directory outlives its last key, also if another tool wrote that key without markers.
+        None => txn.success.extend(missing_markers(state)),
+    }
+    Ok(CheckedDelete { action: if is_conditional { "compareAndDelete" } else { "delete" }, txn, tombstone })
+}
+
+fn missing_markers(state: &PathState) -> Vec<RequestOp> {
+    let (mut puts, mut lease) = (Vec::new(), 0);
+    for parent in state.path.parents() {
+        match state.marker_of(parent) {
+            Some(marker) if marker.lease != 0 => lease = marker.lease,
+            Some(_) => {}
+            None => puts.push(put(path::marker(parent), Bytes::new(), lease)),
+        }
+    }
+    puts
+}
+
+fn unchanged_entries(state: &PathState) -> Vec<Compare> {
+    let unchanged = |key: Bytes| {
+        let revision = state.entries.get(&key).map_or(0, |entry| entry.mod_revision);
+        compare_mod_revision(key, CompareResult::Equal, revision)
+    };
+    state::entry_keys(&state.path).map(unchanged).collect()
+}
+
+fn no_new_contents(state: &PathState) -> Compare {
+    let contents = state.path.contents();
+    let compare = compare_mod_revision(contents.key, CompareResult::Less, state.header.revision + 1);
+    Compare { range_end: contents.range_end, ..compare }
+}
+
+fn compare_mod_revision(key: Bytes, result: CompareResult, revision: i64) -> Compare {
+    Compare {
+        result: result as i32,
+        target: CompareTarget::Mod as i32,
+        key,
+        range_end: Bytes::new(),
+        target_union: Some(CompareOperand::ModRevision(revision)),
+    }
+}
+
+fn put(key: Bytes, value: Bytes, lease: i64) -> RequestOp {
+    operation(TxnOperation::Put(PutRequest { key, value, lease, ..Default::default() }))
+}
+
+fn delete(request: DeleteRangeRequest) -> RequestOp {
+    operation(TxnOperation::DeleteRange(request))
+}

@@ -1,0 +1,248 @@
+//! What the store holds at and around one path, and its translation to v2 nodes.
+
+use std::collections::BTreeMap;
+
+use super::path::{self, KeyPath};
+use crate::client::error::{ClientError, EtcdError};
+use crate::client::response::{KeyNode, KeyResponse};
+use crate::proto::{
+    Bytes, KeyValue, RangeRequest, RequestOp, ResponseHeader, TxnOperation, TxnRequest, TxnResponse,
+    TxnResult,
+};
+
+/// The v2 errors that the back end reports.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Refusal {
+    KeyNotFound = 100,
+    CompareFailed = 101,
+    NotAFile = 102,
+    NotADirectory = 104,
+    KeyExists = 105,
+    RootIsReadOnly = 107,
+    DirectoryNotEmpty = 108,
+}
+
+/// The keys that decide the outcome of an operation on `path`, all at one revision.
+#[derive(Clone, Debug)]
+pub(super) struct PathState {
+    pub path: KeyPath,
+    pub header: ResponseHeader,
+    /// The existing files and markers of the path and of its parents, by key.
+    pub entries: BTreeMap<Bytes, KeyValue>,
+    /// The first keys below the path, without its marker and without tombstones.
+    pub contents: Vec<KeyValue>,
+    /// Last key that was read below the path, if more follow.
+    pub more_after: Option<Bytes>,
+}
+
+/// Returns the keys that would stand for `path` and its parents, as files and as directories.
+pub(super) fn entry_keys(path: &KeyPath) -> impl Iterator<Item = Bytes> {
+    let paths = path.parents().chain((!path.is_root()).then(|| path.as_str()));
+    paths.flat_map(|path| [path::bytes(path), path::marker(path)])
+}
+
+/// Converts a revision to a v2 index.
+pub(super) fn index(revision: i64) -> u64 {
+    revision.try_into().unwrap_or_default()
+}
+
+pub(super) fn operation(request: TxnOperation) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+/// Translates a file or a marker, without TTL and children.
+pub(super) fn node(entry: &KeyValue) -> KeyNode {
+    let key = String::from_utf8_lossy(&entry.key);
+    let dir = key.strip_suffix('/');
+    KeyNode {
+        key: dir.unwrap_or(&key).into(),
+        dir: dir.is_some(),
+        value: dir.is_none().then(|| String::from_utf8_lossy(&entry.value).into()),
+        created_index: index(entry.create_revision),
+        modified_index: index(entry.mod_revision),
+        ..KeyNode::default()
+    }
+}
+
+pub(super) fn response(
+    action: &str,
+    node: KeyNode,
+    prev_node: Option<KeyNode>,
+    header: &ResponseHeader,
+) -> KeyResponse {
+    let (index, raft_term) = (index(header.revision), header.raft_term);
+    KeyResponse { action: action.into(), node, prev_node, index, raft_index: 0, raft_term }
+}
+
+impl PathState {
+    /// Returns the transaction that reads the state, with at most `limit` keys below the path.
+    pub fn request(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
+        let entries = entry_keys(path).map(|key| RangeRequest { key, ..Default::default() });
+        let ranges = entries.chain([RangeRequest { limit, ..path.contents() }]);
+        let read = |range| operation(TxnOperation::Range(RangeRequest { serializable, ..range }));
+        TxnRequest { success: ranges.map(read).collect(), ..Default::default() }
+    }
+
+    /// Returns `None` if `response` does not answer [`PathState::request`].
+    pub fn parse(path: &KeyPath, response: TxnResponse) -> Option<Self> {
+        let ranges = response.responses.into_iter().map(|result| match result.response {
+            Some(TxnResult::Range(range)) => Some(range),
+            _ => None,
+        });
+        let mut ranges: Vec<_> = ranges.collect::<Option<_>>()?;
+        let page = ranges.pop().filter(|_| ranges.len() == entry_keys(path).count())?;
+        let entries = ranges.into_iter().flat_map(|range| range.kvs).map(|entry| (entry.key.clone(), entry));
+        let (header, entries) = (response.header?, entries.collect());
+        let mut state = Self { path: path.clone(), header, entries, contents: Vec::new(), more_after: None };
+        state.add_page(page.kvs, page.more);
+        Some(state)
+    }
+
+    pub fn add_page(&mut self, page: Vec<KeyValue>, has_more: bool) {
+        self.more_after = page.last().filter(|_| has_more).map(|last| last.key.clone());
+        let marker = path::marker(self.path.as_str());
+        self.contents
+            .extend(page.into_iter().filter(|entry| entry.key != marker && !path::is_tombstone(&entry.key)));
+    }
+
+    /// Returns the key at which the next page starts. Without `recursive`, it skips the rest of a subdirectory.
+    pub fn next_page_start(&self, recursive: bool) -> Option<Bytes> {
+        let last = self.more_after.as_ref().filter(|_| self.file().is_none())?;
+        let name_start = self.path.as_str().len() + 1;
+        let slash = last.iter().skip(name_start).position(|byte| *byte == b'/');
+        Some(match slash.filter(|_| !recursive && !path::is_tombstone(last)) {
+            Some(slash) => [&last[..name_start + slash], b"0"].concat().into(),
+            None => [&last[..], b"\0"].concat().into(),
+        })
+    }
+
+    pub fn file(&self) -> Option<&KeyValue> {
+        self.entries.get(self.path.as_str().as_bytes())
+    }
+
+    pub fn marker_of(&self, dir: &str) -> Option<&KeyValue> {
+        self.entries.get(&path::marker(dir))
+    }
+
+    /// Returns the path's file or marker.
+    pub fn entry(&self) -> Option<&KeyValue> {
+        self.file().or_else(|| self.marker_of(self.path.as_str()))
+    }
+
+    pub fn has_contents(&self) -> bool {
+        !self.contents.is_empty() || self.more_after.is_some()
+    }
+
+    /// A directory needs no marker if it has contents, because other tools write keys without markers.
+    pub fn is_dir(&self) -> bool {
+        self.file().is_none() && (self.path.is_root() || self.entry().is_some() || self.has_contents())
+    }
+
+    /// Returns the lease of the innermost parent that has one, or 0.
+    pub fn inherited_lease(&self) -> i64 {
+        let leases =
+            self.path.parents().filter_map(|parent| self.marker_of(parent)).map(|marker| marker.lease);
+        leases.filter(|lease| *lease != 0).last().unwrap_or(0)
+    }
+
+    /// Returns the lease that stands for the path's own TTL.
+    pub fn own_lease(&self) -> Option<i64> {
+        self.entry().map(|entry| entry.lease).filter(|lease| ![0, self.inherited_lease()].contains(lease))
+    }
+
+    /// Returns the path's node without TTL and children, or `None` if the path does not exist.
+    pub fn node(&self) -> Option<KeyNode> {
+        let unmarked = || KeyNode { key: self.path.as_str().into(), dir: true, ..KeyNode::default() };
+        self.entry().map(node).or_else(|| self.is_dir().then(unmarked))
+    }
+
+    pub fn require_parents_are_dirs(&self) -> Result<(), ClientError> {
+        match self.path.parents().find(|parent| self.entries.contains_key(parent.as_bytes())) {
+            Some(file) => Err(self.refuse_with_cause(Refusal::NotADirectory, file)),
+            None => Ok(()),
+        }
+    }
+
+    pub fn require_node(&self) -> Result<KeyNode, ClientError> {
+        self.require_parents_are_dirs()?;
+        self.node().ok_or_else(|| self.refuse(Refusal::KeyNotFound))
+    }
+
+    pub fn refuse(&self, refusal: Refusal) -> ClientError {
+        self.refuse_with_cause(refusal, self.path.as_str())
+    }
+
+    pub fn refuse_with_cause(&self, refusal: Refusal, cause: &str) -> ClientError {
+        let message = match refusal {
+            Refusal::KeyNotFound => "Key not found",
+            Refusal::CompareFailed => "Compare failed",
+            Refusal::NotAFile => "Not a file",
+            Refusal::NotADirectory => "Not a directory",
+            Refusal::KeyExists => "Key already exists",
+            Refusal::RootIsReadOnly => "Root is read only",
+            Refusal::DirectoryNotEmpty => "Directory not empty",
+        };
+        let (code, index) = (refusal as u32, index(self.header.revision));
+        ClientError::Api(EtcdError { code, message: message.into(), cause: cause.into(), index })
+    }
+
+    /// Returns the path's node with its children, sorted by name. Calls `on_lease` for each node with a TTL of its own.
+    pub fn listing(
+        &self,
+        recursive: bool,
+        on_lease: &mut impl FnMut(&mut KeyNode, i64),
+    ) -> Result<KeyNode, ClientError> {
+        let mut top = self.require_node()?;
+        if let Some(lease) = self.own_lease() {
+            on_lease(&mut top, lease);
+        }
+        if top.dir {
+            let visible = self.contents.iter().filter_map(|entry| {
+                let relative = path::relative(std::str::from_utf8(&entry.key).ok()?, self.path.as_str())?;
+                (!path::is_hidden(relative)).then_some((relative, entry))
+            });
+            let lease = self.own_lease().unwrap_or_else(|| self.inherited_lease());
+            let depth = if recursive { MAX_LISTING_DEPTH } else { 1 };
+            top.nodes = children(&top.key, &visible.collect::<Vec<_>>(), lease, depth, on_lease);
+        }
+        Ok(top)
+    }
+}
+
+/// Number of levels that a recursive listing descends. It bounds the recursion for keys that other tools wrote.
+const MAX_LISTING_DEPTH: usize = 32;
+
+/// Builds the children of `dir` from the keys below it, which are in key order and paired with their relative paths.
+fn children(
+    dir: &str,
+    mut entries: &[(&str, &KeyValue)],
+    dir_lease: i64,
+    depth: usize,
+    on_lease: &mut impl FnMut(&mut KeyNode, i64),
+) -> Vec<KeyNode> {
+    let mut nodes = Vec::new();
+    while let Some((relative, first)) = entries.first().filter(|_| depth > 0) {
+        let (mut child, lease, count) = match relative.split_once('/') {
+            None => (node(first), first.lease, 1),
+            Some((name, rest)) => {
+                let below =
+                    entries.iter().map_while(|(key, entry)| Some((path::relative(key, name)?, *entry)));
+                let below: Vec<_> = below.collect();
+                let has_marker = rest.is_empty();
+                let unmarked = || KeyNode { key: format!("{dir}/{name}"), dir: true, ..KeyNode::default() };
+                let (mut child, lease) =
+                    if has_marker { (node(first), first.lease) } else { (unmarked(), dir_lease) };
+                child.nodes =
+                    children(&child.key, &below[usize::from(has_marker)..], lease, depth - 1, on_lease);
+                (child, lease, below.len())
+            }
+        };
+        if lease != 0 && lease != dir_lease {
+            on_lease(&mut child, lease);
+        }
+        nodes.push(child);
+        entries = &entries[count..];
+    }
+    nodes.sort_by(|a, b| a.key.cmp(&b.key));
+    nodes
+}
