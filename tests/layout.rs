@@ -151,7 +151,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 25] = [
     ("timeline", &["client", "clock", "ids", "model"]),
     ("serve", &["config", "trust"]),
     ("registry", &["client", "clock", "ids", "model"]),
-    ("claim", &["client", "ids", "model", "repeats"]),
+    ("claim", &["client", "config", "ids", "model", "repeats"]),
     ("enrollment", &["client", "config", "ids", "model", "trust"]),
     ("heartbeat", &["client", "clock", "ids", "model", "repeats", "serve", "systemd"]),
     ("session", &["client", "ids", "model", "repeats"]),
@@ -164,7 +164,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 25] = [
     ("keyspace", &["clock", "format"]),
     // Only tests use this module.
     ("fuzzing", &["client", "config", "keyspace", "model", "raft", "schedule", "store", "trust"]),
-    ("client", &["config", "ids", "model", "proto", "repeats", "trust"]),
+    ("client", &["clock", "config", "ids", "model", "proto", "random", "repeats", "trust"]),
     ("systemd", &["ids"]),
     ("trust", &["clock", "config", "ids"]),
     ("config", &["ids", "model"]),

@@ -17,6 +17,9 @@ use crate::heartbeat::export::ServiceListFormat;
 /// Start of the client's error message when all endpoints are unavailable.
 const STORE_UNAVAILABLE_MESSAGE_PREFIX: &str = "no store endpoint is available";
 
+/// Parts of the client's error message when the server has no v2 API.
+const V2_API_MISSING_MESSAGE_PARTS: [&str; 2] = ["not an etcd v2 API response", "404 page not found"];
+
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
@@ -192,6 +195,10 @@ impl Context {
             {
                 format!("{}\n{hint}", failure.message)
             }
+            _ if V2_API_MISSING_MESSAGE_PARTS.iter().all(|part| failure.message.contains(part)) => format!(
+                "{}\nmuster: if this is an etcd without the v2 API, set `api = 3` in [client], or MUSTER_CLIENT_API=3",
+                failure.message
+            ),
             _ if failure.code == EX_USAGE => self.append_setting_source(failure.message),
             _ => failure.message,
         };

@@ -26,6 +26,7 @@ pub enum JournalError {
 impl Client {
     /// Reads one page from the first endpoint that has a journal.
     pub async fn read_journal(&self, query: &JournalQuery) -> Result<JournalPage, JournalError> {
+        self.require_v2()?;
         let request = EndpointRequest { query: query_string(query), ..EndpointRequest::get(JOURNAL_PATH) };
         if query.wait_seconds == 0 {
             let (reply, endpoint) = self.send_idempotent(&request).await?;
