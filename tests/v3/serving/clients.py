@@ -5,8 +5,8 @@ import sys
 import urllib.parse
 
 import etcd3
-import etcd3gw.client
 import grpc
+from etcd3gw.client import Etcd3Client
 
 signal.alarm(120)
 url, ca = urllib.parse.urlparse(sys.argv[1]), (sys.argv[2:] or [None])[0]
@@ -47,7 +47,7 @@ def use_grpc():
 
 
 def use_gateway():
-    client = etcd3gw.client.Etcd3Client(url.hostname, url.port, protocol=url.scheme, ca_cert=ca)
+    client = Etcd3Client(url.hostname, url.port, protocol=url.scheme, ca_cert=ca)
     client.session.trust_env = False
     events, cancel = client.watch_prefix("/j/")
     assert client.create("/j/a", "1") and not client.create("/j/a", "2") and client.replace("/j/a", "1", "3")
