@@ -41,12 +41,11 @@ fn slow_reader_continues_from_the_history_or_learns_of_the_compaction() {
 }
 
 #[test]
-fn follower_that_catches_up_misses_no_event() {
-    let cluster = Cluster::start(3, &["--snapshot-count", "20"]);
+fn compactions_that_a_follower_applies_with_their_writes_cancel_nothing() {
+    let cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let (url, follower) = (cluster.nodes[leader].url(), &cluster.nodes[(leader + 1) % 3]);
     let mut watch = JsonStream::watch(&follower.url(), &all_keys());
-    // Compactions that the follower applies in one go with the writes before them cancel nothing.
     follower.signal(Signal::SIGSTOP);
     let mut last = 0;
     for _ in 0..3 {
@@ -56,6 +55,25 @@ fn follower_that_catches_up_misses_no_event() {
     }
     follower.signal(Signal::SIGCONT);
     assert_eq!(watch.revisions_until(last), Vec::from_iter(2..=last));
+}
+
+#[test]
+fn watch_continues_across_an_installed_snapshot() {
+    let cluster = Cluster::start(3, &["--snapshot-count", "20"]);
+    let leader = cluster.leader();
+    let (url, follower) = (cluster.nodes[leader].url(), &cluster.nodes[(leader + 1) % 3]);
+    let mut watch = JsonStream::watch(&follower.url(), &all_keys());
+    let (mut last, mut writes) = (1, 200);
+    while metric(follower, "muster_snapshot_install_duration_seconds_count") == 0 {
+        assert!(writes < 10_000, "the follower never needs a snapshot");
+        follower.signal(Signal::SIGSTOP);
+        let written = Vec::from_iter((0..writes).map(|_| put(&url, "a", "1")));
+        follower.signal(Signal::SIGCONT);
+        (last, writes) = (written[writes - 1], writes * 2);
+        assert_eq!(watch.revisions_until(last), written);
+    }
+    put(&url, "a", "live again");
+    assert_eq!(watch.revisions_until(last + 1), [last + 1]);
 }
 
 #[test]
