@@ -5,7 +5,6 @@
 
 mod bolt;
 
-
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;

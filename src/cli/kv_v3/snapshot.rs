@@ -137,7 +137,7 @@ pub(super) fn restore(args: &Arguments, printer: Printer, configured: StoreFragm
     let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
     let data_dir = settings.data_dir.display().to_string();
     let document = serde_json::json!({
-        "data_dir": data_dir, "member": member, "cluster": cluster, 
+        "data_dir": data_dir, "member": member, "cluster": cluster,
     });
     if printer.is(OutputFormat::Json) {
         return print_json(&document.to_string());

@@ -2,6 +2,7 @@
 import os
 import signal
 import sys
+import threading
 import urllib.parse
 
 import etcd3
@@ -46,6 +47,21 @@ def use_grpc():
     assert status_of(lambda: client.channel.unary_unary("/etcdserverpb.KV/Put")(b"\xff"))[0] == "INTERNAL"
 
 
+def send_a_burst_of_small_messages():
+    channel = etcd3.client(url.hostname, url.port, ca_cert=ca, grpc_options=[("grpc.enable_http_proxy", 0)]).channel
+    # Each request creates a watch on the key "k". No response is read until all requests have been sent.
+    sent = threading.Event()
+
+    def requests():
+        yield from [b"\x0a\x03\x0a\x01k"] * 10_000
+        sent.set()
+
+    responses = channel.stream_stream("/etcdserverpb.Watch/Watch")(requests())
+    sent.wait()
+    assert len({next(responses) for _ in range(10_000)}) == 10_000
+    responses.cancel()
+
+
 def use_gateway():
     client = Etcd3Client(url.hostname, url.port, protocol=url.scheme, ca_cert=ca)
     client.session.trust_env = False
@@ -59,6 +75,8 @@ def use_gateway():
 
 
 use_grpc()
+if not ca:
+    send_a_burst_of_small_messages()
 use_gateway()
 print("ok", flush=True)
 # The libraries leave threads behind that wait for events.

@@ -33,7 +33,12 @@ fn start_with_tls() -> (Cluster, String, String) {
 
 fn stdout_of(command: &mut Command) -> String {
     let output = command.output().expect("start the client");
-    assert!(output.status.success(), "{:?}: {}", command.get_program(), String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{:?}: {}",
+        command.get_program(),
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 

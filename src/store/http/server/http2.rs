@@ -25,8 +25,12 @@ use crate::store::http::v3::{V3Connection, gateway, grpc};
 const MAX_STREAMS: u32 = 16_384;
 
 /// Request bytes that a client may send before they are read, for one stream and for the whole connection.
-const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
+///
+/// The HTTP/2 library closes a connection that has more unread small frames than one per 512 bytes of the connection's
+/// window. With these sizes, a stream's window full of watch requests or lease renewals stays below that, and so does
+/// one request on each of [`MAX_STREAMS`].
+const STREAM_WINDOW_BYTES: u32 = 192 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Amount of unsent data at which a stream takes no further piece of its response.
 const MAX_SEND_BUFFER_BYTES: usize = 64 << 10;
