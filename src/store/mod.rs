@@ -59,6 +59,7 @@ pub use pending::ProposalResult;
 pub use run::{StoreNodePhase, run};
 pub use run_error::StoreNodeError;
 pub use runtimes::RuntimeHandles;
+pub use v3::method_paths as v3_methods;
 pub use watch::event_queue::{EventJson, QueuedEvent, WatchEndReason};
 pub use watch::hub::{Subscription, WatchMode, WatchRequest};
 
@@ -107,6 +108,7 @@ pub struct Store {
     started_at: (Timestamp, Instant),
     limits: ClientLimits,
     passwords: PasswordHasher,
+    tokens: v3::TokenProvider,
     read_counters: LocalReadCounters,
     backup_permits: Arc<Semaphore>,
     runtimes: RuntimeHandles,
@@ -126,16 +128,18 @@ struct StoreOptions {
     audit: AuditScope,
     v3_settings: V3Settings,
     max_watchers: u64,
+    tokens: v3::TokenProvider,
 }
 
 impl StoreOptions {
-    fn from_settings(settings: &StoreSettings) -> Self {
+    fn from_settings(settings: &StoreSettings, tokens: v3::TokenProvider) -> Self {
         let StoreSettings { name, authority, audit, max_watchers, .. } = settings;
         Self {
             name: name.clone(),
             authority: authority.clone(),
             audit: *audit,
             v3_settings: settings.v3,
+            tokens,
             max_watchers: *max_watchers,
         }
     }
@@ -158,7 +162,7 @@ impl Store {
         runtimes: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let StoreOptions { v3_settings, name, authority, audit, max_watchers } = options;
+        let StoreOptions { v3_settings, name, authority, audit, max_watchers, tokens } = options;
         let commands = batcher::CommandQueue::start(node.clone(), pending.clone());
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
         node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
@@ -182,6 +186,7 @@ impl Store {
             started_at,
             limits,
             passwords,
+            tokens,
             read_counters: gets,
             backup_permits,
             runtimes,

@@ -17,6 +17,7 @@ use super::metrics::counters::StoreMetrics;
 use super::pending::PendingBatches;
 use super::run_error::{StoreNodeError, rejection_error};
 use super::runtimes::RuntimeHandles;
+use super::v3::TokenProvider;
 use super::{Store, StoreError, StoreOptions};
 use crate::config::{BootstrapMethod, StoreSettings};
 use crate::format::max_supported_version;
@@ -69,6 +70,8 @@ pub async fn run(
     stop: CancellationToken,
     report: fn(StoreNodePhase),
 ) -> Result<(), StoreNodeError> {
+    let tokens = TokenProvider::new(&settings.auth_token)
+        .map_err(|cause| StoreNodeError::Trust { table: "auth_token", cause })?;
     let listeners = StoreListeners::open(&settings).await?;
     let StartedNode { pending, node, start_epoch } = tokio::select! {
         started = start_raft_node(&settings, &listeners, report) => started?,
@@ -87,7 +90,7 @@ pub async fn run(
     let store = {
         // Spawn the store's tasks on the client runtime.
         let _entered = runtimes.clients.enter();
-        let options = StoreOptions::from_settings(&settings);
+        let options = StoreOptions::from_settings(&settings, tokens);
         Store::start(node.clone(), pending, options, limits, runtimes.clone(), &inner_stop)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?
     };

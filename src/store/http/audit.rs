@@ -9,7 +9,7 @@ use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
 use crate::keyspace::{Command, CompareCondition};
 use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
-use crate::store::{ProposalResult, Store, StoreError};
+use crate::store::{ProposalResult, StoreError};
 
 /// Error message for a write that is rejected because the audit log queue is full.
 const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
@@ -164,7 +164,7 @@ async fn run_audited_for_user(
     if is_read && !reads_secrets || !api.store.audit().should_log(is_routine) {
         return handler.await;
     }
-    let was_auth_enabled = is_auth_enabled(&api.store);
+    let was_auth_enabled = api.store.is_any_auth_enabled();
     let mut entry = match PendingAuditEntry::begin(api, head, requester, action, "").await {
         Ok(entry) => entry,
         Err(_) if was_auth_enabled => {
@@ -182,15 +182,11 @@ async fn run_audited_for_user(
     if let Some(entry) = &mut entry {
         let index = api.store.node().state().read().keyspace.index();
         entry.set_outcome(outcome, if outcome == AuditOutcome::Done { index } else { 0 });
-        if !was_auth_enabled && !is_auth_enabled(&api.store) {
+        if !was_auth_enabled && !api.store.is_any_auth_enabled() {
             entry.line = None;
         }
     }
     response
-}
-
-fn is_auth_enabled(store: &Store) -> bool {
-    store.auth().borrow().is_enabled()
 }
 
 /// Returns the audit action for a URL path.

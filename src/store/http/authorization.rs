@@ -29,7 +29,7 @@ const AUTH_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
-/// Requires the root role if auth is enabled. The error is a 401 response.
+/// Requires the root role if auth is enabled, and v3's root role if only v3 auth is. The error is a 401 response.
 pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Root).await
 }
@@ -45,12 +45,18 @@ async fn authorize_root(
     head: RequestHead<'_>,
     required: RequiredAccess,
 ) -> Result<(), Response> {
-    match Authorization::new(&api.store, head, required).authorize().await {
-        Ok(_) => Ok(()),
-        Err(AccessDenied) => {
-            Err(message_response(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials"))
+    let is_allowed = match Authorization::new(&api.store, head, required).authorize().await {
+        Ok(authorization) if authorization.is_auth_enabled() => true,
+        Ok(_) => {
+            let certificate = head.connection.certificate.as_deref();
+            Box::pin(api.store.require_v3_root(head.headers, certificate)).await.is_ok()
         }
+        Err(AccessDenied) => false,
+    };
+    if is_allowed {
+        return Ok(());
     }
+    Err(message_response(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials"))
 }
 
 /// Authorizes access to the key in the request path, where a trailing slash is significant. Fails with etcd error 110.

@@ -12,7 +12,7 @@ mod body;
 mod deferred_body;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
-mod go_compat;
+pub(super) mod go_compat;
 mod handlers;
 mod head;
 mod metrics;

@@ -1,7 +1,7 @@
 //! One call of a v3 method, and what its handler can do with it.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::HeaderMap;
@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::caller::Caller;
 use super::metrics::V3Metrics;
-use crate::keyspace::v3::auth::V3Principal;
-use crate::keyspace::v3::{V3Command, V3Request, V3Response, V3View};
+use crate::keyspace::v3::V3View;
 use crate::proto::{Code, ResponseHeader, V3Error};
 use crate::store::{Consistency, Store};
 use crate::trust::Certificate;
@@ -51,6 +51,8 @@ pub struct V3Call {
     pub deadline: Option<Instant>,
     /// Cancelled when the connection begins to shut down.
     pub stop: CancellationToken,
+    /// Set when the call is admitted.
+    pub caller: OnceLock<Result<Caller, V3Error>>,
 }
 
 impl V3Call {
@@ -71,6 +73,11 @@ impl V3Call {
         self.header(revision)
     }
 
+    /// Returns the caller, or the reason why its credentials were rejected.
+    pub(super) fn caller(&self) -> Result<&Caller, V3Error> {
+        self.caller.get().ok_or(V3Error::UserEmpty)?.as_ref().map_err(Clone::clone)
+    }
+
     /// Returns a frozen copy of this node's keys and history.
     pub fn view(&self) -> V3View {
         self.store.node().state().read().keyspace.v3().view()
@@ -78,11 +85,6 @@ impl V3Call {
 
     pub async fn wait_for_consistency(&self, consistency: Consistency) -> Result<(), V3Error> {
         Ok(self.store.wait_for_consistency(consistency).await?)
-    }
-
-    /// Proposes a write and waits until it is applied.
-    pub async fn propose(&self, request: V3Request) -> Result<V3Response, V3Error> {
-        self.store.propose_v3(V3Command { request, user: V3Principal::Unrestricted }).await
     }
 
     /// Runs `work` on the low-priority threads. For work whose cost the client chooses.

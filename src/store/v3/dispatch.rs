@@ -13,10 +13,10 @@ const MAX_SHORT_CALLS: u64 = 16_384;
 /// Runs one call. The caller must hold a [`super::CallRecord`] for it, which counts toward the limits.
 pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
     let running = async {
+        check_call_limit(method, &call)?;
         if !method.is_health_check() {
             admit(&call).await?;
         }
-        check_call_limit(method, &call)?;
         (method.run)(&call, reader).await
     };
     if method.is_long_running() {
@@ -34,10 +34,11 @@ async fn admit(call: &V3Call) -> Result<(), V3Error> {
         Box::pin(wait_for_cluster_version(call)).await?;
     }
     call.store.wait_for_startup_catch_up().await;
-    if call.store.pending.auth.borrow().is_enabled() {
-        return Err(V3Error::PermissionDenied);
+    let admitted = call.admit_caller().await;
+    if let Err(error) = &admitted {
+        Box::pin(call.audit_denial(error)).await;
     }
-    Ok(())
+    admitted
 }
 
 fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {

@@ -2,7 +2,8 @@
 
 use super::call::{V3Call, unexpected_response};
 use super::pieces::RangeResult;
-use crate::keyspace::v3::{V3Request, V3Response, is_read_only, validate_range, validate_txn};
+use crate::keyspace::v3::auth::RangeAccess;
+use crate::keyspace::v3::{LeaseTable, V3Request, V3Response, is_read_only, validate_range, validate_txn};
 use crate::proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, TxnOperation, TxnRequest, TxnResponse, V3Error,
@@ -13,6 +14,7 @@ use crate::store::Consistency;
 pub async fn range(call: &V3Call, request: RangeRequest) -> Result<RangeResult, V3Error> {
     validate_range(&request)?;
     call.wait_for_consistency(consistency(request.serializable)).await?;
+    call.authorize(|rights| rights.check_range(RangeAccess::Read, &request.key, &request.range_end)).await?;
     call.metrics().ranges.inc();
     let view = call.view();
     let revision = view.revision();
@@ -58,6 +60,7 @@ pub async fn txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse, V3Er
 async fn read_only_txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse, V3Error> {
     validate_txn(&request, call.store.v3_settings().max_txn_ops)?;
     call.wait_for_consistency(consistency(is_serializable(&request))).await?;
+    call.authorize(|rights| rights.check_txn(&request, &LeaseTable::default())).await?;
     let view = call.view();
     match view.is_small_txn(&request) {
         true => view.txn(&request),

@@ -6,6 +6,7 @@ use futures_util::stream::FuturesOrdered;
 use super::call::{V3Call, unexpected_response};
 use super::reply::Responses;
 use super::requests::Requests;
+use crate::keyspace::v3::auth::RangeAccess;
 use crate::keyspace::v3::{LeaseTable, V3Request, V3Response};
 use crate::proto::{
     Bytes, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -71,6 +72,9 @@ pub async fn time_to_live(
     let Some(lease) = leases.get(id) else {
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
+    if request.keys {
+        call.authorize(|rights| rights.check_lease(RangeAccess::Read, &leases, id)).await?;
+    }
     let keys = match request.keys {
         true => call.run_in_background(move || leases.keys(id).map(Bytes::copy_from_slice).collect()).await?,
         false => Vec::new(),

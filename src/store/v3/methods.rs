@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use super::call::V3Call;
 use super::reply::{Reply, Responses};
 use super::requests::{RequestReader, Requests};
-use super::{health, kv, lease, pieces, watch};
+use super::{auth, cluster, concurrency, health, kv, lease, maintenance, pieces, watch};
 use crate::proto::{self, Rpc, V3Error};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +100,43 @@ pub static METHODS: &[Method] = &[
     unary!(lease::revoke, "lease/revoke", "kv/lease/revoke"),
     unary!(lease::time_to_live, "lease/timetolive", "kv/lease/timetolive"),
     unary!(lease::leases, "lease/leases", "kv/lease/leases"),
+    unary!(auth::authenticate, "auth/authenticate"),
+    unary!(auth::enable, "auth/enable"),
+    unary!(auth::disable, "auth/disable"),
+    unary!(auth::status, "auth/status"),
+    unary!(auth::add_user, "auth/user/add"),
+    unary!(auth::get_user, "auth/user/get"),
+    unary!(auth::list_users, "auth/user/list"),
+    unary!(auth::delete_user, "auth/user/delete"),
+    unary!(auth::change_password, "auth/user/changepw"),
+    unary!(auth::grant_role, "auth/user/grant"),
+    unary!(auth::revoke_role, "auth/user/revoke"),
+    unary!(auth::add_role, "auth/role/add"),
+    unary!(auth::get_role, "auth/role/get"),
+    unary!(auth::list_roles, "auth/role/list"),
+    unary!(auth::delete_role, "auth/role/delete"),
+    unary!(auth::grant_permission, "auth/role/grant"),
+    unary!(auth::revoke_permission, "auth/role/revoke"),
+    unary!(cluster::list, "cluster/member/list"),
+    unary!(cluster::add, "cluster/member/add"),
+    unary!(cluster::remove, "cluster/member/remove"),
+    unary!(cluster::update, "cluster/member/update"),
+    unary!(cluster::promote, "cluster/member/promote"),
+    unary!(maintenance::status, "maintenance/status"),
+    unary!(maintenance::alarm, "maintenance/alarm"),
+    unary!(maintenance::defragment, "maintenance/defragment"),
+    unary!(maintenance::hash, "maintenance/hash"),
+    unary!(maintenance::hash_kv, "maintenance/hashkv"),
+    unary!(maintenance::move_leader, "maintenance/transfer-leadership"),
+    unary!(maintenance::downgrade, "maintenance/downgrade"),
+    server_stream!(proto::SnapshotRequest::PATH, maintenance::snapshot, "maintenance/snapshot"),
+    unary!(concurrency::lock, "lock/lock"),
+    unary!(concurrency::unlock, "lock/unlock"),
+    unary!(concurrency::campaign, "election/campaign"),
+    unary!(concurrency::proclaim, "election/proclaim"),
+    unary!(concurrency::leader, "election/leader"),
+    unary!(concurrency::resign, "election/resign"),
+    server_stream!(proto::OBSERVE_PATH, concurrency::observe, "election/observe"),
     unary!(health::check),
     server_stream!(proto::HEALTH_WATCH_PATH, health::watch),
 ];
@@ -108,6 +145,11 @@ const fn request_path<Request: Rpc, Output>(
     _handler: &impl AsyncFn(&V3Call, Request) -> Output,
 ) -> &'static str {
     Request::PATH
+}
+
+/// Returns the gRPC path and the gateway routes of every method.
+pub fn method_paths() -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
+    METHODS.iter().map(|method| (method.path, method.routes))
 }
 
 impl Method {

@@ -3,30 +3,41 @@
 //! - `methods` lists every method with its gRPC path, its gateway routes and its handler.
 //! - `dispatch` admits a call and runs its handler, which gets a [`V3Call`].
 //! - `requests` decodes request messages within the size limits; `reply`, `pieces` and `writer` encode the responses.
-//! - `kv`, `lease`, `watch` and `health` are the handlers.
+//! - `caller` and `tokens` verify credentials, `access` checks rights, and `audit` logs changes.
+//! - `kv`, `lease`, `watch`, `auth`, `cluster`, `maintenance`, `concurrency` and `health` are the handlers.
 //!
 //! A unary handler is `async fn(&V3Call, Request) -> Result<Response, V3Error>`. A streaming handler writes to
 //! `&Responses<Response>` instead, and reads `Requests<Request>` if the client streams too. A handler is dropped when
 //! its client goes away or the call's deadline passes.
 
+mod access;
+mod audit;
+mod auth;
 mod call;
+mod caller;
+mod cluster;
+mod concurrency;
 mod dispatch;
 mod health;
+mod key_queue;
 mod kv;
 mod lease;
+mod maintenance;
 mod methods;
 mod metrics;
 mod pieces;
 mod reply;
 mod requests;
 mod state;
+mod tokens;
 mod watch;
 mod writer;
 
 pub use call::{Encoding, V3Call};
 pub use dispatch::dispatch;
-pub use methods::{Method, MethodKind};
+pub use methods::{Method, MethodKind, method_paths};
 pub use metrics::{CallRecord, V3Metrics};
 pub use reply::{Reply, ReplyStream};
 pub use requests::RequestReader;
 pub use state::V3NodeState;
+pub use tokens::TokenProvider;

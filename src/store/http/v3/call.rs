@@ -44,6 +44,7 @@ impl V3Connection {
             deadline: deadline(&headers),
             stop: self.stop,
             headers,
+            caller: Default::default(),
         };
         (call, request_reader(body))
     }

@@ -5,19 +5,19 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::hub::Subscription;
 use super::index::WatchedRange;
 use super::replay::{ALL_KEYS, PAGE_BYTES, Replay, event_bytes, event_key, event_revision};
-use crate::keyspace::auth::AuthState;
 use crate::keyspace::v3::KeyRange;
+use crate::keyspace::v3::auth::RangeAccess;
 use crate::proto::{
     Bytes, Event, EventType, Message, ResponseHeader, V3Error, WatchCreateRequest, WatchFilter,
     WatchOperation, WatchRequest, WatchResponse,
 };
 use crate::store::v3::call::V3Call;
+use crate::store::v3::caller::AuthChanges;
 use crate::store::v3::reply::Responses;
 use crate::store::v3::requests::Requests;
 use crate::store::v3::writer::{Field, MessageWriter, list_length};
@@ -78,7 +78,7 @@ struct WatchStream<'a> {
     next_id: i64,
     /// Time of the next round of progress notifications; `None` if no watch wants them.
     progress_due: Option<Instant>,
-    auth: watch::Receiver<Arc<AuthState>>,
+    auth: AuthChanges,
 }
 
 /// Serves `Watch`. The watches continue after the client has finished sending.
@@ -94,7 +94,7 @@ pub async fn serve(
         watchers: BTreeMap::new(),
         next_id: 0,
         progress_due: None,
-        auth: call.store.auth(),
+        auth: AuthChanges::subscribe(&call.store),
     };
     let mut is_receiving = true;
     loop {
@@ -105,7 +105,7 @@ pub async fn serve(
         };
         // The handlers are boxed, so that an idle stream holds little memory.
         tokio::select! {
-            Ok(()) = stream.auth.changed() => Box::pin(stream.cancel_forbidden()).await?,
+            () = stream.auth.changed() => Box::pin(stream.cancel_forbidden()).await?,
             () = stream.subscription.changed() => drop(Box::pin(stream.send_queued()).await?),
             Some(()) = progress => Box::pin(stream.notify_progress()).await?,
             request = requests.next(call), if is_receiving => match request? {
@@ -119,13 +119,14 @@ pub async fn serve(
 
 impl WatchStream<'_> {
     /// Fails unless the caller may read `range`.
-    fn check_access(&self, _range: &WatchedRange) -> Result<(), V3Error> {
-        if self.auth.borrow().is_enabled() { Err(V3Error::PermissionDenied) } else { Ok(()) }
+    fn check_access(&self, range: &WatchedRange) -> Result<(), V3Error> {
+        self.call
+            .check_rights(|rights| rights.check_range(RangeAccess::Read, &range.start, &range.end))
+            .map(drop)
     }
 
     /// Cancels the watches whose ranges the caller may no longer read.
     async fn cancel_forbidden(&mut self) -> Result<(), V3Error> {
-        self.auth.mark_unchanged();
         let denied = |id: &i64| Some((*id, self.check_access(self.subscription.range(*id)?).err()?));
         for (id, error) in self.watchers.keys().filter_map(denied).collect::<Vec<_>>() {
             let (header, cancel_reason) = (self.call.current_header(), cancel_reason(&error));
@@ -158,6 +159,9 @@ impl WatchStream<'_> {
         // No key is empty, so the lowest possible key stands in for an empty one.
         let start = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let range = WatchedRange { start, end: request.range_end.clone() };
+        if self.check_access(&range).is_err() {
+            Box::pin(self.call.store.catch_up_before_denial()).await;
+        }
         let header = self.call.current_header();
         let now = header.as_ref().map_or(0, |header| header.revision);
         let created = WatchResponse { header, created: true, ..Default::default() };
@@ -268,7 +272,7 @@ impl WatchStream<'_> {
         only: Option<i64>,
         revision: Option<i64>,
     ) -> Result<(), V3Error> {
-        if self.auth.has_changed().unwrap_or(true) {
+        if self.auth.take_change() {
             Box::pin(self.cancel_forbidden()).await?;
         }
         let mut matches: BTreeMap<&WatchedRange, (&BTreeSet<i64>, Range<usize>)> = BTreeMap::new();

@@ -1,0 +1,132 @@
+//! Decides who may call each v3 method, and lets handlers check the caller's rights on keys.
+
+use super::call::V3Call;
+use super::caller::reject_expired;
+use crate::keyspace::v3::auth::{AuthStates, V3Principal, V3Rights};
+use crate::keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
+use crate::proto::V3Error;
+
+/// What a method demands of its caller before its request is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Requirement {
+    /// Credentials are not looked at.
+    Nothing,
+    /// Any verified name under v2 auth. With only v3 auth, nothing, as in etcd 3.4.
+    Name,
+    /// A v3 user. The handler checks the rights on keys.
+    User,
+    Root,
+    /// The root role of v2 if v2 auth is enabled, because the method reaches the v2 keyspace too.
+    ClusterAdmin,
+}
+
+/// Returns what the gRPC method `path` demands. A method that is not listed gets the strictest requirement.
+fn requirement(path: &str, is_v2_auth_enabled: bool) -> Requirement {
+    match path.split_once('.').and_then(|(_, rest)| rest.split_once('/')).unwrap_or_default() {
+        ("Auth", "Authenticate") => Requirement::Nothing,
+        ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => Requirement::Name,
+        // etcd reports a denied watch in the stream, and its clients rely on that to renew their token.
+        ("Watch", _) if !is_v2_auth_enabled => Requirement::Name,
+        ("KV", "Compact") if is_v2_auth_enabled => Requirement::Root,
+        ("KV" | "Watch" | "Lease" | "Lock" | "Election", _) | ("Auth", "UserGet" | "RoleGet") => {
+            Requirement::User
+        }
+        ("Auth", _) | ("Maintenance", "Defragment" | "Hash" | "HashKV") => Requirement::Root,
+        _ => Requirement::ClusterAdmin,
+    }
+}
+
+impl V3Call {
+    /// Identifies the caller and checks that it may call the method.
+    pub(super) async fn admit_caller(&self) -> Result<(), V3Error> {
+        reject_expired(self.certificate.as_deref())?;
+        if requirement(self.method, true) == Requirement::Nothing {
+            return Ok(());
+        }
+        let identified = self.store.identify(&self.headers, self.certificate.as_deref()).await;
+        let is_identified = self.caller.get_or_init(|| identified).is_ok();
+        if is_identified && !self.store.is_any_auth_enabled() {
+            return Ok(());
+        }
+        self.retry_denial(|| self.check_method(&self.store.auth_states())).await
+    }
+
+    fn check_method(&self, auth: &AuthStates) -> Result<(), V3Error> {
+        let is_v2_auth_enabled = auth.v2.is_enabled();
+        let principal = || self.caller()?.principal(auth);
+        match requirement(self.method, is_v2_auth_enabled) {
+            Requirement::Name if is_v2_auth_enabled && principal()? == V3Principal::Anonymous => {
+                Err(V3Error::UserEmpty)
+            }
+            Requirement::Nothing | Requirement::Name => Ok(()),
+            Requirement::User => auth.rights(&principal()?).require_user(),
+            Requirement::Root => auth.rights(&principal()?).require_root(),
+            Requirement::ClusterAdmin => auth.require_cluster_admin(&principal()?),
+        }
+    }
+
+    /// Runs `check` on the caller's current rights and returns the principal that has them. Takes the state lock.
+    pub(super) fn check_rights(
+        &self,
+        check: impl Fn(V3Rights<'_>) -> Result<(), V3Error>,
+    ) -> Result<V3Principal, V3Error> {
+        let auth = self.store.auth_states();
+        let principal = self.caller()?.principal(&auth)?;
+        check(auth.rights(&principal))?;
+        Ok(principal)
+    }
+
+    /// Like [`Self::check_rights`], but catches up with the leader before it denies.
+    pub(super) async fn authorize(
+        &self,
+        check: impl Fn(V3Rights<'_>) -> Result<(), V3Error>,
+    ) -> Result<V3Principal, V3Error> {
+        if !self.store.is_any_auth_enabled() {
+            // The name matters if auth is enabled before a write is applied.
+            let name = self.caller()?.identity.name();
+            return Ok(name.map_or(V3Principal::Anonymous, |name| V3Principal::User(name.into())));
+        }
+        self.retry_denial(|| self.check_rights(&check)).await
+    }
+
+    /// Proposes a write with the caller's rights, audits it and waits until it is applied.
+    pub(super) async fn propose(&self, request: V3Request) -> Result<V3Response, V3Error> {
+        let entry = self.audit_write(&request).await?;
+        // This check keeps denied writes out of the log. The keys of leases are checked when the write is applied.
+        let result =
+            match self.authorize(|rights| rights.check_request(&request, &LeaseTable::default())).await {
+                Ok(user) => self.store.propose_v3(V3Command { request, user }).await,
+                Err(denied) => Err(denied),
+            };
+        entry.finish_write(&result);
+        result
+    }
+
+    async fn retry_denial<T>(&self, check: impl Fn() -> Result<T, V3Error>) -> Result<T, V3Error> {
+        if let Ok(allowed) = check() {
+            return Ok(allowed);
+        }
+        Box::pin(self.store.catch_up_before_denial()).await;
+        check()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::v3::methods::METHODS;
+
+    #[test]
+    fn only_logging_in_is_open_under_v2_auth() {
+        let with = |wanted| {
+            let methods = METHODS.iter().filter(|method| requirement(method.path, true) == wanted);
+            let mut names: Vec<_> = methods.map(|method| method.labels()[2]).collect();
+            names.sort_unstable();
+            names
+        };
+        assert_eq!(with(Requirement::Nothing), ["Authenticate"]);
+        assert_eq!(with(Requirement::Name), ["Alarm", "MemberList", "Status"]);
+        assert_eq!(requirement("/etcdserverpb.Maintenance/Snapshot", true), Requirement::ClusterAdmin);
+        assert_eq!(requirement("/etcdserverpb.Future/Method", false), Requirement::ClusterAdmin);
+    }
+}

@@ -1,0 +1,174 @@
+//! Verifies the credentials of a request: a token, a name and password, or a client certificate.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use tokio::sync::watch;
+use tonic::codegen::http::HeaderMap;
+
+use crate::clock::wall_time;
+use crate::keyspace::auth::AuthState;
+use crate::keyspace::v3::auth::{Account, AuthStates, ClientIdentity, V3AuthState, V3Principal};
+use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
+use crate::proto::{Code, V3Error};
+use crate::store::{Consistency, Store};
+use crate::trust::Certificate;
+
+/// Maximum time that a member spends catching up with the leader before it denies a request.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sender of a request, with verified credentials.
+#[derive(Clone, Debug, Default)]
+pub struct Caller {
+    pub identity: ClientIdentity,
+    on_behalf_of: Option<String>,
+}
+
+impl Caller {
+    pub fn principal(&self, auth: &AuthStates) -> Result<V3Principal, V3Error> {
+        auth.principal(&self.identity, self.on_behalf_of.as_deref())
+    }
+
+    /// Returns the user whose rights the request uses.
+    pub fn user_name(&self) -> Option<&str> {
+        self.on_behalf_of.as_deref().or(self.identity.name())
+    }
+}
+
+/// Notifies of changes to the users and roles of either API.
+pub struct AuthChanges(watch::Receiver<Arc<AuthState>>, watch::Receiver<Arc<V3AuthState>>);
+
+impl AuthChanges {
+    pub fn subscribe(store: &Store) -> Self {
+        Self(store.pending.auth.subscribe(), store.pending.v3_auth.subscribe())
+    }
+
+    /// Returns whether there was a change since the last call, or since [`Self::changed`] returned.
+    pub fn take_change(&mut self) -> bool {
+        let has_changed = self.0.has_changed().unwrap_or(true) || self.1.has_changed().unwrap_or(true);
+        if has_changed {
+            self.0.mark_unchanged();
+            self.1.mark_unchanged();
+        }
+        has_changed
+    }
+
+    /// Waits for the next change. It is cancel-safe.
+    pub async fn changed(&mut self) {
+        tokio::select! {
+            Ok(()) = self.0.changed() => {}
+            Ok(()) = self.1.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+}
+
+/// Fails if `certificate` has expired. Such a certificate is good only for its own renewal, even without auth.
+pub fn reject_expired(certificate: Option<&Certificate>) -> Result<(), V3Error> {
+    let is_expired = certificate.is_some_and(|certificate| certificate.is_expired(wall_time().as_second()));
+    if is_expired { Err(V3Error::PermissionDenied) } else { Ok(()) }
+}
+
+impl Store {
+    /// Whether either API has auth enabled. Does not take the state lock.
+    pub fn is_any_auth_enabled(&self) -> bool {
+        self.pending.auth.borrow().is_enabled() || self.pending.v3_auth.borrow().is_enabled()
+    }
+
+    /// Returns users and roles that are at least as new as any data read before. Takes the state lock.
+    pub(super) fn auth_states(&self) -> AuthStates {
+        let replica = self.node.state().read();
+        AuthStates { v2: replica.keyspace.auth().clone(), v3: replica.keyspace.v3().auth().clone() }
+    }
+
+    /// Waits briefly for the leader's changes, because another member may just have granted what this one would deny.
+    pub(super) async fn catch_up_before_denial(&self) {
+        let barrier = Box::pin(self.wait_for_consistency(Consistency::Linearizable));
+        // If no quorum responds in time, the locally known users and roles decide.
+        let _ = tokio::time::timeout(self.node.timeouts().add_latency(CATCH_UP_TIMEOUT), barrier).await;
+    }
+
+    /// Verifies the credentials of a request. A token or password takes precedence over the certificate.
+    pub(super) async fn identify(
+        &self,
+        headers: &HeaderMap,
+        certificate: Option<&Certificate>,
+    ) -> Result<Caller, V3Error> {
+        let text = |name: &str| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()));
+        let secret = ["token", "authorization"].into_iter().filter_map(text).find(|value| !value.is_empty());
+        let account = match secret {
+            Some(secret) => Box::pin(self.verify_secret(&secret)).await?,
+            None => None,
+        };
+        let from_certificate = || certificate?.common_name.clone().map(ClientIdentity::Certificate);
+        let identity = account.map(ClientIdentity::Account).or_else(from_certificate).unwrap_or_default();
+        Ok(Caller { identity, on_behalf_of: text(ON_BEHALF_OF_HEADER).map(Into::into) })
+    }
+
+    /// Returns `None` while auth is disabled: as in etcd, a token is then ignored.
+    async fn verify_secret(&self, secret: &str) -> Result<Option<Account>, V3Error> {
+        if let Ok(account) = self.verify_secret_locally(secret).await {
+            return Ok(Some(account));
+        }
+        self.catch_up_before_denial().await;
+        if !self.auth_states().is_enforced() {
+            return Ok(None);
+        }
+        self.verify_secret_locally(secret).await.map(Some)
+    }
+
+    async fn verify_secret_locally(&self, secret: &str) -> Result<Account, V3Error> {
+        let auth = self.auth_states();
+        let token = match secret.split_once(' ') {
+            Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
+                let decoded = BASE64_STANDARD.decode(encoded).map_err(|_| V3Error::AuthFailed)?;
+                let colon = decoded.iter().position(|byte| *byte == b':').ok_or(V3Error::AuthFailed)?;
+                let name = String::from_utf8_lossy(&decoded[..colon]);
+                return self.verify_password(&auth, &name, &decoded[colon + 1..]).await;
+            }
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
+            _ => secret,
+        };
+        self.tokens.verify(&auth, token, self.node.read_clock()).ok_or(V3Error::InvalidAuthToken)
+    }
+
+    /// Returns the user of either API that has this name and password.
+    pub(super) async fn verify_password(
+        &self,
+        auth: &AuthStates,
+        name: &str,
+        password: &[u8],
+    ) -> Result<Account, V3Error> {
+        let mut has_password = None;
+        for account in auth.accounts(name) {
+            *has_password.get_or_insert(false) |= account.hash.is_some();
+            if let Some(hash) = &account.hash
+                && self.passwords.verify(hash, password).await
+            {
+                return Ok(account);
+            }
+        }
+        if has_password == Some(false) {
+            let text = "auth: authentication failed, password was given for no password user";
+            return Err(V3Error::Other(Code::Unknown, text.into()));
+        }
+        Err(V3Error::AuthFailed)
+    }
+
+    /// Guards the routes that need v2's root role while only v3 auth is enabled. They could otherwise export or replace
+    /// the v3 data, or create a v2 root user, who has all v3 rights.
+    pub async fn require_v3_root(
+        &self,
+        headers: &HeaderMap,
+        certificate: Option<&Certificate>,
+    ) -> Result<(), V3Error> {
+        self.wait_for_startup_catch_up().await;
+        if !self.is_any_auth_enabled() {
+            return Ok(());
+        }
+        let caller = self.identify(headers, certificate).await?;
+        let auth = self.auth_states();
+        auth.require_cluster_admin(&caller.principal(&auth)?)
+    }
+}

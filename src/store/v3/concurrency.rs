@@ -1,0 +1,138 @@
+//! The Lock and Election services. Both act with the caller's rights on the keys of a [`KeyQueue`].
+
+use super::call::V3Call;
+use super::key_queue::{KeyQueue, QueueEntry, is_deletion, revision};
+use super::kv;
+use super::reply::Responses;
+use super::watch::KeyWatch;
+use crate::proto::{self, Bytes, Code, KeyValue, LeaderKey, LeaderResponse, V3Error};
+
+pub async fn lock(call: &V3Call, request: proto::LockRequest) -> Result<proto::LockResponse, V3Error> {
+    let queue = KeyQueue::new(call, &request.name);
+    let (entry, header) = Box::pin(queue.acquire(request.lease, None)).await.map_err(with_etcd_code)?;
+    Ok(proto::LockResponse { header, key: entry.key })
+}
+
+pub async fn unlock(call: &V3Call, request: proto::UnlockRequest) -> Result<proto::UnlockResponse, V3Error> {
+    let deletion = proto::DeleteRangeRequest { key: request.key, ..Default::default() };
+    Ok(proto::UnlockResponse {
+        header: kv::delete_range(call, deletion).await.map_err(with_etcd_code)?.header,
+    })
+}
+
+pub async fn campaign(
+    call: &V3Call,
+    request: proto::CampaignRequest,
+) -> Result<proto::CampaignResponse, V3Error> {
+    let queue = KeyQueue::new(call, &request.name);
+    let (entry, header) =
+        Box::pin(queue.acquire(request.lease, Some(request.value))).await.map_err(with_etcd_code)?;
+    let leader =
+        LeaderKey { name: request.name, key: entry.key, rev: entry.create_revision, lease: entry.lease };
+    Ok(proto::CampaignResponse { header, leader: Some(leader) })
+}
+
+pub async fn proclaim(
+    call: &V3Call,
+    request: proto::ProclaimRequest,
+) -> Result<proto::ProclaimResponse, V3Error> {
+    let entry = leader_entry(request.leader)?;
+    let not_leader = || unknown("election: not leader");
+    // A create revision of 0 would match a missing key and so create it.
+    if entry.create_revision == 0 {
+        return Err(not_leader());
+    }
+    let response = kv::txn(call, entry.update(request.value)).await.map_err(with_etcd_code)?;
+    response.succeeded.then_some(proto::ProclaimResponse { header: response.header }).ok_or_else(not_leader)
+}
+
+pub async fn resign(call: &V3Call, request: proto::ResignRequest) -> Result<proto::ResignResponse, V3Error> {
+    let deletion = leader_entry(request.leader)?.deletion();
+    Ok(proto::ResignResponse { header: kv::txn(call, deletion).await.map_err(with_etcd_code)?.header })
+}
+
+pub async fn leader(call: &V3Call, request: proto::LeaderRequest) -> Result<LeaderResponse, V3Error> {
+    let (kv, header) = KeyQueue::new(call, &request.name).first().await.map_err(with_etcd_code)?;
+    Ok(LeaderResponse { header, kv: Some(kv.ok_or_else(|| unknown("election: no leader"))?) })
+}
+
+/// Streams the current leader's value, each value that it proclaims, and then those of its successors.
+pub async fn observe(
+    call: &V3Call,
+    request: proto::LeaderRequest,
+    out: &Responses<LeaderResponse>,
+) -> Result<(), V3Error> {
+    let queue = KeyQueue::new(call, &request.name);
+    loop {
+        match observe_one_leader(call, &queue, out).await {
+            Ok(()) | Err(V3Error::Compacted) => {}
+            Err(error) => return Err(with_etcd_code(error)),
+        }
+    }
+}
+
+/// Follows the current leader, or the next if there is none, until its key is deleted.
+async fn observe_one_leader(
+    call: &V3Call,
+    queue: &KeyQueue<'_>,
+    out: &Responses<LeaderResponse>,
+) -> Result<(), V3Error> {
+    let (first, header) = queue.first().await?;
+    let mut since = revision(&header);
+    let leader = match first {
+        Some(leader) => leader,
+        None => {
+            let leader = next_candidate(call, queue, since).await?;
+            since = leader.mod_revision;
+            leader
+        }
+    };
+    let mut watch = KeyWatch::new(call, leader.key.clone(), Bytes::new(), since + 1)?;
+    send_leader(call, queue, out, since, leader).await?;
+    loop {
+        for event in watch.next().await? {
+            let is_deleted = is_deletion(&event);
+            let Some(kv) = event.kv.filter(|_| !is_deleted) else { return Ok(()) };
+            send_leader(call, queue, out, kv.mod_revision, kv).await?;
+        }
+    }
+}
+
+async fn next_candidate(call: &V3Call, queue: &KeyQueue<'_>, since: i64) -> Result<KeyValue, V3Error> {
+    let mut watch = KeyWatch::new(call, queue.prefix.clone(), queue.range_end.clone(), since + 1)?;
+    loop {
+        if let Some(kv) =
+            watch.next().await?.into_iter().filter(|event| !is_deletion(event)).find_map(|event| event.kv)
+        {
+            return Ok(kv);
+        }
+    }
+}
+
+async fn send_leader(
+    call: &V3Call,
+    queue: &KeyQueue<'_>,
+    out: &Responses<LeaderResponse>,
+    revision: i64,
+    kv: KeyValue,
+) -> Result<(), V3Error> {
+    queue.authorize_read().await?;
+    out.send(&LeaderResponse { header: call.header(revision), kv: Some(kv) }).await
+}
+
+fn leader_entry(leader: Option<LeaderKey>) -> Result<QueueEntry, V3Error> {
+    let leader = leader.ok_or_else(|| unknown("\"leader\" field must be provided"))?;
+    Ok(QueueEntry { key: leader.key, lease: leader.lease, create_revision: leader.rev })
+}
+
+/// etcd reports the errors of these services with the code `Unknown`. Errors that call for a retry keep their code.
+fn with_etcd_code(error: V3Error) -> V3Error {
+    match error.code() {
+        Code::Unavailable | Code::Unauthenticated | Code::Cancelled => error,
+        _ => unknown(&error.to_string()),
+    }
+}
+
+fn unknown(text: &str) -> V3Error {
+    V3Error::Other(Code::Unknown, text.into())
+}

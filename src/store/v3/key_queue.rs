@@ -1,0 +1,194 @@
+//! The queue behind the Lock and Election services, laid out as in etcd's client library so that both can share it.
+//!
+//! Each contender writes the key `NAME/LEASE`, with the lease id in hexadecimal. The key with the lowest create revision
+//! holds the lock. Every other contender waits for the deletion of the key just before its own.
+
+use super::call::V3Call;
+use super::watch::KeyWatch;
+use super::{kv, lease};
+use crate::keyspace::v3::V3Request;
+use crate::keyspace::v3::auth::RangeAccess;
+use crate::proto::{
+    Bytes, Code, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeRequest, Event, EventType,
+    KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, SortOrder, SortTarget,
+    TxnOperation, TxnRequest, TxnResult, V3Error, prefix_range_end,
+};
+
+/// TTL of the lease that is granted if a request names none, as in etcd.
+const DEFAULT_LEASE_TTL_SECONDS: i64 = 60;
+
+pub struct KeyQueue<'a> {
+    call: &'a V3Call,
+    pub prefix: Bytes,
+    pub range_end: Bytes,
+}
+
+/// A contender's key in the queue.
+#[derive(Clone)]
+pub struct QueueEntry {
+    pub key: Bytes,
+    pub lease: i64,
+    pub create_revision: i64,
+}
+
+/// Deletes a waiting contender's key if its call fails or is cancelled, so that it does not block those behind it.
+struct DeleteOnDrop<'a>(&'a V3Call, Option<QueueEntry>);
+
+impl Drop for DeleteOnDrop<'_> {
+    fn drop(&mut self) {
+        let Some(entry) = self.1.take() else { return };
+        let call = self.0.clone();
+        self.0.store.runtimes().clients.spawn(async move {
+            if let Err(error) = call.propose(V3Request::Txn(entry.deletion())).await {
+                tracing::debug!(%error, "cannot delete a cancelled lock waiter's key; it stays until its lease ends");
+            }
+        });
+    }
+}
+
+impl<'a> KeyQueue<'a> {
+    pub fn new(call: &'a V3Call, name: &[u8]) -> Self {
+        let prefix = Bytes::from([name, b"/"].concat());
+        Self { call, range_end: prefix_range_end(&prefix), prefix }
+    }
+
+    /// Adds the key of `lease` and waits until it is the first. A key that exists keeps its place, and gets `value` if
+    /// one is given.
+    pub async fn acquire(
+        &self,
+        lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<(QueueEntry, Option<ResponseHeader>), V3Error> {
+        self.authorize_read().await?;
+        let lease = match lease {
+            0 => {
+                lease::grant(self.call, LeaseGrantRequest { ttl: DEFAULT_LEASE_TTL_SECONDS, id: 0 }).await?.id
+            }
+            given => given,
+        };
+        let sign = if lease < 0 { "-" } else { "" };
+        let key = [&self.prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
+        let mut entry = QueueEntry { key, lease, create_revision: 0 };
+        let mut insertion = entry.update(value.clone().unwrap_or_default());
+        insertion.failure = operations(TxnOperation::Range(entry.read()));
+        let response = kv::txn(self.call, insertion).await?;
+        let existing = match response.responses.first().and_then(|op| op.response.as_ref()) {
+            Some(TxnResult::Range(range)) => range.kvs.first(),
+            _ => None,
+        };
+        entry.create_revision = existing.map_or(revision(&response.header), |kv| kv.create_revision);
+        let cleanup = DeleteOnDrop(self.call, existing.is_none().then(|| entry.clone()));
+        if let Some(value) = value.filter(|value| existing.is_some_and(|kv| kv.value != value)) {
+            kv::txn(self.call, entry.update(value)).await?;
+        }
+        let header = self.wait_until_first(&entry, cleanup).await?;
+        Ok((entry, header))
+    }
+
+    async fn wait_until_first(
+        &self,
+        entry: &QueueEntry,
+        mut cleanup: DeleteOnDrop<'_>,
+    ) -> Result<Option<ResponseHeader>, V3Error> {
+        loop {
+            // The newest two keys up to the contender's own: itself and its predecessor, read at one revision.
+            let mut request = self.by_create_revision(SortOrder::Descend, 2);
+            request.max_create_revision = entry.create_revision;
+            let mut response =
+                kv::range(self.call, RangeRequest { keys_only: true, ..request }).await?.to_response();
+            response.kvs.retain(|kv| kv.create_revision < entry.create_revision || kv.key == entry.key);
+            if !response.kvs.iter().any(|kv| kv.key == entry.key) {
+                return Err(V3Error::Other(Code::Unknown, "mutex: session is expired".into()));
+            }
+            let Some(predecessor) = response.kvs.iter().find(|kv| kv.key != entry.key) else {
+                cleanup.1 = None;
+                return Ok(response.header);
+            };
+            cleanup.1 = Some(entry.clone());
+            let since = revision(&response.header);
+            tokio::select! {
+                deleted = self.wait_for_deletion(&predecessor.key, since) => deleted?,
+                deleted = self.wait_for_deletion(&entry.key, since) => deleted?,
+            }
+        }
+    }
+
+    /// Also returns if the history after `revision` is gone, so that the caller reads the queue again.
+    async fn wait_for_deletion(&self, key: &Bytes, revision: i64) -> Result<(), V3Error> {
+        let waiting = async {
+            let mut watch = KeyWatch::new(self.call, key.clone(), Bytes::new(), revision + 1)?;
+            while !watch.next().await?.iter().any(is_deletion) {}
+            Ok(())
+        };
+        match waiting.await {
+            Err(V3Error::Compacted) => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Returns the key that holds the lock, if any.
+    pub async fn first(&self) -> Result<(Option<KeyValue>, Option<ResponseHeader>), V3Error> {
+        let mut response =
+            kv::range(self.call, self.by_create_revision(SortOrder::Ascend, 1)).await?.to_response();
+        Ok((response.kvs.pop(), response.header))
+    }
+
+    pub async fn authorize_read(&self) -> Result<(), V3Error> {
+        let (prefix, range_end) = (&self.prefix, &self.range_end);
+        self.call.authorize(|rights| rights.check_range(RangeAccess::Read, prefix, range_end)).await.map(drop)
+    }
+
+    fn by_create_revision(&self, order: SortOrder, limit: i64) -> RangeRequest {
+        RangeRequest {
+            key: self.prefix.clone(),
+            range_end: self.range_end.clone(),
+            limit,
+            sort_order: order.into(),
+            sort_target: SortTarget::Create.into(),
+            ..Default::default()
+        }
+    }
+}
+
+impl QueueEntry {
+    /// Returns a transaction that writes `value` if the key still has its create revision.
+    pub fn update(&self, value: Bytes) -> TxnRequest {
+        let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
+        self.if_unchanged(TxnOperation::Put(put))
+    }
+
+    /// Returns a transaction that deletes the key if it still has its create revision.
+    pub fn deletion(&self) -> TxnRequest {
+        self.if_unchanged(TxnOperation::DeleteRange(DeleteRangeRequest {
+            key: self.key.clone(),
+            ..Default::default()
+        }))
+    }
+
+    fn read(&self) -> RangeRequest {
+        RangeRequest { key: self.key.clone(), ..Default::default() }
+    }
+
+    fn if_unchanged(&self, operation: TxnOperation) -> TxnRequest {
+        let compare = Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Create.into(),
+            key: self.key.clone(),
+            range_end: Bytes::new(),
+            target_union: Some(CompareOperand::CreateRevision(self.create_revision)),
+        };
+        TxnRequest { compare: vec![compare], success: operations(operation), failure: Vec::new() }
+    }
+}
+
+fn operations(operation: TxnOperation) -> Vec<RequestOp> {
+    vec![RequestOp { request: Some(operation) }]
+}
+
+pub fn revision(header: &Option<ResponseHeader>) -> i64 {
+    header.as_ref().map_or(0, |header| header.revision)
+}
+
+pub fn is_deletion(event: &Event) -> bool {
+    event.kind == i32::from(EventType::Delete)
+}

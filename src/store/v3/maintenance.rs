@@ -1,0 +1,160 @@
+//! The Maintenance service.
+
+use sha2::{Digest, Sha256};
+use tokio::sync::Semaphore;
+
+use super::call::{V3Call, unexpected_response};
+use super::cluster;
+use super::reply::Responses;
+use crate::keyspace::backup::snapshot_suffix;
+use crate::keyspace::v3::{V3Request, V3Response};
+use crate::proto::{self, AlarmAction, AlarmType, Bytes, Code, DowngradeAction, V3Error};
+use crate::store::backup::live::LiveBackupError;
+use crate::store::http::ETCD_VERSION;
+use crate::store::{Consistency, StoreError};
+
+/// `dbSize` is a whole number of pages and never 0, as in etcd; clients divide by it.
+const PAGE_BYTES: u64 = 4096;
+
+/// Size of one message of a snapshot, well below the 4 MiB that gRPC clients accept by default.
+const SNAPSHOT_MESSAGE_BYTES: usize = 64 << 10;
+
+/// A hash reads every key, so only one runs at a time.
+static HASH_PERMITS: Semaphore = Semaphore::const_new(1);
+
+pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::StatusResponse, V3Error> {
+    let node = call.store.node();
+    let (size, alarms) = {
+        let replica = node.state().read();
+        (replica.keyspace.v3().size_bytes(), replica.keyspace.v3().alarms())
+    };
+    let db_size = size.max(1).next_multiple_of(PAGE_BYTES).cast_signed();
+    let (raft, leader) = (node.status(), node.healthy_leader());
+    let alarm_text = |alarm: &proto::AlarmMember| {
+        let kind = if alarm.alarm() == AlarmType::Corrupt { "CORRUPT" } else { "NOSPACE" };
+        format!("memberID:{} alarm:{kind} ", alarm.member_id)
+    };
+    let no_leader = leader.is_none().then(|| V3Error::NoLeader.to_string());
+    Ok(proto::StatusResponse {
+        header: call.current_header(),
+        version: ETCD_VERSION.into(),
+        db_size,
+        leader: leader.unwrap_or_default(),
+        raft_index: raft.committed,
+        raft_term: raft.term,
+        raft_applied_index: raft.applied,
+        errors: no_leader.into_iter().chain(alarms.iter().map(alarm_text)).collect(),
+        db_size_in_use: db_size,
+        is_learner: cluster::members(call)
+            .iter()
+            .any(|member| member.id == node.identity().member && member.is_learner),
+    })
+}
+
+pub async fn alarm(call: &V3Call, request: proto::AlarmRequest) -> Result<proto::AlarmResponse, V3Error> {
+    let alarms = if request.action == i32::from(AlarmAction::Get) {
+        call.store.wait_for_consistency(Consistency::Linearizable).await?;
+        let mut alarms = call.store.node().state().read().keyspace.v3().alarms();
+        alarms.retain(|raised| request.alarm == i32::from(AlarmType::None) || raised.alarm == request.alarm);
+        alarms
+    } else {
+        match call.propose(V3Request::Alarm(request)).await? {
+            V3Response::Alarm(response) => response.alarms,
+            _ => return Err(unexpected_response()),
+        }
+    };
+    Ok(proto::AlarmResponse { header: call.current_header(), alarms })
+}
+
+/// Has nothing to do: the keys are in memory, and a compaction frees their space at once.
+pub async fn defragment(
+    call: &V3Call,
+    _: proto::DefragmentRequest,
+) -> Result<proto::DefragmentResponse, V3Error> {
+    Ok(proto::DefragmentResponse { header: call.current_header() })
+}
+
+pub async fn hash(call: &V3Call, _: proto::HashRequest) -> Result<proto::HashResponse, V3Error> {
+    let proto::HashKvResponse { header, hash, .. } =
+        hash_kv(call, proto::HashKvRequest { revision: 0 }).await?;
+    Ok(proto::HashResponse { header, hash })
+}
+
+pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<proto::HashKvResponse, V3Error> {
+    let permit = HASH_PERMITS.acquire().await.map_err(|_| V3Error::Stopped)?;
+    let view = call.view();
+    let (header, compact_revision) = (call.header(view.revision()), view.compact_revision());
+    let hashing = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        view.hash(request.revision)
+    });
+    Ok(proto::HashKvResponse {
+        header,
+        hash: hashing.await.map_err(|_| V3Error::Stopped)??,
+        compact_revision,
+    })
+}
+
+/// Streams a backup of both keyspaces, followed by its [`snapshot_suffix`].
+pub async fn snapshot(
+    call: &V3Call,
+    _: proto::SnapshotRequest,
+    out: &Responses<proto::SnapshotResponse>,
+) -> Result<(), V3Error> {
+    let starting = async {
+        let backup = call.store.start_backup().await.map_err(|error| match error {
+            LiveBackupError::Store(error) => error.into(),
+            busy => V3Error::Other(Code::ResourceExhausted, busy.to_string()),
+        })?;
+        // Rights may have changed while this member caught up.
+        let auth = call.store.auth_states();
+        auth.require_cluster_admin(&call.caller()?.principal(&auth)?)?;
+        Ok(backup)
+    };
+    let mut chunks = call.audited("backup", call.method.into(), starting).await?.into_stream();
+    let (mut hash, mut length) = (Sha256::new(), 0);
+    let message =
+        |blob: Bytes, remaining_bytes| proto::SnapshotResponse { header: None, remaining_bytes, blob };
+    while let Some(chunk) = chunks.next().await {
+        let mut chunk = chunk.map_err(|error| V3Error::Other(Code::Aborted, error.to_string()))?;
+        while !chunk.is_empty() {
+            let blob = chunk.split_to(chunk.len().min(SNAPSHOT_MESSAGE_BYTES));
+            hash.update(&blob);
+            length += blob.len() as u64;
+            // The total is not known yet, so this is a lower bound. Only the last message says 0.
+            out.send(&message(blob, (chunk.len() + Sha256::output_size()) as u64)).await?;
+        }
+    }
+    out.send(&message(snapshot_suffix(hash, length).into(), 0)).await
+}
+
+pub async fn move_leader(
+    call: &V3Call,
+    request: proto::MoveLeaderRequest,
+) -> Result<proto::MoveLeaderResponse, V3Error> {
+    let moving = async {
+        if !call.store.node().is_leader() {
+            return Err(V3Error::NotLeader);
+        }
+        call.store.move_leader(Some(request.target_id)).await.map_err(|error| match error {
+            StoreError::Refused(_) | StoreError::FailedPrecondition(_) => V3Error::BadLeaderTransferee,
+            other => other.into(),
+        })
+    };
+    call.audited("v3 move-leader", format!("{:x}", request.target_id), moving).await?;
+    Ok(proto::MoveLeaderResponse { header: call.current_header() })
+}
+
+pub async fn downgrade(
+    _: &V3Call,
+    request: proto::DowngradeRequest,
+) -> Result<proto::DowngradeResponse, V3Error> {
+    let reason = match request.action() {
+        DowngradeAction::Cancel => "etcdserver: no inflight downgrade job",
+        DowngradeAction::Validate | DowngradeAction::Enable => {
+            "this server is Muster and cannot be downgraded to a version of etcd; `muster help upgrade` tells how to \
+             return to an earlier Muster"
+        }
+    };
+    Err(V3Error::Other(Code::FailedPrecondition, reason.into()))
+}

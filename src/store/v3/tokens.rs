@@ -1,0 +1,208 @@
+//! Issues and verifies the tokens that v3 clients get for a password.
+//!
+//! Tokens are signed, not stored, so every member accepts them without a write. Each token carries a proof: a MAC of
+//! the user's password hash under the cluster's token key. A new password, a deleted user or a new token key therefore
+//! ends it.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use serde::{Deserialize, Serialize};
+
+use crate::clock::{NANOS_PER_SECOND, wall_time};
+use crate::config::AuthTokenSettings;
+use crate::keyspace::v3::auth::{Account, AuthStates, UserSource};
+use crate::proto::{Code, V3Error};
+use crate::trust::TrustError;
+use crate::trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
+
+/// Maximum number of simple tokens whose use one member records per token lifetime. Use does not prolong further ones.
+const MAX_TRACKED_TOKENS: usize = 50_000;
+
+pub struct TokenProvider {
+    ttl_nanos: i64,
+    /// `None` for simple tokens.
+    jwt: Option<JwtKeys>,
+    last_uses: Mutex<LastUses>,
+}
+
+/// Time of each simple token's last use on this member, on the cluster clock. Two generations let old entries go
+/// without a timer or a scan.
+#[derive(Default)]
+struct LastUses {
+    current: HashMap<Vec<u8>, i64>,
+    previous: HashMap<Vec<u8>, i64>,
+    rotated_at: i64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct JwtClaims {
+    username: String,
+    /// Auth revision at the time of the login.
+    revision: u64,
+    /// End of validity, in Unix seconds.
+    exp: f64,
+    /// Missing in tokens that etcd or another issuer signed.
+    #[serde(default)]
+    proof: Option<String>,
+}
+
+impl TokenProvider {
+    pub fn new(settings: &AuthTokenSettings) -> Result<Self, TrustError> {
+        Ok(Self {
+            ttl_nanos: i64::try_from(settings.ttl.as_nanos()).unwrap_or(i64::MAX),
+            jwt: settings.jwt.as_ref().map(JwtKeys::load).transpose()?,
+            last_uses: Mutex::default(),
+        })
+    }
+
+    /// Returns a token for `account`. `now` is the cluster clock.
+    pub fn issue(&self, auth: &AuthStates, account: &Account, now: i64) -> Result<String, V3Error> {
+        let proof_at =
+            |time| proof(auth, account, time).map(|mac| BASE64.encode(mac)).ok_or(V3Error::AuthFailed);
+        let Some(jwt) = &self.jwt else {
+            return Ok(format!("{}.{now}.{}", BASE64.encode(&account.name), proof_at(now)?));
+        };
+        let claims = serde_json::json!({
+            "username": account.name,
+            "revision": auth.v3.revision(),
+            "exp": wall_time().as_second() + self.ttl_nanos / NANOS_PER_SECOND,
+            "proof": proof_at(0)?,
+        });
+        jwt.sign(claims.to_string().as_bytes()).ok_or_else(|| {
+            let reason = "auth: this member cannot sign tokens: its auth_token setting has no priv-key";
+            V3Error::Other(Code::FailedPrecondition, reason.into())
+        })
+    }
+
+    /// Returns the account that a valid token stands for, and prolongs a simple token. `now` is the cluster clock.
+    pub fn verify(&self, auth: &AuthStates, token: &str, now: i64) -> Option<Account> {
+        if let Some(jwt) = &self.jwt {
+            return verify_claims(auth, &serde_json::from_slice(&jwt.verify(token)?).ok()?);
+        }
+        let mut parts = token.splitn(3, '.');
+        let name = String::from_utf8(BASE64.decode(parts.next()?).ok()?).ok()?;
+        let issued_at: i64 = parts.next()?.parse().ok()?;
+        let mac = BASE64.decode(parts.next()?).ok()?;
+        let account = proven_account(auth, &name, issued_at, &mac)?;
+        let mut last_uses = self.last_uses.lock().expect("token use lock poisoned");
+        last_uses.record_if_fresh(mac, issued_at, now, self.ttl_nanos).then_some(account)
+    }
+}
+
+impl LastUses {
+    fn record_if_fresh(&mut self, mac: Vec<u8>, issued_at: i64, now: i64, ttl: i64) -> bool {
+        if now.saturating_sub(self.rotated_at) > ttl {
+            (self.previous, self.rotated_at) = (std::mem::take(&mut self.current), now);
+        }
+        let last_use = self.current.get(&mac).or_else(|| self.previous.get(&mac)).unwrap_or(&issued_at);
+        let is_fresh = now.saturating_sub(*last_use) <= ttl;
+        if is_fresh && (self.current.len() < MAX_TRACKED_TOKENS || self.current.contains_key(&mac)) {
+            self.current.insert(mac, now);
+        }
+        is_fresh
+    }
+}
+
+fn verify_claims(auth: &AuthStates, claims: &JwtClaims) -> Option<Account> {
+    if claims.exp < wall_time().as_second() as f64 {
+        return None;
+    }
+    match &claims.proof {
+        Some(proof) => proven_account(auth, &claims.username, 0, &BASE64.decode(proof).ok()?),
+        None => auth
+            .account(UserSource::V3, &claims.username)
+            .filter(|account| account.password_revision <= claims.revision),
+    }
+}
+
+fn proven_account(auth: &AuthStates, name: &str, issued_at: i64, mac: &[u8]) -> Option<Account> {
+    auth.accounts(name).find(|account| {
+        proof(auth, account, issued_at).is_some_and(|proof| equal_in_constant_time(&proof, mac))
+    })
+}
+
+/// Returns `None` if the cluster has no token key.
+fn proof(auth: &AuthStates, account: &Account, issued_at: i64) -> Option<Vec<u8>> {
+    let Account { source, name, hash, password_revision } = account;
+    let hash = hash.as_ref()?.as_str();
+    let text = format!("{} {issued_at} {password_revision} {} {hash}{name}", *source as u8, hash.len());
+    Some(hmac_sha256(&auth.v3.token_key()?.0, text.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::keyspace::auth::PasswordHash;
+    use crate::keyspace::v3::auth::{TokenKey, V3AuthCommand};
+
+    fn provider() -> TokenProvider {
+        TokenProvider::new(&AuthTokenSettings { ttl: Duration::from_nanos(100), jwt: None }).unwrap()
+    }
+
+    fn changed(auth: &AuthStates, command: &V3AuthCommand) -> AuthStates {
+        let mut auth = auth.clone();
+        Arc::make_mut(&mut auth.v3).apply(command).unwrap();
+        auth
+    }
+
+    fn add(name: &str) -> V3AuthCommand {
+        V3AuthCommand::AddUser { name: name.into(), hash: Some(PasswordHash::new("h")) }
+    }
+
+    fn state_and_token() -> (AuthStates, String) {
+        let commands = [add("ann"), add("bob"), V3AuthCommand::InitTokenKey(TokenKey([1; 32]))];
+        let auth = commands.iter().fold(AuthStates::default(), |auth, command| changed(&auth, command));
+        let token = provider().issue(&auth, &auth.account(UserSource::V3, "ann").unwrap(), 1000).unwrap();
+        (auth, token)
+    }
+
+    #[test]
+    fn use_prolongs_a_token_on_that_member() {
+        let ((auth, token), member) = (state_and_token(), provider());
+        for now in (1090..2000).step_by(90) {
+            assert_eq!(member.verify(&auth, &token, now).unwrap().name, "ann");
+        }
+        assert_eq!(member.verify(&auth, &token, 2200), None);
+        assert_eq!(provider().verify(&auth, &token, 1101), None);
+    }
+
+    #[test]
+    fn a_token_ends_with_its_password_and_cannot_be_edited() {
+        let (auth, token) = state_and_token();
+        let is_valid = |auth: &AuthStates, token: &str| provider().verify(auth, token, 1050).is_some();
+        assert!(is_valid(&changed(&auth, &add("cid")), &token));
+        let same_hash = V3AuthCommand::ChangePassword { name: "ann".into(), hash: PasswordHash::new("h") };
+        let deleted = changed(&auth, &V3AuthCommand::DeleteUser { name: "ann".into() });
+        let restored = AuthStates { v3: Arc::new(auth.v3.for_backup()), ..auth.clone() };
+        for auth in [changed(&auth, &same_hash), changed(&deleted, &add("ann")), deleted, restored] {
+            assert!(!is_valid(&auth, &token));
+        }
+        let as_bob = token.replacen(&BASE64.encode("ann"), &BASE64.encode("bob"), 1);
+        for token in [&as_bob, &token.replace(".1000.", ".1001."), "", "..", &token[..token.len() - 3]] {
+            assert!(!is_valid(&auth, token), "{token}");
+        }
+    }
+
+    #[test]
+    fn foreign_claims_must_be_current() {
+        let (auth, _) = state_and_token();
+        let is_valid = |revision, exp| {
+            verify_claims(&auth, &JwtClaims { username: "ann".into(), revision, exp, proof: None }).is_some()
+        };
+        assert_eq!([is_valid(2, 1e12), is_valid(1, 1e12), is_valid(2, 1.0)], [true, false, false]);
+    }
+
+    #[test]
+    fn tracked_tokens_are_limited() {
+        let mut uses = LastUses::default();
+        for number in 0..=MAX_TRACKED_TOKENS {
+            assert!(uses.record_if_fresh(number.to_le_bytes().into(), 0, 1, 10));
+        }
+        assert_eq!(uses.current.len(), MAX_TRACKED_TOKENS);
+    }
+}
