@@ -3,7 +3,10 @@
 use clap::Command;
 
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
-    ("Cluster", &["init", "join", "leave", "status", "doctor", "token", "cert", "install"]),
+    (
+        "Cluster",
+        &["init", "join", "leave", "status", "timeline", "why", "doctor", "token", "cert", "install"],
+    ),
     ("Units and machines", &["unit", "apply", "machine", "heartbeat", "run", "ssh"]),
     ("Reboots", &["reboot", "budget"]),
     ("Store", &["kv", "lock", "elect", "member", "user", "role", "backup", "restore"]),

@@ -52,6 +52,7 @@ mod run;
 mod ssh;
 mod status;
 mod store;
+mod timeline;
 mod token;
 mod unit;
 mod watchdog;
@@ -130,6 +131,8 @@ enum Command {
     Doctor(doctor::Args),
     /// Show the status of the whole cluster
     Status(status::Args),
+    Timeline(timeline::TimelineArgs),
+    Why(timeline::WhyArgs),
     Completion(completion::Args),
     Manual(manual::Args),
 }
@@ -227,6 +230,8 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Demo(args) => demo::run(args),
         Command::Doctor(args) => doctor::run(args, context),
         Command::Status(args) => status::run(args, context),
+        Command::Timeline(args) => args.run(context),
+        Command::Why(args) => args.run(context),
         Command::Completion(args) => completion::run(args),
         Command::Manual(args) => manual::run(args),
     }

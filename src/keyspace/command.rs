@@ -147,6 +147,10 @@ pub enum Command {
     },
     /// Changes the v3 keyspace. Does not change the store index.
     V3(Box<V3Command>),
+    /// Names the user who requested the following commands of the same batch, for the journal. Changes nothing.
+    Author {
+        user: Option<String>,
+    },
     /// Dummy command that upgrade tests use to simulate a newer Muster version. Must remain the last variant.
     #[cfg(debug_assertions)]
     Remark {
@@ -172,7 +176,7 @@ impl Command {
         match self {
             #[cfg(debug_assertions)]
             Self::Remark { .. } => crate::format::NEXT,
-            Self::V3(_) => VERSION_0_2,
+            Self::V3(_) | Self::Author { .. } => VERSION_0_2,
             _ => MIN_VERSION,
         }
     }

@@ -82,6 +82,7 @@ impl OperationCounters {
             | Command::Introduce { .. }
             | Command::Restore(_)
             | Command::V3(_)
+            | Command::Author { .. }
             | Command::RaiseVersion { .. } => {}
             #[cfg(debug_assertions)]
             Command::Remark { .. } => {}

@@ -289,7 +289,7 @@ impl Keyspace {
         changes: &mut Vec<AppliedChange>,
     ) -> Result<AppliedCommand, KeyError> {
         let change = match command {
-            Command::Expire => return Ok(self.command_result(None)),
+            Command::Expire | Command::Author { .. } => return Ok(self.command_result(None)),
             Command::Publish { .. }
             | Command::AddMember { .. }
             | Command::UpdateMember { .. }

@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::StoreError;
+use super::author::current_author;
 use super::pending::{BatchNotProposed, BatchResults, PendingBatches, ProposalResult};
 use super::refresh_pacing::TtlRefreshRateLimiter;
+use crate::format::VERSION_0_2;
 use crate::keyspace::{Command, batch};
 use crate::raft::{NodeError, RaftNode};
 
@@ -54,6 +56,7 @@ type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;
 
 struct QueuedCommand {
     command: Command,
+    author: Option<String>,
     waiter: WriteWaiter,
     /// Prevents a command from being proposed after its request has timed out. The batcher sets this flag to propose the
     /// command, and the request sets it to cancel the command. The first to set it wins.
@@ -99,6 +102,8 @@ impl CommandQueue {
         let (deadline, send_by) = (now + WRITE_TIMEOUT, now + max_delay);
         let (waiter, receiver) = oneshot::channel();
         let claimed = Arc::new(AtomicBool::new(false));
+        let author =
+            current_author().filter(|_| self.node.state().cluster_version().current() >= VERSION_0_2);
         let request = async {
             let bytes = u32::try_from(approx_bytes(&command).min(MAX_QUEUED_BYTES)).unwrap_or(u32::MAX);
             let permit = self
@@ -109,6 +114,7 @@ impl CommandQueue {
                 .map_err(|_| StoreError::Stopping)?;
             let request = QueuedCommand {
                 command,
+                author,
                 waiter,
                 is_proposed_or_cancelled: claimed.clone(),
                 deadline,
@@ -138,6 +144,8 @@ impl CommandQueue {
 struct CommandBatch {
     commands: Vec<Command>,
     waiters: Vec<WriteWaiter>,
+    /// The user whom the last `Author` command names.
+    author: Option<String>,
     bytes: usize,
     deadline: Option<Instant>,
     permits: Vec<OwnedSemaphorePermit>,
@@ -157,6 +165,12 @@ impl CommandBatch {
         // The client may have timed out and been told that the command will not run.
         if request.is_proposed_or_cancelled.swap(true, Ordering::AcqRel) {
             return;
+        }
+        if request.author != self.author {
+            self.commands.push(Command::Author { user: request.author.clone() });
+            // Results are matched to waiters by position.
+            self.waiters.push(oneshot::channel().0);
+            self.author = request.author;
         }
         self.bytes += approx_bytes(&request.command);
         self.commands.push(request.command);
@@ -330,6 +344,7 @@ fn approx_bytes(command: &Command) -> usize {
         Command::Auth(command) => command.approx_bytes(),
         Command::V3(command) => command.request.approx_bytes() + 32,
         Command::Expire
+        | Command::Author { .. }
         | Command::Publish { .. }
         | Command::AddMember { .. }
         | Command::UpdateMember { .. }

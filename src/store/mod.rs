@@ -5,10 +5,12 @@
 //! - Reads (`get`) are local or linearizable (`read_barrier`).
 //! - Watches (`watch`) are served from the local state and never skip an event silently.
 //! - `v3` has the services of etcd's v3 API.
+//! - `journal` keeps past changes on disk, for the timeline and for watches from old indexes (`old_watch`).
 //! - `http` is the client API; `admission` issues certificates.
 
 mod admission;
 pub mod audit;
+mod author;
 mod backup;
 mod batcher;
 mod bootstrap;
@@ -19,12 +21,14 @@ mod error;
 mod expire;
 mod get;
 pub mod http;
+mod journal;
 mod large_response;
 mod limits;
 mod listeners;
 pub mod log_level;
 mod members;
 mod metrics;
+mod old_watch;
 mod passwords;
 mod pending;
 mod read_barrier;

@@ -8,13 +8,14 @@ use tokio::sync::{oneshot, watch};
 
 use super::StoreError;
 use super::compacted_history::CompactedHistory;
+use super::journal::Journal;
 use super::metrics::counters::StoreMetrics;
 use super::watch::fanout::{EventBatch, WatchEventFanout};
 use super::watch::hub::WatcherHub;
 use crate::keyspace::auth::{AuthChange, AuthError, AuthState};
 use crate::keyspace::v3::auth::V3AuthState;
 use crate::keyspace::v3::{V3Announcement, V3Result};
-use crate::keyspace::{AppliedCommand, KeyspaceEvent};
+use crate::keyspace::{AppliedCommand, Keyspace, KeyspaceEvent};
 use crate::raft::{AppliedBatch, ApplyObserver, BatchId};
 
 /// Result of an applied command, with its position in the Raft log.
@@ -56,6 +57,8 @@ pub struct PendingBatches {
     pub v3_revision: watch::Sender<i64>,
     pub compacted_history: CompactedHistory,
     fanout: WatchEventFanout,
+    /// `None` if the journal is switched off.
+    pub journal: Option<Journal>,
     pub metrics: Arc<StoreMetrics>,
 }
 
@@ -80,6 +83,7 @@ impl PendingBatches {
             v3_revision: watch::Sender::new(1),
             compacted_history: CompactedHistory::default(),
             fanout,
+            journal: None,
             metrics,
         })
     }
@@ -122,7 +126,16 @@ impl PendingBatches {
 }
 
 impl ApplyObserver for PendingBatches {
+    fn on_loaded(&self, keyspace: &Keyspace) {
+        if let Some(journal) = &self.journal {
+            journal.recorder().record_loaded(keyspace);
+        }
+    }
+
     fn on_applied(&self, outcome: AppliedBatch) {
+        if let Some(journal) = &self.journal {
+            journal.recorder().record_batch(&outcome);
+        }
         let succeeded = outcome.results.iter().map(Result::is_ok);
         self.metrics.record_applied(outcome.commands.iter().zip(succeeded), &outcome.changes);
         // Update auth first, so that no watcher gets an event it may no longer read.
@@ -150,5 +163,8 @@ impl ApplyObserver for PendingBatches {
         self.auth.send_replace(auth);
         self.announce_v3(v3);
         self.fanout.notify_snapshot_installed(index);
+        if let Some(journal) = &self.journal {
+            journal.recorder().record_snapshot(index);
+        }
     }
 }

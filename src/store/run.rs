@@ -11,6 +11,7 @@ use super::bootstrap::discovery;
 use super::bootstrap::join;
 use super::certificates;
 use super::http;
+use super::journal::{JOURNAL_DIR, Journal};
 use super::limits::ClientLimits;
 use super::listeners::{StoreListeners, move_to_runtime};
 use super::metrics::counters::StoreMetrics;
@@ -130,10 +131,18 @@ pub async fn run(
     };
 
     drain_clients(&node, result.is_ok(), &client_stop, &connections).await;
-    store.audit().flush().await;
-    stop_peer_listeners(&inner_stop, &tasks).await;
-    node.stop().await;
+    shut_down(&store, &inner_stop, &tasks).await;
     result
+}
+
+/// Stops a node whose clients are gone. The journal comes last, so that it has every entry that Raft has applied.
+async fn shut_down(store: &Store, stop: &CancellationToken, tasks: &TaskTracker) {
+    store.audit().flush().await;
+    stop_peer_listeners(stop, tasks).await;
+    store.node().stop().await;
+    if let Some(journal) = &store.pending.journal {
+        journal.stop().await;
+    }
 }
 
 /// Reports the `Serving` phase, and then reports a new phase whenever the node loses or regains its leader.
@@ -222,7 +231,11 @@ async fn start_raft_node(
     let metrics =
         StoreMetrics::new(storage.metrics().registry()).map_err(io::Error::other).map_err(data_dir_error)?;
     let pending = PendingBatches::new(member, start_epoch, settings.max_watchers, metrics);
-    let pending = pending.map(Arc::new).map_err(data_dir_error)?;
+    let mut pending = pending.map_err(data_dir_error)?;
+    let start_journal =
+        |limits| Journal::start(settings.data_dir.join(JOURNAL_DIR), storage.data_dir_id, limits);
+    pending.journal = settings.journal.map(start_journal).transpose().map_err(data_dir_error)?;
+    let pending = Arc::new(pending);
     let raft_settings = RaftSettings {
         heartbeat_interval: settings.heartbeat_interval,
         election_timeout: settings.election_timeout,
@@ -231,7 +244,15 @@ async fn start_raft_node(
         dialer: listeners.dialer.clone(),
     };
     let node = RaftNode::start(storage, &raft_settings, pending.clone()).await.map_err(data_dir_error)?;
+    tokio::spawn(record_elections(pending.clone(), node.clone()));
     Ok(StartedNode { pending, node, start_epoch })
+}
+
+/// Runs until Raft stops.
+async fn record_elections(pending: Arc<PendingBatches>, node: Arc<RaftNode>) {
+    if let Some(journal) = &pending.journal {
+        journal.record_elections(&node).await;
+    }
 }
 
 /// Joins or bootstraps the cluster if necessary and returns the member id. May wait indefinitely.

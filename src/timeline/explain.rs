@@ -202,7 +202,14 @@ impl<'a> EventHistory<'a> {
             State::Unknown => format!("{unit} is in an unknown state on {host}"),
             _ => format!("{unit} is stopped"),
         };
-        Some(PresentState { at, state, summary, causes: self.causes_of(at) })
+        let mut causes = self.causes_of(at);
+        // An update reports its rollback only after the last replica has started again.
+        if causes.first().is_some_and(|cause| self.is(*cause, &[UpdateFailed]))
+            && let Some(rollback) = self.last_of_unit(end, &[UpdateRolledBack]).filter(|it| *it > at)
+        {
+            causes.insert(0, rollback);
+        }
+        Some(PresentState { at, state, summary, causes })
     }
 
     /// Describes a request that is newer than the event at `at` and contradicts it.

@@ -42,6 +42,7 @@ mod runs;
 mod safety;
 mod soft_reboot;
 mod systemd;
+mod timeline;
 mod trust;
 mod units;
 mod updates;

@@ -142,9 +142,10 @@ fn io_error_stops_node_without_losing_acknowledged_writes() {
     assert_keys_exist(&cluster.nodes[0], count);
 }
 
-/// Returns the bytes allocated on disk for a directory tree.
+/// Returns the bytes allocated on disk for a directory tree, without the journal, which has a limit of its own.
 fn disk_usage(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).expect("access the directory").flatten();
+    let entries = entries.filter(|entry| entry.file_name() != "journal");
     // A file may be deleted during the scan.
     let sizes = entries.filter_map(|entry| {
         let meta = entry.metadata().ok()?;

@@ -20,6 +20,7 @@ mod hardening;
 mod heartbeats;
 mod idle;
 mod interruption;
+mod journal;
 mod latency;
 mod limits;
 mod listings;

@@ -330,7 +330,7 @@ fn watch_survives_snapshot_installation() {
 
 #[test]
 fn history_is_limited_by_event_count() {
-    let cluster = Cluster::start(1, &["--history-events", "50"]);
+    let cluster = Cluster::start(1, &["--history-events", "50", "--journal=false"]);
     let node = &cluster.nodes[0];
     for number in 0..80 {
         node.request("PUT", "/v2/keys/h", Some(&format!("value={number}")));
@@ -360,7 +360,7 @@ fn history_is_limited_by_event_count() {
 
 #[test]
 fn history_is_limited_by_bytes() {
-    let cluster = Cluster::start(1, &["--history-bytes", "1000000"]);
+    let cluster = Cluster::start(1, &["--history-bytes", "1000000", "--journal=false"]);
     let node = &cluster.nodes[0];
     let value = format!("value={}", "x".repeat(10_000));
     for _ in 0..200 {

@@ -9,6 +9,7 @@ pub(super) mod directory;
 mod etcd04_snapshot;
 pub(super) mod exec_watch;
 pub(super) mod health;
+mod history;
 pub(super) mod import;
 pub(super) mod input;
 pub(super) mod member;
@@ -56,6 +57,8 @@ enum KvSubcommand {
     Ls(read::ListKeysArgs),
     /// Print a key's value
     Get(read::GetKeyArgs),
+    /// List the past changes of a key, with time, user and value
+    History(history::KeyHistoryArgs),
     /// Write a key, whether it exists or not
     Set(write::SetKeyArgs),
     /// Create a key; fail if it exists
@@ -121,6 +124,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         match args.verb {
             KvSubcommand::Ls(command) => command.run(&client, &output).await,
             KvSubcommand::Get(command) => command.run(&client, &output).await,
+            KvSubcommand::History(command) => command.run(&client, &output).await,
             KvSubcommand::Set(command) => command.run(&client, &output).await,
             KvSubcommand::Mk(command) => command.run(&client, &output).await,
             KvSubcommand::Update(command) => command.run(&client, &output).await,

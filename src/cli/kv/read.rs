@@ -1,8 +1,10 @@
 //! `muster kv get` and `ls`.
 
+use super::history;
 use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{Client, GetOptions};
+use crate::timeline::PointInTime;
 
 /// Consistency of a read.
 #[derive(clap::Args, Debug)]
@@ -19,12 +21,19 @@ pub(super) struct GetKeyArgs {
     /// The key to read
     key: String,
 
+    /// Print the value at a past store index, or at a time such as 2h or '2026-12-24 18:00'
+    #[arg(long, value_name = "TIME|INDEX", value_parser = history::parse_point, conflicts_with = "quorum")]
+    at: Option<PointInTime>,
+
     #[command(flatten)]
     freshness: QuorumArgs,
 }
 
 impl GetKeyArgs {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+        if let Some(point) = self.at {
+            return history::print_past_value(&self.key, point, client, output).await;
+        }
         let options = GetOptions { quorum: self.freshness.quorum, ..GetOptions::default() };
         print_key_value(&self.key, &options, client, output).await
     }

@@ -55,6 +55,7 @@ topics! {
     "security", "security";
     "services", "services";
     "settings", "settings";
+    "timeline", "timeline";
     "tls", "tls";
     "tour", "tour";
     "trouble", "trouble";

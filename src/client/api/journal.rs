@@ -27,6 +27,10 @@ impl Client {
     /// Reads one page from the first endpoint that has a journal.
     pub async fn read_journal(&self, query: &JournalQuery) -> Result<JournalPage, JournalError> {
         self.require_v2()?;
+        if self.v3_backend.is_some() {
+            let problem = "the journal covers only the v2 keyspace, but client.api is 3";
+            return Err(JournalError::NoJournal(problem.into()));
+        }
         let request = EndpointRequest { query: query_string(query), ..EndpointRequest::get(JOURNAL_PATH) };
         if query.wait_seconds == 0 {
             let (reply, endpoint) = self.send_idempotent(&request).await?;

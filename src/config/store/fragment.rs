@@ -107,6 +107,16 @@ declare_store_settings! {
         #[arg(value_name = "BYTES")]
         history_bytes: u64 = "268435456", "Memory limit of the watch history; the oldest events are dropped";
 
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(value_name = "BOOL", value_parser = parse_bool)]
+        journal: bool = "true", "Keep past changes on disk, for the timeline, key history and old watches";
+
+        #[arg(value_name = "BYTES")]
+        journal_bytes: u64 = "1073741824", "Disk limit of the journal; the oldest changes are dropped";
+
+        #[arg(value_name = "DURATION")]
+        journal_age: String = "90d", "Age at which the journal drops changes";
+
         #[arg(value_name = "N")]
         max_connections: u64 = "20000", "Maximum number of client connections; further clients get status 503";
 

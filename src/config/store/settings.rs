@@ -8,6 +8,7 @@ use url::Url;
 
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
+use super::journal::{JournalLimits, parse_journal_limits};
 use super::urls::{format_urls, parse_urls, same_urls, setting_error};
 use super::{AuditScope, AuthTokenSettings, AuthorityFiles, StoreFragment, V3Settings, join, legacy};
 use crate::config::{
@@ -40,6 +41,8 @@ pub struct StoreSettings {
     pub history_events: u64,
     /// Maximum size of the watch history.
     pub history_bytes: u64,
+    /// `None` if the journal is switched off.
+    pub journal: Option<JournalLimits>,
     /// Limit on concurrent client connections.
     pub max_connections: usize,
     pub max_watchers: u64,
@@ -74,6 +77,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let f = legacy::translate_settings(f)?;
         let bootstrap = bootstrap::parse_bootstrap_method(&f)?;
         let v3 = V3Settings::parse(&f)?;
+        let journal = parse_journal_limits(&f)?;
         let name = validate_name(f.name)?;
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
         let urls = |key, given: Option<Vec<String>>| {
@@ -125,6 +129,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             election_timeout: election,
             history_events: nonzero_or_default("history_events", f.history_events)?,
             history_bytes: nonzero_or_default("history_bytes", f.history_bytes)?,
+            journal,
             max_connections: nonzero_or_default("max_connections", f.max_connections)?
                 .try_into()
                 .map_err(|_| setting_error("max_connections", "is too large for this platform"))?,

@@ -77,6 +77,21 @@ impl RaftNode {
         let _ = tokio::time::timeout(timeout, changed).await;
     }
 
+    /// Waits until a leader is known in a term after `term`, and returns its id and term; `None` once Raft has stopped.
+    pub async fn wait_for_leader_after_term(&self, term: u64) -> Option<(u64, u64)> {
+        let mut metrics = self.raft().server_metrics();
+        loop {
+            let known = {
+                let metrics = metrics.borrow_watched();
+                metrics.current_leader.map(|leader| (leader, metrics.vote.leader_id.term))
+            };
+            if known.is_some_and(|(_, leader_term)| leader_term > term) {
+                return known;
+            }
+            metrics.changed().await.ok()?;
+        }
+    }
+
     /// Transfers leadership to another voter, waiting about `timeout`. Returns whether another member now leads.
     pub async fn hand_over_leadership(&self, timeout: Duration) -> bool {
         self.transfer_leadership_to(&self.members().into_keys().collect(), timeout).await

@@ -68,6 +68,8 @@ pub struct AppliedBatch {
 /// called without the state machine's lock held, so they may read the state.
 pub trait ApplyObserver: Send + Sync + 'static {
     fn on_applied(&self, outcome: AppliedBatch);
+    /// Called once before any entry is applied, with the keyspace of the newest snapshot or an empty one.
+    fn on_loaded(&self, _keyspace: &Keyspace) {}
     /// Called after a snapshot replaced the state, with the new users, roles, store index and v3 state.
     fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64, v3: V3Announcement);
 }
@@ -129,6 +131,7 @@ impl StateMachine {
             }
         };
         let SnapshotHeader { last_log_id: last, membership, deduplicator: sessions } = meta;
+        observer.on_loaded(&keyspace);
         let reading = keyspace.now().clock;
         let signals = StateChangeNotifier::new(keyspace.next_expiry());
         let versions = ClusterVersion::new(keyspace.version());

@@ -66,6 +66,7 @@ fn is_key_command(command: &Command) -> bool {
             | Command::CompareAndDelete { .. }
             | Command::Expire
             | Command::V3(_)
+            | Command::Author { .. }
     )
 }
 

@@ -9,6 +9,7 @@ use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
 use crate::keyspace::{Command, CompareCondition};
 use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
+use crate::store::author::attributed_to;
 use crate::store::{ProposalResult, StoreError};
 
 /// Error message for a write that is rejected because the audit log queue is full.
@@ -135,7 +136,12 @@ pub async fn run_audited(
     head: RequestHead<'_>,
     handler: impl Future<Output = Response>,
 ) -> Response {
-    run_audited_for_user(api, head, claimed_user(head), handler).await
+    // The handlers of these actions verify the name before they propose a command.
+    let is_attributed =
+        matches!(audit_action_for_path(head.path), "user" | "role" | "access control" | "member" | "restore");
+    let requester = claimed_user(head);
+    let author = requester.0.clone().filter(|_| is_attributed && api.store.auth().borrow().is_enabled());
+    run_audited_for_user(api, head, requester, attributed_to(author, handler)).await
 }
 
 /// Runs and audits a handler that needs no user credentials, such as the join endpoint. Any client can call such a

@@ -70,6 +70,14 @@ pub async fn authorize_key(
     Authorization::new(&api.store, head, required).authorize().await.map_err(KeysApiError::from)
 }
 
+/// Verifies a request's credentials, if it has any, and requires no permission. The caller checks each key itself.
+pub async fn authenticate(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+) -> Result<Authorization, AccessDenied> {
+    Authorization::new(&api.store, head, RequiredAccess::Nothing).authorize().await
+}
+
 /// Authorizes a key write before its parameters are read. Call [`ProvisionalAuthorization::complete`] once they are known.
 /// Fails with etcd error 110.
 pub async fn authorize_before_body(
@@ -118,6 +126,8 @@ enum RequiredAccess {
     Root,
     /// An operation that requires the root role in Muster, but is missing or unrestricted in etcd.
     Operator,
+    /// Any user and any guest.
+    Nothing,
 }
 
 /// Credentials that a client sent with a request. A password in them has not been verified yet.
@@ -174,7 +184,7 @@ impl Authorization {
     /// another node is accepted.
     async fn authorize(mut self) -> Result<Self, AccessDenied> {
         let (allowed, lookups) = self.check_access().await;
-        if !matches!(self.required_access, RequiredAccess::Operator) {
+        if !matches!(self.required_access, RequiredAccess::Operator | RequiredAccess::Nothing) {
             self.store.count_gets(lookups);
         }
         if allowed {
@@ -262,6 +272,7 @@ impl Authorization {
             _ => return false,
         };
         match (&self.required_access, principal) {
+            (RequiredAccess::Nothing, _) => true,
             (RequiredAccess::Root | RequiredAccess::Operator, Principal::Guest) => false,
             (RequiredAccess::Root | RequiredAccess::Operator, Principal::User(name)) => auth.is_root(name),
             (RequiredAccess::Key { path, recursive, write }, principal) => {

@@ -13,7 +13,7 @@ use warp::{Filter, Rejection};
 use super::body::BodyStream;
 use super::go_compat::path::percent_decode;
 use super::handlers::{
-    admin, admission, auth, backup, bulk_writes, discovery, info, members, rights, statistics,
+    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, rights, statistics,
 };
 use super::head::RequestHead;
 use super::origin::ClientConnectionInfo;
@@ -173,6 +173,9 @@ async fn handle_extension_api(request: &RoutedRequest, body: impl BodyStream) ->
     let Some(head) = head.strip_prefix(b"/muster/v1") else { return not_found() };
     if admission::is_certificate_endpoint(head.path) {
         return admission::handle(api, head, body).await;
+    }
+    if head.path == b"/journal" {
+        return Box::pin(journal::handle(api, head)).await;
     }
     if head.path == b"/rights" {
         return rights::handle(api, head).await;

@@ -63,6 +63,7 @@ pub struct Subscription {
     /// Whether this watch counts toward the node's limit on open watches. It is `false` if the watch was answered
     /// immediately from the event history.
     counts_toward_limit: bool,
+    began_in_journal: bool,
 }
 
 /// Source of a watch's next event.
@@ -130,6 +131,31 @@ impl Subscription {
 
     pub fn path(&self) -> &[u8] {
         &self.path
+    }
+
+    /// Returns whether the watch is recursive and the next index that it needs, if it began in the journal.
+    pub fn journal_cursor(&self) -> Option<(bool, u64)> {
+        self.began_in_journal.then_some((self.recursive, self.next_index))
+    }
+
+    /// Queues events from the journal for a watch that is behind, which then continues at `next_index`.
+    pub fn queue_replay(&mut self, events: &[Arc<KeyspaceEvent>], next_index: u64) {
+        events.iter().for_each(|event| self.queue_past_event(event));
+        self.next_index = next_index;
+    }
+
+    fn queue_past_event(&mut self, event: &Arc<KeyspaceEvent>) {
+        let queued = match event.value_bytes() > MAX_HISTORY_CHUNK_BYTES {
+            true => QueuedEvent { index: event.index, json: EventJson::Lazy(event.clone()) },
+            false => encode_event(event),
+        };
+        let is_last = self.mode == WatchMode::One;
+        let (_, is_open) = self.queue.push(&queued, is_last);
+        assert_ne!(is_open, is_last, "the event queue must hold one pass over the history");
+        self.next_index = event.index + 1;
+        if is_last {
+            self.stage = SubscriptionStage::Done;
+        }
     }
 }
 
@@ -292,6 +318,17 @@ impl WatcherHub {
         read: impl Fn() -> R,
         view: impl Fn(&R) -> (&History, u64),
     ) -> Result<Subscription, SubscribeError> {
+        self.subscribe_after_replay(request, &[], read, view)
+    }
+
+    /// Like [`Self::subscribe`], but first delivers `replayed`, the journal's events before the request's start index.
+    pub fn subscribe_after_replay<R>(
+        self: &Arc<Self>,
+        request: WatchRequest,
+        replayed: &[Arc<KeyspaceEvent>],
+        read: impl Fn() -> R,
+        view: impl Fn(&R) -> (&History, u64),
+    ) -> Result<Subscription, SubscribeError> {
         let WatchRequest { path, recursive, mode, start_index } = request;
         let index = view(&read()).1;
         let mut subscription = Subscription {
@@ -304,8 +341,12 @@ impl WatcherHub {
             next_index: start_index.filter(|start_index| *start_index > 0).unwrap_or(index + 1),
             stage: SubscriptionStage::Behind,
             counts_toward_limit: false,
+            began_in_journal: !replayed.is_empty(),
         };
-        self.advance(&mut subscription, read, view)?;
+        match replayed {
+            [] => self.advance(&mut subscription, read, view)?,
+            _ => subscription.queue_replay(replayed, subscription.next_index),
+        }
         if subscription.stage != SubscriptionStage::Done {
             let increment = |count| Some(count + 1).filter(|count| *count <= self.max_watches);
             self.open_watch_count
@@ -385,17 +426,7 @@ impl WatcherHub {
             if events > MAX_QUEUED_EVENTS || events > 1 && bytes > MAX_HISTORY_CHUNK_BYTES {
                 return Ok(());
             }
-            let queued = match event.value_bytes() > MAX_HISTORY_CHUNK_BYTES {
-                true => QueuedEvent { index: event.index, json: EventJson::Lazy(event.clone()) },
-                false => encode_event(&event),
-            };
-            let is_last = subscription.mode == WatchMode::One;
-            let (_, is_open) = subscription.queue.push(&queued, is_last);
-            assert_ne!(is_open, is_last, "the event queue must hold one pass over the history");
-            subscription.next_index = event.index + 1;
-            if is_last {
-                subscription.stage = SubscriptionStage::Done;
-            }
+            subscription.queue_past_event(&event);
         }
         Ok(())
     }

@@ -133,7 +133,7 @@ fn exec_watch_handles_changes_made_while_command_runs() {
 
 #[test]
 fn kv_watch_reports_lost_history_and_continues() {
-    let cluster = Cluster::start(1, &["--history-events", "10"]);
+    let cluster = Cluster::start(1, &["--history-events", "10", "--journal=false"]);
     let node = &cluster.nodes[0];
     for n in 0..30 {
         node.request("PUT", "/v2/keys/filler", Some(&format!("value={n}")));

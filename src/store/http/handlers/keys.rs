@@ -12,6 +12,7 @@ use super::{legacy_machines, watch};
 use crate::keyspace::{
     Command, CompareCondition, EventAction, IN_ORDER_KEY_DIGITS, Key, KeyspaceEvent, WriteContent,
 };
+use crate::store::author::attributed_to;
 use crate::store::http::audit::PendingAuditEntry;
 use crate::store::http::authorization::Authorization;
 use crate::store::http::body::BodyStream;
@@ -76,7 +77,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
                 Box::pin(legacy_machines::handle(api, method, &key, &params)).await
             }
             Method::GET if params.wait && params.quorum != Some(true) => {
-                watch::handle(api, key, &params, access)
+                Box::pin(watch::handle(api, key, &params, access)).await
             }
             Method::GET | Method::HEAD => get_key(api, &key, &params, access).await,
             _ => write_key(api, head, key, params, &access).await,
@@ -206,7 +207,11 @@ pub(super) async fn propose_write(
     let refresh_delay = command
         .refreshed_key()
         .map(|key| api.store.max_refresh_delay(key, head.connection.last_ttl_refresh.elapsed()));
-    let result = api.store.propose_with_max_delay(command, refresh_delay.unwrap_or_default()).await;
+    // The journal does not record TTL refreshes.
+    let has_author = access.is_auth_enabled() && refresh_delay.is_none();
+    let author = has_author.then(|| authorization::unverified_user_name(head)).flatten();
+    let delay = refresh_delay.unwrap_or_default();
+    let result = attributed_to(author, api.store.propose_with_max_delay(command, delay)).await;
     if refresh_delay.is_some() {
         head.connection.last_ttl_refresh.record();
     }

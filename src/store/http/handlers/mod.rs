@@ -7,6 +7,7 @@ pub mod backup;
 pub mod bulk_writes;
 pub mod discovery;
 pub mod info;
+pub mod journal;
 pub mod keys;
 pub mod legacy_machines;
 pub mod members;

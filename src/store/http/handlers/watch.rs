@@ -5,16 +5,16 @@ use warp::reply::Response;
 
 use super::params::KeyRequestParams;
 use crate::keyspace::Key;
-use crate::store::WatchRequest;
 use crate::store::http::HandlerContext;
 use crate::store::http::authorization::Authorization;
 use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
 use crate::store::http::response;
 use crate::store::http::response::{IndexHeaders, KeysApiError};
+use crate::store::{StoreError, WatchRequest};
 
 /// Starts a watch and returns the response headers. The events are streamed later, for as long as the client stays
-/// authorized. Fails if the requested history is cleared or there are too many watches.
-pub fn handle(
+/// authorized. Fails if neither the history nor the journal has the requested events, or there are too many watches.
+pub async fn handle(
     api: &HandlerContext,
     key: Key,
     params: &KeyRequestParams,
@@ -26,7 +26,12 @@ pub fn handle(
         mode: params.watch_mode(),
         start_index: Some(params.wait_index),
     };
-    let subscription = api.store.watch(request)?;
+    let subscription = match api.store.watch(request.clone()) {
+        Err(cleared @ StoreError::Refused(_)) => {
+            Box::pin(api.store.watch_from_journal(request, cleared)).await?
+        }
+        started => started?,
+    };
     let (term, raft) = api.store.node().term_and_last_index();
     let indexes = IndexHeaders { etcd_index: subscription.index, raft_index: raft, raft_term: term };
     let mut response = Response::new(Bytes::new().into());

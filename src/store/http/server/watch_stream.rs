@@ -47,7 +47,10 @@ pub async fn stream_events(
     let mut idle_timer = idle_timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
     let mut cancelled = pin!(stop.cancelled());
     let ended = loop {
-        if subscription.is_behind() && store.advance_watch(&mut subscription).is_err() {
+        if subscription.is_behind()
+            && store.advance_watch(&mut subscription).is_err()
+            && !Box::pin(store.advance_watch_from_journal(&mut subscription)).await
+        {
             // Close without terminating the body, so that the client sees an error.
             log_history_cleared(&store, peer, &subscription);
             return None;

@@ -1,0 +1,34 @@
+//! The `store.journal`, `store.journal_bytes` and `store.journal_age` settings.
+
+use std::time::Duration;
+
+use super::StoreFragment;
+use super::fragment::setting_default;
+use super::urls::setting_error;
+use crate::config::ConfigError;
+
+/// sled allocates disk space in steps that a smaller limit could not honour.
+const MIN_JOURNAL_BYTES: u64 = 16 << 20;
+
+const MIN_JOURNAL_AGE: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JournalLimits {
+    /// Limit on the journal's size on disk.
+    pub max_bytes: u64,
+    pub max_age: Duration,
+}
+
+/// Returns `None` if the journal is switched off.
+pub(super) fn parse_journal_limits(fragment: &StoreFragment) -> Result<Option<JournalLimits>, ConfigError> {
+    let max_bytes = fragment.journal_bytes.unwrap_or_else(|| setting_default("journal_bytes"));
+    if max_bytes < MIN_JOURNAL_BYTES {
+        return Err(setting_error("journal_bytes", "must be at least 16777216 (16 MiB)"));
+    }
+    let age = fragment.journal_age.clone().unwrap_or_else(|| setting_default("journal_age"));
+    let max_age = humantime::parse_duration(&age).ok().filter(|age| *age >= MIN_JOURNAL_AGE);
+    let max_age = max_age
+        .ok_or_else(|| setting_error("journal_age", "expected a duration of 1s or more, such as 90d"))?;
+    let is_enabled = fragment.journal.unwrap_or_else(|| setting_default("journal"));
+    Ok(is_enabled.then_some(JournalLimits { max_bytes, max_age }))
+}

@@ -1,0 +1,17 @@
+//! The user on whose behalf a task proposes commands. The batcher puts the name into Raft's log, for the journal.
+
+/// Longer names are not recorded.
+const MAX_AUTHOR_BYTES: usize = 256;
+
+tokio::task_local! {
+    static AUTHOR: Option<String>;
+}
+
+/// Runs `work` and attributes the commands that it proposes to `user`. `work` must authenticate the user first.
+pub fn attributed_to<F: Future>(user: Option<String>, work: F) -> impl Future<Output = F::Output> {
+    AUTHOR.scope(user.filter(|name| name.len() <= MAX_AUTHOR_BYTES), work)
+}
+
+pub fn current_author() -> Option<String> {
+    AUTHOR.try_with(Clone::clone).ok().flatten()
+}

@@ -1,0 +1,48 @@
+//! Bloom filters over the keys of a chunk, so that a search for a key reads few chunks. The hashes are stored, so they
+//! must not change.
+
+const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
+/// With three probes, about one chunk in a hundred is read in vain.
+const BITS_PER_HASH: usize = 12;
+const PROBES: u64 = 3;
+
+/// Added for a gap, which every query selects.
+pub const GAP_HASH: u64 = 1;
+
+/// Calls `visit` with the hash of the root, of each directory above `key`, and last of `key` itself.
+pub fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {
+    let mut hash = FNV_OFFSET;
+    for byte in key {
+        if *byte == b'/' {
+            visit(hash);
+        }
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
+    }
+    visit(hash);
+}
+
+/// Returns the hash that stands for the removal of the directory with the hash `directory`.
+pub fn removal_hash(directory: u64) -> u64 {
+    !directory
+}
+
+fn bit_positions(hash: u64, bits: usize) -> impl Iterator<Item = usize> {
+    let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (0..PROBES).map(move |probe| ((((mixed >> (43 - 21 * probe)) & 0x1f_ffff) * bits as u64) >> 21) as usize)
+}
+
+pub fn build(hashes: &[u64]) -> Vec<u8> {
+    let mut filter = vec![0; hashes.len() * BITS_PER_HASH / 8 + 8];
+    let bits = filter.len() * 8;
+    for bit in hashes.iter().flat_map(|hash| bit_positions(*hash, bits)) {
+        filter[bit / 8] |= 1 << (bit % 8);
+    }
+    filter
+}
+
+pub fn may_contain(filter: &[u8], hash: u64) -> bool {
+    bit_positions(hash, filter.len() * 8)
+        .all(|bit| filter.get(bit / 8).is_some_and(|byte| byte & (1 << (bit % 8)) != 0))
+}

@@ -1,0 +1,311 @@
+//! Stored form of the journal's entries. It is written by hand, so that decoding borrows and encoding only copies.
+
+use std::io;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+
+use crate::keyspace::{Deadline, EventAction, Key, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
+use crate::model::journal::JournalPosition;
+use crate::model::token::TOKENS_DIR;
+
+/// Larger values are left out.
+pub const MAX_VALUE_BYTES: usize = 1 << 20;
+
+/// Stands for the key of any join token, whose name is the hash of its secret.
+const MASKED_TOKEN_KEY: &[u8] = b"/muster/tokens/(secret)";
+
+const PRIVATE_KEY_MARKER: &[u8] = b"PRIVATE KEY-----";
+
+/// An entry begins with the position of its action in this list, or with `NOTE_TAG`.
+const ACTIONS: [EventAction; 7] = [
+    EventAction::Set,
+    EventAction::Create,
+    EventAction::Update,
+    EventAction::CompareAndSwap,
+    EventAction::Delete,
+    EventAction::CompareAndDelete,
+    EventAction::Expire,
+];
+const NOTE_TAG: u64 = 15;
+
+/// Flags above the tag.
+const HAS_PREV: u64 = 16;
+const HAS_REMOVED_KEYS: u64 = 32;
+const HAS_USER: u64 = 64;
+
+pub fn damaged(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.to_string())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Content<'a> {
+    Value(&'a [u8]),
+    Directory,
+    RemovedValue,
+    RemovedDirectory,
+    /// A value that is secret or too large.
+    Withheld,
+    /// The value of the entry at the node's `modified` index, in the same part.
+    Earlier,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredNode<'a> {
+    pub content: Content<'a>,
+    pub created: u64,
+    pub modified: u64,
+    /// Expiry time in nanoseconds since 1970, and remaining seconds.
+    pub expiry: Option<(i64, i64)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredChange<'a> {
+    pub action: EventAction,
+    pub key: &'a [u8],
+    pub node: StoredNode<'a>,
+    pub prev: Option<StoredNode<'a>>,
+    /// Keys that were removed with a directory.
+    pub removed: Vec<&'a [u8]>,
+    pub removed_more: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StoredBody<'a> {
+    Change(StoredChange<'a>),
+    /// The JSON of a `JournalChange` that is no key change.
+    Note(&'a [u8]),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredEntry<'a> {
+    pub position: JournalPosition,
+    /// Milliseconds since 1970.
+    pub time: i64,
+    /// Empty if unknown.
+    pub user: &'a [u8],
+    pub body: StoredBody<'a>,
+}
+
+pub fn timestamp_from_millis(time: i64) -> Timestamp {
+    Timestamp::from_millisecond(time).unwrap_or_default()
+}
+
+pub fn is_token_key(key: &[u8]) -> bool {
+    key.strip_prefix(TOKENS_DIR.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
+}
+
+fn masked(key: &Key) -> &[u8] {
+    if is_token_key(key.as_bytes()) { MASKED_TOKEN_KEY } else { key.as_bytes() }
+}
+
+fn holds_private_key(value: &[u8]) -> bool {
+    value.contains(&b'-')
+        && value.windows(PRIVATE_KEY_MARKER.len()).any(|it| it[0] == b'P' && it == PRIVATE_KEY_MARKER)
+}
+
+impl<'a> StoredNode<'a> {
+    /// `is_stored_earlier` says that the journal's newest part holds the change that wrote the node.
+    fn new(view: &'a NodeWithTtl, is_stored_earlier: bool) -> Self {
+        let node = &*view.node;
+        let content = match &node.kind {
+            NodeKind::File(_) if is_token_key(node.key.as_bytes()) => Content::Withheld,
+            // A TTL refresh changes the index without an entry, and leaves a deadline.
+            NodeKind::File(_) if is_stored_earlier && node.deadline.is_none() => Content::Earlier,
+            NodeKind::File(value) if value.len() > MAX_VALUE_BYTES || holds_private_key(value) => {
+                Content::Withheld
+            }
+            NodeKind::File(value) => Content::Value(value),
+            NodeKind::Dir => Content::Directory,
+            NodeKind::RemovedFile => Content::RemovedValue,
+            NodeKind::RemovedDir => Content::RemovedDirectory,
+        };
+        let expiry = node.deadline.as_ref().map(|deadline| (deadline.wall, view.ttl));
+        Self { content, created: node.created, modified: node.modified, expiry }
+    }
+
+    pub fn value(&self) -> Option<&'a [u8]> {
+        if let Content::Value(value) = self.content { Some(value) } else { None }
+    }
+
+    fn to_node(self, key: &Key) -> Option<NodeWithTtl> {
+        let kind = match self.content {
+            Content::Value(value) => NodeKind::File(value.into()),
+            Content::Directory => NodeKind::Dir,
+            Content::RemovedValue => NodeKind::RemovedFile,
+            Content::RemovedDirectory => NodeKind::RemovedDir,
+            Content::Withheld | Content::Earlier => return None,
+        };
+        let deadline = self.expiry.map(|(wall, _)| Box::new(Deadline { clock: 0, wall }));
+        let node =
+            TreeNode { key: key.clone(), kind, created: self.created, modified: self.modified, deadline };
+        Some(NodeWithTtl { node: Arc::new(node), ttl: self.expiry.map_or(0, |(_, ttl)| ttl) })
+    }
+
+    fn encode(&self, index: u64, out: &mut Vec<u8>) {
+        let kind = match self.content {
+            Content::Value(_) => 0,
+            Content::Directory => 1,
+            Content::RemovedValue => 2,
+            Content::RemovedDirectory => 3,
+            Content::Withheld => 4,
+            Content::Earlier => 5,
+        };
+        put_number(out, kind << 1 | u64::from(self.expiry.is_some()));
+        put_number(out, index.wrapping_sub(self.modified));
+        put_number(out, self.modified.wrapping_sub(self.created));
+        if let Some((wall, ttl)) = self.expiry {
+            put_number(out, wall.cast_unsigned());
+            put_number(out, ttl.cast_unsigned());
+        }
+        if let Content::Value(value) = self.content {
+            put_bytes(out, value);
+        }
+    }
+
+    fn decode(index: u64, input: &mut Decoder<'a>) -> io::Result<Self> {
+        let flags = input.number()?;
+        let modified = index.wrapping_sub(input.number()?);
+        let created = modified.wrapping_sub(input.number()?);
+        let expiry = match flags & 1 {
+            0 => None,
+            _ => Some((input.number()?.cast_signed(), input.number()?.cast_signed())),
+        };
+        let content = match flags >> 1 {
+            0 => Content::Value(input.bytes()?),
+            1 => Content::Directory,
+            2 => Content::RemovedValue,
+            3 => Content::RemovedDirectory,
+            4 => Content::Withheld,
+            5 => Content::Earlier,
+            _ => return Err(damaged("a node is of an unknown kind")),
+        };
+        Ok(Self { content, created, modified, expiry })
+    }
+}
+
+impl<'a> StoredChange<'a> {
+    /// Leaves out secrets, and a previous value that was written after store index `stored_after`.
+    pub fn new(event: &'a KeyspaceEvent, removed: &'a [Key], removed_more: bool, stored_after: u64) -> Self {
+        Self {
+            action: event.action,
+            key: masked(event.key()),
+            node: StoredNode::new(&event.node, false),
+            prev: event.prev.as_ref().map(|prev| StoredNode::new(prev, prev.node.modified > stored_after)),
+            removed: removed.iter().map(masked).collect(),
+            removed_more,
+        }
+    }
+
+    /// Returns the event as watchers received it; `None` if a value is missing.
+    pub fn to_event(&self, index: u64) -> Option<KeyspaceEvent> {
+        let key = Key::parse(self.key).filter(|_| !is_token_key(self.key))?;
+        let prev = match self.prev {
+            Some(prev) => Some(prev.to_node(&key)?),
+            None => None,
+        };
+        Some(KeyspaceEvent::new(self.action, index, self.node.to_node(&key)?, prev, false))
+    }
+}
+
+impl<'a> StoredEntry<'a> {
+    /// Appends the entry. `base` is the index and time of the entry before it in the chunk, or zeros.
+    pub fn encode(&self, base: (u64, i64), out: &mut Vec<u8>) {
+        let flag = |is_set: bool, flag: u64| if is_set { flag } else { 0 };
+        let tag = match &self.body {
+            StoredBody::Note(_) => NOTE_TAG,
+            StoredBody::Change(change) => {
+                ACTIONS.iter().position(|action| *action == change.action).unwrap_or_default() as u64
+                    | flag(change.prev.is_some(), HAS_PREV)
+                    | flag(!change.removed.is_empty(), HAS_REMOVED_KEYS)
+            }
+        };
+        put_number(out, tag | flag(!self.user.is_empty(), HAS_USER));
+        put_number(out, self.position.index.wrapping_sub(base.0));
+        put_number(out, self.time.wrapping_sub(base.1).cast_unsigned());
+        if !self.user.is_empty() {
+            put_bytes(out, self.user);
+        }
+        match &self.body {
+            StoredBody::Note(json) => {
+                put_number(out, self.position.term);
+                put_bytes(out, json);
+            }
+            StoredBody::Change(change) => {
+                put_bytes(out, change.key);
+                change.node.encode(self.position.index, out);
+                change.prev.iter().for_each(|prev| prev.encode(self.position.index, out));
+                if !change.removed.is_empty() {
+                    put_number(out, (change.removed.len() as u64) << 1 | u64::from(change.removed_more));
+                    change.removed.iter().for_each(|key| put_bytes(out, key));
+                }
+            }
+        }
+    }
+
+    fn decode(base: (u64, i64), input: &mut Decoder<'a>) -> io::Result<Self> {
+        let tag = input.number()?;
+        let mut position = JournalPosition::at(base.0.wrapping_add(input.number()?));
+        let time = base.1.wrapping_add(input.number()?.cast_signed());
+        let user = if tag & HAS_USER == 0 { &[] } else { input.bytes()? };
+        if tag & NOTE_TAG == NOTE_TAG {
+            position.term = input.number()?;
+            return Ok(Self { position, time, user, body: StoredBody::Note(input.bytes()?) });
+        }
+        let action =
+            *ACTIONS.get((tag & NOTE_TAG) as usize).ok_or_else(|| damaged("an action is unknown"))?;
+        let (key, node) = (input.bytes()?, StoredNode::decode(position.index, input)?);
+        let prev = (tag & HAS_PREV != 0).then(|| StoredNode::decode(position.index, input)).transpose()?;
+        let count = if tag & HAS_REMOVED_KEYS == 0 { 0 } else { input.number()? };
+        let removed = (0..count >> 1).map(|_| input.bytes()).collect::<io::Result<_>>()?;
+        let change = StoredChange { action, key, node, prev, removed, removed_more: count & 1 == 1 };
+        Ok(Self { position, time, user, body: StoredBody::Change(change) })
+    }
+
+    pub fn decode_chunk(chunk: &'a [u8]) -> io::Result<Vec<Self>> {
+        let (mut input, mut entries) = (Decoder(chunk), Vec::<Self>::new());
+        while !input.0.is_empty() {
+            let base = entries.last().map_or((0, 0), |last| (last.position.index, last.time));
+            entries.push(Self::decode(base, &mut input)?);
+        }
+        Ok(entries)
+    }
+}
+
+/// Appends `number` as LEB128.
+pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_number(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// The bytes that remain to be decoded.
+pub struct Decoder<'a>(pub &'a [u8]);
+
+impl<'a> Decoder<'a> {
+    pub fn number(&mut self) -> io::Result<u64> {
+        let mut number = 0;
+        for (position, byte) in self.0.iter().take(10).enumerate() {
+            number |= u64::from(byte & 0x7f) << (7 * position);
+            if byte & 0x80 == 0 {
+                self.0 = &self.0[position + 1..];
+                return Ok(number);
+            }
+        }
+        Err(damaged("a number is truncated"))
+    }
+
+    pub fn bytes(&mut self) -> io::Result<&'a [u8]> {
+        let length = usize::try_from(self.number()?).unwrap_or(usize::MAX);
+        let (bytes, rest) = self.0.split_at_checked(length).ok_or_else(|| damaged("a value is truncated"))?;
+        self.0 = rest;
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,256 @@
+//! One part of the journal: a sled database of consecutive segments.
+//!
+//! | key | value |
+//! |---|---|
+//! | `c`, segment, chunk, piece | entries |
+//! | `l`, segment, 0, piece | the segment's list of chunks |
+//! | `t`, topic, 0, segment | the chunks that have the topic |
+//! | `s`, segment | the summary; written last, so it commits the segment |
+//!
+//! sled silently drops what it cannot read. The file `seal` therefore records how many segments were synced to disk, and
+//! a part with fewer is damaged.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::entry::damaged;
+use super::segment::{Segment, SegmentSummary};
+
+/// First word of the seal. It changes whenever the stored form does.
+const FORMAT: &str = "muster-journal-1";
+
+const SEAL_FILE: &str = "seal";
+
+/// sled keeps 256 pages of up to 16 values in memory, however large they are. Longer values are therefore split.
+const MAX_PIECE_BYTES: usize = 4 << 10;
+
+const CACHE_BYTES: u64 = 256 << 10;
+
+const CHECKSUM_BYTES: usize = 4;
+
+/// A part with the segments that it had when it was cloned. Segment 0 has no entries; its summary continues the
+/// previous part.
+#[derive(Clone, Debug)]
+pub struct Part {
+    database: Database,
+    directory: PathBuf,
+    is_deleted: Arc<AtomicBool>,
+    pub segment_count: u32,
+    /// Summary of the newest segment.
+    pub newest: SegmentSummary,
+    /// Store index after which the part's entries begin.
+    pub begins_after: u64,
+    /// Time of the oldest entry, in milliseconds since 1970.
+    pub begins_at: Option<i64>,
+}
+
+/// Keeps sled's `Debug` output, which lists all pages, out of ours.
+#[derive(Clone)]
+struct Database(sled::Db);
+
+impl std::fmt::Debug for Database {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Database")
+    }
+}
+
+fn open_database(directory: &Path) -> io::Result<Database> {
+    // sled's flusher thread would wake while the node is idle; the writer flushes instead.
+    let config = sled::Config::new().path(directory).flush_every_ms(None).cache_capacity(CACHE_BYTES);
+    match config.mode(sled::Mode::LowSpace).open() {
+        Ok(database) => Ok(Database(database)),
+        Err(error) if error.to_string().contains("could not acquire lock") => {
+            Err(io::Error::new(io::ErrorKind::WouldBlock, "its database is still open"))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn key_of(kind: u8, segment: u32, rest: &[u8]) -> Vec<u8> {
+    [&[kind][..], &segment.to_be_bytes(), rest].concat()
+}
+
+fn topic_key(topic: &str, segment: u32) -> Vec<u8> {
+    [b"t", topic.as_bytes(), b"\0", &segment.to_be_bytes()].concat()
+}
+
+impl Part {
+    /// Creates a part that continues after `previous`.
+    pub fn create(directory: PathBuf, owner: u64, previous: SegmentSummary) -> io::Result<Self> {
+        let database = open_database(&directory)?;
+        let newest = SegmentSummary { after: previous.last, min_time: previous.max_time, ..previous };
+        database.0.insert(key_of(b's', 0, &[]), newest.encode())?;
+        let begins_after = previous.last.index;
+        let part = Self {
+            database,
+            directory,
+            is_deleted: Arc::default(),
+            segment_count: 1,
+            newest,
+            begins_after,
+            begins_at: None,
+        };
+        part.seal(owner)?;
+        Ok(part)
+    }
+
+    /// Whether the creation of the part in `directory` was completed.
+    pub fn is_complete(directory: &Path) -> io::Result<bool> {
+        directory.join(SEAL_FILE).try_exists()
+    }
+
+    pub fn open(directory: PathBuf, owner: u64) -> io::Result<Self> {
+        let seal = fs::read_to_string(directory.join(SEAL_FILE))?;
+        let sealed =
+            seal.trim().strip_prefix(&format!("{FORMAT} {owner:x} ")).and_then(|count| count.parse().ok());
+        let sealed: u32 =
+            sealed.ok_or_else(|| damaged("its seal is unreadable or belongs to another member"))?;
+        let database = open_database(&directory)?;
+        let last =
+            database.0.range(key_of(b's', 0, &[])..=key_of(b's', u32::MAX, &[])).next_back().transpose()?;
+        let (key, summary) = last.ok_or_else(|| damaged("a database is empty"))?;
+        let segment_count = segment_number(&key)? + 1;
+        if segment_count < sealed {
+            return Err(damaged("a database has lost entries"));
+        }
+        let newest = SegmentSummary::decode(&summary)?;
+        let mut part = Self {
+            database,
+            directory,
+            is_deleted: Arc::default(),
+            segment_count,
+            newest,
+            begins_after: 0,
+            begins_at: None,
+        };
+        part.begins_after = part.summary(0)?.last.index;
+        part.begins_at =
+            (segment_count > 1).then(|| part.summary(1)).transpose()?.map(|first| first.min_time);
+        Ok(part)
+    }
+
+    /// Syncs the database to disk and records that it did.
+    pub fn seal(&self, owner: u64) -> io::Result<()> {
+        self.flush()?;
+        File::open(self.directory.join("db"))?.sync_all()?;
+        let temporary = self.directory.join("seal.new");
+        let mut file = File::create(&temporary)?;
+        writeln!(file, "{FORMAT} {owner:x} {}", self.segment_count)?;
+        file.sync_all()?;
+        fs::rename(temporary, self.directory.join(SEAL_FILE))
+    }
+
+    /// Deletes the part's files.
+    pub fn delete(self) -> io::Result<()> {
+        fs::remove_file(self.directory.join(SEAL_FILE))?;
+        // sled frees a closed database late, and its file would occupy the disk until then.
+        let file = File::options().write(true).open(self.directory.join("db"))?;
+        self.is_deleted.store(true, Ordering::SeqCst);
+        fs::remove_dir_all(&self.directory)?;
+        file.set_len(0)
+    }
+
+    /// Whether the part was deleted after it was cloned. Errors in reading it then are no damage.
+    pub fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::SeqCst)
+    }
+
+    /// Hands the written segments to the operating system.
+    pub fn flush(&self) -> io::Result<()> {
+        Ok(self.database.0.flush().map(drop)?)
+    }
+
+    pub fn size_on_disk(&self) -> io::Result<u64> {
+        Ok(self.database.0.size_on_disk()?)
+    }
+
+    /// Stores a segment whose chunks are all closed.
+    pub fn append(&mut self, segment: Segment) -> io::Result<()> {
+        let number = self.segment_count;
+        for (slot, chunk) in (0..).zip(segment.chunks) {
+            self.put_pieces(key_of(b'c', number, &[slot]), chunk)?;
+        }
+        self.put_pieces(key_of(b'l', number, &[0]), segment.chunk_list)?;
+        for (topic, chunks) in &segment.topics {
+            self.database.0.insert(topic_key(topic, number), &chunks.to_le_bytes())?;
+        }
+        self.database.0.insert(key_of(b's', number, &[]), segment.summary.encode())?;
+        (self.segment_count, self.newest) = (number + 1, segment.summary);
+        self.begins_at.get_or_insert(segment.summary.min_time);
+        Ok(())
+    }
+
+    /// Stores `bytes` and their checksum. The last piece is the first one that is not full, and may be empty.
+    fn put_pieces(&self, prefix: Vec<u8>, mut bytes: Vec<u8>) -> io::Result<()> {
+        bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
+        let terminator = bytes.len().is_multiple_of(MAX_PIECE_BYTES).then_some(&[][..]);
+        for (number, piece) in (0_u16..).zip(bytes.chunks(MAX_PIECE_BYTES).chain(terminator)) {
+            self.database.0.insert([&prefix[..], &number.to_be_bytes()].concat(), piece)?;
+        }
+        Ok(())
+    }
+
+    fn read_pieces(&self, prefix: &[u8]) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for number in 0..=u16::MAX {
+            let piece = self.database.0.get([prefix, &number.to_be_bytes()].concat())?;
+            let piece = piece.ok_or_else(|| damaged("a chunk is missing"))?;
+            bytes.extend_from_slice(&piece);
+            if piece.len() < MAX_PIECE_BYTES {
+                break;
+            }
+        }
+        let checksum = bytes.split_off(bytes.len().saturating_sub(CHECKSUM_BYTES));
+        let is_intact = checksum == crc32fast::hash(&bytes).to_le_bytes();
+        if is_intact { Ok(bytes) } else { Err(damaged("a chunk has a wrong checksum")) }
+    }
+
+    pub fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
+        self.read_pieces(&key_of(b'c', segment, &[slot]))
+    }
+
+    pub fn chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {
+        self.read_pieces(&key_of(b'l', segment, &[0]))
+    }
+
+    pub fn summary(&self, segment: u32) -> io::Result<SegmentSummary> {
+        let bytes = self.database.0.get(key_of(b's', segment, &[]))?;
+        SegmentSummary::decode(&bytes.ok_or_else(|| damaged("a segment is missing"))?)
+    }
+
+    /// Returns the first segment with entries for which `is_before` is false, or the number of segments.
+    pub fn partition_point(&self, is_before: impl Fn(&SegmentSummary) -> bool) -> io::Result<u32> {
+        if is_before(&self.newest) {
+            return Ok(self.segment_count);
+        }
+        let (mut low, mut high) = (1, self.segment_count);
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if is_before(&self.summary(middle)?) { low = middle + 1 } else { high = middle }
+        }
+        Ok(low)
+    }
+
+    /// Returns the segments in `range` that have `topic`, each with one bit per chunk that may have it. After a crash,
+    /// a segment's number is used again, so a bit can be set for a chunk that does not exist.
+    pub fn segments_with_topic(
+        &self,
+        topic: &str,
+        range: Range<u32>,
+    ) -> impl DoubleEndedIterator<Item = io::Result<(u32, u64)>> + use<> {
+        self.database.0.range(topic_key(topic, range.start)..topic_key(topic, range.end)).map(|pair| {
+            let (key, chunks) = pair?;
+            let chunks =
+                chunks.as_ref().try_into().map_err(|_| damaged("the index of a topic is malformed"))?;
+            Ok((segment_number(&key)?, u64::from_le_bytes(chunks)))
+        })
+    }
+}
+
+fn segment_number(key: &[u8]) -> io::Result<u32> {
+    key.last_chunk().map(|number| u32::from_be_bytes(*number)).ok_or_else(|| damaged("a key is too short"))
+}

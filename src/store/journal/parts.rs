@@ -1,0 +1,149 @@
+//! The journal's directory: numbered parts, of which the newest is written and the oldest are deleted.
+//!
+//! sled hardly shrinks its file when keys are removed, so deleting a whole database is the way to bound the disk.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::statvfs::statvfs;
+
+use super::entry::damaged;
+use super::part::Part;
+use super::segment::{Segment, SegmentSummary};
+use crate::config::JournalLimits;
+
+/// A part is closed at this fraction of the size limit or the age limit.
+const PARTS_PER_LIMIT: u32 = 8;
+
+/// Disk space that the journal leaves to Raft's log and snapshots.
+const MIN_FREE_BYTES: u64 = 512 << 20;
+
+/// sled's file can grow by this much while one segment is written.
+const GROWTH_ALLOWANCE_BYTES: u64 = 2 << 20;
+
+pub struct JournalParts {
+    directory: PathBuf,
+    owner: u64,
+    limits: JournalLimits,
+    /// Closed parts with their sizes on disk, oldest first.
+    closed: Vec<(Part, u64)>,
+    pub newest: Part,
+    newest_number: u64,
+}
+
+/// Fails with `StorageFull` if the journal would take space that the store needs.
+fn require_free_space(directory: &Path) -> io::Result<()> {
+    let disk = statvfs(directory)?;
+    // Some file systems report no size.
+    if disk.blocks() > 0 && disk.blocks_available().saturating_mul(disk.fragment_size()) < MIN_FREE_BYTES {
+        let message = format!("the disk has less than {} MiB free", MIN_FREE_BYTES >> 20);
+        return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+    }
+    Ok(())
+}
+
+fn part_directory(directory: &Path, number: u64) -> PathBuf {
+    directory.join(format!("{number:08}"))
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+impl JournalParts {
+    /// Opens the journal, or creates one that begins after `start`.
+    pub fn open(
+        directory: &Path,
+        owner: u64,
+        limits: JournalLimits,
+        start: SegmentSummary,
+    ) -> io::Result<Self> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let mut numbers = Vec::new();
+        for entry in fs::read_dir(directory)? {
+            numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
+        }
+        numbers.sort_unstable();
+        let (mut closed, mut newest_number) = (Vec::<(Part, u64)>::new(), 1);
+        for number in numbers {
+            let path = part_directory(directory, number);
+            // A crash has interrupted the part's creation or deletion.
+            if !Part::is_complete(&path)? {
+                fs::remove_dir_all(path)?;
+                continue;
+            }
+            let part = Part::open(path, owner)?;
+            if closed.last().is_some_and(|(previous, _)| previous.newest.last.index != part.begins_after) {
+                return Err(damaged("a part is missing"));
+            }
+            let size = part.size_on_disk()?;
+            closed.push((part, size));
+            newest_number = number;
+        }
+        let newest = match closed.pop() {
+            Some((part, _)) => part,
+            None => {
+                require_free_space(directory)?;
+                Part::create(part_directory(directory, newest_number), owner, start)?
+            }
+        };
+        Ok(Self { directory: directory.into(), owner, limits, closed, newest, newest_number })
+    }
+
+    pub fn all(&self) -> Vec<Part> {
+        self.closed.iter().map(|(part, _)| part).chain([&self.newest]).cloned().collect()
+    }
+
+    pub fn seal(&self) -> io::Result<()> {
+        self.newest.seal(self.owner)
+    }
+
+    /// Stores a segment and then enforces the limits. `now` is in milliseconds since 1970.
+    pub fn append(&mut self, mut segment: Segment, now: i64) -> io::Result<()> {
+        segment.close_chunk();
+        self.newest.append(segment)?;
+        self.enforce_limits(now)
+    }
+
+    /// Starts a new part if the newest is large or old, and deletes the oldest parts that exceed a limit.
+    ///
+    /// # Errors
+    /// `StorageFull` if the disk is too full even without the closed parts.
+    pub fn enforce_limits(&mut self, now: i64) -> io::Result<()> {
+        let (max_age, mut size) = (millis(self.limits.max_age), self.newest.size_on_disk()?);
+        let is_due = |begin: i64| {
+            size >= self.limits.max_bytes / u64::from(PARTS_PER_LIMIT)
+                || now.saturating_sub(begin) >= max_age / i64::from(PARTS_PER_LIMIT)
+        };
+        if self.newest.begins_at.is_some_and(is_due) {
+            self.seal()?;
+            let path = part_directory(&self.directory, self.newest_number + 1);
+            let next = Part::create(path, self.owner, self.newest.newest)?;
+            self.closed.push((std::mem::replace(&mut self.newest, next), size));
+            (self.newest_number, size) = (self.newest_number + 1, 0);
+        }
+        let mut total = size + GROWTH_ALLOWANCE_BYTES + self.closed.iter().map(|(_, size)| size).sum::<u64>();
+        while let Some((oldest, size)) = self.closed.first()
+            && (total > self.limits.max_bytes
+                || now.saturating_sub(oldest.newest.max_time) >= max_age
+                || require_free_space(&self.directory).is_err())
+        {
+            total -= size;
+            self.closed.remove(0).0.delete()?;
+        }
+        require_free_space(&self.directory)
+    }
+
+    /// Returns the time until the age limit next needs [`Self::enforce_limits`]; `None` if the journal is empty.
+    pub fn next_expiry(&self, now: i64) -> Option<Duration> {
+        let max_age = millis(self.limits.max_age);
+        let close_at =
+            self.newest.begins_at.map(|begin| begin.saturating_add(max_age / i64::from(PARTS_PER_LIMIT)));
+        let delete_at = self.closed.first().map(|(oldest, _)| oldest.newest.max_time.saturating_add(max_age));
+        let due = close_at.into_iter().chain(delete_at).min()?;
+        Some(Duration::from_millis(due.saturating_sub(now).max(1).cast_unsigned()))
+    }
+}

@@ -1,0 +1,302 @@
+//! Searches the journal. Summaries narrow a query to a range of segments, and topics or Bloom filters to a few chunks.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::bloom;
+use super::entry::{Content, StoredBody, StoredChange, StoredEntry, damaged, timestamp_from_millis};
+use super::part::Part;
+use super::segment::{GAP_TOPIC, decode_chunk_list, topics_of};
+use super::view::JournalView;
+use crate::keyspace::OperationCount;
+use crate::keyspace::auth::{AuthState, KeyAccess, Principal};
+use crate::model::journal::{
+    CLUSTER_TOPIC, JournalChange, JournalEntry, JournalKeyChange, JournalPage, JournalPosition, JournalQuery,
+    JournalSelector, MAX_PAGE_ENTRIES,
+};
+
+/// A search that has taken this long returns what it has, with the position from which to continue.
+const MAX_SEARCH_TIME: Duration = Duration::from_millis(500);
+
+/// A page ends once its keys and values have this size.
+const TARGET_PAGE_BYTES: usize = 1 << 20;
+
+/// Number of segments whose index entries are read at once.
+const SEGMENTS_PER_STEP: u32 = 512;
+
+/// The caller of a query, with the users and roles at that time.
+#[derive(Clone, Debug, Default)]
+pub struct ReadRights {
+    pub auth: Arc<AuthState>,
+    /// The authenticated name. A name that is no user's counts as a guest.
+    pub user: Option<String>,
+}
+
+impl ReadRights {
+    fn principal(&self) -> Principal<'_> {
+        let user = self.user.as_ref().and_then(|name| self.auth.user(name.as_bytes()));
+        user.map_or(Principal::Guest, |(name, _)| Principal::User(name))
+    }
+
+    pub fn is_guest(&self) -> bool {
+        self.auth.is_enabled() && self.principal() == Principal::Guest
+    }
+
+    pub fn may_read(&self, path: &[u8]) -> bool {
+        let access = KeyAccess { path, recursive: false, write: false };
+        !self.auth.is_enabled() || self.auth.allows(self.principal(), access, &mut OperationCount::default())
+    }
+
+    fn is_root(&self) -> bool {
+        !self.auth.is_enabled() || self.user.as_ref().is_some_and(|name| self.auth.is_root(name))
+    }
+}
+
+fn is_below(key: &[u8], directory: &[u8]) -> bool {
+    key.strip_prefix(directory).is_some_and(|rest| rest.starts_with(b"/"))
+}
+
+/// Whether a watch on `path` covers `key`. A recursive watch skips hidden keys.
+fn covers(path: &[u8], recursive: bool, key: &[u8]) -> bool {
+    key == path || recursive && is_below(key, path) && !key[path.len()..].windows(2).any(|pair| pair == b"/_")
+}
+
+/// Whether a watch on `path` reports `change`; the same rule as for the history in memory.
+pub fn matches_watch(change: &StoredChange, path: &[u8], recursive: bool) -> bool {
+    covers(path, recursive, change.key)
+        || change.node.content == Content::RemovedDirectory && is_below(path, change.key)
+}
+
+/// What a search looks for. It also finds gaps, and entries that only share a chunk with a match.
+pub enum SearchTarget<'a> {
+    Key(&'a [u8]),
+    Topics(&'a [String]),
+}
+
+impl SearchTarget<'_> {
+    /// Returns the segments of `range` that may hold a match, each with one bit per chunk.
+    fn candidates(&self, part: &Part, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
+        let mut found = BTreeMap::new();
+        match self {
+            Self::Topics(topics) => {
+                for topic in topics.iter().map(String::as_str).chain([GAP_TOPIC]) {
+                    for pair in part.segments_with_topic(topic, range.clone()) {
+                        let (segment, chunks) = pair?;
+                        *found.entry(segment).or_default() |= chunks;
+                    }
+                }
+            }
+            Self::Key(key) => {
+                let mut hashes = Vec::new();
+                bloom::hash_path(key, |hash| hashes.push(hash));
+                let own = hashes.pop();
+                let removals = hashes.into_iter().map(bloom::removal_hash);
+                let hashes: Vec<u64> = removals.chain(own).chain([bloom::GAP_HASH]).collect();
+                for segment in range {
+                    let list = part.chunk_list(segment)?;
+                    for (slot, (_, filter)) in decode_chunk_list(&list)?.into_iter().enumerate() {
+                        if hashes.iter().any(|hash| bloom::may_contain(filter, *hash)) {
+                            *found.entry(segment).or_default() |= 1 << slot;
+                        }
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn in_order<T>(items: impl IntoIterator<Item = T>, newest_first: bool) -> Vec<T> {
+    let mut items: Vec<T> = items.into_iter().collect();
+    if newest_first {
+        items.reverse();
+    }
+    items
+}
+
+/// Returns the segments of `part` that can hold entries within the bounds of `query`.
+fn segment_range(part: &Part, query: &JournalQuery) -> io::Result<Range<u32>> {
+    let since = query.since.map_or(i64::MIN, |time| time.as_millisecond());
+    let until = query.until.map_or(i64::MAX, |time| time.as_millisecond());
+    let start = part.partition_point(|it| Some(it.last) <= query.after || it.max_time < since)?;
+    let end = part
+        .partition_point(|it| query.before.is_none_or(|before| it.after < before) && it.min_time <= until)?;
+    Ok(start..end)
+}
+
+fn is_within(entry: &StoredEntry, query: &JournalQuery) -> bool {
+    let time = timestamp_from_millis(entry.time);
+    Some(entry.position) > query.after
+        && query.before.is_none_or(|before| entry.position < before)
+        && query.since.is_none_or(|since| time >= since)
+        && query.until.is_none_or(|until| time <= until)
+}
+
+/// Calls `visit` with the candidates for `target` within the bounds of `query`, in its order. Returns the position from
+/// which to continue if `visit` or the time limit has ended the search.
+pub fn search(
+    view: &JournalView,
+    target: &SearchTarget,
+    query: &JournalQuery,
+    mut visit: impl FnMut(&Part, StoredEntry) -> io::Result<ControlFlow<()>>,
+) -> io::Result<Option<JournalPosition>> {
+    let (started, newest_first) = (Instant::now(), query.newest_first);
+    let continuation = |part: &Part, segment: u32| {
+        let summary = part.summary(segment)?;
+        // The smallest position that is greater than that of the last entry before the segment.
+        let first = JournalPosition { term: summary.after.term.saturating_add(1), ..summary.after };
+        Ok(Some(if newest_first { first } else { summary.last }))
+    };
+    for part in in_order(&view.parts, newest_first) {
+        let range = segment_range(part, query)?;
+        for start in in_order(range.clone().step_by(SEGMENTS_PER_STEP as usize), newest_first) {
+            let step = start..range.end.min(start + SEGMENTS_PER_STEP);
+            for (segment, chunks) in in_order(target.candidates(part, step.clone())?, newest_first) {
+                let slots = (0..part.summary(segment)?.chunk_count.min(64) as u8)
+                    .filter(|slot| chunks >> slot & 1 == 1);
+                for slot in in_order(slots, newest_first) {
+                    let chunk = part.chunk(segment, slot)?;
+                    for entry in in_order(StoredEntry::decode_chunk(&chunk)?, newest_first) {
+                        let position = entry.position;
+                        if is_within(&entry, query) && visit(part, entry)?.is_break() {
+                            return Ok(Some(position));
+                        }
+                    }
+                }
+                if started.elapsed() > MAX_SEARCH_TIME {
+                    return continuation(part, segment);
+                }
+            }
+            if started.elapsed() > MAX_SEARCH_TIME {
+                return continuation(part, if newest_first { step.start } else { step.end - 1 });
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Calls `use_change` with `change`, after looking up a previous value that an earlier entry holds.
+pub fn with_previous_value<T>(
+    part: &Part,
+    change: &StoredChange,
+    use_change: impl FnOnce(&StoredChange) -> T,
+) -> io::Result<T> {
+    let Some(mut prev) = change.prev.filter(|prev| prev.content == Content::Earlier) else {
+        return Ok(use_change(change));
+    };
+    let segment = part.partition_point(|summary| summary.last.index < prev.modified)?;
+    let list = part.chunk_list(segment)?;
+    let slot = decode_chunk_list(&list)?.partition_point(|(last_index, _)| *last_index < prev.modified);
+    let chunk = part.chunk(segment, slot as u8)?;
+    let earlier = StoredEntry::decode_chunk(&chunk)?.into_iter().find_map(|entry| match entry.body {
+        StoredBody::Change(earlier) if entry.position.index == prev.modified => Some(earlier.node.content),
+        _ => None,
+    });
+    prev.content = earlier.ok_or_else(|| damaged("the entry with a previous value is missing"))?;
+    Ok(use_change(&StoredChange { prev: Some(prev), ..change.clone() }))
+}
+
+fn text_of(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn describe_change(change: &StoredChange) -> JournalKeyChange {
+    let StoredChange { node, prev, .. } = change;
+    JournalKeyChange {
+        action: change.action.as_str().into(),
+        key: text_of(change.key),
+        dir: matches!(node.content, Content::Directory | Content::RemovedDirectory),
+        value: node.value().map(text_of),
+        ttl: node.expiry.map(|(_, ttl)| ttl),
+        created_index: node.created,
+        prev_index: prev.map(|prev| prev.modified),
+        prev_value: prev.and_then(|prev| prev.value()).map(text_of),
+        withheld: prev.iter().chain([node]).any(|node| node.content == Content::Withheld),
+        removed: change.removed.iter().map(|key| text_of(key)).collect(),
+        removed_more: change.removed_more,
+    }
+}
+
+/// Returns what the caller gets to see of `entry`; `None` if `target` does not select it or `rights` hide it.
+fn select(
+    part: &Part,
+    entry: StoredEntry,
+    (target, recursive): (&SearchTarget, bool),
+    rights: &ReadRights,
+) -> io::Result<Option<JournalChange>> {
+    let has_topic = |wanted: &[String]| topics_of(&entry).iter().any(|topic| wanted.contains(topic));
+    let mut change = match (&entry.body, target) {
+        (StoredBody::Note(json), _) => {
+            let note: JournalChange = serde_json::from_slice(json)?;
+            let is_wanted =
+                matches!(target, SearchTarget::Topics(topics) if topics.iter().any(|it| it == CLUSTER_TOPIC));
+            let is_visible = match note {
+                JournalChange::Gap { .. } => true,
+                JournalChange::Access { .. } => is_wanted && rights.is_root(),
+                _ => is_wanted,
+            };
+            return Ok(is_visible.then_some(note));
+        }
+        (StoredBody::Change(change), SearchTarget::Key(key)) if matches_watch(change, key, recursive) => {
+            change.clone()
+        }
+        (StoredBody::Change(change), SearchTarget::Topics(topics)) if has_topic(topics) => change.clone(),
+        _ => return Ok(None),
+    };
+    let mut is_own = true;
+    if let SearchTarget::Key(key) = target {
+        is_own = covers(key, recursive, change.key);
+        change.removed.retain(|removed| covers(key, recursive, removed));
+    }
+    change.removed.retain(|removed| rights.may_read(removed));
+    // A key query is authorized for its key, which an incomplete list may have omitted.
+    let is_visible =
+        !change.removed.is_empty() || if is_own { rights.may_read(change.key) } else { change.removed_more };
+    if !is_visible {
+        return Ok(None);
+    }
+    with_previous_value(part, &change, |change| Some(JournalChange::Key(describe_change(change))))
+}
+
+pub fn read_page(view: &JournalView, query: &JournalQuery, rights: &ReadRights) -> io::Result<JournalPage> {
+    let (target, recursive) = match &query.selector {
+        JournalSelector::Key { key, recursive } => (SearchTarget::Key(key.as_bytes()), *recursive),
+        JournalSelector::Topics(topics) => (SearchTarget::Topics(topics), false),
+    };
+    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let next = search(view, &target, query, |part, entry| {
+        let (index, time, user) = (entry.position.index, timestamp_from_millis(entry.time), entry.user);
+        if let Some(change) = select(part, entry, (&target, recursive), rights)? {
+            if let JournalChange::Key(it) = &change {
+                bytes += it
+                    .value
+                    .iter()
+                    .chain(&it.prev_value)
+                    .chain(&it.removed)
+                    .chain([&it.key])
+                    .map(String::len)
+                    .sum::<usize>();
+            }
+            entries.push(JournalEntry {
+                index,
+                time,
+                user: (!user.is_empty()).then(|| text_of(user)),
+                change,
+            });
+        }
+        let is_full = entries.len() >= query.limit.min(MAX_PAGE_ENTRIES) || bytes >= TARGET_PAGE_BYTES;
+        Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    let begins_after = view.parts.first().map_or(0, |part| part.begins_after);
+    if let Some(after) = query.after.filter(|after| after.index < begins_after && !query.newest_first) {
+        let time = entries.first().map_or_else(crate::clock::wall_time, |first| first.time);
+        let reason = "they are older than this member's journal".into();
+        let change = JournalChange::Gap { after_index: after.index, reason };
+        entries.insert(0, JournalEntry { index: begins_after, time, user: None, change });
+    }
+    let begins_at = view.parts.iter().find_map(|part| part.begins_at).map(timestamp_from_millis);
+    Ok(JournalPage { entries, next, head: view.head, begins_after, begins_at })
+}

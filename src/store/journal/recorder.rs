@@ -1,0 +1,302 @@
+//! The queue between Raft's task and the journal's writer. It shares its events with the history in memory.
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use super::segment::is_cluster_key;
+use crate::clock::{LogTimestamp, wall_nanos};
+use crate::keyspace::auth::AuthCommand;
+use crate::keyspace::{
+    AppliedChange, AppliedCommand, Command, CommandError, Key, Keyspace, KeyspaceEvent, RestoreStep,
+};
+use crate::model::journal::JournalChange;
+use crate::raft::AppliedBatch;
+
+/// Approximate limit on the queued events. Further ones become a gap.
+const MAX_QUEUED_BYTES: u64 = 64 << 20;
+
+/// Queue size at which the writer stops waiting for more events.
+const WRITE_THRESHOLD_BYTES: u64 = 4 << 20;
+
+/// How long events wait to be written together.
+const WRITE_DELAY: Duration = Duration::from_millis(500);
+
+/// Like `WRITE_DELAY`, for events that people may be following in the timeline.
+const CLUSTER_WRITE_DELAY: Duration = Duration::from_millis(50);
+
+/// Limit on the total length of the keys that are listed for one removed directory.
+const MAX_REMOVED_KEY_BYTES: usize = 256 << 10;
+
+/// Approximate size of a queued entry that is no key change.
+const NOTE_BYTES: u64 = 256;
+
+const NANOS_PER_MILLI: i64 = 1_000_000;
+
+pub fn now_millis() -> i64 {
+    wall_nanos() / NANOS_PER_MILLI
+}
+
+#[derive(Debug)]
+pub struct QueuedEntry {
+    pub index: u64,
+    /// Milliseconds since 1970.
+    pub time: i64,
+    pub user: Option<Arc<str>>,
+    pub body: QueuedBody,
+}
+
+#[derive(Debug)]
+pub enum QueuedBody {
+    Change {
+        event: Arc<KeyspaceEvent>,
+        removed: Vec<Key>,
+        removed_more: bool,
+    },
+    Note(Box<JournalChange>),
+    /// The changes up to the entry's index were not queued, for this reason.
+    Gap(&'static str),
+}
+
+/// State of the keyspace before a run of queued entries.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Baseline {
+    pub index: u64,
+    /// Store index of the last change that belongs in the journal. A journal that ends earlier has a gap.
+    pub last_change: u64,
+    /// Milliseconds since 1970; 0 for an empty keyspace.
+    pub time: i64,
+}
+
+/// What the writer takes from the queue at once.
+#[derive(Debug, Default)]
+pub struct WriterInput {
+    pub baseline: Baseline,
+    pub entries: Vec<QueuedEntry>,
+    /// Store index after the entries, including TTL refreshes.
+    pub index: u64,
+    /// Number of the last write request.
+    pub request: u64,
+    /// Generation of the journal in which a reader has found damage, and what it found.
+    pub damage: Option<(u64, String)>,
+    pub is_closed: bool,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    input: WriterInput,
+    bytes: u64,
+    /// When the writer should take the input; `None` while there is nothing to do.
+    due: Option<Instant>,
+    /// Whether the keyspace was loaded. Until then the baseline is unknown.
+    is_loaded: bool,
+}
+
+impl Queue {
+    fn push(&mut self, entry: QueuedEntry, bytes: u64) {
+        if self.input.is_closed {
+            return;
+        }
+        if self.bytes < MAX_QUEUED_BYTES {
+            self.bytes += bytes;
+            return self.input.entries.push(entry);
+        }
+        self.input.entries.pop_if(|last| matches!(last.body, QueuedBody::Gap(_)));
+        let body = QueuedBody::Gap("changes arrived faster than the journal was written");
+        self.input.entries.push(QueuedEntry { user: None, body, ..entry });
+    }
+
+    fn push_change(&mut self, change: &AppliedChange, time: i64, user: Option<&Arc<str>>) {
+        let mut key_bytes = 0;
+        let fits = |key: &&Key| {
+            key_bytes += key.as_bytes().len();
+            key_bytes <= MAX_REMOVED_KEY_BYTES
+        };
+        let removed: Vec<Key> = change.removed_descendants.iter().take_while(fits).cloned().collect();
+        let removed_more = removed.len() < change.removed_descendants.len();
+        let body = QueuedBody::Change { event: change.event.clone(), removed, removed_more };
+        let entry = QueuedEntry { index: change.event.index, time, user: user.cloned(), body };
+        self.push(entry, change.event.approx_bytes() + key_bytes as u64);
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct JournalRecorder {
+    queue: Mutex<Queue>,
+    wakeup: Condvar,
+}
+
+impl JournalRecorder {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().expect("journal queue lock poisoned")
+    }
+
+    /// Makes the writer run after `delay` at the latest.
+    fn schedule(&self, queue: &mut Queue, delay: Duration) {
+        let now = Instant::now();
+        if queue.due.is_none_or(|due| now + delay < due) {
+            queue.due = Some(now + delay);
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// Takes note of the keyspace from which the node starts.
+    pub fn record_loaded(&self, keyspace: &Keyspace) {
+        let (history, mut queue) = (keyspace.history(), self.queue());
+        let last_change = history.newest_index().max(history.last_dropped_index());
+        let time = keyspace.now().wall / NANOS_PER_MILLI;
+        queue.input.baseline = Baseline { index: keyspace.index(), last_change, time };
+        (queue.input.index, queue.is_loaded) = (keyspace.index(), true);
+        self.schedule(&mut queue, Duration::ZERO);
+    }
+
+    pub fn record_batch(&self, batch: &AppliedBatch) {
+        self.record_commands(batch.proposed_at, batch.commands.iter().zip(&batch.results), &batch.changes);
+    }
+
+    pub(super) fn record_commands<'a>(
+        &self,
+        at: LogTimestamp,
+        results: impl Iterator<Item = (&'a Command, &'a Result<AppliedCommand, CommandError>)>,
+        changes: &[AppliedChange],
+    ) {
+        let time = at.wall / NANOS_PER_MILLI;
+        let mut changes = changes.iter().peekable();
+        let (mut user, mut has_topic) = (None, false);
+        let mut queue = self.queue();
+        let bytes_before = queue.bytes;
+        for (command, result) in results {
+            if let Command::Author { user: name } = command {
+                user = name.as_deref().map(Arc::<str>::from);
+            }
+            let index = result.as_ref().map_or_else(|refusal| refusal.index, |applied| applied.index);
+            let own_event = result.as_ref().ok().and_then(|applied| applied.event.as_ref());
+            // Keys that are due expire before the command runs.
+            while let Some(change) = changes.next_if(|change| change.event.index <= index) {
+                queue.input.index = change.event.index;
+                if !change.event.is_ttl_refresh {
+                    let is_own = own_event.is_some() && change.event.index == index;
+                    has_topic |= is_cluster_key(change.event.key().as_bytes());
+                    queue.push_change(change, time, user.as_ref().filter(|_| is_own));
+                }
+            }
+            if index > queue.input.index
+                && let Some(body) = result.as_ref().ok().and_then(|applied| describe(command, applied))
+            {
+                has_topic = true;
+                queue.push(QueuedEntry { index, time, user: user.clone(), body }, NOTE_BYTES);
+            }
+            queue.input.index = index;
+        }
+        if queue.bytes >= WRITE_THRESHOLD_BYTES {
+            self.schedule(&mut queue, Duration::ZERO);
+        } else if queue.bytes > bytes_before {
+            self.schedule(&mut queue, if has_topic { CLUSTER_WRITE_DELAY } else { WRITE_DELAY });
+        }
+    }
+
+    fn record_now(&self, index: Option<u64>, body: QueuedBody) {
+        let mut queue = self.queue();
+        queue.input.index = index.unwrap_or(queue.input.index);
+        let entry = QueuedEntry { index: queue.input.index, time: now_millis(), user: None, body };
+        queue.push(entry, NOTE_BYTES);
+        self.schedule(&mut queue, CLUSTER_WRITE_DELAY);
+    }
+
+    pub fn record_snapshot(&self, index: u64) {
+        self.record_now(Some(index), QueuedBody::Gap("this member caught up from a snapshot"));
+    }
+
+    pub fn record_leader(&self, member: String, term: u64) {
+        self.record_now(None, QueuedBody::Note(Box::new(JournalChange::Leader { member, term })));
+    }
+
+    /// Asks for everything queued to be written now, and returns the number of the request.
+    pub fn request_write(&self) -> u64 {
+        let mut queue = self.queue();
+        queue.input.request += 1;
+        self.schedule(&mut queue, Duration::ZERO);
+        queue.input.request
+    }
+
+    pub fn report_damage(&self, generation: u64, problem: String) {
+        let mut queue = self.queue();
+        queue.input.damage = Some((generation, problem));
+        self.schedule(&mut queue, Duration::ZERO);
+    }
+
+    /// Ends the recording. The writer writes what is queued and exits.
+    pub fn close(&self) {
+        let mut queue = self.queue();
+        queue.input.is_closed = true;
+        self.schedule(&mut queue, Duration::ZERO);
+    }
+
+    /// Blocks until there is work or `timeout` has passed. Returns `None` if the node has stopped before it loaded its
+    /// keyspace.
+    pub fn take(&self, timeout: Option<Duration>) -> Option<WriterInput> {
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let mut queue = self.queue();
+        while !queue.input.is_closed {
+            let due = queue.due.into_iter().chain(deadline).min().filter(|_| queue.is_loaded);
+            queue = match due.map(|due| due.saturating_duration_since(Instant::now())) {
+                Some(Duration::ZERO) => break,
+                Some(left) => self.wakeup.wait_timeout(queue, left).expect("journal queue lock poisoned").0,
+                None => self.wakeup.wait(queue).expect("journal queue lock poisoned"),
+            };
+        }
+        let WriterInput { baseline, index, request, is_closed, .. } = queue.input;
+        // An election is no change, and the writer skips one that it knows.
+        let is_change = |it: &&QueuedEntry| !matches!(&it.body, QueuedBody::Note(note) if matches!(**note, JournalChange::Leader { .. }));
+        let last = queue
+            .input
+            .entries
+            .iter()
+            .rfind(is_change)
+            .map_or((baseline.last_change, baseline.time), |it| (it.index, it.time));
+        let baseline = Baseline { index, last_change: last.0, time: last.1 };
+        (queue.bytes, queue.due) = (0, None);
+        let next = WriterInput { baseline, index, request, is_closed, ..WriterInput::default() };
+        let input = std::mem::replace(&mut queue.input, next);
+        queue.is_loaded.then_some(input)
+    }
+}
+
+/// Describes a command that has advanced the store index without changing a key. Password hashes are left out.
+fn describe(command: &Command, applied: &AppliedCommand) -> Option<QueuedBody> {
+    let member = |text: String| JournalChange::Member { text };
+    let change = match command {
+        Command::Restore(RestoreStep::Commit { .. }) => {
+            return Some(QueuedBody::Gap("a backup was restored"));
+        }
+        Command::Publish { id, name, .. } => member(format!("store member {name} ({id:x}) started")),
+        Command::AddMember { id, peer_urls, replica } => {
+            let role = if *replica { "read replica" } else { "store member" };
+            member(format!("{role} {id:x} was added at {}", peer_urls.join(", ")))
+        }
+        Command::UpdateMember { id, peer_urls } => {
+            member(format!("store member {id:x} moved to {}", peer_urls.join(", ")))
+        }
+        Command::RemoveMember { id, .. } => member(format!("store member {id:x} was removed")),
+        Command::PromoteMember { id } => member(format!("read replica {id:x} became a voter")),
+        Command::KeepOnlyMember { id, .. } => member(format!("store member {id:x} forced a new cluster")),
+        Command::Auth(command) if applied.auth.as_ref().is_some_and(|result| result.is_ok()) => {
+            JournalChange::Access { text: describe_auth_command(command) }
+        }
+        _ => return None,
+    };
+    Some(QueuedBody::Note(Box::new(change)))
+}
+
+fn describe_auth_command(command: &AuthCommand) -> String {
+    match command {
+        AuthCommand::CreateUser { name, .. } => format!("user {name} was created"),
+        AuthCommand::PutUser { name, .. } => format!("user {name} was created or got a new password"),
+        AuthCommand::UpdateUser { name, .. } => format!("user {name} was changed"),
+        AuthCommand::DeleteUser { name } => format!("user {} was removed", String::from_utf8_lossy(name)),
+        AuthCommand::CreateRole { name, .. } => format!("role {name} was created"),
+        AuthCommand::UpdateRole { name, .. } => format!("role {name} was changed"),
+        AuthCommand::DeleteRole { name } => format!("role {} was removed", String::from_utf8_lossy(name)),
+        AuthCommand::Enable => "access control was enabled".into(),
+        AuthCommand::Disable => "access control was disabled".into(),
+    }
+}

@@ -1,0 +1,207 @@
+//! A segment is what the journal writes at once: up to 64 chunks of entries, an index by topic, and a summary.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use super::bloom;
+use super::entry::{Content, Decoder, StoredBody, StoredEntry, put_bytes, put_number};
+use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, topics_of_key};
+use crate::model::{LOCKSMITH_DIR, ROOT};
+
+/// A chunk is closed once it has this size. A query decodes whole chunks, and sled loads up to 16 of them at once.
+const TARGET_CHUNK_BYTES: usize = 3 << 10;
+
+/// The index by topic has one bit for each chunk.
+const MAX_CHUNKS: usize = 64;
+
+/// A segment is closed once it has this size, even with fewer chunks.
+const TARGET_SEGMENT_BYTES: usize = 256 << 10;
+
+/// Topic of gaps, which every query selects.
+pub const GAP_TOPIC: &str = "gap";
+
+/// Describes a segment. The newest summary is also the journal's durable state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SegmentSummary {
+    /// Position of the last entry before the segment, or the position at which the journal began.
+    pub after: JournalPosition,
+    pub last: JournalPosition,
+    /// Range of the entries' times, in milliseconds since 1970.
+    pub min_time: i64,
+    pub max_time: i64,
+    /// Every change after this store index is recorded.
+    pub complete_after: u64,
+    /// Raft term of the last recorded election.
+    pub term: u64,
+    pub chunk_count: u64,
+}
+
+impl SegmentSummary {
+    pub fn encode(&self) -> Vec<u8> {
+        let Self { after, last, min_time, max_time, complete_after, term, chunk_count } = *self;
+        let times = [min_time, max_time].map(i64::cast_unsigned);
+        let mut out = Vec::new();
+        for number in [
+            after.index,
+            after.term,
+            last.index,
+            last.term,
+            times[0],
+            times[1],
+            complete_after,
+            term,
+            chunk_count,
+        ] {
+            put_number(&mut out, number);
+        }
+        out
+    }
+
+    pub fn decode(bytes: &[u8]) -> io::Result<Self> {
+        let mut input = Decoder(bytes);
+        Ok(Self {
+            after: JournalPosition { index: input.number()?, term: input.number()? },
+            last: JournalPosition { index: input.number()?, term: input.number()? },
+            min_time: input.number()?.cast_signed(),
+            max_time: input.number()?.cast_signed(),
+            complete_after: input.number()?,
+            term: input.number()?,
+            chunk_count: input.number()?,
+        })
+    }
+}
+
+/// Returns the store index of the last entry and the Bloom filter of each chunk.
+pub fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
+    let (mut input, mut chunks) = (Decoder(bytes), Vec::new());
+    while !input.0.is_empty() {
+        chunks.push((input.number()?, input.bytes()?));
+    }
+    Ok(chunks)
+}
+
+/// Whether `key` can have topics. This test is cheap, because it runs for every change.
+pub fn is_cluster_key(key: &[u8]) -> bool {
+    key.starts_with(ROOT.as_bytes()) || key.starts_with(LOCKSMITH_DIR.as_bytes())
+}
+
+/// Returns the topics of an entry; a removed directory also has those of its keys.
+pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
+    match &entry.body {
+        StoredBody::Note(_) => vec![CLUSTER_TOPIC.into()],
+        StoredBody::Change(change) if !is_cluster_key(change.key) => Vec::new(),
+        StoredBody::Change(change) => {
+            let values = [change.prev.and_then(|prev| prev.value()), change.node.value()];
+            let mut topics =
+                topics_of_key(&String::from_utf8_lossy(change.key), values.map(Option::unwrap_or_default));
+            for key in &change.removed {
+                topics.extend(topics_of_key(&String::from_utf8_lossy(key), [b"", b""]));
+            }
+            topics
+        }
+    }
+}
+
+/// A segment in memory.
+#[derive(Debug)]
+pub struct Segment {
+    pub summary: SegmentSummary,
+    pub chunks: Vec<Vec<u8>>,
+    /// See [`decode_chunk_list`].
+    pub chunk_list: Vec<u8>,
+    /// For each topic, one bit per chunk that has it.
+    pub topics: BTreeMap<String, u64>,
+    pub bytes: usize,
+    open_chunk: Vec<u8>,
+    /// Index and time of the last entry in the open chunk.
+    base: (u64, i64),
+    hashes: Vec<u64>,
+    /// Hashes of the previous key's directories, which most keys share with their predecessor.
+    previous_path: Vec<u64>,
+}
+
+impl Segment {
+    /// Starts the segment that follows the one with the summary `previous`.
+    pub fn after(previous: SegmentSummary) -> Self {
+        Self {
+            summary: SegmentSummary {
+                after: previous.last,
+                min_time: i64::MAX,
+                max_time: i64::MIN,
+                ..previous
+            },
+            chunks: Vec::new(),
+            chunk_list: Vec::new(),
+            topics: BTreeMap::new(),
+            bytes: 0,
+            open_chunk: Vec::new(),
+            base: (0, 0),
+            hashes: Vec::new(),
+            previous_path: Vec::new(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.chunks.is_empty() && self.open_chunk.is_empty()
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.chunks.len() >= MAX_CHUNKS || self.bytes >= TARGET_SEGMENT_BYTES
+    }
+
+    /// Adds an entry to a segment that is not full.
+    pub fn push(&mut self, entry: &StoredEntry, is_gap: bool) {
+        if self.open_chunk.is_empty() {
+            self.open_chunk.reserve(TARGET_CHUNK_BYTES + TARGET_CHUNK_BYTES / 4);
+        }
+        entry.encode(self.base, &mut self.open_chunk);
+        self.base = (entry.position.index, entry.time);
+        let summary = &mut self.summary;
+        summary.last = entry.position;
+        (summary.min_time, summary.max_time) =
+            (summary.min_time.min(entry.time), summary.max_time.max(entry.time));
+        summary.term = summary.term.max(entry.position.term);
+        if is_gap {
+            summary.complete_after = entry.position.index;
+            self.hashes.push(bloom::GAP_HASH);
+        }
+        for topic in topics_of(entry).into_iter().chain(is_gap.then(|| GAP_TOPIC.into())) {
+            *self.topics.entry(topic).or_default() |= 1 << self.chunks.len();
+        }
+        if let StoredBody::Change(change) = &entry.body {
+            self.add_key(change.key, change.node.content == Content::RemovedDirectory);
+        }
+        if self.open_chunk.len() >= TARGET_CHUNK_BYTES {
+            self.close_chunk();
+        }
+    }
+
+    fn add_key(&mut self, key: &[u8], is_removed_directory: bool) {
+        let (mut depth, mut last) = (0, 0);
+        bloom::hash_path(key, |hash| {
+            if self.previous_path.get(depth) != Some(&hash) {
+                self.previous_path.truncate(depth);
+                self.previous_path.push(hash);
+                self.hashes.push(hash);
+            }
+            (depth, last) = (depth + 1, hash);
+        });
+        if is_removed_directory {
+            self.hashes.push(bloom::removal_hash(last));
+        }
+    }
+
+    pub fn close_chunk(&mut self) {
+        if self.open_chunk.is_empty() {
+            return;
+        }
+        put_number(&mut self.chunk_list, self.base.0);
+        put_bytes(&mut self.chunk_list, &bloom::build(&self.hashes));
+        self.bytes += self.open_chunk.len();
+        self.chunks.push(std::mem::take(&mut self.open_chunk));
+        self.summary.chunk_count = self.chunks.len() as u64;
+        self.base = (0, 0);
+        self.hashes.clear();
+        self.previous_path.clear();
+    }
+}

@@ -1,0 +1,208 @@
+//! The journal with real files, fed from a keyspace without Raft.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::recorder::now_millis;
+use super::{Journal, ReadRights};
+use crate::clock::LogTimestamp;
+use crate::config::JournalLimits;
+use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
+use crate::model::journal::{JournalChange, JournalEntry, JournalQuery, JournalSelector, unit_topics};
+
+const DAY_MILLIS: i64 = 86_400_000;
+const LIMITS: JournalLimits = JournalLimits { max_bytes: 1 << 30, max_age: Duration::from_secs(90 * 86_400) };
+
+struct Node {
+    keyspace: Keyspace,
+    journal: Journal,
+    /// Milliseconds since 1970.
+    time: i64,
+}
+
+fn key(path: &str) -> Key {
+    Key::parse(path.as_bytes()).unwrap()
+}
+
+fn set(path: &str, value: &str) -> Command {
+    Command::Set {
+        key: key(path),
+        dir: false,
+        content: WriteContent { value: value.into(), ..Default::default() },
+    }
+}
+
+fn disk_usage(path: &Path) -> u64 {
+    let size = |entry: std::fs::DirEntry| {
+        if entry.path().is_dir() {
+            disk_usage(&entry.path())
+        } else {
+            entry.metadata().map_or(0, |it| it.len())
+        }
+    };
+    std::fs::read_dir(path).into_iter().flatten().flatten().map(size).sum()
+}
+
+impl Node {
+    fn start(directory: &Path, limits: JournalLimits, keyspace: Keyspace) -> Self {
+        let journal = Journal::start(directory.join("journal"), 1, limits).unwrap();
+        journal.recorder().record_loaded(&keyspace);
+        Self { keyspace, journal, time: now_millis() }
+    }
+
+    fn apply(&mut self, commands: &[Command]) {
+        let at = LogTimestamp { clock: self.time * 1_000_000, wall: self.time * 1_000_000 };
+        let mut changes = Vec::new();
+        let results: Vec<_> =
+            commands.iter().map(|command| self.keyspace.apply(command, at, &mut changes)).collect();
+        self.journal.recorder().record_commands(at, commands.iter().zip(&results), &changes);
+    }
+
+    /// Waits for the writer, however slow this computer is.
+    async fn settle(&self) {
+        while matches!(self.journal.current_view().await, Err(super::JournalReadError::Busy)) {}
+    }
+
+    async fn read(&self, mut query: JournalQuery) -> Vec<JournalEntry> {
+        self.settle().await;
+        let mut entries = Vec::new();
+        loop {
+            let page = self.journal.read(query.clone(), ReadRights::default()).await.unwrap();
+            entries.extend(page.entries);
+            let Some(next) = page.next else { return entries };
+            query.continue_from(next);
+        }
+    }
+}
+
+#[tokio::test]
+async fn replayed_watches_equal_those_from_memory() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(10_000));
+    for number in 0..900_u64 {
+        let path = ["/a/x", "/a/y", "/a/_hidden", "/b", "/a/d/z"][(number * number % 7 % 5) as usize];
+        let content = |refresh| WriteContent { value: "".into(), ttl: Some(Ttl::from_secs(2)), refresh };
+        node.time += 300;
+        node.apply(&[match number % 13 {
+            0 => Command::Delete { key: key("/a"), dir: true, recursive: true },
+            1 | 2 => Command::Update { key: key(path), content: content(number % 2 == 0) },
+            _ => set(path, &number.to_string().repeat(number as usize % 40 * 50)),
+        }]);
+        if number % 100 == 0 {
+            node.settle().await;
+        }
+    }
+    node.settle().await;
+    let index = node.keyspace.index();
+    for (path, recursive) in [("", true), ("/a", true), ("/a", false), ("/a/d/z", false), ("/never", false)] {
+        for start in (1..=index).step_by(23) {
+            let expected =
+                node.keyspace.history().next_event(path.as_bytes(), recursive, start, index).unwrap();
+            let replay = node.journal.replay_watch(path.as_bytes(), recursive, start, 1).await.unwrap();
+            assert_eq!(
+                replay.events.first().map(|it| it.to_json_line()),
+                expected.map(|it| it.to_json_line())
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn pages_in_both_orders_hold_each_entry_once_with_its_user() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(1));
+    let author = |name: Option<&str>| Command::Author { user: name.map(String::from) };
+    for _ in 0..150 {
+        node.apply(&[
+            author(Some("ann")),
+            set("/a", &"x".repeat(2000)),
+            author(None),
+            set("/a", "y"),
+            set("/b", "z"),
+        ]);
+    }
+    let query = JournalQuery { limit: 7, ..JournalQuery::for_key("/a", false) };
+    let mut entries = node.read(query.clone()).await;
+    assert_eq!(entries.len(), 300);
+    assert!(entries.chunks(2).all(|pair| pair[0].user.as_deref() == Some("ann") && pair[1].user.is_none()));
+    entries.reverse();
+    assert_eq!(node.read(JournalQuery { newest_first: true, ..query }).await, entries);
+}
+
+#[tokio::test]
+async fn a_snapshot_leaves_a_gap_that_no_watch_crosses() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(1));
+    node.apply(&[set("/a", "1")]);
+    node.keyspace.apply(&set("/a", "2"), LogTimestamp::default(), &mut Vec::new()).unwrap();
+    node.journal.recorder().record_snapshot(2);
+    node.apply(&[set("/a", "3")]);
+    let entries = node.read(JournalQuery::for_key("/a", false)).await;
+    assert!(matches!(entries[1].change, JournalChange::Gap { after_index: 1, .. }), "{entries:?}");
+    assert!(matches!(&entries[2].change, JournalChange::Key(it) if it.prev_value.as_deref() == Some("2")));
+    assert!(node.journal.replay_watch(b"/a", false, 2, 1).await.is_none());
+    assert_eq!(node.journal.replay_watch(b"/a", false, 3, 1).await.unwrap().events.len(), 1);
+}
+
+#[tokio::test]
+async fn the_size_limit_drops_the_oldest_changes() {
+    let directory = tempfile::tempdir().unwrap();
+    let limits = JournalLimits { max_bytes: 16 << 20, ..LIMITS };
+    let mut node = Node::start(directory.path(), limits, Keyspace::new(1));
+    for _ in 0..40 {
+        node.apply(&[set("/a", &"x".repeat(500_000))]);
+        node.settle().await;
+        assert!(disk_usage(directory.path()) <= limits.max_bytes);
+    }
+    let entries = node.read(JournalQuery::for_key("/a", false)).await;
+    assert!(entries.len() < 40 && entries.last().unwrap().index == 40);
+    assert!(node.journal.replay_watch(b"/a", false, entries[0].index - 1, 1).await.is_none());
+}
+
+#[tokio::test]
+async fn the_age_limit_drops_old_changes() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(1));
+    for days_ago in [91, 89, 0] {
+        node.time = now_millis() - days_ago * DAY_MILLIS;
+        node.apply(&[set("/a", "x")]);
+        node.settle().await;
+    }
+    let entries = node.read(JournalQuery::for_key("/a", false)).await;
+    assert_eq!(entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), [2, 3]);
+}
+
+/// Measures the query for one unit's day. Run it in a release build with `--ignored --nocapture`.
+#[tokio::test]
+#[ignore = "writes 10 million events"]
+async fn a_day_of_one_unit_among_ten_million_events() {
+    const EVENTS: i64 = 10_000_000;
+    let directory = tempfile::tempdir().unwrap();
+    let mut node =
+        Node::start(directory.path(), JournalLimits { max_bytes: 16 << 30, ..LIMITS }, Keyspace::new(1));
+    let (end, started) = (node.time, Instant::now());
+    for batch in 0..EVENTS / 100 {
+        node.time = end - 10 * DAY_MILLIS + batch * 1000 * DAY_MILLIS / EVENTS;
+        let command = |number: i64| match number % 10 {
+            0 => set(
+                &format!("/muster/machines/m/units/u{}.service", number / 10 % 500),
+                r#"{"active":"active"}"#,
+            ),
+            _ => set(&format!("/app/{}", number % 10_000), "0123456789abcdef"),
+        };
+        node.apply(&(batch * 100..batch * 100 + 100).map(command).collect::<Vec<_>>());
+        if batch % 200 == 0 {
+            node.settle().await;
+        }
+    }
+    node.settle().await;
+    println!("written in {:?}: {} MiB", started.elapsed(), disk_usage(directory.path()) >> 20);
+    let day = |days_ago| Some(jiff::Timestamp::from_millisecond(end - days_ago * DAY_MILLIS).unwrap());
+    let unit = JournalQuery::new(JournalSelector::Topics(unit_topics("u7.service")));
+    for query in [unit, JournalQuery::for_key("/app/77", false)] {
+        let started = Instant::now();
+        let entries = node.read(JournalQuery { since: day(6), until: day(5), ..query }).await;
+        println!("{} entries in {:?}", entries.len(), started.elapsed());
+        assert!(entries.len() >= 99);
+    }
+}

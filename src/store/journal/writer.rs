@@ -1,0 +1,265 @@
+//! The thread that writes the journal, and that replaces it if it is damaged.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use tokio::sync::watch;
+
+use super::entry::{StoredBody, StoredChange, StoredEntry, damaged};
+use super::parts::JournalParts;
+use super::recorder::{JournalRecorder, QueuedBody, QueuedEntry, WriterInput, now_millis};
+use super::segment::{Segment, SegmentSummary, is_cluster_key};
+use super::view::{JournalState, JournalView};
+use crate::config::JournalLimits;
+use crate::model::journal::{JournalChange, JournalPosition};
+use crate::raft::lower_thread_priority;
+
+/// Requests go first, but the writer still gets enough of a busy CPU to keep up.
+const WRITER_NICENESS: i32 = 10;
+
+/// Time without a journal after a failure that a new journal did not cure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Whether `error` says nothing against the journal's files.
+pub fn is_temporary(error: &io::Error) -> bool {
+    use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
+    matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory | WouldBlock)
+        || matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE))
+}
+
+pub struct JournalWriter {
+    directory: PathBuf,
+    owner: u64,
+    limits: JournalLimits,
+    recorder: Arc<JournalRecorder>,
+    state: watch::Sender<JournalState>,
+    parts: Option<JournalParts>,
+    generation: u64,
+    last_entry_with_topic: JournalPosition,
+    /// Why changes are missing, if the next input turns out not to continue the journal.
+    gap_reason: String,
+    /// Whether the next journal replaces a damaged one, and must say so.
+    was_damaged: bool,
+    /// The last failure, until a write succeeds, and when to try again.
+    failure: Option<(String, Instant)>,
+}
+
+impl JournalWriter {
+    pub fn new(
+        directory: PathBuf,
+        owner: u64,
+        limits: JournalLimits,
+        recorder: Arc<JournalRecorder>,
+        state: watch::Sender<JournalState>,
+    ) -> Self {
+        Self {
+            directory,
+            owner,
+            limits,
+            recorder,
+            state,
+            parts: None,
+            generation: 0,
+            last_entry_with_topic: JournalPosition::default(),
+            gap_reason: "this member ran without its journal, or crashed before writing it".into(),
+            was_damaged: false,
+            failure: None,
+        }
+    }
+
+    pub fn run(mut self) {
+        lower_thread_priority(WRITER_NICENESS);
+        let mut timeout = None;
+        while let Some(input) = self.recorder.take(timeout) {
+            let view = self.process(&input);
+            let is_written = view.is_ok();
+            // Readers need not wait for the disk.
+            self.state.send_replace(JournalState { served_request: input.request, view });
+            if is_written && let Err(error) = self.guarded(|writer| writer.flush(&input)) {
+                self.handle_failure(&error);
+            }
+            if input.is_closed {
+                return;
+            }
+            let expiry = self.parts.as_ref().and_then(|parts| parts.next_expiry(now_millis()));
+            timeout = expiry.map(|expiry| if is_written { expiry } else { expiry.max(RETRY_DELAY) });
+        }
+    }
+
+    /// Turns a panic, which sled raises on some kinds of damage, into an error.
+    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
+        catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|_| Err(damaged("using it panicked")))
+    }
+
+    fn process(&mut self, input: &WriterInput) -> Result<Arc<JournalView>, String> {
+        if let Some((_, problem)) =
+            input.damage.as_ref().filter(|(it, _)| *it == self.generation && self.parts.is_some())
+        {
+            self.handle_failure(&damaged(problem));
+        }
+        loop {
+            if let Some((problem, _)) =
+                self.failure.as_ref().filter(|(_, retry_at)| Instant::now() < *retry_at)
+            {
+                return Err(problem.clone());
+            }
+            match self.guarded(|writer| writer.write(input)) {
+                Ok(view) => {
+                    if self.failure.take().is_some() {
+                        tracing::info!("the journal is being written again");
+                    }
+                    return Ok(Arc::new(view));
+                }
+                Err(error) => self.handle_failure(&error),
+            }
+        }
+    }
+
+    /// Deletes a damaged journal, so that a new one starts at once. Any other failure, or a second one, pauses it.
+    fn handle_failure(&mut self, error: &io::Error) {
+        let (problem, directory) = (error.to_string(), self.directory.display().to_string());
+        let is_repeat = self.failure.is_some();
+        let is_damage = !is_temporary(error);
+        // sled refuses all writes after one has failed. The journal's own check for free space has no OS error.
+        if is_damage || error.raw_os_error().is_some() {
+            let parts = self.parts.take();
+            let _ = catch_unwind(AssertUnwindSafe(|| drop(parts)));
+        }
+        if is_damage {
+            if !is_repeat {
+                tracing::error!(
+                    directory,
+                    error = problem,
+                    "the journal is damaged; starting a new one, the keys are unaffected"
+                );
+            }
+            let removed =
+                std::fs::remove_dir_all(&self.directory).or_else(|_| std::fs::remove_file(&self.directory));
+            if let Some(error) =
+                removed.err().filter(|error| error.kind() != io::ErrorKind::NotFound && !is_repeat)
+            {
+                tracing::error!(directory, %error, "cannot delete the damaged journal; delete it by hand");
+            }
+            self.was_damaged = true;
+            self.gap_reason = format!("the journal was damaged and started anew ({problem})");
+        } else {
+            if !is_repeat {
+                tracing::warn!(directory, error = problem, "cannot write the journal; it will have a gap");
+            }
+            if !self.was_damaged {
+                self.gap_reason = format!("the journal could not be written ({problem})");
+            }
+        }
+        let delay = if is_damage && !is_repeat { Duration::ZERO } else { RETRY_DELAY };
+        self.failure = Some((problem, Instant::now() + delay));
+    }
+
+    fn flush(&mut self, input: &WriterInput) -> io::Result<()> {
+        match &self.parts {
+            Some(parts) if input.is_closed => parts.seal(),
+            Some(parts) if !input.entries.is_empty() => parts.newest.flush(),
+            _ => Ok(()),
+        }
+    }
+
+    fn write(&mut self, input: &WriterInput) -> io::Result<JournalView> {
+        let (baseline, now) = (input.baseline, now_millis());
+        let parts = match &mut self.parts {
+            Some(parts) => parts,
+            empty => {
+                let last = JournalPosition::at(baseline.index);
+                let start = SegmentSummary { last, complete_after: baseline.index, ..Default::default() };
+                let parts = JournalParts::open(&self.directory, self.owner, self.limits, start)?;
+                (self.generation, self.last_entry_with_topic) =
+                    (self.generation + 1, parts.newest.newest.last);
+                empty.insert(parts)
+            }
+        };
+        parts.enforce_limits(now)?;
+        let mut segment = Segment::after(parts.newest.newest);
+        if self.was_damaged || baseline.last_change > segment.summary.last.index {
+            let after_index = if self.was_damaged { 0 } else { segment.summary.last.index };
+            let known_time = Some(baseline.time).filter(|time| *time > 0);
+            let time = known_time.or(input.entries.first().map(|first| first.time)).unwrap_or(now);
+            let gap = JournalChange::Gap { after_index, reason: self.gap_reason.clone() };
+            push_note(&mut segment, JournalPosition::at(baseline.index), time, b"", &gap)?;
+        }
+        let mut entries = input.entries.iter().peekable();
+        while entries.peek().is_some() || !segment.is_empty() {
+            while !segment.is_full()
+                && let Some(entry) = entries.next()
+            {
+                push_entry(&mut segment, entry, parts.newest.begins_after)?;
+            }
+            if !segment.topics.is_empty() {
+                self.last_entry_with_topic = segment.summary.last;
+            }
+            if !segment.is_empty() {
+                parts.append(segment, now)?;
+                self.was_damaged = false;
+            }
+            segment = Segment::after(parts.newest.newest);
+        }
+        let SegmentSummary { last, complete_after, .. } = parts.newest.newest;
+        Ok(JournalView {
+            generation: self.generation,
+            parts: parts.all(),
+            head: last.max(JournalPosition::at(input.index)),
+            last_entry: last,
+            last_entry_with_topic: self.last_entry_with_topic,
+            complete_after,
+        })
+    }
+}
+
+/// Adds `entry`, unless the journal has it already because Raft applies its log again after a restart. The newest part
+/// begins after store index `part_begins_after`.
+fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64) -> io::Result<()> {
+    let SegmentSummary { last, complete_after, term: known_term, .. } = segment.summary;
+    let (position, time) = (JournalPosition::at(entry.index), entry.time);
+    let user = entry.user.as_deref().unwrap_or_default().as_bytes();
+    match &entry.body {
+        QueuedBody::Note(note) => match **note {
+            JournalChange::Leader { term, .. } if term > known_term => push_note(
+                segment,
+                JournalPosition { index: entry.index.max(last.index), term },
+                time,
+                user,
+                note,
+            ),
+            JournalChange::Leader { .. } => Ok(()),
+            _ if position > last => push_note(segment, position, time, user, note),
+            _ => Ok(()),
+        },
+        _ if position <= last => Ok(()),
+        QueuedBody::Gap(reason) => {
+            let gap = JournalChange::Gap { after_index: last.index, reason: (*reason).into() };
+            push_note(segment, position, time, user, &gap)
+        }
+        QueuedBody::Change { event, removed, removed_more } => {
+            // The timeline compares the old and new value of every change, so Muster's keys keep both.
+            let is_compared = is_cluster_key(event.key().as_bytes());
+            let stored_after = if is_compared { u64::MAX } else { part_begins_after.max(complete_after) };
+            let body = StoredBody::Change(StoredChange::new(event, removed, *removed_more, stored_after));
+            segment.push(&StoredEntry { position, time, user, body }, false);
+            Ok(())
+        }
+    }
+}
+
+fn push_note(
+    segment: &mut Segment,
+    position: JournalPosition,
+    time: i64,
+    user: &[u8],
+    note: &JournalChange,
+) -> io::Result<()> {
+    let json = serde_json::to_vec(note)?;
+    let entry = StoredEntry { position, time, user, body: StoredBody::Note(&json) };
+    segment.push(&entry, matches!(note, JournalChange::Gap { .. }));
+    Ok(())
+}

@@ -1,0 +1,46 @@
+//! Watches that start before the history in memory. They read the journal until they reach that history.
+
+use super::watch::hub::{Subscription, WatchMode, WatchRequest};
+use super::{Store, StoreError, history_and_index};
+
+fn max_events(mode: WatchMode) -> usize {
+    if mode == WatchMode::One { 1 } else { usize::MAX }
+}
+
+impl Store {
+    /// Starts a watch that [`Self::watch`] has refused with `refusal`, because its events have left the history.
+    ///
+    /// # Errors
+    /// `refusal`, unless the journal holds exactly those events.
+    pub async fn watch_from_journal(
+        &self,
+        request: WatchRequest,
+        refusal: StoreError,
+    ) -> Result<Subscription, StoreError> {
+        let Some((journal, start_index)) = self.pending.journal.as_ref().zip(request.start_index) else {
+            return Err(refusal);
+        };
+        let replay =
+            journal.replay_watch(&request.path, request.recursive, start_index, max_events(request.mode));
+        let replay = replay.await.ok_or(refusal)?;
+        let request = WatchRequest { start_index: Some(replay.next_index), ..request };
+        let (state, hub) = (self.node.state(), &self.pending.hub);
+        hub.subscribe_after_replay(request, &replay.events, || state.read(), history_and_index)
+            .map_err(|error| self.watch_error(error))
+    }
+
+    /// Like [`Self::advance_watch`], for a stream that began in the journal. Returns whether the watch can go on.
+    pub async fn advance_watch_from_journal(&self, subscription: &mut Subscription) -> bool {
+        let Some((journal, (recursive, next_index))) =
+            self.pending.journal.as_ref().zip(subscription.journal_cursor())
+        else {
+            return false;
+        };
+        let path = subscription.path().to_vec();
+        let Some(replay) = journal.replay_watch(&path, recursive, next_index, usize::MAX).await else {
+            return false;
+        };
+        subscription.queue_replay(&replay.events, replay.next_index);
+        !replay.events.is_empty() || self.advance_watch(subscription).is_ok()
+    }
+}

@@ -1,0 +1,91 @@
+//! Real incidents, compared with what `muster why` and `muster timeline` say about them.
+
+use std::time::Duration;
+
+use crate::common::lab::{Lab, Machine, wait_for};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const DAEMON: &str = "[Service]\nExecStart=/bin/sleep infinity";
+
+#[test]
+fn why_and_timeline_tell_what_was_done() {
+    let lab = Lab::up(3);
+    let one = lab.machine(1);
+    step!(crash_stop_and_unplaceable_unit(one));
+    step!(cordon_and_drain(one));
+    step!(requested_reboot(one, lab.machine(2)));
+    step!(lost_machine(one, lab.machine(3)));
+    let timeline = one.ok(&["muster", "timeline", "--since", "1h"]);
+    let expected = [
+        "became the store's leader",
+        "crash.service failed on m1: exit status 3",
+        "m2 was drained (by root)",
+        "web.service moved from m2 to m3",
+        "m2 took the reboot lock",
+        "m3 became unreachable",
+    ];
+    assert!(contains_in_order(&timeline, &expected), "{timeline}");
+    let of_unit = one.ok(&["muster", "timeline", "--unit", "web", "--machine", "m2"]);
+    assert!(of_unit.contains("web.service started on m2") && !of_unit.contains("crash"), "{of_unit}");
+}
+
+fn contains_in_order(text: &str, parts: &[&str]) -> bool {
+    parts.iter().try_fold(text, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+}
+
+/// Waits until `muster why NAME` prints `parts` in this order.
+fn expect_why(one: Machine<'_>, name: &str, parts: &[&str]) {
+    let mut last = String::new();
+    wait_for(&format!("why {name}: {parts:?}"), TIMEOUT, || {
+        let text = String::from_utf8_lossy(&one.run(&["muster", "why", name]).stdout).into_owned();
+        if text != last {
+            println!("{text}");
+            last = text;
+        }
+        contains_in_order(&last, parts)
+    });
+}
+
+fn start(one: Machine<'_>, unit: &str, text: &str) {
+    let path = format!("/root/{unit}.service");
+    one.write(&path, text);
+    one.ok(&["muster", "unit", "start", "--no-block", &path]);
+}
+
+fn crash_stop_and_unplaceable_unit(one: Machine<'_>) {
+    one.ok(&["muster", "machine", "cordon", "m2"]);
+    one.ok(&["muster", "machine", "cordon", "m3"]);
+    start(one, "crash", "[Service]\nExecStart=/bin/sh -c 'sleep 1; exit 3'");
+    start(one, "stopped", DAEMON);
+    start(one, "picky", &format!("{DAEMON}\n[X-Fleet]\nMachineMetadata=rack=7"));
+    expect_why(one, "crash", &["is failed on m1", "exit status 3", "told to start, asked for by root"]);
+    expect_why(one, "picky", &["is pending", "rack=7"]);
+    expect_why(one, "stopped", &["runs on m1"]);
+    one.ok(&["muster", "unit", "stop", "stopped"]);
+    expect_why(one, "stopped", &["is stopped", "told to stop, asked for by root"]);
+}
+
+fn cordon_and_drain(one: Machine<'_>) {
+    one.ok(&["muster", "machine", "cordon", "m1"]);
+    start(one, "web", DAEMON);
+    expect_why(one, "web", &["is pending", "m1 was cordoned, asked for by root"]);
+    one.ok(&["muster", "machine", "uncordon", "m2"]);
+    expect_why(one, "web", &["runs on m2", "m2 was uncordoned"]);
+    one.ok(&["muster", "machine", "uncordon", "m3"]);
+    one.ok(&["muster", "machine", "drain", "m2"]);
+    expect_why(one, "web", &["runs on m3", "moved from m2 to m3", "m2 was drained, asked for by root"]);
+    one.ok(&["muster", "machine", "uncordon", "m2"]);
+}
+
+fn requested_reboot(one: Machine<'_>, two: Machine<'_>) {
+    let boot = two.boot_id();
+    one.ok(&["muster", "reboot", "request", "--machine", "m2", "--reason", "new kernel"]);
+    two.wait_until_booted(boot.as_deref());
+    expect_why(one, "m2", &["m2 is up", "began to reboot", "new kernel, asked for by root"]);
+}
+
+fn lost_machine(one: Machine<'_>, three: Machine<'_>) {
+    three.kill();
+    expect_why(one, "web", &["runs on m2", "moved from m3 to m2", "m3 became unreachable"]);
+    expect_why(one, "m3", &["m3 is unreachable"]);
+}

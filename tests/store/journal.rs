@@ -1,0 +1,208 @@
+//! The journal of a real node: history, past values, old watches, restarts, damage, rights and secrets.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::common::http::Connection;
+use crate::common::store::{Cluster, Node};
+use crate::common::wait_for;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn put(node: &Node, key: &str, value: &str) -> u64 {
+    node.request("PUT", &format!("/v2/keys{key}"), Some(&format!("value={value}"))).index()
+}
+
+/// Runs `muster` with `line`, split at spaces.
+fn run(node: &Node, line: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+    command.args(["--endpoints", &node.url()]).args(line.split(' ')).output().expect("muster runs")
+}
+
+fn printed(node: &Node, line: &str) -> String {
+    let output = run(node, line);
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into()
+}
+
+fn refusal(node: &Node, line: &str) -> String {
+    let output = run(node, line);
+    assert!(!output.status.success(), "{line}: {output:?}");
+    String::from_utf8_lossy(&output.stderr).into()
+}
+
+/// Returns one field of each entry that `muster kv history` prints; `-` where it is absent.
+fn history(node: &Node, arguments: &str, field: &str) -> Vec<String> {
+    let json = printed(node, &format!("-o json kv history {arguments}"));
+    let entries: Vec<Value> = serde_json::from_str(&json).expect("JSON");
+    entries.iter().map(|entry| entry[field].as_str().unwrap_or("-").into()).collect()
+}
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let paths =
+        std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+#[test]
+fn history_and_past_values_survive_restarts() {
+    let mut cluster = Cluster::start(1, &[]);
+    let node = &mut cluster.nodes[0];
+    let first = put(node, "/d/k", "one");
+    put(node, "/d/k", "two");
+    node.kill();
+    node.start();
+    let removed = node.request("DELETE", "/v2/keys/d?recursive=true", None).index();
+    node.terminate();
+    node.start();
+    put(node, "/d/k", "three");
+    assert_eq!(history(node, "/d/k", "value"), ["one", "two", "-", "three"]);
+    assert_eq!(printed(node, &format!("kv get /d/k --at {first}")), "one\n");
+    assert_eq!(printed(node, &format!("kv get /d/k --at {}", removed - 1)), "two\n");
+    assert_eq!(printed(node, "kv get /d/k --at now"), "three\n");
+    for missing in [removed.to_string(), (first - 1).to_string(), "1h".into()] {
+        assert!(refusal(node, &format!("kv get /d/k --at {missing}")).contains("Key not found"), "{missing}");
+    }
+    assert!(refusal(node, "kv get /d/k --at 99999").contains("in the future"));
+    assert!(printed(node, "timeline").contains("became the store's leader"));
+}
+
+#[test]
+fn watches_older_than_memory_continue_into_the_present() {
+    let cluster = Cluster::start(1, &["--history-events", "10"]);
+    let node = &cluster.nodes[0];
+    let first = put(node, "/w/k", "0");
+    let target = format!("/v2/keys/w?wait=true&recursive=true&waitIndex={}", first + 1);
+    put(node, "/w/k", "1");
+    let from_memory = node.request("GET", &target, None).text();
+    for number in 2..150 {
+        put(node, "/w/k", &number.to_string());
+    }
+    assert_eq!(node.request("GET", &target, None).text(), from_memory);
+    let open = |target: &str| {
+        let mut connection = Connection::open(&node.url()).expect("a connection");
+        connection.send("GET", target, None).expect("send the request");
+        assert_eq!(connection.read_head().expect("headers").status, 200);
+        connection
+    };
+    let next_value = |connection: &mut Connection| {
+        let event = connection.chunk().expect("an event").expect("an open stream");
+        serde_json::from_slice::<Value>(&event).expect("JSON")["node"]["value"].clone()
+    };
+    let mut stream = open(&format!("{target}&stream=true"));
+    let mut quiet = open(&format!("/v2/keys/quiet?wait=true&waitIndex={first}"));
+    put(node, "/w/k", "150");
+    put(node, "/quiet", "now");
+    (1..=150).for_each(|number| assert_eq!(next_value(&mut stream), number.to_string()));
+    assert_eq!(next_value(&mut quiet), "now");
+}
+
+#[test]
+fn damage_costs_the_journal_and_says_so() {
+    let mut cluster = Cluster::start(1, &[]);
+    let node = &mut cluster.nodes[0];
+    for name in ["db", "seal", "conf"] {
+        put(node, "/k", name);
+        assert_eq!(history(node, "/k", "value").last().expect("an entry"), name);
+        node.terminate();
+        for file in files_below(&node.data_dir().join("journal")).iter().filter(|file| file.ends_with(name)) {
+            std::fs::write(file, vec![0x5a; 100_000]).expect("overwrite the file");
+        }
+        node.start();
+        assert_eq!(printed(node, "kv get /k"), format!("{name}\n"));
+        assert!(history(node, "/k", "reason")[0].contains("damaged"), "{name}");
+        assert!(node.log().contains("the journal is damaged"), "{}", node.log());
+    }
+}
+
+#[test]
+fn changes_made_without_the_journal_are_a_gap() {
+    let mut cluster = Cluster::start(1, &["--snapshot-count", "5", "--history-events", "3"]);
+    let node = &mut cluster.nodes[0];
+    let first = put(node, "/k", "recorded");
+    assert_eq!(history(node, "/k", "value"), ["recorded"]);
+    node.terminate();
+    node.add_arguments(&["--journal=false"]);
+    node.start();
+    assert!(refusal(node, "timeline").contains("switched off"));
+    let (missed, snapshots) = (put(node, "/k", "missed"), node.log().matches("snapshot written").count());
+    wait_for("two snapshots", TIMEOUT, || {
+        put(node, "/other", "x");
+        node.log().matches("snapshot written").count() > snapshots + 1
+    });
+    node.terminate();
+    node.remove_arguments(&["--journal=false"]);
+    node.start();
+    assert_eq!(history(node, "/k", "type"), ["key", "gap"]);
+    assert_eq!(printed(node, &format!("kv get /k --at {first}")), "recorded\n");
+    assert!(refusal(node, &format!("kv get /k --at {missed}")).contains("gap"));
+    let watch = node.request("GET", &format!("/v2/keys/k?wait=true&waitIndex={}", first + 1), None);
+    assert_eq!(watch.json()["errorCode"], 401);
+}
+
+#[test]
+fn secrets_stay_out_of_the_journal() {
+    let mut cluster = Cluster::start(1, &["--history-events", "1"]);
+    let node = &mut cluster.nodes[0];
+    let first = put(node, "/muster/tokens/SECRET1", "SECRET2");
+    put(node, "/key", "-----BEGIN+PRIVATE+KEY-----SECRET3");
+    put(node, "/key", "harmless");
+    node.request("DELETE", "/v2/keys/muster?recursive=true", None);
+    assert_eq!(history(node, "-r /", "value"), ["-", "-", "harmless", "-"]);
+    assert!(refusal(node, &format!("kv get /key --at {}", first + 1)).contains("secret"));
+    let watch = node.request("GET", &format!("/v2/keys/?wait=true&recursive=true&waitIndex={first}"), None);
+    assert_eq!(watch.json()["errorCode"], 401);
+    node.terminate();
+    let files = files_below(&node.data_dir().join("journal"));
+    let bytes: Vec<u8> = files.iter().flat_map(|file| std::fs::read(file).expect("a file")).collect();
+    let text = String::from_utf8_lossy(&bytes);
+    assert!(text.contains("harmless") && !text.contains("SECRET"));
+}
+
+#[tokio::test]
+async fn every_member_names_the_user_and_shows_only_what_the_caller_may_read() {
+    let cluster = Cluster::start(2, &[]);
+    let [one, two] = &cluster.nodes[..] else { panic!("two nodes") };
+    let settings = muster::config::ClientFragment { endpoints: Some(vec![one.url()]), ..Default::default() };
+    let client = muster::client::Client::new(&settings.try_into().expect("settings")).expect("a client");
+    for name in ["root", "ann"] {
+        client.put_user(name, "pw").await.expect("a user");
+    }
+    for line in [
+        "role add app",
+        "role grant app --path /app/a* --readwrite",
+        "user grant ann --roles app",
+        "auth enable",
+    ] {
+        printed(one, &format!("kv {line}"));
+    }
+    printed(one, "-u root:pw kv role revoke guest --path /* --readwrite");
+    wait_for("cluster version 0.2, from which the log names users", TIMEOUT, || {
+        printed(one, "-u root:pw kv set /probe x");
+        history(one, "/probe -u root:pw", "user").contains(&"root".into())
+    });
+    printed(one, "-u ann:pw kv set /app/a 1");
+    printed(one, "-u root:pw kv set /app/a 2");
+    printed(one, "-u root:pw kv set /app/b 3");
+    printed(one, "-u root:pw kv set /muster/units/x.service {}");
+    wait_for("the other member", TIMEOUT, || {
+        history(two, "/app -r -u root:pw", "user") == ["ann", "root", "root"]
+    });
+    assert_eq!(history(two, "/app/a -u ann:pw", "value"), ["1", "2"]);
+    for line in [
+        "-u ann:pw kv history /app/b",
+        "-u ann:pw kv history -r /",
+        "-u ann:no kv history /app/a",
+        "timeline",
+    ] {
+        refusal(two, line);
+    }
+    let (of_root, of_ann) = (printed(two, "-u root:pw timeline"), printed(two, "-u ann:pw timeline"));
+    for line in ["x.service was submitted (by root)", "role guest was changed"] {
+        assert!(of_root.contains(line) && !of_ann.contains(line), "{of_root}\n{of_ann}");
+    }
+    assert_eq!(two.request("GET", "/muster/v1/journal?topic=cluster&limit=0", None).status, 400);
+}
