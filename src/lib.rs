@@ -19,6 +19,7 @@
 //! | module | job | pure parts |
 //! |---|---|---|
 //! | [`cli`] | argument parsing and output; one module per command group or emulated program | |
+//! | [`dashboard`] | the web dashboard's server: sign-in, the event stream, actions; a client of the store | deltas, sessions |
 //! | [`overview`] | the cluster's state as people see it: rows, reasons, problems and dry runs | |
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
 //! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
@@ -100,6 +101,7 @@ pub mod cli;
 pub mod client;
 pub mod clock;
 pub mod config;
+pub mod dashboard;
 pub mod enrollment;
 pub mod format;
 #[cfg(any(test, fuzzing))]

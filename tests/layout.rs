@@ -95,7 +95,7 @@ const CONFINED_CRATES: [(&str, &str); 14] = [
 ];
 
 /// Each top-level module with the modules that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 25] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 26] = [
     (
         "cli",
         &[
@@ -105,6 +105,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 25] = [
             "client",
             "clock",
             "config",
+            "dashboard",
             "enrollment",
             "heartbeat",
             "ids",
@@ -142,6 +143,24 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 25] = [
             "trust",
         ],
     ),
+    (
+        "dashboard",
+        &[
+            "client",
+            "clock",
+            "config",
+            "heartbeat",
+            "ids",
+            "model",
+            "overview",
+            "reboot",
+            "registry",
+            "schedule",
+            "serve",
+            "store",
+            "timeline",
+        ],
+    ),
     ("overview", &["client", "clock", "ids", "model", "reboot", "registry", "schedule"]),
     ("schedule", &["claim", "client", "clock", "ids", "model"]),
     (
@@ -158,7 +177,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 25] = [
     // The store depends on `client` because a node without data discovers its cluster as a client.
     (
         "store",
-        &["client", "clock", "config", "format", "ids", "keyspace", "model", "raft", "repeats", "trust"],
+        &[
+            "client", "clock", "config", "format", "ids", "keyspace", "model", "raft", "repeats", "serve",
+            "trust",
+        ],
     ),
     ("raft", &["clock", "format", "ids", "keyspace", "model", "repeats", "trust"]),
     ("keyspace", &["clock", "format"]),

@@ -5,7 +5,7 @@ use clap::Command;
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     (
         "Cluster",
-        &["init", "join", "leave", "status", "timeline", "why", "doctor", "token", "cert", "install"],
+        &["init", "join", "leave", "status", "ui", "timeline", "why", "doctor", "token", "cert", "install"],
     ),
     ("Units and machines", &["unit", "apply", "machine", "heartbeat", "run", "ssh"]),
     ("Reboots", &["reboot", "budget"]),

@@ -54,6 +54,7 @@ mod status;
 mod store;
 mod timeline;
 mod token;
+mod ui;
 mod unit;
 mod watchdog;
 
@@ -131,6 +132,7 @@ enum Command {
     Doctor(doctor::Args),
     /// Show the status of the whole cluster
     Status(status::Args),
+    Ui(ui::Args),
     Timeline(timeline::TimelineArgs),
     Why(timeline::WhyArgs),
     Completion(completion::Args),
@@ -229,6 +231,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Cert(args) => cert::run(args, context),
         Command::Demo(args) => demo::run(args),
         Command::Doctor(args) => doctor::run(args, context),
+        Command::Ui(args) => ui::run(args, context),
         Command::Status(args) => status::run(args, context),
         Command::Timeline(args) => args.run(context),
         Command::Why(args) => args.run(context),

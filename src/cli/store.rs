@@ -4,6 +4,7 @@ use std::fs::{File, TryLockError};
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::unistd::{Uid, User};
@@ -11,9 +12,12 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use super::terminal::this_machine;
 use super::{Context, Failure, logging};
-use crate::config::{ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
+use crate::config::{ClientFragment, ClientSettings, ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
+use crate::dashboard::{Dashboard, DashboardOptions};
 use crate::enrollment::{self, DAEMON_USER, EnrollmentDir};
+use crate::store::http::dashboard::DashboardHandler;
 use crate::store::{self, ClientLimits, RuntimeHandles, StoreNodeError};
 use crate::systemd::{notify, watchdog};
 
@@ -145,6 +149,7 @@ fn notify_systemd(phase: store::StoreNodePhase) {
 /// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
 pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
     let limits = ClientLimits::from_open_file_limit(settings.max_connections)?;
+    let dashboard = create_dashboard(&settings)?;
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     // Leave one processor for Raft.
     let clients = thread_pool("clients", processors.saturating_sub(1).max(1))?;
@@ -170,10 +175,14 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
             watchers: watchers.handle().clone(),
             responses: responses.handle().clone(),
         };
-        store::run(settings, limits, &threads, stop, notify_systemd).await.map_err(|error| match error {
-            StoreNodeError::Removed { .. } => Failure::with_code(MEMBER_REMOVED_EXIT_STATUS, error),
-            error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_DIR_EXIT_STATUS, error),
-            error => Failure::new(error),
+        store::run(settings, limits, &threads, dashboard, stop, notify_systemd).await.map_err(|error| {
+            match error {
+                StoreNodeError::Removed { .. } => Failure::with_code(MEMBER_REMOVED_EXIT_STATUS, error),
+                error if error.is_data_dir_mismatch() => {
+                    Failure::with_code(WRONG_DATA_DIR_EXIT_STATUS, error)
+                }
+                error => Failure::new(error),
+            }
         })
     });
     clients.shutdown_timeout(Duration::from_secs(1));
@@ -182,6 +191,19 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
     responses.shutdown_timeout(Duration::from_secs(1));
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
+}
+
+/// Returns `None` if the dashboard is switched off.
+fn create_dashboard(settings: &StoreSettings) -> Result<Option<Arc<dyn DashboardHandler>>, Failure> {
+    if !settings.dashboard {
+        return Ok(None);
+    }
+    let defaults = ClientSettings::try_from(ClientFragment::default())?;
+    Ok(Some(Dashboard::new(DashboardOptions {
+        node_name: settings.name.clone(),
+        agent_settings: ClientSettings { tls: settings.join_tls.clone(), ..defaults },
+        local_machine: this_machine::machine_id_or_local(None).ok(),
+    })))
 }
 
 fn thread_pool(name: &str, count: usize) -> std::io::Result<Runtime> {

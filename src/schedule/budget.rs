@@ -179,6 +179,34 @@ pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), 
     Ok(())
 }
 
+/// Fails as [`reserve_slots`] would now, but reserves nothing.
+pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
+    let all = client.read_tree(BUDGETS_DIR).await?;
+    if all.files.is_empty() || slots.is_empty() {
+        return Ok(());
+    }
+    let cluster = read_cluster(client).await?;
+    for (key, file) in &all.files {
+        let Some(name) = parse_budget_key(key) else { continue };
+        let parsed = serde_json::from_str::<Budget>(&file.value);
+        let mut budget = parsed.map_err(|cause| BudgetError::Unreadable { name: name.into(), cause })?;
+        reserve_in_budget(&cluster, name, &mut budget, slots)?;
+    }
+    Ok(())
+}
+
+/// Returns whether `budget` has changed.
+fn reserve_in_budget(
+    cluster: &ClusterState,
+    name: &str,
+    budget: &mut Budget,
+    slots: &[BudgetSlot],
+) -> Result<bool, BudgetError> {
+    budget.known_machines.extend(newly_covered_machines(cluster, budget));
+    let reserved = budget.reserve_slots(&budget_members(cluster, name, budget), slots);
+    reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })
+}
+
 /// Returns the slots that a user's request to stop or restart `units` needs.
 pub fn stop_slots<'a>(units: impl IntoIterator<Item = &'a UnitName>, reason: &str) -> Vec<BudgetSlot> {
     let since = RecordTime::new(wall_time());
@@ -255,9 +283,7 @@ async fn update_budget(
                     &fresh
                 };
                 let cluster = cell.get_or_try_init(|| read_cluster(client)).await?;
-                budget.known_machines.extend(newly_covered_machines(cluster, &budget));
-                let reserved = budget.reserve_slots(&budget_members(cluster, name, &budget), slots);
-                reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })?
+                reserve_in_budget(cluster, name, &mut budget, slots)?
             }
             BudgetChange::Release => {
                 let before = budget.reserved_slots.len();

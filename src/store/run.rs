@@ -68,6 +68,7 @@ pub async fn run(
     settings: StoreSettings,
     limits: ClientLimits,
     runtimes: &RuntimeHandles,
+    dashboard: Option<Arc<dyn http::dashboard::DashboardHandler>>,
     stop: CancellationToken,
     report: fn(StoreNodePhase),
 ) -> Result<(), StoreNodeError> {
@@ -105,7 +106,14 @@ pub async fn run(
     for (listener, tls) in listeners.clients {
         let listener = move_to_runtime(listener, &runtimes.clients)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?;
-        let serving = http::serve(store.clone(), listener, tls, client_stop.clone(), connections.clone());
+        let serving = http::serve(
+            store.clone(),
+            listener,
+            tls,
+            client_stop.clone(),
+            connections.clone(),
+            dashboard.clone(),
+        );
         connections.spawn_on(serving, &runtimes.clients);
     }
 

@@ -37,6 +37,8 @@ export interface Session {
   method: "password" | "certificate" | "link" | "open" | null;
   /** User named by the browser's client certificate; offer "Sign in as …". */
   certificate_user: string | null;
+  /** `muster ui` serves the page: only its links sign in, so show no form. */
+  link_only: boolean;
   rights: Rights;
   /** Name of the store member or machine that serves the page. */
   node: string;
@@ -57,7 +59,7 @@ export interface Rights {
 // GET /ui/api/stream (text/event-stream); 401, 403 or 429 before the stream begins
 //   event: snapshot  data: Snapshot   first, and again if the page has fallen behind; replaces everything
 //   event: delta     data: Delta
-//   event: ping      data: {}         every 10 s; after 25 s of silence, reconnect
+//   event: ping      data: {}         every 5 s; after 25 s of silence, reconnect
 //   event: end       data: ApiError   the session or its rights have ended; close the stream and ask for the Session
 // If the serving member dies, the stream breaks. Keep the data, say so, and offer the other members' `client_urls`.
 
@@ -68,7 +70,7 @@ export interface Snapshot {
   machines: Record<MachineId, Machine>;
   units: Record<string, UnitRow>;
   reboots: Record<string, RebootGroup>;
-  /** The last 50 events, oldest first. */
+  /** The last 50 events, oldest first. The first ones may come in a delta. */
   events: TimelineEvent[];
 }
 
@@ -164,7 +166,7 @@ export interface UnitRow {
 }
 
 export interface RebootGroup {
-  /** The group's name; "" is the default group. */
+  /** The group's name; the default group is "default". */
   id: string;
   max: number;
   available: number;
@@ -236,6 +238,7 @@ export interface UnitMachineState {
   sub: string;
   /** systemd's result, such as `exit-code`. */
   result: string;
+  exit_status: number | null;
   error: string;
   since: Time | null;
   main_pid: number | null;
@@ -278,8 +281,8 @@ export interface LogLine {
 // GET /ui/api/keys?key=/a/b -> KeyListing, with the user's own rights; 403 or 404
 
 export interface StoreStatus {
-  index: number;
-  raft_term: number;
+  index: number | null;
+  raft_term: number | null;
   /** Time that one linearizable read took just now; null without a quorum. */
   read_ms: number | null;
   keys: number | null;
@@ -307,13 +310,16 @@ export interface KeyListing extends KeyEntry {
 
 // GET /ui/api/timeline?since=TIME&until=TIME&unit=NAME&machine=ID&limit=N -> Timeline. Every parameter is optional.
 //                                     The newest `limit` events (default 1,000, at most 10,000) of the range.
-// GET /ui/api/why?unit=NAME or ?machine=ID -> { lines: string[] }, the causes of the present state, latest first
+// GET /ui/api/why?unit=NAME or ?machine=ID -> { lines: string[]; times: (Time | null)[] }: the present state, then its
+//                                     causes, latest first. `times[i]` belongs to `lines[i]`.
 
 export interface Timeline {
   /** In the order of the log. */
   events: TimelineEvent[];
   /** Older events of the range were left out. */
   truncated: boolean;
+  /** Nothing is known about earlier times. */
+  journal_since: Time | null;
 }
 
 export interface TimelineEvent {
@@ -329,7 +335,8 @@ export interface TimelineEvent {
   user: string | null;
   /**
    * Set if the event begins a bar: the state from then on of `unit` on `machine`, or of `machine` if there is no unit.
-   * Units: active, activating, failed, inactive, pending. Machines: healthy, unreachable, rebooting, drained, cordoned.
+   * Units: active, activating, failed, inactive, pending, unreachable.
+   * Machines: healthy, unreachable, rebooting, drained, cordoned.
    */
   state: string | null;
 }

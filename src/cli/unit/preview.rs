@@ -6,7 +6,7 @@ use super::timer_service::find_missing_service;
 use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
-use crate::ids::{MachineId, UnitName};
+use crate::ids::UnitName;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::overview::ClusterView;
 use crate::overview::job_status::job_state;
@@ -187,6 +187,7 @@ pub(super) async fn planned_starts(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::MachineId;
     use crate::model::options::UnitOptions;
     use crate::schedule::MachineState;
 

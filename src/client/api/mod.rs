@@ -13,5 +13,6 @@ pub mod ensure;
 pub mod journal;
 pub mod members;
 pub mod one_off;
+mod permissions;
 pub mod probe;
 pub mod prometheus;

@@ -100,6 +100,9 @@ declare_store_settings! {
         read_replica: bool, "With --join: replicate and serve clients, but never vote";
 
         #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
+        dashboard: bool = "true", "Serve the dashboard at /ui/ on the client URLs";
+
+        #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
         force_new_cluster: bool,
             "Disaster recovery: start a single-node cluster from this node's data. Use only if a majority of \
              members is permanently lost", etcd: Switch;

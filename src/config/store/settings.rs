@@ -58,6 +58,8 @@ pub struct StoreSettings {
     /// Start a single-member cluster from this node's data.
     pub force_new_cluster: bool,
     pub audit: AuditScope,
+    /// Serve the dashboard below `/ui/`.
+    pub dashboard: bool,
     pub auth_token: AuthTokenSettings,
     pub v3: V3Settings,
     /// TLS for `https` client listeners.
@@ -140,6 +142,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             read_replica,
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
             audit: f.audit.unwrap_or_default(),
+            dashboard: f.dashboard.unwrap_or(true),
             auth_token: AuthTokenSettings::parse(f.auth_token.as_deref(), f.auth_token_ttl)?,
             v3,
             tls,

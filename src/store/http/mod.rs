@@ -4,11 +4,13 @@
 //! - `routes` is the routing table, as warp filters. `router` feeds it; only `/v2/keys`, the hot path, skips warp.
 //! - `handlers` implement the endpoints, using `authorization`, `audit`, `body` and `response`.
 //! - `v3` carries gRPC and the JSON gateway to the v3 services.
+//! - `dashboard` hands `/ui/` to the dashboard, and lets it call this API as a user.
 //! - `go_compat` parses requests exactly as etcd's Go libraries do.
 
 mod audit;
 mod authorization;
 mod body;
+pub mod dashboard;
 mod deferred_body;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
@@ -70,9 +72,10 @@ pub async fn serve(
     tls: Option<trust::TlsServer>,
     stop: CancellationToken,
     connections: TaskTracker,
+    dashboard: Option<Arc<dyn dashboard::DashboardHandler>>,
 ) {
     let _guard = store.node().state().panic_signal().guard("the client listener");
-    let router = Arc::new(Router::new(store.clone(), stop.clone()));
+    let router = Arc::new(Router::new(store.clone(), stop.clone()).with_dashboard(dashboard));
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,

@@ -12,12 +12,14 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
 use warp::Reply;
+use warp::http::header::AUTHORIZATION;
 use warp::http::request::Parts;
 use warp::http::{Method, Uri};
 use warp::reply::Response;
 
 use super::HandlerContext;
 use super::body::{SharedBody, TimedBody, data_stream};
+use super::dashboard::{self, DashboardHandler};
 use super::go_compat::form::has_form_body;
 use super::go_compat::path;
 use super::handlers::keys;
@@ -33,6 +35,8 @@ pub struct Router {
     api: Arc<HandlerContext>,
     /// The routes implemented as warp filters.
     filters: Box<dyn Fn(Request<SharedBody>) -> BoxFuture<'static, Response> + Send + Sync>,
+    dashboard: Option<Arc<dyn DashboardHandler>>,
+    ignores_header_credentials: bool,
 }
 
 impl Router {
@@ -49,7 +53,16 @@ impl Router {
                 }
             })
         };
-        Self { api, filters: Box::new(filters) }
+        Self { api, filters: Box::new(filters), dashboard: None, ignores_header_credentials: false }
+    }
+
+    pub fn with_dashboard(self, dashboard: Option<Arc<dyn DashboardHandler>>) -> Self {
+        Self { dashboard, ..self }
+    }
+
+    /// Makes every request act as the user of its connection, whatever its `Authorization` header says.
+    pub fn without_header_credentials(self) -> Self {
+        Self { ignores_header_credentials: true, ..self }
     }
 
     pub fn store(&self) -> &Arc<Store> {
@@ -57,7 +70,14 @@ impl Router {
     }
 
     pub async fn handle(&self, request: Request<Incoming>, origin: &Arc<ClientConnectionInfo>) -> Response {
-        let (parts, body) = request.into_parts();
+        // The dashboard's responses must not carry CORS headers.
+        if dashboard::is_dashboard_path(request.uri().path()) {
+            return Box::pin(dashboard::serve(self.dashboard.clone(), &self.api, request, origin)).await;
+        }
+        let (mut parts, body) = request.into_parts();
+        if self.ignores_header_credentials {
+            parts.headers.remove(AUTHORIZATION);
+        }
         // `CONNECT host:port` has no path.
         let raw = parts.uri.path_and_query().map_or("/", |_| parts.uri.path());
         // `OPTIONS *` is a special case, because Go's HTTP server answers it without calling etcd's handlers.

@@ -1,5 +1,6 @@
 //! Serves `GET /muster/v1/rights?user=ann&unit=web.service`: a user's permissions on a unit. Agents use it to authorize
-//! their own clients, because they cannot read users and roles.
+//! their own clients, because they cannot read users and roles. With `?key=/a/b`, it serves the caller's own permissions on
+//! a key, from which `muster ui` decides which controls to offer.
 
 use url::form_urlencoded;
 use warp::http::{Method, StatusCode};
@@ -25,6 +26,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     for (key, value) in form_urlencoded::parse(head.query.as_bytes()) {
         match &*key {
             "user" => user = Some(value.into_owned()),
+            "key" => return own_permissions(api, RequestHead { path: value.as_bytes(), ..head }).await,
             "unit" => name = value.parse::<UnitName>().ok(),
             _ => {}
         }
@@ -56,4 +58,11 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     let rights = UnitPermissions { read: is_allowed(false), write: is_allowed(true) };
     // Serializing two booleans cannot fail.
     json(StatusCode::OK, serde_json::to_vec(&rights).unwrap_or_default().into())
+}
+
+/// Responds with the caller's permissions on the key in `head.path`.
+async fn own_permissions(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+    let read = authorization::authorize_key(api, head, false, false).await.is_ok();
+    let write = authorization::authorize_key(api, head, false, true).await.is_ok();
+    json(StatusCode::OK, serde_json::to_vec(&UnitPermissions { read, write }).unwrap_or_default().into())
 }

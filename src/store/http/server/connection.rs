@@ -145,7 +145,7 @@ fn v3_connection(
     V3Connection { store: router.store().clone(), client: origin.clone(), stop: stop.clone() }
 }
 
-async fn serve_requests(
+pub async fn serve_requests(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
     origin: &Arc<ClientConnectionInfo>,

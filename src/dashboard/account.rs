@@ -1,0 +1,188 @@
+//! Who a request acts as, what that user may do, and how the request reaches the store.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::error::ApiError;
+use crate::client::Client;
+use crate::model::builtin_roles::UnitPermissions;
+use crate::model::certificate::ADMISSIONS_DIR;
+use crate::model::reboot::RebootGroup;
+use crate::model::{
+    ASSIGNMENTS_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR,
+    REFUSED_MACHINES_DIR, UNITS_DIR,
+};
+use crate::store::http::dashboard::{DashboardCaller, DelegatedUser, PrivateConnection};
+
+/// Directories whose contents the event stream shows. A user must be allowed to read all of them, and the reboot lock.
+const STREAMED_DIRS: [&str; 9] = [
+    HEARTBEATS_DIR,
+    UNITS_DIR,
+    PLACEMENTS_DIR,
+    MACHINES_DIR,
+    ASSIGNMENTS_DIR,
+    MACHINE_SETTINGS_DIR,
+    REFUSED_MACHINES_DIR,
+    REBOOT_DIR,
+    ADMISSIONS_DIR,
+];
+/// Time that `muster ui` waits for the store to report a permission.
+const PERMISSION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The way to the store.
+pub enum Backend {
+    /// The dashboard runs in a store node.
+    Node(DashboardCaller),
+    /// The dashboard runs in `muster ui`.
+    Remote(Client),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SignInMethod {
+    Password,
+    Certificate,
+    Link,
+    /// Access control is off.
+    Open,
+}
+
+#[derive(Clone)]
+pub enum Account {
+    Delegated(DelegatedUser, SignInMethod),
+    /// The identity with which `muster ui` was started.
+    Configured {
+        client: Client,
+        user: Option<String>,
+    },
+}
+
+pub enum StoreConnection {
+    Private(PrivateConnection),
+    Remote(Client),
+}
+
+/// Decides which controls the page offers. The store checks each request itself.
+#[derive(Default, Serialize)]
+pub struct Rights {
+    read: bool,
+    units: bool,
+    machines: bool,
+    reboots: bool,
+}
+
+impl StoreConnection {
+    pub fn client(&self) -> &Client {
+        match self {
+            Self::Private(connection) => &connection.client,
+            Self::Remote(client) => client,
+        }
+    }
+}
+
+async fn open_private(caller: &DashboardCaller, user: &DelegatedUser) -> Result<StoreConnection, ApiError> {
+    let opened = PrivateConnection::open(caller, user).await.map(StoreConnection::Private);
+    opened
+        .map_err(|error| ApiError::unavailable(format!("cannot connect to the store over loopback: {error}")))
+}
+
+impl Backend {
+    pub fn is_plain_loopback(&self) -> bool {
+        match self {
+            Self::Node(caller) => !caller.uses_tls() && caller.address().ip().to_canonical().is_loopback(),
+            Self::Remote(_) => true,
+        }
+    }
+
+    pub async fn connect(&self, account: &Account) -> Result<StoreConnection, ApiError> {
+        match (self, account) {
+            (Self::Node(caller), Account::Delegated(user, _)) => open_private(caller, user).await,
+            (_, Account::Configured { client, .. }) => Ok(StoreConnection::Remote(client.clone())),
+            (Self::Remote(_), Account::Delegated(..)) => Err(ApiError::unauthorized("sign in first")),
+        }
+    }
+
+    /// Connects for the data that all pages share.
+    pub async fn connect_for_all_pages(&self) -> Result<StoreConnection, ApiError> {
+        match self {
+            Self::Node(caller) => open_private(caller, &caller.node_identity()).await,
+            Self::Remote(client) => Ok(StoreConnection::Remote(client.clone())),
+        }
+    }
+}
+
+impl Account {
+    pub fn name(&self) -> Option<&str> {
+        match self {
+            Self::Delegated(user, _) => user.name(),
+            Self::Configured { user, .. } => user.as_deref(),
+        }
+    }
+
+    pub fn method(&self) -> SignInMethod {
+        match self {
+            Self::Delegated(_, method) => *method,
+            Self::Configured { .. } => SignInMethod::Link,
+        }
+    }
+
+    pub fn is_valid(&self) -> bool {
+        match self {
+            Self::Delegated(user, _) => user.is_valid(),
+            Self::Configured { .. } => true,
+        }
+    }
+
+    /// Returns the permissions on `key`. `muster ui` assumes all if the store cannot tell: it reads and writes with the
+    /// user's own credentials, so it can never exceed them.
+    pub async fn permissions(&self, key: &str) -> UnitPermissions {
+        match self {
+            Self::Delegated(user, _) => {
+                UnitPermissions { read: user.may(key, false, false), write: user.may(key, false, true) }
+            }
+            Self::Configured { client, .. } => {
+                match tokio::time::timeout(PERMISSION_TIMEOUT, client.own_permissions(key)).await {
+                    Ok(Ok(Some(permissions))) => permissions,
+                    _ => UnitPermissions { read: true, write: true },
+                }
+            }
+        }
+    }
+
+    pub async fn require_write(&self, key: &str) -> Result<(), ApiError> {
+        match self.permissions(key).await.write {
+            true => Ok(()),
+            false => Err(ApiError::forbidden(format!(
+                "user {} may not write {key}",
+                self.name().unwrap_or("guest")
+            ))),
+        }
+    }
+
+    /// Like [`Self::may_read_cluster`], but does not ask the store, and so is always true in `muster ui`.
+    pub fn may_see_shared_data(&self) -> bool {
+        let Self::Delegated(user, _) = self else { return true };
+        STREAMED_DIRS.iter().all(|dir| user.may(dir, true, false))
+            && user.may(&RebootGroup::default().semaphore_key(), false, false)
+    }
+
+    pub async fn may_read_cluster(&self) -> bool {
+        self.may_see_shared_data() && self.permissions(UNITS_DIR).await.read
+    }
+
+    pub async fn rights(&self) -> Rights {
+        let keys = [
+            format!("{UNITS_DIR}/-"),
+            format!("{MACHINE_SETTINGS_DIR}/-"),
+            RebootGroup::default().pause_key(),
+        ];
+        let (read, units, machines, reboots) = tokio::join!(
+            self.may_read_cluster(),
+            self.permissions(&keys[0]),
+            self.permissions(&keys[1]),
+            self.permissions(&keys[2])
+        );
+        Rights { read, units: units.write, machines: machines.write, reboots: reboots.write }
+    }
+}

@@ -1,0 +1,87 @@
+//! Actions on keys. Each write is conditional on the version that the dry run showed.
+
+use super::{ActionContext, PreparedChange};
+use crate::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
+use crate::dashboard::error::ApiError;
+
+const OWN_KEY_WARNING: &str =
+    "Muster's services read this key. A wrong value can stop units or block reboots.";
+
+fn is_muster_key(key: &str) -> bool {
+    key.starts_with("/muster/") || key.starts_with("/coreos.com/updateengine/")
+}
+
+/// Checks that the user may write `key`, and returns its current state.
+async fn writable_node(context: ActionContext<'_>, key: &str) -> Result<Option<KeyNode>, ApiError> {
+    // The store would resolve `..` and empty parts, and so change another key than the plan names.
+    if !key.strip_prefix('/').is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
+    {
+        return Err(ApiError::bad_request(format!(
+            "invalid key \"{key}\": expected a path such as /app/setting"
+        )));
+    }
+    context.account.require_write(key).await?;
+    match context.client.get(key, &GetOptions::linearizable()).await {
+        Ok(response) => Ok(Some(response.node)),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub async fn set(
+    context: ActionContext<'_>,
+    key: String,
+    value: String,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let node = writable_node(context, &key).await?;
+    let line = match &node {
+        None => format!("create {key} with {} bytes", value.len()),
+        Some(node) if node.dir => return Err(ApiError::refused(format!("{key} is a directory"))),
+        Some(node) if node.value.as_ref() == Some(&value) => return Ok(PreparedChange::default()),
+        Some(node) => format!(
+            "replace the value of {key}, from index {}, with {} bytes",
+            node.modified_index,
+            value.len()
+        ),
+    };
+    let prev_index = node.as_ref().map(|node| node.modified_index);
+    let put = PutOptions {
+        value: Some(value),
+        prev_index,
+        prev_exist: node.is_none().then_some(false),
+        ..PutOptions::default()
+    };
+    let is_muster_key = is_muster_key(&key);
+    let change = PreparedChange::new(line, async move {
+        context.client.put(&key, &put).await?;
+        Ok(Vec::new())
+    });
+    Ok(change
+        .with_warning(
+            node.is_some_and(|node| node.ttl.is_some()),
+            "The key loses its TTL and no longer expires.",
+        )
+        .with_warning(is_muster_key, OWN_KEY_WARNING))
+}
+
+pub async fn delete(context: ActionContext<'_>, key: String) -> Result<PreparedChange<'_>, ApiError> {
+    let node = writable_node(context, &key)
+        .await?
+        .ok_or_else(|| ApiError::not_found(format!("key {key} not found")))?;
+    if !node.nodes.is_empty() {
+        return Err(ApiError::refused(format!(
+            "{key} is not empty; run `muster kv rm --recursive` to delete it with its keys"
+        )));
+    }
+    let prev_index = (!node.dir).then_some(node.modified_index);
+    let options = DeleteOptions { dir: node.dir, prev_index, ..DeleteOptions::default() };
+    let is_muster_key = is_muster_key(&key);
+    let change = PreparedChange::new(
+        format!("delete {key}, last changed at index {}", node.modified_index),
+        async move {
+            context.client.delete(&key, &options).await?;
+            Ok(Vec::new())
+        },
+    );
+    Ok(change.with_warning(is_muster_key, OWN_KEY_WARNING))
+}

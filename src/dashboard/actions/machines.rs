@@ -1,0 +1,152 @@
+//! Actions on machines and reboots.
+
+use super::{ActionContext, PreparedChange};
+use crate::clock::wall_time;
+use crate::dashboard::error::ApiError;
+use crate::ids::MachineId;
+use crate::model::machine::MachineSettings;
+use crate::model::reboot::{RebootGroup, RebootPause};
+use crate::model::{RecordTime, machine_settings_key};
+use crate::overview::ClusterView;
+use crate::reboot::lock::RebootLock;
+use crate::reboot::overview::RebootGroupStatus;
+use crate::reboot::records::RebootRecords;
+use crate::reboot::unlock;
+use crate::registry::update_machine_settings;
+
+const MAX_REASON_BYTES: usize = 1024;
+
+#[derive(Clone, Copy)]
+pub enum MachineFlag {
+    Cordon,
+    Drain,
+}
+
+impl MachineFlag {
+    fn of(self, settings: &mut MachineSettings) -> &mut bool {
+        match self {
+            Self::Cordon => &mut settings.cordon,
+            Self::Drain => &mut settings.drain,
+        }
+    }
+}
+
+pub async fn set_flag(
+    context: ActionContext<'_>,
+    id: MachineId,
+    flag: MachineFlag,
+    value: bool,
+) -> Result<PreparedChange<'_>, ApiError> {
+    context.account.require_write(&machine_settings_key(&id)).await?;
+    let view = ClusterView::load(context.client).await?;
+    if !view.machines.contains_key(&id)
+        && !view.absent_machines.contains_key(&id)
+        && !view.settings.contains_key(&id)
+    {
+        return Err(ApiError::not_found(format!("machine {} not found", id.short())));
+    }
+    if *flag.of(&mut view.settings.get(&id).cloned().unwrap_or_default()) == value {
+        return Ok(PreparedChange::default());
+    }
+    let name = view.machine_name(&id);
+    let line = match (flag, value) {
+        (MachineFlag::Cordon, true) => {
+            format!("cordon {name}: it gets no new units, and existing units stay")
+        }
+        (MachineFlag::Cordon, false) => format!("uncordon {name}"),
+        (MachineFlag::Drain, true) => format!("drain {name}: its units move away, and it gets no new ones"),
+        (MachineFlag::Drain, false) => format!("undrain {name}"),
+    };
+    let machine = id.clone();
+    let change = PreparedChange::new(line, async move {
+        let update =
+            move |settings: &mut MachineSettings| std::mem::replace(flag.of(settings), value) != value;
+        update_machine_settings(context.client, &machine, update).await?;
+        Ok(Vec::new())
+    });
+    let placements =
+        change.with_placements(context, move |cluster| match (cluster.machines.get_mut(&id), flag) {
+            (Some(machine), MachineFlag::Cordon) => machine.cordon = value,
+            (Some(machine), MachineFlag::Drain) => machine.drained = value,
+            (None, _) => {}
+        });
+    placements.await
+}
+
+/// An empty name stands for the default group.
+fn parse_group(name: &str) -> Result<RebootGroup, ApiError> {
+    if name.is_empty() { Ok(RebootGroup::default()) } else { name.parse().map_err(ApiError::bad_request) }
+}
+
+pub async fn pause_reboots(
+    context: ActionContext<'_>,
+    group: String,
+    reason: String,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let group = parse_group(&group)?;
+    if reason.trim().is_empty() || reason.len() > MAX_REASON_BYTES {
+        return Err(ApiError::bad_request(format!(
+            "a pause needs a reason of at most {MAX_REASON_BYTES} bytes"
+        )));
+    }
+    context.account.require_write(&group.pause_key()).await?;
+    let status = RebootGroupStatus::read(context.client, &group).await?;
+    let change = PreparedChange::new(format!("pause the reboots of group {group}: {reason}"), async move {
+        let pause = RebootPause { since: RecordTime::new(wall_time()), reason, until: None };
+        RebootRecords::new(context.client.clone(), group).put_pause(None, &pause).await?;
+        Ok(Vec::new())
+    });
+    let is_rebooting = status.machines.iter().any(|it| it.holds_lock && it.is_pending());
+    Ok(change
+        .with_warning(status.pause_reason.is_some(), "This replaces the group's current pause.")
+        .with_warning(is_rebooting, "A machine that is already shutting down completes its reboot."))
+}
+
+pub async fn resume_reboots(
+    context: ActionContext<'_>,
+    group: String,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let group = parse_group(&group)?;
+    context.account.require_write(&group.pause_key()).await?;
+    let status = RebootGroupStatus::read(context.client, &group).await?;
+    let Some(reason) = &status.pause_reason else { return Ok(PreparedChange::default()) };
+    let change = PreparedChange::new(
+        format!("resume the reboots of group {group}, paused for: {reason}"),
+        async move {
+            RebootRecords::new(context.client.clone(), group).remove_pause(None).await?;
+            Ok(Vec::new())
+        },
+    );
+    Ok(change.with_warning(
+        status.machines.iter().any(|it| it.is_pending()),
+        "Waiting machines may reboot at once.",
+    ))
+}
+
+pub async fn free_lock(
+    context: ActionContext<'_>,
+    group: String,
+    id: MachineId,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let (client, group) = (context.client, parse_group(&group)?);
+    context.account.require_write(&group.semaphore_key()).await?;
+    let status = RebootGroupStatus::read(client, &group).await?;
+    let holder = status.machines.into_iter().find(|it| it.machine == id && it.holds_lock);
+    let holder =
+        holder.ok_or_else(|| ApiError::refused(format!("machine {} does not hold the lock", id.short())))?;
+    let name = ClusterView::load(client).await?.machine_name(&id);
+    let is_absent = !holder.present;
+    let change = PreparedChange::new(
+        format!("free the slot of {name} in the reboot lock of group {group}"),
+        async move {
+            let (lock, records) =
+                (RebootLock::new(client.clone(), &group), RebootRecords::new(client.clone(), group));
+            let released = unlock::release_slot(&lock, &records, (&id, &name), is_absent).await?;
+            Ok(released.map(|released| released.warnings).unwrap_or_default())
+        },
+    );
+    Ok(change.with_warning(
+        holder.is_pending(),
+        "Its reboot has not finished. The next machine may reboot while it is down.",
+    ))
+}

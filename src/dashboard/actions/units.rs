@@ -1,0 +1,222 @@
+//! Actions on units.
+
+use super::{ActionContext, PreparedChange};
+use crate::client::Client;
+use crate::dashboard::details::read_revision;
+use crate::dashboard::error::ApiError;
+use crate::ids::UnitName;
+use crate::model::options::MAX_REPLICAS;
+use crate::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
+use crate::model::{lint, replicas, unit_record_key};
+use crate::overview::ClusterView;
+use crate::overview::preview::{apply_records, apply_scale, surplus_replicas};
+use crate::overview::update_status::rollback_revision;
+use crate::registry::{self, ParsedUnit};
+use crate::schedule::budget;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum UnitRequest {
+    Start,
+    Stop,
+    Restart,
+}
+
+impl UnitRequest {
+    fn apply(self, record: &mut UnitRecord) {
+        match self {
+            Self::Start => record.desired = DesiredUnitState::Launched,
+            Self::Stop => record.desired = record.desired.min(DesiredUnitState::Loaded),
+            Self::Restart => {
+                (record.desired, record.job_type) = (DesiredUnitState::Launched, UnitJobType::Restart)
+            }
+        }
+    }
+}
+
+async fn writable_record(context: ActionContext<'_>, unit: &UnitName) -> Result<UnitRecord, ApiError> {
+    context.account.require_write(&unit_record_key(unit)).await?;
+    Ok(registry::require_record(context.client, unit).await?)
+}
+
+/// Returns the replicas of a template, or else the unit itself.
+fn instances(unit: &UnitName, record: &UnitRecord) -> Vec<UnitName> {
+    match replicas::count(unit, record) {
+        Some(count) => replicas::instance_names(unit, count).collect(),
+        None => vec![unit.clone()],
+    }
+}
+
+/// Describes where `units` run now, as in `web@1.service: stopped on m1/1a2b3c4d`.
+fn describe_running(view: &ClusterView, units: &[UnitName], effect: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for unit in units {
+        let running =
+            view.states.get(unit).into_iter().flatten().filter(|(_, state)| state.active != "inactive");
+        lines.extend(running.map(|(id, _)| format!("{unit}: {effect} on {}", view.machine_name(id))));
+    }
+    lines
+}
+
+async fn reserve_slots(client: &Client, units: &[UnitName], reason: &str) -> Result<(), ApiError> {
+    let slots = budget::stop_slots(units, reason);
+    Ok(budget::reserve_slots(client, &slots).await?)
+}
+
+/// Fails if a disruption budget would not allow stopping `units` now.
+async fn check_budgets(client: &Client, units: &[UnitName]) -> Result<(), ApiError> {
+    let slots = budget::stop_slots(units, "dry run");
+    Ok(budget::check_slots(client, &slots).await?)
+}
+
+pub async fn request(
+    context: ActionContext<'_>,
+    unit: UnitName,
+    request: UnitRequest,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let (client, mut record) = (context.client, writable_record(context, &unit).await?);
+    let view = ClusterView::load_units(client).await?;
+    if request != UnitRequest::Stop {
+        if unit.is_template() && replicas::count(&unit, &record).is_none() {
+            return Err(ApiError::refused(format!(
+                "{unit} is a template without Replicas=; start one of its instances"
+            )));
+        }
+        view.name_conflict(&unit).map_or(Ok(()), |conflict| Err(ApiError::refused(conflict)))?;
+    }
+    let units = instances(&unit, &record);
+    let (verb, effect) = match request {
+        UnitRequest::Start => ("start", None),
+        UnitRequest::Stop => ("stop", Some("stopped")),
+        UnitRequest::Restart => ("restart", Some("restarted")),
+    };
+    let running = effect.map(|effect| describe_running(&view, &units, effect)).unwrap_or_default();
+    if effect.is_some() {
+        check_budgets(client, &units).await?;
+    }
+    let name = unit.clone();
+    let mut change = PreparedChange::new(format!("{verb} {unit}"), async move {
+        if let Some(effect) = effect {
+            reserve_slots(client, &units, &format!("{effect} by hand")).await?;
+        }
+        registry::update_unit_record(client, &name, move |record| request.apply(record)).await?;
+        Ok(Vec::new())
+    });
+    change.lines.extend(running);
+    request.apply(&mut record);
+    record.generation += 1;
+    change.with_placements(context, move |cluster| apply_records(cluster, [(unit, record)])).await
+}
+
+pub async fn scale(
+    context: ActionContext<'_>,
+    template: UnitName,
+    count: u32,
+) -> Result<PreparedChange<'_>, ApiError> {
+    if count > MAX_REPLICAS {
+        return Err(ApiError::bad_request(format!("a template can have at most {MAX_REPLICAS} replicas")));
+    }
+    let (client, record) = (context.client, writable_record(context, &template).await?);
+    let before = replicas::count(&template, &record).ok_or_else(|| {
+        ApiError::refused(format!("{template} is not a template with Replicas= in [X-Muster]"))
+    })?;
+    if before == count {
+        return Ok(PreparedChange::default());
+    }
+    let surplus = surplus_replicas(&ClusterView::load_units(client).await?, &template, before, count);
+    let stopped = if record.desired == DesiredUnitState::Launched { surplus.clone() } else { Vec::new() };
+    check_budgets(client, &stopped).await?;
+    let name = template.clone();
+    let change =
+        PreparedChange::new(format!("scale {template} from {before} to {count} replicas"), async move {
+            reserve_slots(client, &stopped, "scaled by hand").await?;
+            registry::set_replica_count(client, &name, count).await?;
+            Ok(Vec::new())
+        });
+    change.with_placements(context, move |cluster| apply_scale(cluster, &template, count, &surplus)).await
+}
+
+pub async fn update(
+    context: ActionContext<'_>,
+    unit: UnitName,
+    text: String,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let record = writable_record(context, &unit).await?;
+    lint::check_unit_file(&text).map_err(|error| ApiError::bad_request(format!("{unit}: {error}")))?;
+    let text = registry::parse_unit(&unit, text).map_err(ApiError::bad_request)?;
+    replace_file(context, unit, record, text, "the new text".into()).await
+}
+
+pub async fn roll_back(
+    context: ActionContext<'_>,
+    unit: UnitName,
+    to: Option<u64>,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let record = writable_record(context, &unit).await?;
+    let number = match to {
+        Some(number) => number,
+        None => {
+            rollback_revision(&ClusterView::load(context.client).await?, &unit, current_revision(&record))
+        }
+    };
+    if to.is_none() && number == 0 {
+        return Err(ApiError::refused(format!("{unit} has no earlier revision")));
+    }
+    let text = registry::parse_rollback(
+        &unit,
+        &record,
+        read_revision(context.client, &unit, &record, number).await?,
+    )?;
+    replace_file(context, unit, record, text, format!("that of revision {number}")).await
+}
+
+fn current_revision(record: &UnitRecord) -> u64 {
+    registry::revisions(record).last().map_or(1, |current| current.revision)
+}
+
+async fn replace_file(
+    context: ActionContext<'_>,
+    unit: UnitName,
+    record: UnitRecord,
+    text: ParsedUnit,
+    source: String,
+) -> Result<PreparedChange<'_>, ApiError> {
+    if text.record.hash == record.hash {
+        return Ok(PreparedChange::default());
+    }
+    let (client, options) = (context.client, text.record.options.clone());
+    let units = instances(&unit, &record);
+    let loses_replicas = replicas::count(&unit, &record).is_some() && options.replicas.is_none();
+    let is_stepwise = options.update.is_some() && options.replicas.is_some();
+    let effect = match (loses_replicas, is_stepwise) {
+        (true, _) => "removed",
+        (false, true) => "updated in its turn",
+        (false, false) => "restarted",
+    };
+    let running = describe_running(&ClusterView::load_units(client).await?, &units, effect);
+    if loses_replicas {
+        check_budgets(client, &units).await?;
+    }
+    let line = format!("replace the file of {unit}, revision {}, with {source}", current_revision(&record));
+    let replicas_override = record.replicas_override.filter(|_| record.options.replicas == options.replicas);
+    let next = UnitRecord {
+        desired: record.desired,
+        generation: record.generation + 1,
+        replicas_override,
+        ..text.record.clone()
+    };
+    let (name, author) = (unit.clone(), context.account.name().unwrap_or("dashboard"));
+    let mut change = PreparedChange::new(line, async move {
+        if loses_replicas {
+            reserve_slots(client, &units, "Replicas= was removed from its template").await?;
+        }
+        registry::replace_unit_file_as(client, &name, &text, author, |_| {}).await?;
+        Ok(Vec::new())
+    });
+    let restarts_all = running.len() > 1 && !is_stepwise && !loses_replicas;
+    change.lines.extend(running);
+    let change = change.with_warning(
+        restarts_all,
+        "All copies restart at once. Replicas with Update=rolling restart in steps.",
+    );
+    change.with_placements(context, move |cluster| apply_records(cluster, [(unit, next)])).await
+}

@@ -1,0 +1,186 @@
+//! The details of one unit, one machine and one reboot group.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::account::Account;
+use super::error::ApiError;
+use super::{ApiCall, ApiResult, json_response};
+use crate::client::{Client, GetOptions};
+use crate::clock::wall_time;
+use crate::heartbeat::list::list_heartbeats;
+use crate::ids::{MachineId, UnitName};
+use crate::model::certificate::{ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, revocation_key_for};
+use crate::model::machine::MachineInfo;
+use crate::model::reboot::RebootGroup;
+use crate::model::resources::ResourceAmounts;
+use crate::model::unit::{UnitRecord, UnitState};
+use crate::model::{self, RecordTime, replicas};
+use crate::overview::ClusterView;
+use crate::overview::update_status::UpdateStatus;
+use crate::reboot::records::RebootRecords;
+use crate::reboot::rollout::{RebootForecast, simulate_drain};
+use crate::registry;
+use crate::schedule::budget;
+
+/// How far the reboot plan looks ahead, as in `muster reboot plan`.
+const PLAN_HORIZON: Duration = Duration::from_secs(7 * 86_400);
+/// Time that an agent has to report its machine's usage.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn state_json(machine: &MachineId, state: &UnitState) -> Value {
+    json!({
+        "machine": machine,
+        "active": state.active,
+        "sub": state.sub,
+        "result": state.result,
+        "exit_status": state.exit_status,
+        "error": state.error,
+        "since": Some(&state.since).filter(|since| !since.is_empty()),
+        "main_pid": state.main_pid,
+        "log": state.log,
+        "drift": state.drift,
+    })
+}
+
+pub async fn unit(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+    let name: UnitName = call.required("name")?;
+    let view = ClusterView::load(client).await?;
+    let record = view.units.get(&name);
+    let reported = view.states.get(&name).into_iter().flatten().map(|(id, state)| state_json(id, state));
+    let adopted =
+        view.adoptions_of(&name).filter_map(|it| Some(state_json(&it.machine, &it.report.as_ref()?.state)));
+    let states: Vec<Value> = reported.chain(adopted).collect();
+    if let Some(error) = view.parse_errors.get(&name).filter(|_| record.is_none()) {
+        return Err(ApiError::refused(format!("{name}: {error}")));
+    }
+    if record.is_none() && states.is_empty() && view.adoptions_of(&name).next().is_none() {
+        return Err(ApiError::not_found(format!("unit {name} not found")));
+    }
+    let is_replica = record.is_some() && !view.unit_modified_indexes.contains_key(&name);
+    let source = name.template().filter(|_| is_replica).unwrap_or_else(|| name.clone());
+    let source_record = view.units.get(&source);
+    let text = match source_record {
+        Some(record) => Some(registry::read_stored_unit_file(client, &source, &record.hash).await?),
+        None => None,
+    };
+    let writable = account.permissions(&model::unit_record_key(&source)).await.write;
+    json_response(json!({
+        "name": name,
+        "source": source,
+        "text": text,
+        "desired": record.map(|record| record.desired),
+        "global": record.is_some_and(|record| record.options.global),
+        "replicas": source_record.and_then(|record| replicas::count(&source, record)),
+        "placement": view.placements.get(&name).map(|it| json!({ "machine": it.machine, "since": it.since, "reason": it.reason })),
+        "states": states,
+        "revisions": source_record.map(revisions_json).unwrap_or_default(),
+        "update": UpdateStatus::of(&view, &source).map(|it| {
+            json!({ "state": it.state, "summary": it.summary(), "replicas": it.replicas, "updated": it.updated })
+        }),
+        "writable": writable && record.is_some(),
+    }))
+}
+
+fn revisions_json(record: &UnitRecord) -> Vec<Value> {
+    let revisions = registry::revisions(record).into_iter();
+    revisions
+        .map(|it| json!({ "revision": it.revision, "hash": it.hash, "since": it.since, "by": it.by }))
+        .collect()
+}
+
+pub async fn read_revision(
+    client: &Client,
+    unit: &UnitName,
+    record: &UnitRecord,
+    number: u64,
+) -> Result<String, ApiError> {
+    let revision = registry::revisions(record).into_iter().find(|it| it.revision == number);
+    let revision = revision.ok_or_else(|| ApiError::not_found(format!("{unit} has no revision {number}")))?;
+    Ok(registry::read_revision(client, unit, &revision).await?)
+}
+
+pub async fn unit_text(call: &ApiCall, client: &Client) -> ApiResult {
+    let (name, number) = (call.required::<UnitName>("name")?, call.required("revision")?);
+    let record = registry::require_record(client, &name).await?;
+    json_response(json!({ "text": read_revision(client, &name, &record, number).await? }))
+}
+
+async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineInfo>, ApiError> {
+    match client.get(&model::machine_info_key(id), &GetOptions::linearizable()).await {
+        Ok(response) => match serde_json::from_str(&response.node.value.unwrap_or_default()) {
+            Ok(info) => Ok(Some(MachineInfo { id: id.clone(), ..info })),
+            Err(error) => Err(ApiError::refused(format!("cannot parse the record of machine {id}: {error}"))),
+        },
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub async fn present_machine(client: &Client, id: &MachineId) -> Result<MachineInfo, ApiError> {
+    let info = read_machine(client, id).await?;
+    info.ok_or_else(|| ApiError::unavailable(format!("machine {} is unreachable", id.short())))
+}
+
+pub async fn machine(call: &ApiCall, client: &Client) -> ApiResult {
+    let id: MachineId = call.required("id")?;
+    let info = read_machine(client, &id).await?;
+    let (admissions, revoked) =
+        tokio::try_join!(client.read_tree(ADMISSIONS_DIR), client.read_tree(REVOCATIONS_DIR))?;
+    let is_revoked = |key: &str| revocation_key_for(key).is_some_and(|key| revoked.files.contains_key(&key));
+    let valid = admissions.files.iter().filter(|(key, _)| !is_revoked(key));
+    let records = valid.filter_map(|(_, file)| serde_json::from_str::<AdmissionRecord>(&file.value).ok());
+    let certificate = records.filter(|it| it.machine.as_ref() == Some(&id)).max_by_key(|it| it.expires_at);
+    if info.is_none() && certificate.is_none() {
+        return Err(ApiError::not_found(format!("machine {} not found", id.short())));
+    }
+    let heartbeats = list_heartbeats(client, None).await.map_err(ApiError::unavailable)?.heartbeats;
+    let heartbeats = heartbeats.iter().filter(|it| it.machine == id).map(|it| {
+        json!({ "name": it.name, "state": it.state, "address": it.address, "seconds_left": it.remaining_ttl })
+    });
+    json_response(json!({
+        "id": id,
+        "boot_id": info.as_ref().map(|info| &info.boot_id),
+        "cpus": info.as_ref().map(|info| info.resources.cpus),
+        "memory_bytes": info.as_ref().map(|info| info.resources.memory_bytes),
+        "heartbeats": heartbeats.collect::<Vec<_>>(),
+        "certificate": certificate.map(|it| json!({ "names": it.common_names, "since": it.since, "until": it.expires_at })),
+    }))
+}
+
+pub async fn machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
+    let machine = present_machine(client, &call.required("id")?).await?;
+    let agents = call.dashboard.agent_client(&machine)?;
+    let request = async {
+        let line = agents.get(&machine.id, "usage", &[]).await?.next().await?.unwrap_or_default();
+        serde_json::from_slice::<ResourceAmounts>(&line).map_err(|error| error.to_string())
+    };
+    let usage = tokio::time::timeout(USAGE_TIMEOUT, request).await;
+    let usage = usage.unwrap_or_else(|_| Err("its agent did not respond in time".into()));
+    json_response(
+        usage
+            .map_err(|reason| ApiError::unavailable(format!("cannot ask {}: {reason}", machine.hostname)))?,
+    )
+}
+
+pub async fn reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
+    let group: RebootGroup = call.optional("group")?.unwrap_or_default();
+    let until = wall_time().checked_add(PLAN_HORIZON).map_err(ApiError::unavailable)?;
+    let RebootForecast { reboots, blocked, .. } =
+        RebootForecast::read(client, &RebootRecords::new(client.clone(), group), false, until).await?;
+    if reboots.is_empty() {
+        return json_response(json!({ "turns": [] }));
+    }
+    let mut cluster = budget::read_cluster(client).await?;
+    cluster.may_declare_dead = true;
+    let simulate = move || {
+        let turns = reboots.iter().map(|reboot| {
+            let (from, to) = reboot.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
+            let moves = simulate_drain(&mut cluster, reboot);
+            json!({ "machine": reboot.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&reboot.id) })
+        });
+        turns.collect::<Vec<_>>()
+    };
+    json_response(json!({ "turns": call.dashboard.compute(simulate).await? }))
+}

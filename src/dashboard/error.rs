@@ -1,0 +1,117 @@
+//! Errors of the dashboard's API, with their HTTP status.
+
+use std::fmt::Display;
+
+use hyper::{Response, StatusCode};
+use serde::Serialize;
+
+use crate::client::ClientError;
+use crate::reboot::RebootError;
+use crate::registry::RegistryError;
+use crate::schedule::budget::BudgetError;
+use crate::serve::{self, HttpBody};
+use crate::timeline::TimelineError;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ApiError {
+    #[serde(skip)]
+    pub status: StatusCode,
+    #[serde(rename = "error")]
+    pub message: String,
+}
+
+impl ApiError {
+    pub fn new(status: StatusCode, message: impl Display) -> Self {
+        Self { status, message: message.to_string() }
+    }
+
+    pub fn bad_request(message: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub fn unauthorized(message: impl Display) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, message)
+    }
+
+    pub fn forbidden(message: impl Display) -> Self {
+        Self::new(StatusCode::FORBIDDEN, message)
+    }
+
+    pub fn not_found(message: impl Display) -> Self {
+        Self::new(StatusCode::NOT_FOUND, message)
+    }
+
+    pub fn refused(message: impl Display) -> Self {
+        Self::new(StatusCode::CONFLICT, message)
+    }
+
+    pub fn too_many(message: impl Display) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, message)
+    }
+
+    pub fn unavailable(message: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub fn response(&self) -> Response<HttpBody> {
+        serve::json_response(self.status, &serde_json::json!(self)).map(HttpBody::from)
+    }
+}
+
+impl From<ClientError> for ApiError {
+    fn from(error: ClientError) -> Self {
+        match &error {
+            // The client's advice after the first clause is about passwords and the command line.
+            ClientError::AccessDenied { text, .. } => {
+                Self::forbidden(text.split(", or the password").next().unwrap_or_default())
+            }
+            ClientError::Api(refusal) if error.is_not_found() => {
+                Self::not_found(format!("key {} not found", refusal.cause))
+            }
+            ClientError::Api(_) | ClientError::Http { .. } => Self::refused(error),
+            // The endpoint's address means nothing to the user of a page.
+            ClientError::Unavailable { attempts } if attempts.len() == 1 => {
+                Self::unavailable(format!("the store is unavailable: {}", attempts[0].message))
+            }
+            _ => Self::unavailable(error),
+        }
+    }
+}
+
+impl From<RegistryError> for ApiError {
+    fn from(error: RegistryError) -> Self {
+        match error {
+            RegistryError::Store(cause) => cause.into(),
+            RegistryError::UnknownUnit(unit) => Self::not_found(format!("unit {unit} not found")),
+            error => Self::refused(error),
+        }
+    }
+}
+
+impl From<RebootError> for ApiError {
+    fn from(error: RebootError) -> Self {
+        match error {
+            RebootError::Store { cause, .. } => (*cause).into(),
+            RebootError::NoGroup(_) => Self::not_found(error),
+            error => Self::refused(error),
+        }
+    }
+}
+
+impl From<BudgetError> for ApiError {
+    fn from(error: BudgetError) -> Self {
+        match error {
+            BudgetError::Store(cause) => cause.into(),
+            error => Self::refused(format!("nothing was changed: {error}")),
+        }
+    }
+}
+
+impl From<TimelineError> for ApiError {
+    fn from(error: TimelineError) -> Self {
+        match error {
+            TimelineError::Client(cause) => cause.into(),
+            TimelineError::NoJournal(reason) => Self::unavailable(reason),
+        }
+    }
+}

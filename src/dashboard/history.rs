@@ -1,0 +1,101 @@
+//! The timeline, `why`, and the latest events for the event stream.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::json;
+
+use super::error::ApiError;
+use super::rows::EventRow;
+use super::tables::MAX_RECENT_EVENTS;
+use super::{ApiCall, ApiResult, json_response};
+use crate::client::Client;
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+use crate::timeline::{self, EventKind, Subject, TimelineEvent, TimelineFeed, TimelineQuery};
+
+const DEFAULT_EVENTS: usize = 1000;
+const MAX_EVENTS: usize = 10_000;
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Minimum time between two reads of new events, so that a busy cluster costs few requests.
+const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
+
+pub async fn timeline(call: &ApiCall, client: &Client) -> ApiResult {
+    let limit = call.optional("limit")?.unwrap_or(DEFAULT_EVENTS);
+    if limit > MAX_EVENTS {
+        return Err(ApiError::bad_request(format!("at most {MAX_EVENTS} events can be read at once")));
+    }
+    let query = TimelineQuery {
+        since: call.optional("since")?,
+        until: call.optional("until")?,
+        unit: call.optional::<UnitName>("unit")?.map(|unit| unit.to_string()),
+        machine: call.optional::<MachineId>("machine")?.map(|id| id.to_string()),
+        limit: Some(limit),
+    };
+    let timeline = timeline::fetch(client, &query).await?;
+    let events: Vec<EventRow> = timeline.events.into_iter().map(EventRow::from).collect();
+    json_response(
+        json!({ "events": events, "truncated": timeline.truncated, "journal_since": timeline.journal_since.map(RecordTime::new) }),
+    )
+}
+
+#[derive(Serialize)]
+struct Explanation {
+    lines: Vec<String>,
+    times: Vec<Option<RecordTime>>,
+}
+
+pub async fn why(call: &ApiCall, client: &Client) -> ApiResult {
+    let subject = match (call.optional::<UnitName>("unit")?, call.optional::<MachineId>("machine")?) {
+        (Some(unit), None) => Subject::Unit(unit.to_string()),
+        (None, Some(id)) => Subject::Machine(id.to_string()),
+        _ => return Err(ApiError::bad_request("expected either the parameter unit or machine")),
+    };
+    let found = timeline::why(client, &subject).await?;
+    let causes = found
+        .causes
+        .into_iter()
+        .map(|cause| (format!("because {}", cause.text), Some(RecordTime::new(cause.time))));
+    let notes = found.notes.into_iter().map(|note| (note, None));
+    let (lines, times) =
+        [(found.summary, found.since.map(RecordTime::new))].into_iter().chain(causes).chain(notes).unzip();
+    json_response(Explanation { lines, times })
+}
+
+/// Keeps the events that every user of the event stream may see. The others are about users, roles and records such as
+/// tokens; the timeline shows them according to each user's rights.
+fn shared_rows(events: Vec<TimelineEvent>) -> Vec<EventRow> {
+    let is_shared =
+        |event: &TimelineEvent| !matches!(event.kind, EventKind::AccessChanged | EventKind::RecordChanged);
+    events.into_iter().filter(is_shared).map(EventRow::from).collect()
+}
+
+/// Publishes the latest events and then each new one, or the reason why there are none.
+pub async fn follow(client: Client, publish: impl Fn(Result<Vec<EventRow>, String>)) {
+    let query = TimelineQuery { limit: Some(MAX_RECENT_EVENTS), ..TimelineQuery::default() };
+    let mut feed = loop {
+        match Box::pin(timeline::fetch(&client, &query)).await {
+            Ok(latest) => {
+                publish(Ok(shared_rows(latest.events)));
+                break TimelineFeed::after(client.clone(), query, latest.position);
+            }
+            Err(error) => publish(Err(ApiError::from(error).message)),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    };
+    loop {
+        let mut next = Box::pin(feed.next());
+        // A request that is still waiting has been accepted, so an earlier error is over.
+        let result = tokio::time::timeout(RETRY_DELAY, &mut next).await;
+        let result = match result {
+            Ok(result) => result,
+            Err(_) => {
+                publish(Ok(Vec::new()));
+                next.await
+            }
+        };
+        let delay = if result.is_ok() { MIN_READ_INTERVAL } else { RETRY_DELAY };
+        publish(result.map(shared_rows).map_err(|error| ApiError::from(error).message));
+        tokio::time::sleep(delay).await;
+    }
+}

@@ -1,0 +1,268 @@
+//! Mirrors the cluster and computes its tables, once for all open pages.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use futures_util::future::select_all;
+use serde::Serialize;
+use tokio::sync::{broadcast, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::bytes::Bytes;
+
+use super::account::StoreConnection;
+use super::history;
+use super::rows::{self, Problem, Table};
+use super::tables::{TableUpdate, Tables};
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, GetOptions, Mirror};
+use crate::model::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
+use crate::model::reboot::{RebootGroup, parse_group_from_key};
+use crate::model::tree::DirectoryTree;
+use crate::model::{LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
+use crate::overview::{ClusterView, EnrolledMachines};
+use crate::reboot::RebootError;
+use crate::reboot::overview::RebootGroupStatus;
+use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
+use crate::schedule::UnitMirrors;
+
+/// Number of deltas by which a page may fall behind before it gets a new snapshot instead.
+const MAX_QUEUED_DELTAS: usize = 16;
+/// Minimum time between two computations, so that a burst of changes becomes one delta.
+const MIN_COMPUTE_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which unchanged units are computed again, because notes such as "next run in 5m" depend on the time.
+const NOTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a linearizable read counts as failed. It is longer than an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which the reboot locks are read even without a change. Only root may watch them.
+const REBOOT_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Limit on the reboot groups that are shown. Each costs a few reads per refresh.
+const MAX_REBOOT_GROUPS: usize = 64;
+/// Time that a page waits for a complete first snapshot.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Dropping it stops all watches and tasks.
+pub struct LiveCluster {
+    publisher: Arc<Publisher>,
+    _tasks: JoinSet<()>,
+    _connection: StoreConnection,
+}
+
+struct Publisher {
+    /// The tables, and their encoding as a snapshot event if a page has asked for it since the last change.
+    tables: Mutex<(Tables, Option<Bytes>)>,
+    deltas: broadcast::Sender<Bytes>,
+    is_ready: watch::Sender<bool>,
+}
+
+/// Encodes a server-sent event. JSON has no raw line breaks, so the data is one line.
+pub fn encode_event(name: &str, data: &impl Serialize) -> Bytes {
+    format!("event: {name}\ndata: {}\n\n", serde_json::to_string(data).unwrap_or_default()).into()
+}
+
+impl Publisher {
+    fn tables(&self) -> MutexGuard<'_, (Tables, Option<Bytes>)> {
+        self.tables.lock().expect("dashboard tables lock poisoned")
+    }
+
+    fn publish(&self, update: TableUpdate) {
+        let (tables, snapshot) = &mut *self.tables();
+        if let Some(delta) = tables.apply(update) {
+            *snapshot = None;
+            if self.deltas.receiver_count() > 0 {
+                let _ = self.deltas.send(encode_event("delta", &delta));
+            }
+        }
+        if tables.is_ready() {
+            self.is_ready.send_replace(true);
+        }
+    }
+}
+
+impl LiveCluster {
+    pub fn start(connection: StoreConnection) -> Self {
+        let publisher = Arc::new(Publisher {
+            tables: Mutex::default(),
+            deltas: broadcast::Sender::new(MAX_QUEUED_DELTAS),
+            is_ready: watch::Sender::new(false),
+        });
+        let (client, mut tasks) = (connection.client(), JoinSet::new());
+        let mirrors = ClusterMirrors::open(client);
+        tasks.spawn(follow_reboots(client.clone(), mirrors.units.machines.clone(), publisher.clone()));
+        tasks.spawn(follow_cluster(mirrors, publisher.clone()));
+        tasks.spawn(poll_members(client.clone(), publisher.clone()));
+        tasks.spawn(poll_quorum(client.clone(), publisher.clone()));
+        let events = publisher.clone();
+        tasks.spawn(history::follow(client.clone(), move |new| events.publish(TableUpdate::Events(new))));
+        Self { publisher, _tasks: tasks, _connection: connection }
+    }
+
+    /// Returns a snapshot event and a receiver of exactly the deltas that follow it.
+    pub async fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
+        let mut is_ready = self.publisher.is_ready.subscribe();
+        // After a timeout, the snapshot says what is missing.
+        let _ = timeout(LOAD_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready)).await.is_ok();
+        let (tables, snapshot) = &mut *self.publisher.tables();
+        (
+            snapshot.get_or_insert_with(|| encode_event("snapshot", tables)).clone(),
+            self.publisher.deltas.subscribe(),
+        )
+    }
+}
+
+#[derive(Clone)]
+struct ClusterMirrors {
+    units: UnitMirrors,
+    settings: Mirror,
+    refused: Mirror,
+    admissions: Mirror,
+    revocations: Mirror,
+}
+
+impl ClusterMirrors {
+    fn open(client: &Client) -> Self {
+        let [settings, refused, admissions, revocations] =
+            [MACHINE_SETTINGS_DIR, REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR]
+                .map(|dir| Mirror::open(client, dir));
+        Self { units: UnitMirrors::open(client), settings, refused, admissions, revocations }
+    }
+
+    fn all(&self) -> Vec<Mirror> {
+        let others = [&self.settings, &self.refused, &self.admissions, &self.revocations];
+        self.units.all().into_iter().chain(others).cloned().collect()
+    }
+
+    /// Returns `None` until the directories have loaded. As in `muster status`, certificate records that the user may
+    /// not read only hide the offline machines.
+    fn view(&self) -> Option<ClusterView> {
+        let copy = |mirror: &Mirror| mirror.read(DirectoryTree::clone);
+        let (settings, refused) = (copy(&self.settings)?, copy(&self.refused)?);
+        let mut view = ClusterView::from_mirrors(&self.units, &settings)?;
+        let certificates = copy(&self.admissions).zip(copy(&self.revocations));
+        let enrolled = certificates
+            .map(|(admissions, revocations)| EnrolledMachines::from_trees(&admissions, &revocations));
+        view.add_unregistered_machines(&enrolled.unwrap_or_default(), &refused);
+        Some(view)
+    }
+}
+
+/// Takes the changes from `feeds`, and returns whether any affects the tables. Heartbeats do not.
+fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
+    let is_visible = |feed: &&ChangeFeed| match feed.take() {
+        ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| !key.contains("/beats/")),
+        ChangedMirrorKeys::Everything => true,
+    };
+    feeds.iter().filter(is_visible).count() > 0
+}
+
+async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<Publisher>) {
+    let mut all = mirrors.all();
+    let feeds: Vec<ChangeFeed> = all.iter().map(Mirror::change_feed).collect();
+    let mut computed_at = Instant::now();
+    loop {
+        let _ = timeout(NOTE_REFRESH_INTERVAL, select_all(all.iter_mut().map(|it| Box::pin(it.changed()))))
+            .await
+            .is_ok();
+        if !take_visible_changes(&feeds) && computed_at.elapsed() < NOTE_REFRESH_INTERVAL {
+            continue;
+        }
+        computed_at = Instant::now();
+        let (mirrors, publisher) = (mirrors.clone(), publisher.clone());
+        let compute = move || {
+            if let Some(view) = mirrors.view() {
+                publisher.publish(TableUpdate::Cluster(rows::cluster_rows(&view)));
+            }
+        };
+        if let Err(error) = tokio::task::spawn_blocking(compute).await {
+            tracing::error!(%error, "cannot compute the dashboard's tables; open pages show old data");
+        }
+        // A cluster that changes all the time costs at most two thirds of one low-priority thread.
+        sleep((computed_at.elapsed() / 2).max(MIN_COMPUTE_INTERVAL)).await;
+    }
+}
+
+async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<Publisher>) {
+    let (mut records, mut locks) = (Mirror::open(&client, REBOOT_DIR), Mirror::open(&client, LOCKSMITH_DIR));
+    let mut loading = machines.clone();
+    while loading.read(|_| ()).is_none() {
+        loading.changed().await;
+    }
+    loop {
+        if let Some(tree) = records.read(|tree| Arc::new(tree.clone())) {
+            match Box::pin(read_groups(&client, tree, &machines)).await {
+                Ok(groups) => {
+                    let (groups, problems) = rows::reboot_rows(groups);
+                    publisher.publish(TableUpdate::Reboots(groups, problems));
+                }
+                // `poll_quorum` reports an unavailable store.
+                Err(RebootError::Store { cause, .. }) if cause.is_unavailable() => {}
+                Err(error) => {
+                    let problem = Problem { kind: "reboot", text: error.to_string(), advice: "" };
+                    publisher.publish(TableUpdate::Reboots(Table::new(), vec![problem]));
+                }
+            }
+        }
+        sleep(MIN_COMPUTE_INTERVAL).await;
+        tokio::select! {
+            () = records.changed() => {}
+            () = locks.changed() => {}
+            () = sleep(REBOOT_POLL_INTERVAL) => {}
+        }
+    }
+}
+
+async fn read_groups(
+    client: &Client,
+    tree: Arc<DirectoryTree>,
+    machines: &Mirror,
+) -> Result<Vec<RebootGroupStatus>, RebootError> {
+    let names: BTreeSet<RebootGroup> =
+        tree.files.keys().filter_map(|key| parse_group_from_key(key)).collect();
+    let others = names.into_iter().filter(|group| !group.is_default());
+    let names: Vec<RebootGroup> =
+        [RebootGroup::default()].into_iter().chain(others).take(MAX_REBOOT_GROUPS).collect();
+    let mut groups = Vec::new();
+    for group in names {
+        let snapshot = machines.read(|machines| RebootRecordsSnapshot::new(tree.clone(), machines));
+        let records = RebootRecords::new(client.clone(), group).with_snapshot(snapshot);
+        match RebootGroupStatus::read_from(client, &records).await {
+            Err(RebootError::NoGroup(_)) => {}
+            status => groups.push(status?),
+        }
+    }
+    Ok(groups)
+}
+
+async fn poll_members(client: Client, publisher: Arc<Publisher>) {
+    loop {
+        let update = match client.member_statuses().await {
+            Ok(Some(statuses)) => rows::member_rows(&statuses),
+            // etcd does not report the state of its members.
+            Ok(None) => Default::default(),
+            Err(error) => {
+                let text = format!("cannot read the members: {error}");
+                (Table::new(), vec![Problem { kind: "member", text, advice: "" }])
+            }
+        };
+        publisher.publish(TableUpdate::Members(update.0, update.1));
+        sleep(MEMBER_POLL_INTERVAL).await;
+    }
+}
+
+/// Mirrors keep their contents during an outage, so only a linearizable read shows that they are current.
+async fn poll_quorum(client: Client, publisher: Arc<Publisher>) {
+    let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
+    loop {
+        let error = match timeout(QUORUM_TIMEOUT, client.get(&key, &options)).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(error)) if error.is_not_found() => None,
+            Ok(Err(error)) => Some(super::error::ApiError::from(error).message),
+            Err(_) => {
+                Some("the store has no quorum: too few members are running or can reach each other".into())
+            }
+        };
+        publisher.publish(TableUpdate::Quorum(error));
+        sleep(MEMBER_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,175 @@
+//! `/ui/api/logs`: streams a unit's log from the agent of its machine.
+//!
+//! The agent sees the dashboard's certificate and not the user's, so the dashboard applies the agent's rules itself.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::Serialize;
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::bytes::Bytes;
+
+use super::details::present_machine;
+use super::error::ApiError;
+use super::live::encode_event;
+use super::sign_in::Session;
+use super::stream::{RECHECK_INTERVAL, event_stream};
+use super::{ApiCall, ApiResult};
+use crate::client::{Client, ResponseLines};
+use crate::ids::{MachineId, UnitName};
+use crate::model::builtin_roles::parse_machine_or_store_user;
+use crate::model::unit_record_key;
+use crate::overview::log_entry::{JournalEntry, JournalItem, parse_line};
+use crate::registry;
+
+/// Units whose logs stand for a machine.
+const MUSTER_SERVICES: [&str; 3] = ["muster-agent.service", "muster-rebootd.service", "muster-store.service"];
+const DEFAULT_LINES: u32 = 200;
+const MAX_LINES: u32 = 10_000;
+const MAX_LINE_BYTES: usize = 16 << 10;
+/// Size from which collected lines are sent without waiting for more.
+const MAX_BATCH_BYTES: usize = 64 << 10;
+/// Time for which a line waits for others to share its event.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// syslog's priority `info`, for entries without one.
+const DEFAULT_PRIORITY: u8 = 6;
+
+#[derive(Serialize)]
+struct LogLine {
+    time: String,
+    priority: u8,
+    source: String,
+    text: String,
+}
+
+impl From<JournalEntry> for LogLine {
+    fn from(entry: JournalEntry) -> Self {
+        let cut = |mut text: String| {
+            if text.len() > MAX_LINE_BYTES {
+                text.truncate(text.floor_char_boundary(MAX_LINE_BYTES));
+                text.push('…');
+            }
+            text
+        };
+        Self {
+            time: format!("{:.3}", Timestamp::from_microsecond(entry.time).unwrap_or_default()),
+            priority: entry.priority.parse().unwrap_or(DEFAULT_PRIORITY),
+            source: cut(entry.identifier),
+            text: cut(entry.message),
+        }
+    }
+}
+
+/// Permission to change a unit allows reading its log. For a cluster unit, a user's permission to read it is enough.
+async fn require_access(
+    session: &Session,
+    units: &[UnitName],
+    is_cluster_unit: bool,
+) -> Result<(), ApiError> {
+    session.require_active()?;
+    let user = session.account.name().unwrap_or("guest");
+    for unit in units {
+        let permissions = session.account.permissions(&unit_record_key(unit)).await;
+        let may_read = permissions.read && is_cluster_unit && parse_machine_or_store_user(user).is_none();
+        if !permissions.write && !may_read {
+            return Err(ApiError::forbidden(format!("user {user} may not read the log of {unit}")));
+        }
+    }
+    Ok(())
+}
+
+async fn has_record(client: &Client, unit: &UnitName) -> Result<bool, ApiError> {
+    for name in [Some(unit.clone()), unit.template()].into_iter().flatten() {
+        if registry::read_raw_record(client, &name).await?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+pub async fn open(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
+    let (unit, id) = (call.optional::<UnitName>("unit")?, call.required::<MachineId>("machine")?);
+    let lines = call.optional("lines")?.unwrap_or(DEFAULT_LINES);
+    if lines > MAX_LINES {
+        return Err(ApiError::bad_request(format!("at most {MAX_LINES} earlier lines can be shown")));
+    }
+    let (is_cluster_unit, units) = match unit {
+        Some(unit) => (has_record(client, &unit).await?, vec![unit]),
+        None => (false, MUSTER_SERVICES.iter().filter_map(|name| name.parse().ok()).collect()),
+    };
+    require_access(&session, &units, is_cluster_unit).await?;
+    let permit = call.dashboard.log_stream_permits.clone().try_acquire_owned();
+    let permit =
+        permit.map_err(|_| ApiError::too_many("too many logs are open; use another member's dashboard"))?;
+    let machine = present_machine(client, &id).await?;
+    let agents = call.dashboard.agent_client(&machine)?;
+    let mut parameters = vec![("follow", "true".to_string()), ("lines", lines.to_string())];
+    parameters.extend(units.iter().map(|unit| ("unit", unit.to_string())));
+    event_stream(permit, |events| async move {
+        let access_lost = async {
+            loop {
+                sleep(RECHECK_INTERVAL).await;
+                if let Err(error) = require_access(&session, &units, is_cluster_unit).await {
+                    return error;
+                }
+            }
+        };
+        let forwarding =
+            async { forward_lines(agents.get(&id, "journal", &parameters).await?, &id, &events).await };
+        tokio::select! {
+            error = access_lost => error,
+            result = forwarding => {
+                let reason = result.err().unwrap_or_else(|| "its agent closed the connection".into());
+                ApiError::unavailable(format!("cannot read the log on {}: {reason}", machine.hostname))
+            }
+        }
+    })
+}
+
+/// Sends the agent's lines in batches. A slow page slows the agent down, so nothing piles up here.
+async fn forward_lines(
+    mut response: ResponseLines,
+    id: &MachineId,
+    events: &mpsc::Sender<Bytes>,
+) -> Result<(), String> {
+    let (mut batch, mut bytes, mut send_at) = (Vec::<LogLine>::new(), 0, Instant::now());
+    loop {
+        let next = match batch.is_empty() {
+            true => Ok(response.next().await),
+            false => timeout_at(send_at, response.next()).await,
+        };
+        let (mut is_live, mut end) = (false, None);
+        match next {
+            Ok(Ok(Some(line))) => match parse_line(id, &line) {
+                Some(JournalItem::Entry(entry)) => {
+                    if batch.is_empty() {
+                        send_at = Instant::now() + BATCH_DELAY;
+                    }
+                    batch.push(entry.into());
+                    bytes += line.len();
+                    if bytes < MAX_BATCH_BYTES {
+                        continue;
+                    }
+                }
+                Some(JournalItem::Position(_)) => is_live = true,
+                Some(JournalItem::Error(error)) => end = Some(Err(error)),
+                None => {}
+            },
+            Ok(result) => end = Some(result.map(drop)),
+            Err(_) => {}
+        }
+        // If the page has closed, `event_stream` drops this future.
+        if !batch.is_empty() {
+            let _ = events.send(encode_event("lines", &std::mem::take(&mut batch))).await;
+            bytes = 0;
+        }
+        if is_live {
+            let _ = events.send(encode_event("live", &json!({}))).await;
+        }
+        if let Some(end) = end {
+            return end;
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! The dashboard's server: the page's files and its API below `/ui/`. `contrib/ui/src/api.ts` defines that API.
+//!
+//! A store node and `muster ui` both serve it. It is a client of the store and acts with the signed-in user's rights.
+//!
+//! - `request_check` refuses cross-site requests; `sign_in` and `sessions` find the user's `account`.
+//! - `live` mirrors the cluster once for all open pages. It turns it into `rows`, and `tables` computes the deltas that
+//!   `stream` sends. It runs only while a page is open.
+//! - `details`, `keys`, `history`, `logs` and `actions` answer single requests.
+
+mod account;
+mod actions;
+mod details;
+mod error;
+mod files;
+mod history;
+mod keys;
+mod live;
+mod logs;
+mod request_check;
+mod rows;
+mod sessions;
+mod sign_in;
+mod stream;
+mod tables;
+
+pub use sessions::LINK_LIFETIME;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use hyper::{Request, Response, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
+use tokio_util::bytes::Bytes;
+
+use crate::client::{AgentClient, Client};
+use crate::config::ClientSettings;
+use crate::ids::MachineId;
+use crate::model::machine::MachineInfo;
+use crate::serve::{self, HttpBody};
+use crate::store::http::dashboard::{DashboardCaller, DashboardHandler};
+use account::{Account, Backend};
+use error::ApiError;
+use live::LiveCluster;
+use sessions::{FailedSignIns, Sessions};
+
+/// Limit on requests that use the store at once. Further ones wait.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+const MAX_EVENT_STREAMS: usize = 512;
+const MAX_LOG_STREAMS: usize = 64;
+/// Time within which a request is answered or a stream begins.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub struct DashboardOptions {
+    /// Name of the member or machine that serves the page.
+    pub node_name: String,
+    /// Settings whose certificate identifies the dashboard to agents.
+    pub agent_settings: ClientSettings,
+    /// This machine, whose agent may be reachable through its Unix socket.
+    pub local_machine: Option<MachineId>,
+}
+
+pub struct Dashboard {
+    options: DashboardOptions,
+    sessions: Mutex<Sessions<Account>>,
+    /// Held during a password check, so that parallel guesses cannot exceed the limit.
+    failed_sign_ins: tokio::sync::Mutex<FailedSignIns>,
+    /// Owned by the open event streams.
+    live: tokio::sync::Mutex<Weak<LiveCluster>>,
+    request_permits: Semaphore,
+    compute_permit: Arc<Semaphore>,
+    event_stream_permits: Arc<Semaphore>,
+    log_stream_permits: Arc<Semaphore>,
+}
+
+/// A request to the dashboard's API.
+struct ApiCall {
+    dashboard: Arc<Dashboard>,
+    backend: Backend,
+    request: Request<Bytes>,
+    parameters: BTreeMap<String, String>,
+}
+
+type ApiResult = Result<Response<HttpBody>, ApiError>;
+
+impl Dashboard {
+    pub fn new(options: DashboardOptions) -> Arc<Self> {
+        Arc::new(Self {
+            options,
+            sessions: Mutex::new(Sessions::default()),
+            failed_sign_ins: Default::default(),
+            live: Default::default(),
+            request_permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+            compute_permit: Arc::new(Semaphore::new(1)),
+            event_stream_permits: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
+            log_stream_permits: Arc::new(Semaphore::new(MAX_LOG_STREAMS)),
+        })
+    }
+
+    /// Returns a token that signs in once within [`LINK_LIFETIME`] as the user of `client`, who is called `user`.
+    pub fn create_link_token(&self, client: Client, user: Option<String>) -> std::io::Result<String> {
+        let token = sign_in::random_token()?;
+        self.sessions().add_link(&token, Account::Configured { client, user }, Instant::now());
+        Ok(token)
+    }
+
+    /// Serves a request to `muster ui`, which listens on loopback and reaches the store through `client`.
+    pub async fn handle_on_loopback(
+        self: Arc<Self>,
+        request: Request<Bytes>,
+        client: Client,
+    ) -> Response<HttpBody> {
+        Box::pin(self.respond(request, Backend::Remote(client))).await
+    }
+
+    async fn respond(self: Arc<Self>, request: Request<Bytes>, backend: Backend) -> Response<HttpBody> {
+        let result = match request_check::check(&request, backend.is_plain_loopback()) {
+            Err(refusal) => Err(refusal),
+            Ok(()) if !request.uri().path().starts_with("/ui/api/") => files::serve(&request),
+            Ok(()) => {
+                let query = request.uri().query().unwrap_or_default().as_bytes();
+                let parameters = url::form_urlencoded::parse(query).into_owned().collect();
+                let call = ApiCall { dashboard: self, backend, request, parameters };
+                let timed_out = "the store did not answer in time; a requested change may still take effect";
+                let result = tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(route(&call))).await;
+                result.unwrap_or_else(|_| Err(ApiError::unavailable(timed_out)))
+            }
+        };
+        files::with_security_headers(result.unwrap_or_else(|error| error.response()))
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, Sessions<Account>> {
+        self.sessions.lock().expect("sessions lock poisoned")
+    }
+
+    /// Runs a dry run or a forecast on a blocking thread. Only one runs at a time, also if its request is cancelled.
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let permit = self.compute_permit.clone().acquire_owned().await;
+        let work = move || {
+            let _permit = permit;
+            work()
+        };
+        tokio::task::spawn_blocking(work).await.map_err(ApiError::unavailable)
+    }
+
+    fn agent_client(&self, machine: &MachineInfo) -> Result<AgentClient, ApiError> {
+        let DashboardOptions { agent_settings, local_machine, .. } = &self.options;
+        Ok(AgentClient::new(agent_settings, [(&machine.id, machine)], local_machine.clone())?)
+    }
+}
+
+impl DashboardHandler for Dashboard {
+    fn handle(
+        self: Arc<Self>,
+        request: Request<Bytes>,
+        caller: DashboardCaller,
+    ) -> BoxFuture<'static, Response<HttpBody>> {
+        Box::pin(self.respond(request, Backend::Node(caller)))
+    }
+}
+
+async fn route(call: &ApiCall) -> ApiResult {
+    let path = call.request.uri().path().strip_prefix("/ui/api/").unwrap_or_default();
+    let route = (call.request.method().as_str(), path);
+    match route {
+        ("GET", "session") => return sign_in::show_session(call).await,
+        ("POST", "session") => return sign_in::sign_in(call).await,
+        ("DELETE", "session") => return sign_in::sign_out(call).await,
+        _ => {}
+    }
+    let session = sign_in::require_session(call)?;
+    if route == ("GET", "stream") {
+        return stream::open(call, session).await;
+    }
+    let _permit = call.dashboard.request_permits.acquire().await;
+    let connection = call.backend.connect(&session.account).await?;
+    let (client, account) = (connection.client(), &session.account);
+    match route {
+        ("GET", "unit") => Box::pin(details::unit(call, client, account)).await,
+        ("GET", "unit-text") => details::unit_text(call, client).await,
+        ("GET", "machine") => Box::pin(details::machine(call, client)).await,
+        ("GET", "machine-usage") => Box::pin(details::machine_usage(call, client)).await,
+        ("GET", "reboot-plan") => Box::pin(details::reboot_plan(call, client)).await,
+        ("GET", "store") => keys::store_status(client).await,
+        ("GET", "keys") => keys::listing(call, client, account).await,
+        ("GET", "timeline") => Box::pin(history::timeline(call, client)).await,
+        ("GET", "why") => Box::pin(history::why(call, client)).await,
+        ("GET", "logs") => Box::pin(logs::open(call, client, session.clone())).await,
+        ("POST", "action") => Box::pin(actions::run(call, client, account)).await,
+        (method, _) => {
+            Err(ApiError::not_found(format!("the dashboard has no route {method} /ui/api/{path}")))
+        }
+    }
+}
+
+impl ApiCall {
+    fn optional<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, ApiError> {
+        let text = self.parameters.get(name).filter(|text| !text.is_empty());
+        let invalid = |error| ApiError::bad_request(format!("invalid parameter {name}: {error}"));
+        text.map(|text| text.parse().map_err(invalid)).transpose()
+    }
+
+    fn required<T: FromStr<Err: Display>>(&self, name: &str) -> Result<T, ApiError> {
+        self.optional(name)?.ok_or_else(|| ApiError::bad_request(format!("the parameter {name} is missing")))
+    }
+
+    fn json_body<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+        serde_json::from_slice(self.request.body())
+            .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
+    }
+}
+
+fn json_response(document: impl Serialize) -> ApiResult {
+    Ok(serve::json_response(StatusCode::OK, &serde_json::json!(document)).map(HttpBody::from))
+}

@@ -1,0 +1,121 @@
+//! Refuses requests that another site makes a browser send.
+
+use hyper::{Method, Request};
+use url::{Host, Url};
+
+use super::error::ApiError;
+
+/// Header that every change must carry. Another site cannot set it without a CORS preflight, which is never granted.
+const CHANGE_HEADER: &str = "muster-dashboard";
+
+fn header<'a, B>(request: &'a Request<B>, name: &str) -> Option<&'a str> {
+    request.headers().get(name).map(|value| value.to_str().unwrap_or("invalid"))
+}
+
+/// `is_plain_loopback`: the request came over loopback without TLS, so nothing has verified the name in its URL.
+pub fn check<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), ApiError> {
+    let host =
+        header(request, "host").or(request.uri().authority().map(|it| it.as_str())).unwrap_or_default();
+    // Another site can point its own name at 127.0.0.1 (DNS rebinding), and then counts as the same origin.
+    let is_fixed_name = |url: Url| !matches!(url.host(), Some(Host::Domain(name)) if name != "localhost");
+    if is_plain_loopback && !Url::parse(&format!("http://{host}")).is_ok_and(is_fixed_name) {
+        return Err(ApiError::forbidden(
+            "without TLS, open the dashboard on this machine as localhost or by IP address",
+        ));
+    }
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    if is_read && !request.uri().path().starts_with("/ui/api/") {
+        return Ok(());
+    }
+    let is_same_origin = match (header(request, "sec-fetch-site"), header(request, "origin")) {
+        (Some(site), _) if !matches!(site, "same-origin" | "none") => false,
+        (_, Some(origin)) => {
+            origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host))
+        }
+        (_, None) => true,
+    };
+    if !is_same_origin {
+        return Err(ApiError::forbidden("the request comes from another site"));
+    }
+    if !is_read && header(request, CHANGE_HEADER) != Some("1") {
+        return Err(ApiError::forbidden("a change needs the header Muster-Dashboard: 1"));
+    }
+    Ok(())
+}
+
+/// Returns whether the page is at an address for which browsers drop a `Secure` cookie.
+pub fn is_insecure_origin<B>(request: &Request<B>) -> bool {
+    let origin = header(request, "origin").and_then(|origin| Url::parse(origin).ok());
+    origin.filter(|url| url.scheme() == "http").is_some_and(|url| match url.host() {
+        Some(Host::Ipv4(address)) => !address.is_loopback(),
+        Some(Host::Ipv6(address)) => !address.is_loopback(),
+        name => name != Some(Host::Domain("localhost")),
+    })
+}
+
+/// Returns the name of the session cookie. It includes the port, because browsers share cookies among a host's ports.
+pub fn cookie_name<B>(request: &Request<B>) -> String {
+    let port = header(request, "host").and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
+    format!("muster_session_{}", port.unwrap_or_default())
+}
+
+pub fn session_token<B>(request: &Request<B>) -> Option<&str> {
+    let name = cookie_name(request);
+    let cookies = request.headers().get_all("cookie").iter().filter_map(|value| value.to_str().ok());
+    let mut pairs = cookies.flat_map(|all| all.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    pairs.find(|(key, _)| *key == name).map(|(_, token)| token)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request<()> {
+        let builder = Request::builder().method(method).uri(path);
+        headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, *value)).body(()).unwrap()
+    }
+
+    #[test]
+    fn a_change_needs_the_header_and_the_same_origin() {
+        let is_allowed = |extra: &[(&str, &str)]| {
+            let headers = [&[("host", "m1:2379")], extra].concat();
+            check(&request("POST", "/ui/api/action", &headers), false).is_ok()
+        };
+        let marker = (CHANGE_HEADER, "1");
+        assert!(is_allowed(&[marker]));
+        assert!(is_allowed(&[marker, ("origin", "https://m1:2379"), ("sec-fetch-site", "same-origin")]));
+        assert!(!is_allowed(&[("origin", "https://m1:2379")]));
+        for origin in ["https://m1:2380", "https://m1:2379.example.org", "null"] {
+            assert!(!is_allowed(&[marker, ("origin", origin)]), "{origin}");
+        }
+        assert!(!is_allowed(&[marker, ("sec-fetch-site", "same-site")]));
+    }
+
+    #[test]
+    fn another_site_may_link_to_the_page_but_not_read_the_api() {
+        let headers = [("host", "m1"), ("sec-fetch-site", "cross-site")];
+        assert!(check(&request("GET", "/ui/", &headers), false).is_ok());
+        assert!(check(&request("GET", "/ui/api/stream", &headers), false).is_err());
+    }
+
+    #[test]
+    fn plain_loopback_accepts_only_names_that_cannot_be_rebound() {
+        let is_allowed = |host| check(&request("GET", "/ui/", &[("host", host)]), true).is_ok();
+        assert!(["localhost:2379", "127.0.0.1:2379", "[::1]:2379"].into_iter().all(is_allowed));
+        assert!(!["example.org:2379", "localhost.example.org", ""].into_iter().any(is_allowed));
+    }
+
+    #[test]
+    fn plain_http_beyond_loopback_is_insecure() {
+        let is_insecure = |origin| is_insecure_origin(&request("POST", "/", &[("origin", origin)]));
+        assert!(["http://10.0.0.1:2379", "http://m1"].into_iter().all(is_insecure));
+        assert!(!["https://m1", "http://localhost:1", "http://127.0.0.1:1"].into_iter().any(is_insecure));
+    }
+
+    #[test]
+    fn each_port_has_its_own_cookie() {
+        let cookies = ("cookie", "muster_session_1=a; muster_session_2=b");
+        assert_eq!(session_token(&request("GET", "/", &[("host", "[::1]:2"), cookies])), Some("b"));
+        assert_eq!(session_token(&request("GET", "/", &[("host", "[::1]:3"), cookies])), None);
+    }
+}

@@ -1,0 +1,284 @@
+//! Turns the cluster's state into the rows and problems that the page shows.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
+use crate::ids::{MachineId, UnitName};
+use crate::model::machine::effective_metadata;
+use crate::model::resources::ResourceAmounts;
+use crate::model::unit::DesiredUnitState;
+use crate::model::{RecordTime, replicas};
+use crate::overview::machines::{claimed_amounts, machine_note, note_needs_attention};
+use crate::overview::{self, ClusterView, problems};
+use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::timeline::{EventKind, Severity, State, TimelineEvent};
+
+/// Rows by their id.
+pub type Table<T> = BTreeMap<String, T>;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    pub kind: &'static str,
+    pub text: String,
+    pub advice: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct MemberRow {
+    id: String,
+    name: String,
+    client_urls: Vec<String>,
+    peer_urls: Vec<String>,
+    role: ReportedMemberRole,
+    leader: bool,
+    healthy: bool,
+    lag: Option<u64>,
+    round_trip_ms: Option<u64>,
+    version: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MachineCondition {
+    Unreachable,
+    Rebooting,
+    Degraded,
+    Drained,
+    Cordoned,
+    Healthy,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct MachineRow {
+    pub id: MachineId,
+    name: String,
+    pub state: MachineCondition,
+    note: String,
+    present: bool,
+    cordoned: bool,
+    drained: bool,
+    since: Option<String>,
+    addresses: Vec<String>,
+    metadata: BTreeMap<String, String>,
+    version: Option<String>,
+    active_units: usize,
+    failing_units: usize,
+    capacity: Option<ResourceAmounts>,
+    claimed: Option<ResourceAmounts>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct UnitTableRow {
+    id: String,
+    name: UnitName,
+    machine: Option<MachineId>,
+    desired: Option<DesiredUnitState>,
+    active: String,
+    sub: String,
+    since: Option<String>,
+    note: String,
+    attention: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replicas: Option<u32>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    adopted: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct RebootGroupRow {
+    id: String,
+    max: i64,
+    available: i64,
+    paused: Option<String>,
+    paused_until: Option<RecordTime>,
+    pub machines: Vec<MachineRebootStatus>,
+    required: BTreeMap<MachineId, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct EventRow {
+    index: u64,
+    time: String,
+    kind: EventKind,
+    level: Severity,
+    text: String,
+    unit: Option<String>,
+    machine: Option<String>,
+    user: Option<String>,
+    state: Option<&'static str>,
+}
+
+impl From<TimelineEvent> for EventRow {
+    fn from(event: TimelineEvent) -> Self {
+        let TimelineEvent { index, time, kind, severity, text, unit, machine, user, state, .. } = event;
+        // Bars use the same words as the rows of units and machines.
+        let state = state.map(|state| match state {
+            State::Pending => "pending",
+            State::Starting => "activating",
+            State::Running => "active",
+            State::Stopped | State::Finished | State::Removed => "inactive",
+            State::Failed => "failed",
+            State::Up => "healthy",
+            State::Cordoned => "cordoned",
+            State::Draining => "drained",
+            State::Rebooting => "rebooting",
+            State::Unknown | State::Unreachable => "unreachable",
+        });
+        Self { index, time: format!("{time:.3}"), kind, level: severity, text, unit, machine, user, state }
+    }
+}
+
+pub struct ClusterRows {
+    pub machines: Table<MachineRow>,
+    pub units: Table<UnitTableRow>,
+    pub problems: Vec<Problem>,
+}
+
+pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
+    let rows = overview::unit_rows(view, true);
+    let problem = |kind, advice, text: Option<String>| Some(Problem { kind, text: text?, advice });
+    let problems = [
+        problem(
+            "unit",
+            "Restore a newer backup, or submit the units again.",
+            problems::unknown_units_problem(view),
+        ),
+        problem(
+            "machine",
+            "Check the machine and its `muster-agent.service`. If it is gone for good, run `muster machine remove`.",
+            problems::unavailable_machines_problem(view),
+        ),
+        problem(
+            "unit",
+            "Open the unit to see the reason and its logs.",
+            problems::units_not_running_problem(view, &rows),
+        ),
+    ];
+    let (mut units, mut failing) = (Table::new(), BTreeMap::<MachineId, usize>::new());
+    for row in rows {
+        let attention = row.needs_attention(view);
+        if let Some(machine) = row.machine.as_ref().filter(|_| attention) {
+            *failing.entry(machine.clone()).or_default() += 1;
+        }
+        let id = format!("{}/{}", row.unit, row.machine.as_ref().map_or("", MachineId::as_str));
+        let (active, sub, since) =
+            row.state.map(|state| (state.active, state.sub, state.since)).unwrap_or_default();
+        let row = UnitTableRow {
+            id: id.clone(),
+            replicas: view.units.get(&row.unit).and_then(|record| replicas::count(&row.unit, record)),
+            name: row.unit,
+            machine: row.machine,
+            desired: row.desired,
+            active,
+            sub,
+            since: Some(since).filter(|since| !since.is_empty()),
+            note: row.note,
+            attention,
+            adopted: row.adopted,
+        };
+        units.insert(id, row);
+    }
+    let claimed = claimed_amounts(view);
+    let machines = view.machines.keys().chain(view.absent_machines.keys()).map(|id| {
+        let failing_units = failing.get(id).copied().unwrap_or_default();
+        (id.to_string(), machine_row(view, id, failing_units, claimed.get(id).copied()))
+    });
+    ClusterRows { machines: machines.collect(), units, problems: problems.into_iter().flatten().collect() }
+}
+
+fn machine_row(
+    view: &ClusterView,
+    id: &MachineId,
+    failing_units: usize,
+    claimed: Option<ResourceAmounts>,
+) -> MachineRow {
+    let (info, note) = (view.machines.get(id), machine_note(view, id));
+    let settings = view.settings.get(id).cloned().unwrap_or_default();
+    let hostname = info.map(|info| &info.hostname).or_else(|| view.absent_machines.get(id)?.as_ref());
+    MachineRow {
+        id: id.clone(),
+        name: hostname.map_or(id.short(), String::as_str).into(),
+        state: match info {
+            None => MachineCondition::Unreachable,
+            _ if failing_units > 0 || note_needs_attention(&note) => MachineCondition::Degraded,
+            _ if settings.drain => MachineCondition::Drained,
+            _ if settings.cordon => MachineCondition::Cordoned,
+            _ => MachineCondition::Healthy,
+        },
+        note,
+        present: info.is_some(),
+        cordoned: settings.cordon,
+        drained: settings.drain,
+        since: info.map(|info| info.since.clone()),
+        addresses: info.map(|info| info.addresses.clone()).unwrap_or_default(),
+        metadata: info.map(|info| effective_metadata(info, &settings)).unwrap_or_default(),
+        version: info.map(|info| info.version.clone()),
+        active_units: view.active_unit_counts.get(id).copied().unwrap_or_default(),
+        failing_units,
+        capacity: info.and_then(|info| info.resources.allocatable),
+        claimed,
+    }
+}
+
+/// Returns the members and their problems.
+pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<Problem>) {
+    let row = |status: &MemberStatus| {
+        let MemberInfo { id, name, client_urls, peer_urls, .. } = status.member.clone();
+        let is_reachable = status.reachability.is_none_or(|it| it == Reachability::Reachable);
+        let row = MemberRow {
+            id: id.clone(),
+            // A member that has never started has no name.
+            name: if name.is_empty() { peer_urls.join(",") } else { name },
+            client_urls,
+            peer_urls,
+            role: status.role,
+            leader: status.leader,
+            healthy: is_reachable && status.running != Some(false),
+            lag: status.lag,
+            round_trip_ms: status.round_trip_ms,
+            version: status.version.clone(),
+        };
+        (id, row)
+    };
+    let members: Table<MemberRow> = statuses.members.iter().map(row).collect();
+    let unhealthy =
+        members.values().filter(|member| !member.healthy).map(|member| member.name.clone()).collect();
+    let unhealthy =
+        problems::format_affected_count(unhealthy, members.len(), "member", "is unhealthy", "are unhealthy");
+    let advice = "Check `systemctl status muster-store` on that machine, and its network.";
+    let slow = problems::slow_link_warnings(statuses).into_iter().map(|text| Problem {
+        kind: "member",
+        text,
+        advice: "",
+    });
+    (
+        members,
+        unhealthy.map(|text| Problem { kind: "member", text, advice }).into_iter().chain(slow).collect(),
+    )
+}
+
+/// Returns the reboot groups and their problems.
+pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Vec<Problem>) {
+    let advice = "Repair the machine, or free its slot of the lock so that the others continue.";
+    let stuck = groups.iter().flat_map(problems::stuck_reboot_problems);
+    let stuck = stuck.map(|text| Problem { kind: "reboot", text, advice }).collect();
+    let row = |group: RebootGroupStatus| {
+        let row = RebootGroupRow {
+            id: group.group.clone(),
+            max: group.max,
+            available: group.free_slots,
+            paused: group.pause_reason,
+            paused_until: group.paused_until,
+            machines: group.machines,
+            required: group
+                .required_reboots
+                .into_iter()
+                .map(|(id, required)| (id, required.reason))
+                .collect(),
+        };
+        (group.group, row)
+    };
+    (groups.into_iter().map(row).collect(), stuck)
+}

@@ -1,0 +1,175 @@
+//! Sessions, one-time links and the limit on failed sign-ins. All live in memory; the caller supplies the time.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::time::{Duration, Instant};
+
+use sha2::{Digest, Sha256};
+
+pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// Time within which a one-time link must be opened.
+pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
+const MAX_SESSIONS: usize = 4096;
+/// A further sign-in ends the user's oldest session.
+const MAX_SESSIONS_PER_USER: usize = 256;
+/// Number of failed sign-ins from one address within [`FAILURE_WINDOW`] after which it must wait.
+const MAX_FAILURES: u32 = 10;
+const FAILURE_WINDOW: Duration = Duration::from_secs(60);
+const MAX_FAILING_ADDRESSES: usize = 4096;
+
+/// Tokens are kept and compared as hashes, so that the time of a lookup reveals nothing about them.
+pub type TokenHash = [u8; 32];
+
+pub fn hash_token(token: &str) -> TokenHash {
+    Sha256::digest(token).into()
+}
+
+struct SessionEntry<A> {
+    account: A,
+    user: String,
+    expires_at: Instant,
+}
+
+pub struct Sessions<A> {
+    sessions: BTreeMap<TokenHash, SessionEntry<A>>,
+    links: BTreeMap<TokenHash, (A, Instant)>,
+}
+
+impl<A> Default for Sessions<A> {
+    fn default() -> Self {
+        Self { sessions: BTreeMap::new(), links: BTreeMap::new() }
+    }
+}
+
+impl<A> Sessions<A> {
+    /// Returns false if there are too many sessions.
+    pub fn add(&mut self, token: TokenHash, user: &str, account: A, now: Instant) -> bool {
+        self.sessions.retain(|_, entry| entry.expires_at > now);
+        let own = self.sessions.iter().filter(|(_, entry)| entry.user == user);
+        if own.clone().count() >= MAX_SESSIONS_PER_USER
+            && let Some(oldest) = own.min_by_key(|(_, entry)| entry.expires_at).map(|(token, _)| *token)
+        {
+            self.sessions.remove(&oldest);
+        }
+        let has_room = self.sessions.len() < MAX_SESSIONS;
+        if has_room {
+            self.sessions.insert(
+                token,
+                SessionEntry { account, user: user.into(), expires_at: now + SESSION_LIFETIME },
+            );
+        }
+        has_room
+    }
+
+    pub fn find(&self, token: &TokenHash, now: Instant) -> Option<&A> {
+        self.sessions.get(token).filter(|entry| entry.expires_at > now).map(|entry| &entry.account)
+    }
+
+    pub fn remove(&mut self, token: &TokenHash) {
+        self.sessions.remove(token);
+    }
+
+    pub fn add_link(&mut self, token: &str, account: A, now: Instant) {
+        self.links.retain(|_, (_, expires_at)| *expires_at > now);
+        self.links.insert(hash_token(token), (account, now + LINK_LIFETIME));
+    }
+
+    pub fn redeem_link(&mut self, token: &str, now: Instant) -> Option<A> {
+        let (account, expires_at) = self.links.remove(&hash_token(token))?;
+        (expires_at > now).then_some(account)
+    }
+}
+
+/// Counts failures by address and not by user, so that a stranger cannot lock a user out.
+#[derive(Default)]
+pub struct FailedSignIns(BTreeMap<IpAddr, (u32, Instant)>);
+
+/// Returns the address under which failures are counted. An IPv6 host may use a whole /64.
+fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+impl FailedSignIns {
+    /// Returns how long `address` must wait before its next attempt, if it must.
+    pub fn required_delay(&mut self, address: IpAddr, now: Instant) -> Option<Duration> {
+        self.0.retain(|_, (_, window_end)| *window_end > now);
+        match self.0.get(&network_of(address)) {
+            Some((count, window_end)) => (*count >= MAX_FAILURES).then(|| *window_end - now),
+            None => (self.0.len() >= MAX_FAILING_ADDRESSES).then_some(FAILURE_WINDOW),
+        }
+    }
+
+    pub fn record(&mut self, address: IpAddr, now: Instant) {
+        self.0.entry(network_of(address)).or_insert((0, now + FAILURE_WINDOW)).0 += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn token(number: usize) -> TokenHash {
+        hash_token(&number.to_string())
+    }
+
+    #[test]
+    fn a_session_ends_with_its_lifetime_or_when_removed() {
+        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        assert!(sessions.add(token(1), "ann", 7, now));
+        assert_eq!(sessions.find(&token(1), now + SESSION_LIFETIME - SECOND), Some(&7));
+        assert_eq!(sessions.find(&token(1), now + SESSION_LIFETIME), None);
+        assert_eq!(sessions.find(&token(2), now), None);
+        sessions.remove(&token(1));
+        assert_eq!(sessions.find(&token(1), now), None);
+    }
+
+    #[test]
+    fn a_user_displaces_only_their_own_sessions() {
+        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        sessions.add(token(9999), "bob", (), now);
+        for number in 0..=MAX_SESSIONS_PER_USER {
+            assert!(sessions.add(token(number), "ann", (), now + SECOND * number as u32));
+        }
+        let exists = |number| sessions.find(&token(number), now).is_some();
+        assert!(!exists(0) && exists(1) && exists(9999));
+    }
+
+    #[test]
+    fn sessions_are_limited_until_some_expire() {
+        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        let entry =
+            |number: usize| SessionEntry { account: (), user: number.to_string(), expires_at: now + SECOND };
+        sessions.sessions.extend((0..MAX_SESSIONS).map(|number| (token(number), entry(number))));
+        assert!(!sessions.add(token(9999), "ann", (), now));
+        assert!(sessions.add(token(9999), "ann", (), now + SECOND));
+    }
+
+    #[test]
+    fn a_link_works_once_and_for_a_minute() {
+        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        sessions.add_link("a", 1, now);
+        sessions.add_link("b", 2, now);
+        assert_eq!(sessions.find(&hash_token("a"), now), None, "a link is no session");
+        assert_eq!(sessions.redeem_link("a", now + SECOND * 59), Some(1));
+        assert_eq!(sessions.redeem_link("a", now + SECOND * 59), None);
+        assert_eq!(sessions.redeem_link("b", now + SECOND * 60), None);
+    }
+
+    #[test]
+    fn failures_block_one_network_for_the_rest_of_the_minute() {
+        let (mut failures, now) = (FailedSignIns::default(), Instant::now());
+        let address = |text: &str| text.parse::<IpAddr>().unwrap();
+        for number in 0..MAX_FAILURES {
+            assert_eq!(failures.required_delay(address("fd00::1"), now), None);
+            failures.record(address(&format!("fd00::{number}")), now);
+        }
+        assert_eq!(failures.required_delay(address("fd00::ff"), now + SECOND * 20), Some(SECOND * 40));
+        assert_eq!(failures.required_delay(address("fd00:1::1"), now), None);
+        assert_eq!(failures.required_delay(address("fd00::1"), now + FAILURE_WINDOW), None);
+    }
+}

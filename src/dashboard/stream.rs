@@ -1,0 +1,113 @@
+//! `/ui/api/stream`, and what it shares with the stream of logs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Response;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use serde_json::json;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::{sleep, timeout};
+use tokio_util::bytes::Bytes;
+
+use super::error::ApiError;
+use super::live::{LiveCluster, encode_event};
+use super::sign_in::Session;
+use super::{ApiCall, ApiResult};
+use crate::serve::HttpBody;
+
+/// Interval of the events that show the page that the stream is alive. Writing them also detects a closed page.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which an idle stream checks its session and rights.
+pub const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that a page has to read the event that ends its stream.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Responds with server-sent events. `produce` sends them until it returns the reason for the end, or the page closes.
+pub fn event_stream<F>(
+    permit: OwnedSemaphorePermit,
+    produce: impl FnOnce(mpsc::Sender<Bytes>) -> F,
+) -> ApiResult
+where
+    F: Future<Output = ApiError> + Send + 'static,
+{
+    let (events, receiver) = mpsc::channel(1);
+    let producing = Box::pin(produce(events.clone()));
+    tokio::spawn(async move {
+        let pinging = async {
+            while timeout(PING_INTERVAL, events.closed()).await.is_err() {
+                // A full queue needs no ping.
+                let _ = events.try_send(encode_event("ping", &json!({})));
+            }
+        };
+        tokio::select! {
+            () = pinging => {}
+            reason = producing => drop(timeout(END_TIMEOUT, events.send(encode_event("end", &reason))).await),
+        }
+        drop(permit);
+    });
+    let mut response = Response::new(HttpBody::Stream(receiver));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    Ok(response)
+}
+
+fn may_not_read(session: &Session) -> ApiError {
+    let user = session.account.name().unwrap_or("guest");
+    ApiError::forbidden(format!(
+        "user {user} may not read the cluster's units and machines; that needs the role viewer"
+    ))
+}
+
+async fn require_access(session: &Session) -> Result<(), ApiError> {
+    session.require_active()?;
+    if session.account.may_read_cluster().await { Ok(()) } else { Err(may_not_read(session)) }
+}
+
+pub async fn open(call: &ApiCall, session: Session) -> ApiResult {
+    require_access(&session).await?;
+    let permit = call.dashboard.event_stream_permits.clone().try_acquire_owned();
+    let permit =
+        permit.map_err(|_| ApiError::too_many("too many pages are open; use another member's dashboard"))?;
+    let mut shared = call.dashboard.live.lock().await;
+    let live = match shared.upgrade() {
+        Some(live) => live,
+        None => Arc::new(LiveCluster::start(call.backend.connect_for_all_pages().await?)),
+    };
+    *shared = Arc::downgrade(&live);
+    event_stream(permit, |events| async move {
+        let access_lost = async {
+            loop {
+                sleep(RECHECK_INTERVAL).await;
+                if let Err(error) = require_access(&session).await {
+                    return error;
+                }
+            }
+        };
+        tokio::select! {
+            error = access_lost => error,
+            error = send_changes(&live, &session, &events) => error,
+        }
+    })
+}
+
+async fn send_changes(live: &LiveCluster, session: &Session, events: &mpsc::Sender<Bytes>) -> ApiError {
+    let (mut event, mut deltas) = live.subscribe().await;
+    loop {
+        if let Err(error) = session.require_active() {
+            return error;
+        }
+        if !session.account.may_see_shared_data() {
+            return may_not_read(session);
+        }
+        // If the page has closed, `event_stream` drops this future.
+        let _ = events.send(event).await;
+        event = match deltas.recv().await {
+            Ok(delta) => delta,
+            Err(_) => {
+                let (snapshot, following) = live.subscribe().await;
+                deltas = following;
+                snapshot
+            }
+        };
+    }
+}

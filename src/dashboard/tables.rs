@@ -1,0 +1,224 @@
+//! The data of the event stream, and the deltas between its versions.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+
+use super::rows::{
+    ClusterRows, EventRow, MachineCondition, MachineRow, MemberRow, Problem, RebootGroupRow, Table,
+    UnitTableRow,
+};
+
+/// Number of events that a snapshot or a delta holds.
+pub const MAX_RECENT_EVENTS: usize = 50;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+struct Summary {
+    health: &'static str,
+    problems: Vec<Problem>,
+    events_error: Option<String>,
+}
+
+/// New data from one of the sources.
+pub enum TableUpdate {
+    Cluster(ClusterRows),
+    Members(Table<MemberRow>, Vec<Problem>),
+    /// The reason why a linearizable read failed, if it did.
+    Quorum(Option<String>),
+    Reboots(Table<RebootGroupRow>, Vec<Problem>),
+    Events(Result<Vec<EventRow>, String>),
+}
+
+/// Serializes as a snapshot.
+#[derive(Default, Serialize)]
+pub struct Tables {
+    summary: Summary,
+    members: Table<MemberRow>,
+    machines: Table<MachineRow>,
+    units: Table<UnitTableRow>,
+    reboots: Table<RebootGroupRow>,
+    events: Vec<EventRow>,
+    #[serde(skip)]
+    sources: SourceStates,
+}
+
+/// What the summary and the machines' states are derived from. `None`: the source has not reported yet.
+#[derive(Default)]
+struct SourceStates {
+    /// Machine rows that do not show reboots yet.
+    machines: Table<MachineRow>,
+    cluster_problems: Option<Vec<Problem>>,
+    member_problems: Option<Vec<Problem>>,
+    reboot_problems: Option<Vec<Problem>>,
+    quorum_error: Option<String>,
+    events_error: Option<String>,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize)]
+pub struct Delta {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    summary: Option<Summary>,
+    #[serde(skip_serializing_if = "Table::is_empty")]
+    members: Table<Option<MemberRow>>,
+    #[serde(skip_serializing_if = "Table::is_empty")]
+    machines: Table<Option<MachineRow>>,
+    #[serde(skip_serializing_if = "Table::is_empty")]
+    units: Table<Option<UnitTableRow>>,
+    #[serde(skip_serializing_if = "Table::is_empty")]
+    reboots: Table<Option<RebootGroupRow>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    events: Vec<EventRow>,
+}
+
+/// Replaces `table` and returns the rows that differ; `None` marks a removed row.
+fn replace<T: Clone + PartialEq>(table: &mut Table<T>, new: Table<T>) -> Table<Option<T>> {
+    let mut old = std::mem::replace(table, new);
+    let changed = table.iter().filter(|(id, row)| old.remove(*id).as_ref() != Some(*row));
+    let mut delta: Table<Option<T>> = changed.map(|(id, row)| (id.clone(), Some(row.clone()))).collect();
+    delta.extend(old.into_keys().map(|id| (id, None)));
+    delta
+}
+
+impl Tables {
+    /// Returns `None` if nothing that the page shows has changed.
+    pub fn apply(&mut self, update: TableUpdate) -> Option<Delta> {
+        let mut delta = Delta::default();
+        match update {
+            TableUpdate::Cluster(ClusterRows { machines, units, problems }) => {
+                (self.sources.machines, self.sources.cluster_problems) = (machines, Some(problems));
+                delta.units = replace(&mut self.units, units);
+                delta.machines = self.refresh_machines();
+            }
+            TableUpdate::Members(members, problems) => {
+                self.sources.member_problems = Some(problems);
+                delta.members = replace(&mut self.members, members);
+            }
+            TableUpdate::Quorum(error) => self.sources.quorum_error = error,
+            TableUpdate::Reboots(groups, problems) => {
+                self.sources.reboot_problems = Some(problems);
+                delta.reboots = replace(&mut self.reboots, groups);
+                if !delta.reboots.is_empty() {
+                    delta.machines = self.refresh_machines();
+                }
+            }
+            TableUpdate::Events(Err(error)) => self.sources.events_error = Some(error),
+            TableUpdate::Events(Ok(mut events)) => {
+                self.sources.events_error = None;
+                delta.events = events.split_off(events.len().saturating_sub(MAX_RECENT_EVENTS));
+                self.events.extend_from_slice(&delta.events);
+                self.events.drain(..self.events.len().saturating_sub(MAX_RECENT_EVENTS));
+            }
+        }
+        let summary = self.sources.summary();
+        if summary != self.summary {
+            self.summary = summary.clone();
+            delta.summary = Some(summary);
+        }
+        (delta != Delta::default()).then_some(delta)
+    }
+
+    /// Returns whether the first snapshot is worth sending: it is complete, or says why it cannot be.
+    pub fn is_ready(&self) -> bool {
+        let SourceStates { cluster_problems, member_problems, reboot_problems, quorum_error, .. } =
+            &self.sources;
+        quorum_error.is_some()
+            || cluster_problems.is_some() && member_problems.is_some() && reboot_problems.is_some()
+    }
+
+    fn refresh_machines(&mut self) -> Table<Option<MachineRow>> {
+        let statuses = self.reboots.values().flat_map(|group| &group.machines);
+        let rebooting = statuses.filter(|it| it.holds_lock && it.is_pending() && !it.stuck);
+        let rebooting: BTreeSet<_> = rebooting.map(|status| &status.machine).collect();
+        let mut machines = self.sources.machines.clone();
+        for row in machines.values_mut().filter(|row| rebooting.contains(&row.id)) {
+            row.state = MachineCondition::Rebooting;
+        }
+        replace(&mut self.machines, machines)
+    }
+}
+
+impl SourceStates {
+    fn summary(&self) -> Summary {
+        let store_problem = match (&self.quorum_error, &self.cluster_problems) {
+            (Some(error), _) => Some(Problem {
+                kind: "store",
+                text: format!("{error}; machines and units are shown as last known"),
+                advice: "Start the stopped members, or repair the network between them. `muster member ls` has details.",
+            }),
+            (None, None) => Some(Problem {
+                kind: "store",
+                text: "machines and units have not been read yet".into(),
+                advice: "",
+            }),
+            (None, Some(_)) => None,
+        };
+        let others = [&self.member_problems, &self.cluster_problems, &self.reboot_problems];
+        let problems: Vec<Problem> =
+            store_problem.into_iter().chain(others.into_iter().flatten().flatten().cloned()).collect();
+        let health = match (&self.quorum_error, problems.is_empty()) {
+            (Some(_), _) => "no_quorum",
+            (None, false) => "degraded",
+            (None, true) => "healthy",
+        };
+        Summary { health, problems, events_error: self.events_error.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::dashboard::rows::cluster_rows;
+    use crate::overview::ClusterView;
+
+    /// Builds a cluster of started units that cannot be placed, each with its reason. An empty reason is no problem.
+    fn cluster(units: &[(&str, &str)]) -> TableUpdate {
+        let mut view = ClusterView::default();
+        for (name, reason) in units {
+            let record = json!({"hash": "h", "options": {}, "desired": "launched", "generation": 1});
+            view.units.insert(name.parse().unwrap(), serde_json::from_value(record).unwrap());
+            let placement = json!({"machine": null, "generation": 1, "reason": reason, "since": ""});
+            view.placements.insert(name.parse().unwrap(), serde_json::from_value(placement).unwrap());
+        }
+        TableUpdate::Cluster(cluster_rows(&view))
+    }
+
+    fn apply(tables: &mut Tables, update: TableUpdate) -> Value {
+        json!(tables.apply(update))
+    }
+
+    #[test]
+    fn a_delta_holds_only_changed_and_removed_rows() {
+        let mut tables = Tables::default();
+        tables.apply(cluster(&[("a.service", ""), ("b.service", ""), ("c.service", "")]));
+        let changed = || cluster(&[("a.service", ""), ("b.service", "no machine fits")]);
+        let delta = apply(&mut tables, changed());
+        assert_eq!(
+            delta["units"].as_object().unwrap().keys().collect::<Vec<_>>(),
+            ["b.service/", "c.service/"]
+        );
+        assert_eq!(delta["units"]["b.service/"]["note"], "no machine fits");
+        assert_eq!(delta["units"]["c.service/"], Value::Null);
+        assert_eq!(delta["summary"]["problems"][0]["text"], "1 of 2 units is not running: b.service");
+        assert_eq!(apply(&mut tables, changed()), Value::Null);
+    }
+
+    #[test]
+    fn an_unread_cluster_is_not_healthy() {
+        let mut tables = Tables::default();
+        assert_eq!(apply(&mut tables, TableUpdate::Quorum(None))["summary"]["health"], "degraded");
+        assert!(!tables.is_ready());
+        assert_eq!(apply(&mut tables, cluster(&[]))["summary"]["health"], "healthy");
+    }
+
+    #[test]
+    fn losing_the_quorum_keeps_the_rows() {
+        let mut tables = Tables::default();
+        tables.apply(cluster(&[("a.service", "")]));
+        let delta = apply(&mut tables, TableUpdate::Quorum(Some("no leader".into())));
+        assert_eq!((&delta["summary"]["health"], &delta["units"]), (&json!("no_quorum"), &Value::Null));
+        assert!(tables.is_ready() && tables.units.len() == 1);
+        assert_eq!(apply(&mut tables, TableUpdate::Quorum(None))["summary"]["health"], "healthy");
+    }
+}

@@ -1,0 +1,131 @@
+//! Users on whose behalf the dashboard acts.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::clock::wall_time;
+use crate::keyspace::OperationCount;
+use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
+use crate::model::builtin_roles::ROOT;
+use crate::store::Store;
+use crate::store::http::origin::ClientConnectionInfo;
+use crate::trust::Certificate;
+
+/// The browser that sent a request to the dashboard.
+#[derive(Clone)]
+pub struct DashboardCaller {
+    pub(super) store: Arc<Store>,
+    connection: Arc<ClientConnectionInfo>,
+}
+
+/// A user whose identity the store has verified. It holds no password.
+#[derive(Clone)]
+pub struct DelegatedUser {
+    store: Arc<Store>,
+    name: Option<String>,
+    proof: IdentityProof,
+}
+
+#[derive(Clone)]
+enum IdentityProof {
+    /// Valid until the user's password changes.
+    Password(PasswordHash),
+    /// Valid until the certificate expires or is revoked.
+    Certificate(Arc<Certificate>),
+    /// Valid until access control is enabled.
+    AccessControlOff,
+    /// The node itself.
+    Node,
+}
+
+fn auth_state(store: &Store) -> Arc<AuthState> {
+    store.auth().borrow().clone()
+}
+
+impl DashboardCaller {
+    pub(super) fn new(store: Arc<Store>, connection: Arc<ClientConnectionInfo>) -> Self {
+        Self { store, connection }
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.connection.address
+    }
+
+    pub fn uses_tls(&self) -> bool {
+        self.connection.uses_tls
+    }
+
+    /// Returns whether the node has caught up since its start, so that it knows the current users and roles.
+    pub fn is_node_ready(&self) -> bool {
+        self.store.is_published()
+    }
+
+    /// Returns the caller as it is while access control is off, and otherwise `None`.
+    pub fn without_access_control(&self) -> Option<DelegatedUser> {
+        let certificate = self.connection.certificate.as_deref();
+        // A node that has just started may not have applied the entry that enabled access control yet.
+        if !self.is_node_ready() || certificate.is_some_and(|it| it.is_expired(wall_time().as_second())) {
+            return None;
+        }
+        self.delegate(certificate.and_then(|it| it.common_name.clone()), IdentityProof::AccessControlOff)
+    }
+
+    /// Returns the user that the caller's client certificate names, if that user exists.
+    pub fn with_certificate(&self) -> Option<DelegatedUser> {
+        let certificate = self.connection.certificate.clone()?;
+        self.delegate(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
+    }
+
+    pub async fn with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
+        let auth = auth_state(&self.store);
+        let hash_of = |name: &str| auth.user(name.as_bytes()).map(|(_, user)| user.hash.clone());
+        // An unknown name takes as long as a wrong password. `delegate` rejects it.
+        let hash = hash_of(name).or_else(|| hash_of(ROOT))?;
+        let is_correct = self.store.passwords().verify(&hash, password.as_bytes()).await;
+        self.delegate(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
+    }
+
+    /// Returns an identity that may read everything, for data that all pages share. The dashboard must check
+    /// [`DelegatedUser::may`] before it shows that data to a user.
+    pub fn node_identity(&self) -> DelegatedUser {
+        DelegatedUser { store: self.store.clone(), name: Some(ROOT.into()), proof: IdentityProof::Node }
+    }
+
+    fn delegate(&self, name: Option<String>, proof: IdentityProof) -> Option<DelegatedUser> {
+        Some(DelegatedUser { store: self.store.clone(), name, proof }).filter(DelegatedUser::is_valid)
+    }
+}
+
+impl DelegatedUser {
+    /// Returns the user's name; `None` for an anonymous caller while access control is off.
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
+    }
+
+    /// Returns whether the proof of the user's identity still holds.
+    pub fn is_valid(&self) -> bool {
+        let auth = auth_state(&self.store);
+        let user = self.name().and_then(|name| auth.user(name.as_bytes()));
+        match &self.proof {
+            IdentityProof::Password(hash) => user.is_some_and(|(_, user)| user.hash == *hash),
+            IdentityProof::Certificate(certificate) => {
+                user.is_some()
+                    && !certificate.is_expired(wall_time().as_second())
+                    && !self.store.node().revocations().is_rejected(Some(certificate))
+            }
+            IdentityProof::AccessControlOff => !auth.is_enabled(),
+            IdentityProof::Node => true,
+        }
+    }
+
+    /// Returns whether this node's users and roles allow the access.
+    pub fn may(&self, key: &str, recursive: bool, write: bool) -> bool {
+        let auth = auth_state(&self.store);
+        let user = self.name().and_then(|name| auth.user(name.as_bytes()));
+        let access = KeyAccess { path: key.as_bytes(), recursive, write };
+        !auth.is_enabled()
+            || user.is_some_and(|(name, _)| {
+                auth.allows(Principal::User(name), access, &mut OperationCount::default())
+            })
+    }
+}

@@ -1,0 +1,84 @@
+//! Hands requests below `/ui/` to the dashboard, which the store knows only as a [`DashboardHandler`].
+//!
+//! The dashboard is a client of the store's API. It signs users in through [`DashboardCaller`], and sends its requests
+//! as a [`DelegatedUser`] over a [`PrivateConnection`]. The store authorizes and audits them like all others.
+
+mod delegation;
+mod private_connection;
+
+pub use delegation::{DashboardCaller, DelegatedUser};
+pub use private_connection::PrivateConnection;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode};
+use tokio_util::bytes::Bytes;
+use tokio_util::task::AbortOnDropHandle;
+use warp::Reply;
+
+use super::origin::ClientConnectionInfo;
+use super::{HandlerContext, body, response};
+use crate::serve::HttpBody;
+
+/// Limit on the body of a request to the dashboard.
+const MAX_BODY_BYTES: usize = 2 << 20;
+
+pub trait DashboardHandler: Send + Sync {
+    fn handle(
+        self: Arc<Self>,
+        request: Request<Bytes>,
+        caller: DashboardCaller,
+    ) -> BoxFuture<'static, Response<HttpBody>>;
+}
+
+pub(super) fn is_dashboard_path(path: &str) -> bool {
+    path == "/ui" || path.starts_with("/ui/")
+}
+
+/// Runs `handler` on the store's low-priority threads, so that the dashboard does not delay reads and writes.
+pub(super) async fn serve(
+    handler: Option<Arc<dyn DashboardHandler>>,
+    api: &HandlerContext,
+    request: Request<Incoming>,
+    connection: &Arc<ClientConnectionInfo>,
+) -> warp::reply::Response {
+    let Some(handler) = handler else {
+        let text = "the dashboard is switched off on this node (store.dashboard = false)\n";
+        return response::plain_text_error_response(StatusCode::NOT_FOUND, text);
+    };
+    let (parts, incoming) = request.into_parts();
+    let reading =
+        body::read_limited(body::data_stream(incoming), MAX_BODY_BYTES, &parts.headers, api.store.limits());
+    // `buffered` holds its share of the memory budget until the response is ready.
+    let mut buffered = match reading.await {
+        Ok(buffered) => buffered,
+        Err(error) => {
+            let (status, message) = error.status_and_message();
+            let message = message.unwrap_or("the request body is incomplete or larger than 2 MiB");
+            return response::json(status, serde_json::json!({ "error": message }).to_string().into());
+        }
+    };
+    let request = Request::from_parts(parts, std::mem::take(&mut buffered.bytes).into());
+    let caller = DashboardCaller::new(api.store.clone(), connection.clone());
+    let handling = api.store.runtimes().responses.spawn(handler.handle(request, caller));
+    let Ok(response) = AbortOnDropHandle::new(handling).await else {
+        return response::plain_text_error_response(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "the dashboard failed\n",
+        );
+    };
+    let (parts, body) = response.into_parts();
+    let body = match body {
+        HttpBody::Full(bytes) => bytes.unwrap_or_default().into(),
+        HttpBody::Stream(mut chunks) => {
+            let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
+            let chunks = chunks.take_until(api.stop.clone().cancelled_owned()).map(Ok::<_, Infallible>);
+            warp::reply::stream(chunks).into_response().into_body()
+        }
+    };
+    Response::from_parts(parts, body)
+}

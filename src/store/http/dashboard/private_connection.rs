@@ -1,0 +1,146 @@
+//! Connects the dashboard to the API of its own node.
+//!
+//! The node's client ports may require a certificate or a password, and the dashboard keeps neither. It gets a port of
+//! its own on loopback for as long as it needs one. The port serves one user, and only connections whose first request
+//! carries a random ticket, which never leaves this process.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::delegation::{DashboardCaller, DelegatedUser};
+use crate::client::Client;
+use crate::config::{ClientFragment, ClientSettings, Credentials};
+use crate::store::http::origin::ClientConnectionInfo;
+use crate::store::http::router::Router;
+use crate::store::http::server::connection::serve_requests;
+use crate::trust::{Certificate, MaybeTlsStream};
+
+const MAX_CONNECTIONS: usize = 64;
+/// Time within which a connection must send its first request.
+const TICKET_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of bytes that are searched for the ticket. Equals the limit on a request's line and headers.
+const MAX_TICKET_OFFSET_BYTES: usize = 32 << 10;
+
+/// A store client that acts as one user. Dropping it closes the port and its connections.
+pub struct PrivateConnection {
+    pub client: Client,
+    _server: AbortOnDropHandle<()>,
+}
+
+impl PrivateConnection {
+    /// Opens the port. The audit log shows its requests with the name of `user` and the address of `caller`.
+    pub async fn open(caller: &DashboardCaller, user: &DelegatedUser) -> io::Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let mut secret = [0; 32];
+        crate::random::fill(&mut secret)?;
+        // The name appears in the client's error messages. The router ignores it.
+        let credentials = Credentials {
+            username: user.name().unwrap_or("guest").into(),
+            password: STANDARD.encode(secret),
+        };
+        let ticket = STANDARD.encode(format!("{}:{}", credentials.username, credentials.password));
+        let endpoints = Some(vec![format!("http://{}", listener.local_addr()?)]);
+        let settings = ClientSettings::try_from(ClientFragment { endpoints, ..ClientFragment::default() });
+        let settings =
+            ClientSettings { credentials: Some(credentials), ..settings.map_err(io::Error::other)? };
+        let client = Client::new(&settings).map_err(io::Error::other)?;
+        let router = Router::new(caller.store.clone(), CancellationToken::new()).without_header_credentials();
+        let serving =
+            accept_connections(listener, Arc::new(router), ticket.into(), user.clone(), caller.address());
+        Ok(Self { client, _server: AbortOnDropHandle::new(tokio::spawn(serving)) })
+    }
+}
+
+async fn accept_connections(
+    listener: TcpListener,
+    router: Arc<Router>,
+    ticket: Arc<str>,
+    user: DelegatedUser,
+    address: SocketAddr,
+) {
+    let mut connections = JoinSet::new();
+    // After an error, the port closes and the client reports that the store is unavailable.
+    while let Ok((stream, _)) = listener.accept().await {
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= MAX_CONNECTIONS || !user.is_valid() {
+            continue;
+        }
+        let (router, ticket) = (router.clone(), ticket.clone());
+        let origin = Arc::new(ClientConnectionInfo {
+            address,
+            uses_tls: false,
+            certificate: user.name().map(|name| Arc::new(certificate_naming(name))),
+            last_ttl_refresh: Default::default(),
+        });
+        connections.spawn(async move {
+            if stream.set_nodelay(true).is_ok() && has_ticket(&stream, &ticket).await {
+                let stop = CancellationToken::new();
+                Box::pin(serve_requests(MaybeTlsStream::Plain(stream), address, &origin, &router, &stop))
+                    .await;
+            }
+        });
+    }
+}
+
+/// Looks for the ticket in the first bytes without consuming them. The client writes a request's headers at once, and
+/// loopback delivers them together.
+async fn has_ticket(stream: &TcpStream, ticket: &str) -> bool {
+    let mut head = vec![0; MAX_TICKET_OFFSET_BYTES];
+    let Ok(Ok(length)) = tokio::time::timeout(TICKET_TIMEOUT, stream.peek(&mut head)).await else {
+        return false;
+    };
+    // Compares in constant time.
+    let is_ticket = |word: &[u8]| {
+        word.len() == ticket.len()
+            && word.iter().zip(ticket.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
+    };
+    head[..length].split(u8::is_ascii_whitespace).any(is_ticket)
+}
+
+/// Returns what a verified client certificate of the user `name` would tell the handlers.
+fn certificate_naming(name: &str) -> Certificate {
+    Certificate {
+        common_name: Some(name.into()),
+        organizational_unit: None,
+        issuer: None,
+        serial: String::new(),
+        key_id: String::new(),
+        dns_names: Vec::new(),
+        addresses: Vec::new(),
+        not_before: 0,
+        not_after: i64::MAX,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    async fn is_admitted(first_bytes: &str) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(first_bytes.as_bytes()).await.unwrap();
+        drop(client);
+        has_ticket(&listener.accept().await.unwrap().0, "dGlja2V0").await
+    }
+
+    #[tokio::test]
+    async fn only_a_connection_with_the_ticket_is_admitted() {
+        assert!(is_admitted("GET / HTTP/1.1\r\nauthorization: Basic dGlja2V0\r\n\r\n").await);
+        for other in ["", "GET / HTTP/1.1\r\n\r\n", "GET / HTTP/1.1\r\nauthorization: Basic dGlja2V1\r\n\r\n"]
+        {
+            assert!(!is_admitted(other).await, "{other}");
+        }
+    }
+}
