@@ -57,7 +57,7 @@ def send_a_burst_of_small_messages():
         sent.set()
 
     responses = channel.stream_stream("/etcdserverpb.Watch/Watch")(requests())
-    sent.wait()
+    assert sent.wait(60)
     assert len({next(responses) for _ in range(10_000)}) == 10_000
     responses.cancel()
 
