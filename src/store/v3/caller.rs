@@ -37,28 +37,30 @@ impl Caller {
 }
 
 /// Notifies of changes to the users and roles of either API.
-pub struct AuthChanges(watch::Receiver<Arc<AuthState>>, watch::Receiver<Arc<V3AuthState>>);
+pub struct AuthChanges {
+    v2: watch::Receiver<Arc<AuthState>>,
+    v3: watch::Receiver<Arc<V3AuthState>>,
+    seen: AuthStates,
+}
 
 impl AuthChanges {
     pub fn subscribe(store: &Store) -> Self {
-        Self(store.pending.auth.subscribe(), store.pending.v3_auth.subscribe())
+        let (v2, v3) = (store.pending.auth.subscribe(), store.pending.v3_auth.subscribe());
+        Self { v2, v3, seen: store.auth_states() }
     }
 
-    /// Returns whether there was a change since the last call, or since [`Self::changed`] returned.
-    pub fn take_change(&mut self) -> bool {
-        let has_changed = self.0.has_changed().unwrap_or(true) || self.1.has_changed().unwrap_or(true);
-        if has_changed {
-            self.0.mark_unchanged();
-            self.1.mark_unchanged();
-        }
-        has_changed
+    /// Returns whether there was a change since the last call. It looks at the state itself, because events can be read
+    /// from there before an earlier change of permissions is published.
+    pub fn take_change(&mut self, store: &Store) -> bool {
+        let previous = std::mem::replace(&mut self.seen, store.auth_states());
+        !Arc::ptr_eq(&previous.v2, &self.seen.v2) || !Arc::ptr_eq(&previous.v3, &self.seen.v3)
     }
 
     /// Waits for the next change. It is cancel-safe.
     pub async fn changed(&mut self) {
         tokio::select! {
-            Ok(()) = self.0.changed() => {}
-            Ok(()) = self.1.changed() => {}
+            Ok(()) = self.v2.changed() => {}
+            Ok(()) = self.v3.changed() => {}
             else => std::future::pending().await,
         }
     }

@@ -2,13 +2,14 @@
 
 use super::call::V3Call;
 use super::methods::Method;
+use super::metrics::CallClass;
 use super::reply::Reply;
 use super::requests::RequestReader;
 use crate::format::VERSION_0_2;
 use crate::proto::{Code, V3Error};
 
-/// Limit on the calls in progress on one node, apart from long-running ones, which `max_watchers` limits.
-const MAX_SHORT_CALLS: u64 = 16_384;
+/// Limit on the short calls in progress on one node, and separately on the anonymous ones.
+const MAX_CALLS: u64 = 16_384;
 
 /// Runs one call. The caller must hold a [`super::CallRecord`] for it, which counts toward the limits.
 pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
@@ -42,8 +43,9 @@ async fn admit(call: &V3Call) -> Result<(), V3Error> {
 }
 
 fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
-    let limit = if method.is_long_running() { call.store.v3.max_watchers } else { MAX_SHORT_CALLS };
-    if call.metrics().calls_in_progress(method.is_long_running()).get().unsigned_abs() > limit {
+    let class = method.class();
+    let limit = if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_CALLS };
+    if call.metrics().calls_in_progress(class).get().unsigned_abs() > limit {
         call.store.metrics().http.overload_rejections.inc();
         return Err(V3Error::TooManyRequests);
     }

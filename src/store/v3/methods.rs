@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 
 use super::call::V3Call;
+use super::metrics::CallClass;
 use super::reply::{Reply, Responses};
 use super::requests::{RequestReader, Requests};
 use super::{auth, cluster, concurrency, health, kv, lease, maintenance, pieces, watch};
@@ -166,6 +167,16 @@ impl Method {
     pub fn is_long_running(&self) -> bool {
         self.kind != MethodKind::Unary
             || [proto::LockRequest::PATH, proto::CampaignRequest::PATH].contains(&self.path)
+    }
+
+    pub fn class(&self) -> CallClass {
+        if self.is_health_check() || self.path == proto::AuthenticateRequest::PATH {
+            CallClass::Anonymous
+        } else if self.is_long_running() {
+            CallClass::LongRunning
+        } else {
+            CallClass::Short
+        }
     }
 
     pub(super) fn is_health_check(&self) -> bool {

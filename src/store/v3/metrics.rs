@@ -30,12 +30,22 @@ const CODE_LABELS: [&str; 17] = [
     "Unauthenticated",
 ];
 
+/// Calls that share a limit on how many may be in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallClass {
+    Short,
+    LongRunning,
+    /// Calls that need no credentials. Their own limit keeps them from crowding out the others.
+    Anonymous,
+}
+
 #[derive(Debug)]
 pub struct V3Metrics {
     started: IntCounterVec,
     handled: IntCounterVec,
     short_calls: IntGauge,
     long_running_calls: IntGauge,
+    anonymous_calls: IntGauge,
     pub(super) received_bytes: IntCounter,
     sent_bytes: IntCounter,
     pub(super) ranges: IntCounter,
@@ -75,6 +85,7 @@ impl V3Metrics {
                 "muster_v3_streams",
                 "Open v3 streams and waits for locks or elections.",
             )?,
+            anonymous_calls: gauge("muster_v3_anonymous_calls", "v3 logins and health checks in progress.")?,
             received_bytes: counter(
                 "etcd_network_client_grpc_received_bytes_total",
                 "Bytes of v3 requests.",
@@ -135,8 +146,12 @@ impl V3Metrics {
         set(&self.quota, quota_bytes);
     }
 
-    pub(super) fn calls_in_progress(&self, is_long_running: bool) -> &IntGauge {
-        if is_long_running { &self.long_running_calls } else { &self.short_calls }
+    pub(super) fn calls_in_progress(&self, class: CallClass) -> &IntGauge {
+        match class {
+ CallClass::Short => &self.short_calls,
+ CallClass::LongRunning => &self.long_running_calls,
+ CallClass::Anonymous => &self.anonymous_calls,
+ }
     }
 }
 
@@ -144,16 +159,16 @@ impl V3Metrics {
 pub struct CallRecord {
     metrics: Arc<V3Metrics>,
     labels: [&'static str; 3],
-    is_long_running: bool,
+    class: CallClass,
     code: Code,
 }
 
 impl CallRecord {
     /// `labels` are the method's type, service and name.
-    pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], is_long_running: bool) -> Self {
+    pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], class: CallClass) -> Self {
         metrics.started.with_label_values(&labels).inc();
-        metrics.calls_in_progress(is_long_running).inc();
-        Self { metrics, labels, is_long_running, code: Code::Cancelled }
+        metrics.calls_in_progress(class).inc();
+        Self { metrics, labels, class, code: Code::Cancelled }
     }
 
     pub fn count_sent(&self, bytes: usize) {
@@ -172,6 +187,6 @@ impl Drop for CallRecord {
             .handled
             .with_label_values(&[kind, service, method, CODE_LABELS[self.code as usize]])
             .inc();
-        self.metrics.calls_in_progress(self.is_long_running).dec();
+        self.metrics.calls_in_progress(self.class).dec();
     }
 }

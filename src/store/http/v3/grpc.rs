@@ -25,7 +25,7 @@ pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Res
         return Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
     };
     let record =
-        CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.is_long_running());
+        CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
     let (call, mut reader) = connection.into_call(method, Encoding::Protobuf, request);
     match dispatch(method, call, &mut reader).await {
         Ok(reply) => {

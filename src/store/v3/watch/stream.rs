@@ -272,7 +272,7 @@ impl WatchStream<'_> {
         only: Option<i64>,
         revision: Option<i64>,
     ) -> Result<(), V3Error> {
-        if self.auth.take_change() {
+        if self.auth.take_change(&self.call.store) {
             Box::pin(self.cancel_forbidden()).await?;
         }
         let mut matches: BTreeMap<&WatchedRange, (&BTreeSet<i64>, Range<usize>)> = BTreeMap::new();
