@@ -63,7 +63,7 @@ const fn flag(
     EtcdFlag { name, kind, handling, help }
 }
 
-const V3_ONLY_REASON: &str = "it applies to the v3 API, and Muster serves only v2";
+const FIXED_HTTP2_REASON: &str = "the limits and pings of HTTP/2 connections are fixed";
 const NO_DATABASE_REASON: &str = "the store keeps its keys in memory, not in a bbolt database";
 const NO_PROXY_REASON: &str =
     "there is no proxy mode; use a read replica instead (see `muster store --join`)";
@@ -142,10 +142,20 @@ const MEMBER_FLAGS: &[EtcdFlag] = &[
         Ignored(NO_DATABASE_REASON),
         "Kind of free list in the v3 database",
     ),
-    flag("max-concurrent-streams", Number("4294967295"), Ignored(V3_ONLY_REASON), "v3 streams of one client"),
-    flag("grpc-keepalive-min-time", Text("5s"), Ignored(V3_ONLY_REASON), "Shortest time between v3 pings"),
-    flag("grpc-keepalive-interval", Text("2h"), Ignored(V3_ONLY_REASON), "Time between v3 pings"),
-    flag("grpc-keepalive-timeout", Text("20s"), Ignored(V3_ONLY_REASON), "Timeout of v3 pings"),
+    flag(
+        "max-concurrent-streams",
+        Number("4294967295"),
+        Ignored(FIXED_HTTP2_REASON),
+        "v3 streams of one client",
+    ),
+    flag(
+        "grpc-keepalive-min-time",
+        Text("5s"),
+        Ignored(FIXED_HTTP2_REASON),
+        "Shortest time between v3 pings",
+    ),
+    flag("grpc-keepalive-interval", Text("2h"), Ignored(FIXED_HTTP2_REASON), "Time between v3 pings"),
+    flag("grpc-keepalive-timeout", Text("20s"), Ignored(FIXED_HTTP2_REASON), "Timeout of v3 pings"),
     flag(
         "socket-reuse-port",
         Switch("false"),
@@ -296,25 +306,25 @@ const EXPERIMENTAL_FLAGS: &[EtcdFlag] = &[
     flag(
         "experimental-enable-v2v3",
         Text(""),
-        Restricted(&[], "Muster has no v3 store"),
+        Restricted(&[], "the v2 API has a keyspace of its own"),
         "Emulate the v2 API on the v3 store",
     ),
     flag(
         "experimental-backend-bbolt-freelist-type",
         Text("array"),
-        Ignored(V3_ONLY_REASON),
+        Ignored(NO_DATABASE_REASON),
         "Kind of free list in the v3 database",
     ),
     flag(
         "experimental-enable-lease-checkpoint",
         Switch("false"),
-        Ignored(V3_ONLY_REASON),
+        Ignored("the remaining TTL of a lease is always replicated"),
         "Persist the remaining TTL of v3 leases",
     ),
     flag(
         "experimental-compaction-batch-limit",
         Number("1000"),
-        Ignored(V3_ONLY_REASON),
+        Ignored(NO_DATABASE_REASON),
         "v3 revisions to remove at once",
     ),
     flag(
@@ -326,7 +336,7 @@ const EXPERIMENTAL_FLAGS: &[EtcdFlag] = &[
     flag(
         "experimental-watch-progress-notify-interval",
         Text("10m"),
-        Ignored(V3_ONLY_REASON),
+        Sets(&["watch_progress_interval"]),
         "Time between v3 progress messages",
     ),
     flag(

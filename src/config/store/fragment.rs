@@ -136,6 +136,10 @@ declare_store_settings! {
         #[arg(value_name = "N")]
         max_txn_ops: u64 = "128", "Maximum number of operations in a v3 transaction", etcd: Number;
 
+        #[arg(value_name = "DURATION")]
+        watch_progress_interval: MillisDuration = "10m",
+            "Time between progress notifications to a quiet v3 watch that asks for them";
+
         #[arg(value_name = "MODE")]
         auto_compaction_mode: String = "periodic",
             "Unit of --auto-compaction-retention: \"periodic\" (time) or \"revision\"", etcd: Choice(&["periodic", "revision"]);

@@ -6,12 +6,16 @@ use super::StoreFragment;
 use super::fragment::setting_default;
 use super::retention::Retention;
 use super::urls::setting_error;
-use crate::config::ConfigError;
+use crate::config::{ConfigError, MillisDuration};
 
 /// Largest v3 request that fits in a log entry, a snapshot and a backup. It equals the limit on a v2 value.
 const MAX_REQUEST_BYTES_LIMIT: u64 = 10 << 20;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+
+/// Range to which `watch_progress_interval` is limited. The lower end is etcd's.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_PROGRESS_INTERVAL: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct V3Settings {
@@ -19,6 +23,7 @@ pub struct V3Settings {
     pub quota_bytes: u64,
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
+    pub watch_progress_interval: Duration,
     pub auto_compaction: Option<AutoCompaction>,
 }
 
@@ -41,10 +46,14 @@ impl V3Settings {
                 "max_request_bytes is above 10 MiB; larger v3 requests are still refused"
             );
         }
+        let progress_interval = fragment.watch_progress_interval.filter(|interval| !interval.0.is_zero());
+        let MillisDuration(progress_interval) =
+            progress_interval.unwrap_or_else(|| setting_default("watch_progress_interval"));
         Ok(Self {
             quota_bytes: nonzero(fragment.quota_backend_bytes).unwrap_or(DEFAULT_QUOTA_BYTES),
             max_request_bytes: max_request_bytes.min(MAX_REQUEST_BYTES_LIMIT) as usize,
             max_txn_ops: limit("max_txn_ops", fragment.max_txn_ops).try_into().unwrap_or(usize::MAX),
+            watch_progress_interval: progress_interval.clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL),
             auto_compaction: parse_auto_compaction(fragment)?,
         })
     }
@@ -94,6 +103,7 @@ mod tests {
             quota_bytes: 2 << 30,
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,
+            watch_progress_interval: Duration::from_mins(10),
             auto_compaction: None,
         };
         assert_eq!(parse(""), Ok(expected));

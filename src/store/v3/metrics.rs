@@ -148,10 +148,10 @@ impl V3Metrics {
 
     pub(super) fn calls_in_progress(&self, class: CallClass) -> &IntGauge {
         match class {
- CallClass::Short => &self.short_calls,
- CallClass::LongRunning => &self.long_running_calls,
- CallClass::Anonymous => &self.anonymous_calls,
- }
+            CallClass::Short => &self.short_calls,
+            CallClass::LongRunning => &self.long_running_calls,
+            CallClass::Anonymous => &self.anonymous_calls,
+        }
     }
 }
 

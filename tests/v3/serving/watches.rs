@@ -97,6 +97,21 @@ fn only_matching_watches_get_an_event_and_a_disconnect_removes_them() {
 }
 
 #[test]
+fn quiet_watch_is_told_the_revision_if_it_asks() {
+    let cluster = Cluster::start(1, &["--watch-progress-interval", "100ms"]);
+    let url = cluster.nodes[0].url();
+    let create = |id: i64| json!({"create_request": {"key": base64("quiet"), "watch_id": id, "progress_notify": id == 2}});
+    let mut stream = JsonStream::open(&url, "watch", &[create(1), create(2)]);
+    assert!((0..2).all(|_| stream.next()["result"]["created"] == true));
+    let revision = put(&url, "other", "1");
+    wait_for("a notification with the new revision", TIMEOUT, || {
+        let progress = stream.next()["result"].take();
+        assert!(progress["watch_id"] == "2" && progress["events"].is_null(), "{progress}");
+        number(&progress["header"]["revision"]) == revision
+    });
+}
+
+#[test]
 fn large_revision_is_fragmented_on_request() {
     let cluster = Cluster::start(1, &[]);
     let url = cluster.nodes[0].url();

@@ -45,8 +45,7 @@ pub async fn handle(
     method: &'static Method,
     request: Request<Incoming>,
 ) -> Response {
-    let record =
-        CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
+    let record = CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
     let (call, mut reader) = connection.into_call(method, Encoding::Json, request);
     let is_stream = method.kind != MethodKind::Unary;
     let error = match dispatch(method, call, &mut reader).await {

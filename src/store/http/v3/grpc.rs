@@ -24,8 +24,7 @@ pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Res
     let Some(method) = Method::from_grpc_path(request.uri().path()) else {
         return Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
     };
-    let record =
-        CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
+    let record = CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
     let (call, mut reader) = connection.into_call(method, Encoding::Protobuf, request);
     match dispatch(method, call, &mut reader).await {
         Ok(reply) => {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -29,9 +28,6 @@ const EVENTS: Field = Field(11, "events");
 
 /// Number of events above which a batch holds so much memory that the client must read it without stalling.
 const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
-
-/// Time between the notifications of a quiet watch with `progress_notify`, as in etcd.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
 struct Watcher {
     /// Events before this revision have been sent already, or were not asked for.
@@ -176,7 +172,7 @@ impl WatchStream<'_> {
         let first = if request.start_revision == 0 { now + 1 } else { request.start_revision };
         self.watchers.insert(watch_id, Watcher::new(&request, first));
         if request.progress_notify {
-            self.progress_due.get_or_insert_with(|| Instant::now() + PROGRESS_INTERVAL);
+            self.progress_due.get_or_insert(next_progress_time(self.call));
         }
         self.writer.write_message(&WatchResponse { watch_id, ..created }).await?;
         self.send_history(Replay { next: first, last: queued_after }, Some((watch_id, &range))).await?;
@@ -307,7 +303,7 @@ impl WatchStream<'_> {
         let header = self.call.header(revision);
         self.progress_due = None;
         for (&watch_id, watcher) in self.watchers.iter_mut().filter(|(_, watcher)| watcher.wants_progress) {
-            self.progress_due.get_or_insert_with(|| Instant::now() + PROGRESS_INTERVAL);
+            self.progress_due.get_or_insert_with(|| next_progress_time(self.call));
             if !std::mem::take(&mut watcher.has_new_events) && watcher.next_revision <= revision + 1 {
                 let response = WatchResponse { header: header.clone(), watch_id, ..Default::default() };
                 self.writer.write_message(&response).await?;
@@ -315,6 +311,10 @@ impl WatchStream<'_> {
         }
         Ok(())
     }
+}
+
+fn next_progress_time(call: &V3Call) -> Instant {
+    Instant::now() + call.store.v3_settings().watch_progress_interval
 }
 
 /// Writes `events` as one response, or as fragments of up to `fragment_bytes` if the watcher asked for them.
