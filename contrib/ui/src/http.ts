@@ -3,7 +3,8 @@
 import type { ApiError, Session } from "./api";
 import { Signal } from "./signal";
 
-const REQUEST_TIMEOUT_MS = 30_000;
+/** Longer than the server's own limit, whose error says more. */
+const REQUEST_TIMEOUT_MS = 35_000;
 
 export type Query = Record<string, string | number | null | undefined>;
 

@@ -3,7 +3,7 @@
 import type { ApiError } from "./api";
 import { RequestError, fetchApi, toRequestError } from "./http";
 
-/** The server sends a ping every 10 s. */
+/** The server sends pings while it has nothing else to send. */
 const SILENCE_TIMEOUT_MS = 25_000;
 const MIN_RETRY_DELAY_MS = 500;
 const MAX_RETRY_DELAY_MS = 8_000;

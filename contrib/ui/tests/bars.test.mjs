@@ -36,7 +36,13 @@ test("a global unit has failed while one of its copies has", () => {
 });
 
 test("a unit is pending until a machine reports it, and ends when it is removed", () => {
-  const states = unitStates("unit_pending - pending", "unit_starting m1 starting", "unit_started m1 running", "unit_removed - removed");
+  const states = unitStates(
+    "unit_pending - pending",
+    "unit_starting m1 starting",
+    "unit_started m1 running",
+    "unit_removed - removed",
+    "unit_stopped m1 stopped",
+  );
   assert.deepEqual(states, ["pending -", "starting m1", "running m1", "removed -"]);
 });
 

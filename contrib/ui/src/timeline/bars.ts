@@ -43,7 +43,8 @@ export function unitBars(events: TimelineEvent[]): Map<string, Bar[]> {
     if (kind === "unit_placed" || kind === "unit_moved" || (state && !machine)) {
       for (const [other, otherState] of copies) if (otherState !== "running" || state === "removed") copies.delete(other);
     }
-    if (!state) continue;
+    // Machines stop a unit after its record was removed.
+    if (!state || (state === "stopped" && copies.get(null) === "removed")) continue;
     copies.delete(null);
     copies.set(machine, state);
     const shown = [...copies.values()].reduce((a, b) => (rank(b) < rank(a) ? b : a));
