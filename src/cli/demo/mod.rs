@@ -76,6 +76,8 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                 )
                 .await?;
             let text = wait_until_healthy(&client, started_at).await?;
+            let dashboard = format!("{}/ui/", endpoints.first().map_or("", String::as_str));
+            errln!("demo: the dashboard is at {dashboard} while the demo runs");
             if let Some((program, arguments)) = args.command.split_first() {
                 let mut command = nodes.command(program, directory.path());
                 let status = command.args(arguments).status().await;
@@ -89,7 +91,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                 out!("{text}");
                 return Ok(());
             }
-            show_live_status(&client, machines, &endpoints.join(",")).await
+            show_live_status(&client, machines, &endpoints.join(","), &dashboard).await
         };
         let shutdown = async {
             loop {
@@ -150,6 +152,7 @@ async fn show_live_status(
     client: &Client,
     mut machines: SimulatedMachines,
     endpoints: &str,
+    dashboard: &str,
 ) -> Result<(), Failure> {
     let mut screen = RefreshingScreen::default();
     loop {
@@ -158,6 +161,7 @@ async fn show_live_status(
         screen.show(format!(
             "{text}\n\
              {outage_status}\n\
+             In a browser:  {dashboard}\n\
              In another terminal:  export MUSTER_ENDPOINTS={endpoints}\n\
              and then, for example:  muster unit ls     muster kv set /hello world     muster help\n\
              (`muster demo -- bash` starts such a shell.) Ctrl-C stops the demo and deletes its data.\n"

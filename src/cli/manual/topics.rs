@@ -32,6 +32,7 @@ topics! {
     "bootstrap", "bootstrap";
     "certificates", "certificates";
     "containers", "containers";
+    "dashboard", "dashboard";
     "etcd-api", "store";
     "etcd-v3", "etcd-v3";
     "etcdctl", "etcdctl";
