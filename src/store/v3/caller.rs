@@ -108,7 +108,7 @@ impl Store {
         Ok(Caller { identity, on_behalf_of: text(ON_BEHALF_OF_HEADER).map(Into::into) })
     }
 
-    /// Returns `None` while auth is disabled: as in etcd, a token is then ignored.
+    /// Returns `None` while auth is disabled, so that a client with an old token keeps working.
     async fn verify_secret(&self, secret: &str) -> Result<Option<Account>, V3Error> {
         if let Ok(account) = self.verify_secret_locally(secret).await {
             return Ok(Some(account));
