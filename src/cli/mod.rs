@@ -163,7 +163,10 @@ pub fn main() -> ExitCode {
     }
     let cli = match parse_arguments() {
         Ok(cli) => cli,
-        Err(error) => return report_parse_error(&error),
+        Err(error) => match kv_v3::native::explain_missing_api_flag(&error, std::env::args_os()) {
+            Some(failure) => return exit_code(Err(failure)),
+            None => return report_parse_error(&error),
+        },
     };
     exit_code(run(cli))
 }

@@ -31,6 +31,13 @@ pub fn format_checksum(checksum: &[u8]) -> String {
     checksum.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Returns the lines about the backup's v3 data; none if it has no such data.
+pub fn render_v3_counts(summary: &BackupSummary) -> String {
+    summary.v3.map_or_else(String::new, |V3Counts { revision, keys, leases }| {
+        format!("V3 revision: {revision}\nV3 keys: {keys}\nV3 leases: {leases}\n")
+    })
+}
+
 pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> Result<String, Failure> {
     let BackupSummary { info, index, counts, bytes, sha256, .. } = summary;
     let taken = Timestamp::from_nanosecond(info.created_unix_nanos.into())
@@ -58,9 +65,7 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
             let KeyCounts { keys, directories, expiring } = counts;
             let mut text =
                 format!("File: {file}\nIndex: {index}\nKeys: {keys}\nBytes: {bytes}\nSHA-256: {checksum}\n");
-            if let Some(V3Counts { revision, keys, leases }) = summary.v3 {
-                text += &format!("V3 revision: {revision}\nV3 keys: {keys}\nV3 leases: {leases}\n");
-            }
+            text += &render_v3_counts(summary);
             if format == Format::Extended {
                 text += &format!("Directories: {directories}\nExpiring: {expiring}\n");
                 text += &format!(

@@ -4,6 +4,9 @@
 //! roles. Members and alarms are not read, because they belong to the old cluster.
 
 mod bolt;
+mod convert;
+
+pub(super) use convert::RestoreSource;
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -58,6 +58,19 @@ pub(in crate::cli) fn is_selected(words: impl Iterator<Item = OsString>) -> bool
     is_kv && api.unwrap_or_else(|| configured_api() == Some(ClientApi::V3))
 }
 
+/// Returns a better failure than `error` if `words` are a `muster kv` command that only the v3 API has.
+pub(in crate::cli) fn explain_missing_api_flag(
+    error: &clap::Error,
+    words: impl Iterator<Item = OsString>,
+) -> Option<Failure> {
+    let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
+    let follows_kv = words.skip_while(|word| word != "kv").nth(1).is_some_and(|word| word == *name);
+    let is_known = commands::is_group(&name) || commands::find_command(&name).is_some();
+    (follows_kv && is_known).then(|| {
+        Failure::usage(format!("{name} is a command of the v3 API: run `muster kv --api 3 {name} …`"))
+    })
+}
+
 /// Returns the syntax of `muster` with `kv` for the v3 API as its only command.
 pub(in crate::cli) fn clap_command() -> Command {
     let api = Arg::new("api").long("api").value_name("VERSION").value_parser(["2", "3"]).global(true);

@@ -13,7 +13,7 @@ use super::output::{
 };
 use crate::cli::Failure;
 use crate::cli::backup::{BackupTarget, open_backup, verify_backup_file};
-use crate::cli::etcd_snapshot::{EtcdSnapshot, SnapshotStatus, file_failure};
+use crate::cli::etcd_snapshot::{EtcdSnapshot, RestoreSource, SnapshotStatus, file_failure};
 use crate::config::{StoreFragment, StoreSettings};
 use crate::proto::SnapshotRequest;
 use crate::store;
@@ -107,7 +107,8 @@ pub(super) fn status(args: &Arguments, printer: Printer) -> Result<(), Failure> 
 fn backup_status(path: &Path) -> Result<SnapshotStatus, Failure> {
     let summary = verify_backup_file(path)?;
     let [a, b, c, d, ..] = summary.sha256;
-    let (revision, keys) = (0, summary.counts.keys);
+    let v3 = summary.v3.unwrap_or_default();
+    let (revision, keys) = (v3.revision.max(1), v3.keys + summary.counts.keys);
     Ok(SnapshotStatus { hash: u32::from_be_bytes([a, b, c, d]), revision, keys, bytes: summary.bytes })
 }
 
@@ -132,16 +133,17 @@ pub(super) fn restore(args: &Arguments, printer: Printer, configured: StoreFragm
     if std::fs::read_dir(&settings.data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::new(format!("data-dir {:?} exists", settings.data_dir)));
     }
-    let summary = verify_backup_file(&path)?;
-    let restored = store::restore_data_dir(&settings, &summary, &mut open_backup(&path)?)?;
+    let source = RestoreSource::open(&path, args.is_on("skip-hash-check"))?;
+    let summary = verify_backup_file(&source.path)?;
+    let restored = store::restore_data_dir(&settings, &summary, &mut open_backup(&source.path)?)?;
     let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
-    let data_dir = settings.data_dir.display().to_string();
+    let (v3, data_dir) = (summary.v3.unwrap_or_default(), settings.data_dir.display().to_string());
     let document = serde_json::json!({
-        "data_dir": data_dir, "member": member, "cluster": cluster,
+        "data_dir": data_dir, "member": member, "cluster": cluster, "revision": v3.revision.max(1), "keys": v3.keys,
     });
     if printer.is(OutputFormat::Json) {
         return print_json(&document.to_string());
     }
-    errln!("Restored into {data_dir} for member {member} of cluster {cluster}");
+    errln!("Restored {} v3 keys into {data_dir} for member {member} of cluster {cluster}", v3.keys);
     Ok(())
 }

@@ -7,11 +7,12 @@ use serde::Serialize;
 use tokio_util::bytes::Bytes;
 
 use super::super::backup::{
-    ProgressLine, display_name, format_checksum, open_backup, render_summary, verify_backup_file,
+    ProgressLine, display_name, format_checksum, open_backup, render_summary, render_v3_counts,
+    verify_backup_file,
 };
 use super::super::{Context, Failure, Format, block_on};
 use crate::client::{BackupTransferError, Client, RestoreUpload};
-use crate::store::{BackupReader, BackupSummary};
+use crate::store::{BackupReader, BackupSummary, V3Counts};
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
@@ -21,6 +22,8 @@ struct RestoreResultJson {
     keys: u64,
     directories: u64,
     sha256: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    v3: Option<V3Counts>,
 }
 
 pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<(), Failure> {
@@ -34,12 +37,18 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
     let sha256 = format_checksum(&summary.sha256);
     match context.output {
         Format::Json => {
-            let document =
-                RestoreResultJson { index, keys: counts.keys, directories: counts.directories, sha256 };
+            let document = RestoreResultJson {
+                index,
+                keys: counts.keys,
+                directories: counts.directories,
+                sha256,
+                v3: summary.v3,
+            };
             jsonln!(serde_json::to_string(&document)?);
         }
         Format::Simple | Format::Extended => {
             outln!("Restored: {} keys\nIndex: {index}\nSHA-256: {sha256}", counts.keys);
+            out!("{}", render_v3_counts(&summary));
         }
     }
     Ok(())

@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::super::backup::{display_name, format_checksum, open_backup, verify_backup_file};
+use super::super::backup::{
+    display_name, format_checksum, open_backup, render_v3_counts, verify_backup_file,
+};
 use super::super::{Context, Failure, Format};
 use super::NewMemberArgs;
 use crate::config::{StoreFragment, StoreSettings};
-use crate::store::{self, OfflineBackupError};
+use crate::store::{self, OfflineBackupError, V3Counts};
 
 #[derive(Serialize)]
 struct RestoredMemberDocument<'a> {
@@ -18,6 +20,8 @@ struct RestoredMemberDocument<'a> {
     index: u64,
     keys: u64,
     sha256: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    v3: Option<V3Counts>,
 }
 
 pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result<(), Failure> {
@@ -39,12 +43,14 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
     let data_dir = settings.data_dir.as_path();
     match context.output {
         Format::Json => {
-            let document = RestoredMemberDocument { data_dir, member, cluster, index, keys, sha256 };
+            let document =
+                RestoredMemberDocument { data_dir, member, cluster, index, keys, sha256, v3: summary.v3 };
             jsonln!(serde_json::to_string(&document)?);
         }
         Format::Simple | Format::Extended => {
             outln!("Data directory: {}\nMember: {member}\nCluster: {cluster}", data_dir.display());
             outln!("Restored: {keys} keys\nIndex: {index}\nSHA-256: {sha256}");
+            out!("{}", render_v3_counts(&summary));
         }
     }
     Ok(())

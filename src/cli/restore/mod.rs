@@ -5,6 +5,7 @@ mod data_dir;
 
 use std::path::PathBuf;
 
+use super::etcd_snapshot::RestoreSource;
 use super::{Context, Failure};
 
 /// Replace all keys of the running cluster with a backup, or create a new cluster from it.
@@ -17,13 +18,17 @@ use super::{Context, Failure};
 /// each member with the same file and --initial-cluster. Then start the members with `muster store` and the same flags.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Backup file
+    /// Backup file, or a file from `etcdctl snapshot save`
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
     /// Replace all keys without asking for confirmation
     #[arg(long, short, conflicts_with = "data_dir")]
     yes: bool,
+
+    /// Accept an etcd database without a checksum, as copied from etcd's data directory
+    #[arg(long)]
+    skip_hash_check: bool,
 
     #[command(flatten)]
     new: NewMemberArgs,
@@ -60,9 +65,13 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             "cannot restore from standard input, because the backup is read twice: save it to a file first",
         ));
     }
+    let source = RestoreSource::open(&args.file, args.skip_hash_check)?;
+    if source.is_from_etcd() {
+        errln!("muster: {} is a snapshot of etcd; it holds v3 data and no v2 keys", args.file.display());
+    }
     if args.new.data_dir.is_some() {
-        data_dir::run(&args.file, args.new, context)
+        data_dir::run(&source.path, args.new, context)
     } else {
-        cluster::run(&args.file, args.yes, context)
+        cluster::run(&source.path, args.yes, context)
     }
 }

@@ -1,0 +1,149 @@
+//! Converts the keys, leases, users and roles of an etcd snapshot into a Muster backup.
+
+use std::fs::OpenOptions;
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use super::bolt::{BoltFile, Visitor, damaged};
+use super::{EtcdSnapshot, file_failure, main_revision};
+use crate::cli::Failure;
+use crate::proto::{KeyValue, Message, Permission, UserAddOptions};
+use crate::store::{V3Import, write_imported_backup};
+
+/// A key of the bucket `key` has two numbers of 8 bytes and a separator. A further byte marks a deletion.
+const REVISION_KEY_BYTES: usize = 17;
+
+#[derive(Message)]
+struct StoredLease {
+    #[prost(int64, tag = 1)]
+    id: i64,
+    #[prost(int64, tag = 2)]
+    ttl: i64,
+}
+
+#[derive(Message)]
+struct StoredUser {
+    #[prost(string, tag = 1)]
+    name: String,
+    #[prost(string, tag = 2)]
+    password_hash: String,
+    #[prost(string, repeated, tag = 3)]
+    roles: Vec<String>,
+    #[prost(message, optional, tag = 4)]
+    options: Option<UserAddOptions>,
+}
+
+#[derive(Message)]
+struct StoredRole {
+    #[prost(string, tag = 1)]
+    name: String,
+    #[prost(message, repeated, tag = 2)]
+    permissions: Vec<Permission>,
+}
+
+/// The path of a Muster backup: the given file, or a temporary conversion that is removed on drop.
+pub(in crate::cli) struct RestoreSource {
+    pub path: PathBuf,
+    is_temporary: bool,
+}
+
+impl RestoreSource {
+    /// Converts `path` if it is an etcd snapshot. `allows_no_checksum` accepts a copy of etcd's database file.
+    pub fn open(path: &Path, allows_no_checksum: bool) -> Result<Self, Failure> {
+        let Some(snapshot) = EtcdSnapshot::open(path)? else {
+            return Ok(Self { path: path.into(), is_temporary: false });
+        };
+        if !snapshot.has_checksum && !allows_no_checksum {
+            return Err(Failure::new("snapshot missing hash but --skip-hash-check=false"));
+        }
+        let import = read_import(&snapshot.database).map_err(|error| file_failure(path, &error))?;
+        let temporary = std::env::temp_dir().join(format!("muster-restore-{:x}", crate::random::u64()?));
+        let failure = |error: io::Error| {
+            Failure::new(format!(
+                "cannot write the converted snapshot {}: {error}; set TMPDIR",
+                temporary.display()
+            ))
+        };
+        let file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary).map_err(failure)?;
+        let (source, mut output) =
+            (Self { path: temporary.clone(), is_temporary: true }, BufWriter::new(file));
+        write_imported_backup(&import, &mut output).and_then(|()| output.flush()).map_err(failure)?;
+        Ok(source)
+    }
+
+    pub fn is_from_etcd(&self) -> bool {
+        self.is_temporary
+    }
+}
+
+impl Drop for RestoreSource {
+    fn drop(&mut self) {
+        if self.is_temporary
+            && let Err(error) = std::fs::remove_file(&self.path)
+        {
+            errln!("muster: cannot remove the converted snapshot {}: {error}", self.path.display());
+        }
+    }
+}
+
+/// Calls `visit` with each entry of the bucket `name`. Returns whether the bucket exists.
+fn read_bucket(database: &BoltFile, name: &str, visit: &mut Visitor<'_>) -> io::Result<bool> {
+    let mut exists = false;
+    database.for_each_bucket(&mut |found, header| {
+        exists |= found == name.as_bytes();
+        if found == name.as_bytes() { database.for_each_entry(header, visit) } else { Ok(()) }
+    })?;
+    Ok(exists)
+}
+
+fn read_import(database: &BoltFile) -> io::Result<V3Import> {
+    // A compaction that was only scheduled may have removed part of the history already.
+    let mut compact_revision = 0;
+    read_bucket(database, "meta", &mut |key, value| {
+        if key == b"scheduledCompactRev" || key == b"finishedCompactRev" {
+            compact_revision = compact_revision.max(main_revision(value)?);
+        }
+        Ok(())
+    })?;
+    let mut import = V3Import::new(compact_revision);
+    read_bucket(database, "lease", &mut |_, value| {
+        let lease = StoredLease::decode(value).map_err(damaged)?;
+        import.add_lease(lease.id, lease.ttl);
+        Ok(())
+    })?;
+    let has_keys = read_bucket(database, "key", &mut |key, value| {
+        let mut pair = KeyValue::decode(value).map_err(damaged)?;
+        if key.len() > REVISION_KEY_BYTES {
+            pair = KeyValue { key: pair.key, mod_revision: main_revision(key)?, ..KeyValue::default() };
+        } else if pair.version <= 0 || pair.mod_revision != main_revision(key)? {
+            return Err(damaged("a key's revision or version is invalid"));
+        }
+        import.add_key_value(&pair).map_err(damaged)
+    })?;
+    if !has_keys {
+        return Err(io::Error::other("it is a bbolt database, but not etcd's"));
+    }
+    read_access(database, &mut import)?;
+    Ok(import)
+}
+
+fn read_access(database: &BoltFile, import: &mut V3Import) -> io::Result<()> {
+    read_bucket(database, "authRoles", &mut |_, value| {
+        let role = StoredRole::decode(value).map_err(damaged)?;
+        import.add_role(&role.name, &role.permissions).map_err(io::Error::other)
+    })?;
+    read_bucket(database, "authUsers", &mut |_, value| {
+        let user = StoredUser::decode(value).map_err(damaged)?;
+        let has_password =
+            !user.password_hash.is_empty() && !user.options.is_some_and(|options| options.no_password);
+        let hash = has_password.then_some(user.password_hash.as_str());
+        import.add_user(&user.name, hash, &user.roles).map_err(io::Error::other)
+    })?;
+    read_bucket(database, "auth", &mut |key, value| match (key, value) {
+        (b"authEnabled", [1]) => import.enable_auth().map_err(io::Error::other),
+        _ => Ok(()),
+    })
+    .map(drop)
+}
