@@ -111,6 +111,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 26] = [
             "ids",
             "model",
             "overview",
+            "proto",
             "reboot",
             "registry",
             "repeats",
@@ -270,12 +271,13 @@ const OUTPUT_WRITERS: [&str; 4] =
     ["cli/terminal/say.rs", "cli/logging.rs", "cli/backup/file.rs", "cli/etcdctl/context.rs"];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
-const VERBATIM_WRITERS: [&str; 10] = [
+const VERBATIM_WRITERS: [&str; 11] = [
     "cli/completion/mod.rs",
     "cli/fleetctl/lists.rs",
     "cli/heartbeat/ls.rs",
     "cli/heartbeat/render.rs",
     "cli/kv/output.rs",
+    "cli/kv_v3/output.rs",
     "cli/lock/observe.rs",
     "cli/terminal/say.rs",
     "cli/terminal/screen.rs",
@@ -298,7 +300,7 @@ fn all_output_passes_the_control_character_filter() {
                 .any(|word| contains_word(line, word));
             let is_unfiltered = prints
                 || opens && !is_query && !OUTPUT_WRITERS.contains(&path)
-                || (contains_word(line, "verbatim") || contains_word(line, "say::data"))
+                || ["verbatim", "say::data", "say::binary_data"].iter().any(|word| contains_word(line, word))
                     && !VERBATIM_WRITERS.contains(&path);
             let filters_json = contains_word(line, "outln!")
                 && (contains_word(line, "serde_json") || contains_word(line, "json!"));
