@@ -66,6 +66,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 
+use crate::config::{ClientApi, ClientFragment};
+
 /// Coordinates a group of Linux machines through systemd: a replicated key-value store that speaks the etcd v2
 /// API, a unit scheduler, a reboot lock and heartbeats.
 #[derive(Parser, Debug)]
@@ -195,6 +197,16 @@ fn run(cli: Cli) -> Result<(), Failure> {
         return Err(Failure::usage(
             "-o env, hosts, haproxy and prometheus are supported only by `muster heartbeat ls`",
         ));
+    }
+    // These commands would write records that no store reads, or set up a store that the services do not use.
+    let needs_muster_store = matches!(
+        cli.command,
+        Command::Init(_) | Command::Join(_) | Command::Leave(_) | Command::Token(_) | Command::Cert(_)
+    );
+    if needs_muster_store
+        && context.section::<ClientFragment>().is_ok_and(|client| client.api == Some(ClientApi::V3))
+    {
+        return Err(Failure::new(crate::client::NEEDS_MUSTER_STORE));
     }
     dispatch(cli.command, &context).map_err(|failure| context.add_hint_to_failure(failure))
 }
