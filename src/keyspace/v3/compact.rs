@@ -1,5 +1,7 @@
 //! Compaction: dropping old history on request, and when it outgrows its limit.
 
+use std::collections::BTreeSet;
+
 use super::V3State;
 use super::change::Change;
 use super::entry::{EntryMetadata, KeyEntry};
@@ -39,7 +41,8 @@ impl V3State {
         }
     }
 
-    /// Makes `revision` the oldest readable one. Its own changes lose their previous values.
+    /// Makes `revision` the oldest readable one. Its own changes lose their previous values. If it both put and deleted a
+    /// key, only the last change stays, because a snapshot could not replay the others without those values.
     fn drop_history_before(&mut self, revision: i64) {
         let view = &mut self.current;
         let (start, end) = (view.history_position(revision), view.history_position(revision + 1));
@@ -48,7 +51,8 @@ impl V3State {
         let changes: Vec<_> = changes.take(MAX_EVENTS_AT_COMPACT_REVISION + 1).collect();
         view.history.remove(0..end);
         if changes.len() <= MAX_EVENTS_AT_COMPACT_REVISION {
-            for (position, change) in changes.into_iter().enumerate() {
+            let mut seen = BTreeSet::new();
+            for change in changes.into_iter().rev().filter(|change| seen.insert(change.key)) {
                 let stripped = match change.entry {
                     Some(entry) => Change::Put { entry: entry.clone(), previous: None },
                     None => Change::Delete {
@@ -56,7 +60,7 @@ impl V3State {
                         previous: KeyEntry::new(change.key, EntryMetadata::default(), &[]),
                     },
                 };
-                view.history.insert(position, stripped);
+                view.history.insert(0, stripped);
             }
         }
         view.compact_revision = revision;

@@ -203,6 +203,24 @@ fn compaction_frees_deleted_keys_and_never_hides_missing_events() {
 }
 
 #[test]
+fn revision_that_puts_and_deletes_one_key_survives_compaction_and_snapshots() {
+    let write = || TxnOperation::Put(put_request("k00000", "new", 0));
+    let delete = || TxnOperation::DeleteRange(delete_request("k", "\0"));
+    for operations in [vec![write(), delete()], vec![delete(), write()], vec![delete(), write(), delete()]] {
+        let (mut keyspace, request) = (with_keys(1), txn(operations));
+        let old = keyspace.v3().current().get(b"k00000");
+        validate_txn(&request, 128).unwrap();
+        apply(&mut keyspace, V3Request::Txn(request.clone()), 0).unwrap();
+        let mut keyspace = reload(&keyspace);
+        let events = keyspace.v3().current().events(ALL_KEYS, 3, 1).unwrap().events;
+        assert!(events.len() == request.success.len() && events.iter().all(|event| event.prev_kv == old));
+        let keys = keyspace.v3().current().range(&all_keys());
+        compact(&mut keyspace);
+        assert_eq!(reload(&keyspace).v3().current().range(&all_keys()), keys);
+    }
+}
+
+#[test]
 fn history_is_bounded_alike_with_and_without_snapshots() {
     let mut steady = with_keys(100);
     steady.v3.max_history_bytes = 20_000;

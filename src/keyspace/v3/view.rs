@@ -43,6 +43,25 @@ pub struct EventPage {
     pub next_revision: i64,
 }
 
+impl EventPage {
+    /// A transaction can both put and delete a key. As in etcd, each of these events then gets the value from before the
+    /// transaction as its previous value.
+    fn new(mut events: Vec<Event>, next_revision: i64) -> Self {
+        let revision_of = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+        for revision in events.chunk_by_mut(|a, b| revision_of(a) == revision_of(b)) {
+            if revision.iter().all(|event| event.kind == revision[0].kind) {
+                continue;
+            }
+            let mut first_values = BTreeMap::new();
+            for event in revision {
+                let key = event.kv.as_ref().map(|kv| kv.key.clone());
+                event.prev_kv = first_values.entry(key).or_insert(event.prev_kv.take()).clone();
+            }
+        }
+        Self { events, next_revision }
+    }
+}
+
 /// The events that a watcher asked for are no longer in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventsCompacted {
@@ -218,7 +237,7 @@ impl V3View {
             let revision = change.revision();
             let is_full = bytes >= max_bytes.max(1) as u64 || scanned >= MAX_SCANNED_CHANGES;
             if is_full && revision != last_revision {
-                return Ok(EventPage { events, next_revision: revision });
+                return Ok(EventPage::new(events, revision));
             }
             last_revision = revision;
             for key_change in change.key_changes(range) {
@@ -226,7 +245,7 @@ impl V3View {
                 events.push(key_change.to_event(self.compact_revision));
             }
         }
-        Ok(EventPage { events, next_revision: from.max(self.revision + 1) })
+        Ok(EventPage::new(events, from.max(self.revision + 1)))
     }
 
     /// Returns a checksum of the keys at `revision` (0 for the current one) and of the history up to it. Members with the
