@@ -5,10 +5,10 @@ import type { Machine, UnitRow } from "./api";
 export type Tone = "ok" | "warning" | "error" | "busy" | "held" | "idle";
 
 const STATES: Record<Tone, string[]> = {
-  ok: ["healthy", "up", "active", "running", "done"],
+  ok: ["healthy", "active", "done"],
   warning: ["degraded", "pending", "unknown", "reverting", "reverted"],
   error: ["failed", "unreachable", "lost"],
-  busy: ["rebooting", "starting", "activating", "deactivating", "reloading"],
+  busy: ["rebooting", "activating", "deactivating", "reloading"],
   held: ["cordoned", "paused", "canary"],
   idle: [],
 };

@@ -22,32 +22,32 @@ const unitStates = (...steps) =>
     .map((bar) => `${bar.state} ${bar.machine ?? "-"}`);
 
 test("a unit keeps running when its old copy stops after a move", () => {
-  const states = unitStates("unit_started m1 running", "unit_moved m2 -", "unit_started m2 running", "unit_stopped m1 stopped");
-  assert.deepEqual(states, ["running m1", "running -", "running m2"]);
+  const states = unitStates("unit_started m1 active", "unit_moved m2 -", "unit_started m2 active", "unit_stopped m1 inactive");
+  assert.deepEqual(states, ["active m1", "active -", "active m2"]);
 });
 
 test("a move ends the failure on the old machine", () => {
-  assert.deepEqual(unitStates("unit_failed m1 failed", "unit_moved m2 -", "unit_started m2 running"), ["failed m1", "running m2"]);
+  assert.deepEqual(unitStates("unit_failed m1 failed", "unit_moved m2 -", "unit_started m2 active"), ["failed m1", "active m2"]);
 });
 
 test("a global unit has failed while one of its copies has", () => {
-  const states = unitStates("unit_failed m1 failed", "unit_started m2 running", "unit_started m1 running");
-  assert.deepEqual(states, ["failed m1", "running -"]);
+  const states = unitStates("unit_failed m1 failed", "unit_started m2 active", "unit_started m1 active");
+  assert.deepEqual(states, ["failed m1", "active -"]);
 });
 
 test("a unit is pending until a machine reports it, and ends when it is removed", () => {
   const states = unitStates(
     "unit_pending - pending",
-    "unit_starting m1 starting",
-    "unit_started m1 running",
-    "unit_removed - removed",
-    "unit_stopped m1 stopped",
+    "unit_starting m1 activating",
+    "unit_started m1 active",
+    "unit_removed - inactive",
+    "unit_stopped m1 inactive",
   );
-  assert.deepEqual(states, ["pending -", "starting m1", "running m1", "removed -"]);
+  assert.deepEqual(states, ["pending -", "activating m1", "active m1", "removed -"]);
 });
 
 test("a range includes the bar that began before it", () => {
-  const steps = ["machine_up m1 up", "machine_up m1 up", "machine_lost m1 unreachable", "machine_up m1 up"];
+  const steps = ["machine_up m1 healthy", "machine_up m1 healthy", "machine_lost m1 unreachable", "machine_up m1 healthy"];
   const bars = machineBars([...events(null, steps), ...events("a", ["unit_failed m1 failed"])]).get("m1");
   assert.deepEqual(
     barsWithin(bars, 1500, 2500).map((bar) => bar.from),

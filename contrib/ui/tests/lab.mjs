@@ -139,10 +139,10 @@ async function nightlyFailureIsExplainedAndRepairedInThreeClicks() {
 async function timelineShowsThePast() {
   await visit(await ann(), "timeline", "Timeline");
   const states = page.getByRole("list", { name: "States at the chosen moment" }).getByRole("listitem");
-  await states.filter({ hasText: /^m3up$/ }).waitFor();
+  await states.filter({ hasText: /^m3healthy$/ }).waitFor();
   await button(page, "Units").click();
   const billingIs = (state) => states.filter({ hasText: `billing.service${state}` }).waitFor();
-  await billingIs("running");
+  await billingIs("active");
   const failedAt = await page
     .getByRole("listitem")
     .filter({ hasText: /billing.service failed/ })
@@ -160,9 +160,9 @@ async function timelineShowsThePast() {
   await page.getByRole("slider").press("End");
   await billingIs("failed");
   await button(page, "Now").click();
-  await billingIs("running");
+  await billingIs("active");
   await page.getByLabel("Length of the range").selectOption("300");
-  await billingIs("running");
+  await billingIs("active");
   await inspect(page, "timeline");
 
   const chart = await page.locator(".u-over").boundingBox();

@@ -1,6 +1,6 @@
 // Lists of events, and the explanation of a state.
 
-import type { Timeline, TimelineEvent } from "../api";
+import type { Time, Timeline, TimelineEvent } from "../api";
 import { type Fetched, useFetched } from "../fetched";
 import { withQuery } from "../http";
 import { href, machineHref, unitHref } from "../router";
@@ -54,14 +54,20 @@ export function EventsPanel({ subject, timeline }: { subject: Subject; timeline:
 }
 
 export function Causes({ subject, version }: { subject: Subject; version: string }) {
-  const why = useFetched<{ lines: string[] }>(withQuery("why", subject), version);
+  const why = useFetched<{ lines: string[]; times: (Time | null)[] }>(withQuery("why", subject), version);
   return (
     <Loaded from={why}>
-      {({ lines }) => (
+      {({ lines, times }) => (
         <ol class="causes">
-          {lines.map((line) => (
+          {lines.map((line, index) => (
             <li>
-              <WithCommands text={line} />
+              <WithCommands text={line} />{" "}
+              {times[index] && (
+                <span class="muted">
+                  ({index === 0 && "since "}
+                  <Clock time={times[index]} />)
+                </span>
+              )}
             </li>
           ))}
         </ol>

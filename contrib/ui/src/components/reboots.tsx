@@ -13,8 +13,6 @@ const MAX_LISTED_MOVES = 3;
 /** Predicted times move on while nothing else changes. */
 const PLAN_POLL_INTERVAL_MS = 30_000;
 
-export const groupName = (group: RebootGroup) => group.id || "default";
-
 export function RebootPhase({ status }: { status: RebootStatus }) {
   const isWaiting = /^(requested|waiting)/.test(status.phase);
   const tone = status.stuck ? "error" : isWaiting ? "idle" : "busy";
@@ -25,7 +23,7 @@ export function GroupStatus({ group }: { group: RebootGroup }) {
   const until = group.paused_until ? ` until ${clock(group.paused_until)}` : "";
   return (
     <p class="note">
-      Group {groupName(group)}: {group.available} of {group.max} {group.max === 1 ? "slot" : "slots"} free.{" "}
+      Group {group.id}: {group.available} of {group.max} {group.max === 1 ? "slot" : "slots"} free.{" "}
       {group.paused !== null && <State label={`Paused${until}: ${group.paused}`} tone="held" />}
     </p>
   );

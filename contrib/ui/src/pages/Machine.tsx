@@ -9,7 +9,7 @@ import { LogsPanel } from "../components/Logs";
 import { type Column, Table } from "../components/Table";
 import { ActionButton } from "../components/actions";
 import { Clock, Facts, Loaded, Meter, Note, PageHeader, Panel, Select, State, WithCommands } from "../components/basics";
-import { FreeLockButton, RebootPhase, groupName } from "../components/reboots";
+import { FreeLockButton, RebootPhase } from "../components/reboots";
 import { UnitTable } from "../components/tables";
 import { useFetched } from "../fetched";
 import { bytes, clock, cores, duration } from "../format";
@@ -74,7 +74,7 @@ function Reboots({ id, groups, lastReboot }: { id: string; groups: RebootGroup[]
       <Facts
         facts={[
           ["Phase", status ? <RebootPhase status={status} /> : required === undefined ? "none requested" : "needed, but not requested"],
-          ["Group", group && groupName(group)],
+          ["Group", group?.id],
           ["Lock", status?.holds && "held"],
           ["Reason", status?.reason ?? required],
           ["Waits for", status?.waits_for],

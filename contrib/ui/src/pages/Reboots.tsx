@@ -5,7 +5,7 @@ import { useCluster } from "../cluster";
 import { type Column, Table } from "../components/Table";
 import { ActionButton } from "../components/actions";
 import { MachineLink, Note, PageHeader, Panel } from "../components/basics";
-import { GroupStatus, RebootQueue, groupName } from "../components/reboots";
+import { GroupStatus, RebootQueue } from "../components/reboots";
 import { session } from "../http";
 
 const REQUIRED_COLUMNS: Column<[string, string]>[] = [
@@ -17,14 +17,14 @@ function PauseButton({ group }: { group: RebootGroup }) {
   return group.paused === null ? (
     <ActionButton
       verb="Pause reboots"
-      title={`Pause the reboots of group ${groupName(group)}`}
+      title={`Pause the reboots of group ${group.id}`}
       fields={[{ label: "Reason", kind: "line", initial: "" }]}
       action={(reason) => ({ action: "pause_reboots", group: group.id, reason })}
     />
   ) : (
     <ActionButton
       verb="Resume reboots"
-      title={`Resume the reboots of group ${groupName(group)}`}
+      title={`Resume the reboots of group ${group.id}`}
       action={() => ({ action: "resume_reboots", group: group.id })}
     />
   );
@@ -39,7 +39,7 @@ export function Reboots() {
       {groups.map((group) => {
         const required = Object.entries(group.required);
         return (
-          <Panel key={group.id} title={`Group ${groupName(group)}`} aside={session.value?.rights.reboots && <PauseButton group={group} />}>
+          <Panel key={group.id} title={`Group ${group.id}`} aside={session.value?.rights.reboots && <PauseButton group={group} />}>
             <GroupStatus group={group} />
             <RebootQueue group={group} />
             {required.length > 0 && (

@@ -26,6 +26,19 @@ export function SignIn({ current, linkError }: { current: Session; linkError: st
     const form = new FormData(event.currentTarget as HTMLFormElement);
     attempt({ user: String(form.get("user")), password: String(form.get("password")) });
   };
+  if (current.link_only) {
+    return (
+      <main class="sign-in">
+        <div class="panel">
+          <h1>Sign in to Muster</h1>
+          {error && <ErrorNote>{error}</ErrorNote>}
+          <p>
+            A link signs you in once. Run <code>muster ui</code> again for a new one.
+          </p>
+        </div>
+      </main>
+    );
+  }
   return (
     <main class="sign-in">
       <form class="panel" method="post" onSubmit={submit}>

@@ -67,8 +67,8 @@ function Status({ children }: { children: ComponentChildren }) {
                   ["Size", size(data)],
                   ["Keys", data.keys !== null && number(data.keys)],
                   ["Watchers", data.watchers !== null && number(data.watchers)],
-                  ["Index", number(data.index)],
-                  ["Raft term", number(data.raft_term)],
+                  ["Index", data.index !== null && number(data.index)],
+                  ["Raft term", data.raft_term !== null && number(data.raft_term)],
                 ]}
               />
             )}

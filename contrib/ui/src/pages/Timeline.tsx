@@ -55,7 +55,7 @@ function useEvents(rangeMs: number, end: number | null, query: Route["query"], v
       const lastIndex = events.at(-1)?.index ?? -1;
       events = events.concat(part.events.filter((event) => event.index > lastIndex));
     }
-    return { events, knownSince };
+    return { events, knownSince, journalSince: within.data.journal_since };
   }, [before.data, within.data, after.data]);
   return { data, error: before.error ?? within.error ?? after.error };
 }
@@ -64,15 +64,12 @@ function useEvents(rangeMs: number, end: number | null, query: Route["query"], v
 function presentBars(cluster: Cluster, showsUnits: boolean, { unit, machine }: Route["query"]): [string, Bar][] {
   if (!showsUnits) {
     const rows = cluster.machines.rows.filter((row) => row.state === "healthy" && row.since && !unit && (!machine || row.id === machine));
-    return rows.map((row) => [row.id, { from: Date.parse(row.since!), state: "up", machine: null }]);
+    return rows.map((row) => [row.id, { from: Date.parse(row.since!), state: "healthy", machine: null }]);
   }
   return cluster.units.rows
     .filter((row) => row.since && (row.active === "active" || row.active === "failed"))
     .filter((row) => (!machine || row.machine === machine) && (!unit || row.name === unit || templateOf(row.name) === unit))
-    .map((row) => [
-      row.name,
-      { from: Date.parse(row.since!), state: row.active === "active" ? "running" : "failed", machine: row.machine },
-    ]);
+    .map((row) => [row.name, { from: Date.parse(row.since!), state: row.active, machine: row.machine }]);
 }
 
 /** Rows with failures come first, then rows with other changes. */
@@ -159,6 +156,7 @@ export function Timeline({ query }: Route) {
   const times = useMemo(() => events?.map((event) => Date.parse(event.time)), [events]);
   const listed = events?.filter((event, index) => times![index]! >= since && times![index]! <= at && matches(() => event.text)) ?? [];
   const knownSince = fetched.data?.knownSince ?? 0;
+  const journalSince = fetched.data?.journalSince;
   const subject = query.unit ?? (query.machine && machineName(query.machine));
 
   const rowOptions = [
@@ -203,6 +201,7 @@ export function Timeline({ query }: Route) {
                 )
               }
             </Loaded>
+            {Date.parse(journalSince ?? "") > since && <Note>The journal begins at {clock(journalSince!)}.</Note>}
             {pager}
           </Panel>
         </div>

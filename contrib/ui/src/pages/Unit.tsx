@@ -98,7 +98,10 @@ function Status({ unit }: { unit: UnitDetail }) {
         <div key={state.machine} class="failure">
           <p class="note">
             <State label={state.active || "error"} tone={state.active === "failed" ? "error" : "warning"} /> on{" "}
-            <MachineLink id={state.machine} />: {[state.error || state.result, ...state.drift].filter(Boolean).join("; ")}
+            <MachineLink id={state.machine} />:{" "}
+            {[state.error || (state.exit_status ? `exit status ${state.exit_status}` : state.result), ...state.drift]
+              .filter(Boolean)
+              .join("; ")}
           </p>
           {state.log.length > 0 && <TextBlock label={`Last log lines on ${machineName(state.machine)}`}>{state.log.join("\n")}</TextBlock>}
         </div>

@@ -12,7 +12,7 @@ export interface Bar {
 }
 
 /** A unit that has different states on several machines shows the first of these. */
-const UNIT_STATE_ORDER = ["failed", "running", "starting", "pending", "unknown", "finished", "stopped", "removed"];
+const UNIT_STATE_ORDER = ["failed", "active", "activating", "pending", "unreachable", "inactive", "removed"];
 
 const rank = (state: string) => UNIT_STATE_ORDER.indexOf(state) + 1 || Infinity;
 
@@ -35,16 +35,17 @@ export function machineBars(events: TimelineEvent[]): Map<MachineId, Bar[]> {
 export function unitBars(events: TimelineEvent[]): Map<string, Bar[]> {
   const rows = new Map<string, Bar[]>();
   const copiesByUnit = new Map<string, Map<MachineId | null, string>>();
-  for (const { unit, machine, state, kind, time } of events) {
+  for (const { unit, machine, state: reported, kind, time } of events) {
     if (!unit) continue;
+    const state = kind === "unit_removed" ? "removed" : reported;
     const copies = copiesByUnit.get(unit) ?? new Map<MachineId | null, string>();
     copiesByUnit.set(unit, copies);
     // A new placement outdates the failures of earlier copies. A copy that still runs reports its own end.
     if (kind === "unit_placed" || kind === "unit_moved" || (state && !machine)) {
-      for (const [other, otherState] of copies) if (otherState !== "running" || state === "removed") copies.delete(other);
+      for (const [other, otherState] of copies) if (otherState !== "active" || state === "removed") copies.delete(other);
     }
     // Machines stop a unit after its record was removed.
-    if (!state || (state === "stopped" && copies.get(null) === "removed")) continue;
+    if (!state || (state === "inactive" && copies.get(null) === "removed")) continue;
     copies.delete(null);
     copies.set(machine, state);
     const shown = [...copies.values()].reduce((a, b) => (rank(b) < rank(a) ? b : a));
