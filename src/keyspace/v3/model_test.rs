@@ -135,6 +135,9 @@ impl Model {
         let mut responses = Vec::new();
         for operation in if succeeded { &request.success } else { &request.failure } {
             let result = match operation.request.as_ref().unwrap() {
+                TxnOperation::Range(range) if range.revision < self.compacted.min(0) => {
+                    return Err(V3Error::Compacted);
+                }
                 TxnOperation::Range(range) => TxnResult::Range(self.range(keys, range)?),
                 TxnOperation::Put(put) => TxnResult::Put(self.put(keys, put)?),
                 TxnOperation::DeleteRange(delete) => TxnResult::DeleteRange(self.delete(keys, delete)),

@@ -153,6 +153,15 @@ impl V3View {
         }
     }
 
+    /// Checks the revision of a range inside a transaction. There, etcd also compares a negative revision with the
+    /// compact revision.
+    pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), V3Error> {
+        if revision < self.compact_revision.min(0) {
+            return Err(V3Error::Compacted);
+        }
+        self.check_revision(revision)
+    }
+
     /// Returns a list in which the keys in `range` are as they were at `revision`.
     fn keys_at(&self, range: KeyRange<'_>, revision: i64) -> SharedList<KeyEntry> {
         let is_single = range.range_end.is_empty();
@@ -201,7 +210,10 @@ impl V3View {
         let (succeeded, operations) = choose_branch(&self.keys, request);
         let responses = operations.map(|operation| {
             let result = match operation {
-                TxnOperation::Range(range) => TxnResult::Range(self.range(range)?),
+                TxnOperation::Range(range) => {
+                    self.check_revision_in_txn(range.revision)?;
+                    TxnResult::Range(self.select_checked(range).to_response())
+                }
                 TxnOperation::Txn(txn) => TxnResult::Txn(self.nested_txn(txn)?),
                 TxnOperation::Put(_) | TxnOperation::DeleteRange(_) => {
                     return Err(V3Error::Other(

@@ -79,7 +79,7 @@ impl V3State {
             _ => Ok(()),
         })?;
         plan.try_for_each(&|operation| match operation {
-            TxnOperation::Range(range) => self.current.check_revision(range.revision),
+            TxnOperation::Range(range) => self.current.check_revision_in_txn(range.revision),
             _ => Ok(()),
         })?;
         let mut context = self.begin_write();
