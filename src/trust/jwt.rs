@@ -265,7 +265,8 @@ mod tests {
 
     #[test]
     fn unsuitable_keys_are_rejected() {
-        let [key, other] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+        let [key, other] =
+            [(); 2].map(|()| rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let (private, public) = (key.serialize_pem(), key.public_key_pem());
         let token = load("ES256", Some(&private), Some(&public)).unwrap().sign(b"{}").unwrap();
         let verifier = load("ES256", None, Some(&public)).unwrap();

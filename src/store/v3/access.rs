@@ -60,7 +60,11 @@ impl V3Call {
             }
             Requirement::Nothing | Requirement::Name => Ok(()),
             Requirement::User => auth.rights(&principal()?).require_user(),
-            Requirement::Root => auth.rights(&principal()?).require_root(),
+            Requirement::Root => match auth.rights(&principal()?) {
+                // etcd's "user name not found" would mislead a client that is a v2 user.
+                V3Rights::UnknownUser if is_v2_auth_enabled => Err(V3Error::PermissionDenied),
+                rights => rights.require_root(),
+            },
             Requirement::ClusterAdmin => auth.require_cluster_admin(&principal()?),
         }
     }

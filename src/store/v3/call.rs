@@ -43,8 +43,6 @@ pub struct V3Call {
     /// The client's certificate, if the listener takes its common name as a user name.
     pub certificate: Option<Arc<Certificate>>,
     pub peer: SocketAddr,
-    /// Whether the connection uses TLS or loopback.
-    pub is_private: bool,
     /// Whether the client asked, with `hasleader`, to fail while this node has no leader.
     pub requires_leader: bool,
     /// End of the client's `grpc-timeout`.

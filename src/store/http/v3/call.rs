@@ -39,7 +39,6 @@ impl V3Connection {
             encoding,
             certificate: self.client.certificate.clone(),
             peer: self.client.address,
-            is_private: self.client.is_tls_or_loopback(),
             requires_leader: headers.get(leader_header).is_some_and(|value| value == "true"),
             deadline: deadline(&headers),
             stop: self.stop,
