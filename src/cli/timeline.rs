@@ -194,9 +194,10 @@ fn describe(explanation: &Explanation, now: Timestamp, zone: &TimeZone) -> Strin
         time.strftime(if is_today { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" }).to_string()
     };
     let since = explanation.since.map(|since| format!(" since {}", clock(since))).unwrap_or_default();
-    let mut text = format!("{}{since}\n", explanation.summary);
+    let mut text = format!("{}{since}", explanation.summary);
+    text += if explanation.causes.is_empty() { "\n" } else { ", because\n" };
     for cause in &explanation.causes {
-        text += &format!("  because at {} {}\n", clock(cause.time), cause.text);
+        text += &format!("  {}  {}\n", clock(cause.time), cause.text);
     }
     for note in &explanation.notes {
         text += &format!("note: {note}\n");

@@ -9,6 +9,7 @@ use super::Client;
 use super::error::ClientError;
 use super::request::{EndpointRequest, HttpReply, percent_decode};
 use crate::config::ClientSettings;
+use crate::model::journal::JOURNAL_PATH;
 use crate::trust;
 
 const KEYS_PATH: &str = "/v2/keys";
@@ -65,6 +66,7 @@ impl Client {
         let operation = match request.path.strip_prefix(KEYS_PATH) {
             Some(key) if is_read => format!("read {}", percent_decode(key)),
             Some(key) => format!("write {}", percent_decode(key)),
+            None if request.path == JOURNAL_PATH => "read the journal of these keys".into(),
             None => format!("{} {}, which requires the root role", request.method, request.path),
         };
         let (user, advice) = match &self.user_name {

@@ -182,7 +182,7 @@ impl<'a> EventHistory<'a> {
         let Some(at) = report else {
             let is_wanted = request.is_some_and(|at| self.is(at, &[StartRequested]));
             return match is_wanted {
-                true => own_cause(placement.max(request)?, State::Pending, "has not started yet"),
+                true => own_cause(placement.max(request)?, State::Pending, "is waiting to start"),
                 false => own_cause(request.or(placement)?, State::Stopped, "is not started"),
             };
         };

@@ -82,7 +82,11 @@ impl Journal {
     pub async fn record_elections(&self, node: &RaftNode) {
         let mut known_term = 0;
         while let Some((leader, term)) = node.wait_for_leader_after_term(known_term).await {
-            let name = node.state().read().member_name(leader);
+            let mut name = node.state().read().member_name(leader);
+            if name.is_empty() {
+                // The first election precedes the first applied membership.
+                name = node.members().remove(&leader).map(|peer| peer.name).unwrap_or_default();
+            }
             self.recorder.record_leader(if name.is_empty() { format!("{leader:x}") } else { name }, term);
             known_term = term;
         }
