@@ -1,6 +1,6 @@
 use super::*;
 use crate::clock::LogTimestamp;
-use crate::format::{self, CURRENT_VERSION};
+use crate::format::{self, MIN_VERSION};
 use crate::keyspace::auth::{AuthCommand, PasswordHash};
 use crate::keyspace::backup::{BackupEncoder, BackupInfo, BackupReader};
 use crate::keyspace::{AppliedChange, Blob, Command, CommandError, Key, KeyError, Ttl, WriteContent};
@@ -45,7 +45,7 @@ fn value(keyspace: &Keyspace, path: &str) -> Option<String> {
 /// Returns the chunks and checksum of a backup taken at cluster time `seconds`.
 fn backup(keyspace: &Keyspace, seconds: i64) -> (Vec<Vec<u8>>, Digest) {
     let info = BackupInfo { cluster_id: 1, member_id: 1, created_unix_nanos: 0, version: String::new() };
-    let (mut writer, first) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
+    let (mut writer, first) = BackupEncoder::begin(&info, MIN_VERSION).unwrap();
     let mut reader = BackupReader::default();
     let mut chunks = Vec::new();
     let mut feed = |piece: &[u8]| {
@@ -73,7 +73,7 @@ fn steps(id: u64, (chunks, chain): &(Vec<Vec<u8>>, Digest)) -> Vec<Command> {
         number: number as u64,
         records: chunk.as_slice().into(),
     };
-    std::iter::once(RestoreStep::Begin { id, version: CURRENT_VERSION })
+    std::iter::once(RestoreStep::Begin { id, version: MIN_VERSION })
         .chain(chunks.iter().enumerate().map(chunk))
         .chain([commit])
         .map(Command::Restore)
@@ -202,8 +202,7 @@ fn missing_or_corrupted_chunk_prevents_the_commit() {
     assert!(matches!(last, Err(KeyError::Restore(RestoreError::Damaged { .. }))), "{last:?}");
 
     for chunk in [b"\xff\xff".as_slice(), b"\x01", &saved.0[1]] {
-        apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 3, version: CURRENT_VERSION }), 2)
-            .unwrap();
+        apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 3, version: MIN_VERSION }), 2).unwrap();
         let records = chunk.into();
         let step = Command::Restore(RestoreStep::Chunk { id: 3, number: 0, records });
         let refused = apply(&mut target, &step, 2).unwrap_err();
@@ -220,7 +219,7 @@ fn deeply_nested_records_are_rejected() {
         record = KeyspaceRecord::Staged(format::encode(&record).unwrap().into());
     }
     let mut target = keyspace(&[]);
-    apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 1, version: CURRENT_VERSION }), 1).unwrap();
+    apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 1, version: MIN_VERSION }), 1).unwrap();
     let records = format::record::push(Vec::new(), &record).unwrap().into();
     let step = Command::Restore(RestoreStep::Chunk { id: 1, number: 0, records });
     assert!(apply(&mut target, &step, 1).is_err());
@@ -232,10 +231,7 @@ fn backup_newer_than_the_cluster_is_rejected_before_staging() {
     let mut target = keyspace(&[set("/a", "kept", None)]);
     let refused =
         apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 1, version: later }), 2).unwrap_err();
-    assert_eq!(
-        refused,
-        RestoreError::ClusterVersionTooLow { needed: later, cluster: CURRENT_VERSION }.into()
-    );
+    assert_eq!(refused, RestoreError::ClusterVersionTooLow { needed: later, cluster: MIN_VERSION }.into());
     assert_eq!(target.staged_key_counts(), None);
 }
 
@@ -300,7 +296,7 @@ fn cluster_created_from_a_backup_keeps_keys_and_remaining_ttls() {
     let (chunks, _) = backup(&saved, 11);
     let fill =
         |take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>| chunks.iter().try_for_each(|c| take(c));
-    let bootstrapped = Keyspace::from_backup::<BackupError>(100, CURRENT_VERSION, fill).unwrap();
+    let bootstrapped = Keyspace::from_backup::<BackupError>(100, MIN_VERSION, fill).unwrap();
     let mut bootstrapped = copy_via_snapshot(&bootstrapped);
     assert_eq!((bootstrapped.index(), bootstrapped.history().last_dropped_index()), (3, 3));
     // The new cluster clock continues from the backup's; the wall clock is unrelated.
@@ -309,7 +305,7 @@ fn cluster_created_from_a_backup_keeps_keys_and_remaining_ttls() {
     let deadline = bootstrapped.find(&key("/a")).unwrap().deadline.as_deref().copied().unwrap();
     assert_eq!(deadline, Deadline { clock: 31 * NANOS_PER_SECOND, wall: 1_800_000_020 * NANOS_PER_SECOND });
     assert_eq!(bootstrapped.next_expiry(), Some(31 * NANOS_PER_SECOND));
-    let nothing = Keyspace::from_backup::<BackupError>(100, CURRENT_VERSION, |_| Ok(()));
+    let nothing = Keyspace::from_backup::<BackupError>(100, MIN_VERSION, |_| Ok(()));
     assert!(nothing.is_err());
 }
 
