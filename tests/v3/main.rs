@@ -4,4 +4,6 @@
 mod common;
 
 mod backend;
+mod compare;
+mod persistence;
 mod serving;
