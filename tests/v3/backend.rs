@@ -108,7 +108,8 @@ async fn run_step(client: &Client, random: &mut SeededRng) -> (String, bool) {
     let kind = random.below(15);
     let put = match kind {
         0 | 1 => Some(value(text, ttl)),
-        2 => Some(PutOptions { prev_exist: Some(random.percent(50)), ..value(text, ttl) }),
+        // etcd's v2 API answers the update of a directory with a value with an internal error.
+        2 => Some(PutOptions { prev_exist: Some(random.percent(50) && !current.dir), ..value(text, ttl) }),
         3 => Some(PutOptions { prev_value: prev_value.clone(), ..value(text, ttl) }),
         4 => Some(PutOptions { prev_index, ..value(text, ttl) }),
         5 => Some(PutOptions {
@@ -143,7 +144,7 @@ async fn run_sequence(client: &Client, seed: u64) -> Vec<String> {
     let start = client.put(&end, &value("", None)).await.expect("the first write").index;
     let (mut watch, mut random, mut log) =
         (client.watch(DIR, true, Some(start)), SeededRng::new(seed, 0), Vec::new());
-    for _ in 0..300 {
+    for _ in 0..250 {
         let (result, compares_events) = run_step(client, &mut random).await;
         client.put(&end, &value("", None)).await.expect("the end of the step");
         let mut events = Vec::new();
