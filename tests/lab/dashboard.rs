@@ -17,7 +17,8 @@ fn every_page_and_action_works_in_a_browser() {
     if !(has_playwright && is_installed("node") && is_installed(&chromium)) {
         return common::skip("needs Node.js, chromium, and `npm ci` in contrib/ui");
     }
-    let lab = Lab::up(3);
+    // The larger processor share keeps the browser from starving the machines.
+    let lab = Lab::up_timed(3);
     let mut steps = lab.exec(&["node", &format!("{UI_DIRECTORY}/tests/lab.mjs")]);
     let status = steps.env("MUSTER_BIN", binary()).status().expect("run contrib/lab");
     assert!(status.success(), "a step in the browser failed; see its output above");

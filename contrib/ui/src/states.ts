@@ -5,9 +5,9 @@ import type { Machine, UnitRow } from "./api";
 export type Tone = "ok" | "warning" | "error" | "busy" | "held" | "idle";
 
 const STATES: Record<Tone, string[]> = {
-  ok: ["healthy", "active", "done"],
+  ok: ["healthy", "active", "alive", "done"],
   warning: ["degraded", "pending", "unknown", "reverting", "reverted"],
-  error: ["failed", "unreachable", "lost"],
+  error: ["failed", "unreachable", "lost", "unhealthy"],
   busy: ["rebooting", "activating", "deactivating", "reloading"],
   held: ["cordoned", "paused", "canary"],
   idle: [],

@@ -33,7 +33,7 @@ import {
   visit,
 } from "./harness.mjs";
 
-const MARKUP = "<script>alert(1)</script><img/src/onerror=alert(2)>";
+const MARKUP = "<script>alert(1)</script><img/>";
 const OVERVIEW = /^(Healthy|Degraded)$/;
 
 const service = (command, rest = "") => `[Service]\nSyslogIdentifier=%p\nExecStart=/bin/sh -c '${command}'\n${rest}`;
@@ -332,9 +332,15 @@ async function viewerHasNoActions() {
 async function markupAndTenMegabytesOfLogAreText() {
   // 2,500 lines of 4 KB stay below journald's rate limit.
   const flood = `seq -f "line %%g ${MARKUP} ${"0123456789 ".repeat(360)}" 2500; echo end of the flood; exec sleep infinity`;
+  // No agent would accept such a host name, but any client with the permission can write the record.
+  const id = "f".repeat(32);
+  const resources = { cpus: 1, memory_bytes: 1 };
+  const info = { id, hostname: MARKUP, addresses: [], metadata: {}, resources, version: MARKUP, boot_id: id, since: new Date() };
   const lines = [
+    `muster kv set /muster/settings/${id} '{"cordon":true}'`,
+    `muster kv set /muster/machines/${id}/info ${quote(JSON.stringify(info))}`,
     write("flood.service", `[Unit]\nDescription=${MARKUP}\n${service(flood, "[X-Fleet]\nMachineID=m3\n")}`),
-    write("unplaced.service", service("true", `[X-Fleet]\nMachineMetadata=role=${MARKUP.replace("onerror=", "")}\n`)),
+    write("unplaced.service", service("true", `[X-Fleet]\nMachineMetadata=role=${MARKUP}\n`)),
     "muster unit start /root/flood.service",
     "muster unit start --no-block /root/unplaced.service",
     `muster machine label m3 ${quote(`owner=${MARKUP}`)}`,
@@ -348,6 +354,7 @@ async function markupAndTenMegabytesOfLogAreText() {
     ["units", "Units"],
     ["machines", "Machines"],
     ["machines/m3", "m3"],
+    [`machines/${id}`, MARKUP],
     ["reboots", "Reboots"],
     ["timeline", "Timeline"],
     ["store?key=/muster/notes", "Store"],
@@ -374,7 +381,7 @@ async function markupAndTenMegabytesOfLogAreText() {
   assert.equal(await page.locator("main script, main img").count(), 0);
   await visit(page, "", OVERVIEW);
   await inspect(page, "markup");
-  await shell("m1", "muster unit destroy flood unplaced && muster reboot resume");
+  await shell("m1", `muster unit destroy flood unplaced && muster reboot resume && muster kv rm -r /muster/machines/${id}`);
 }
 
 async function hiddenTabClosesItsStreams() {
@@ -405,7 +412,7 @@ async function pagesSurviveTheLeadersDeath() {
 
   const banner = onLeader.getByRole("alert").filter({ hasText: "Stale" });
   assert.equal(await link(banner, follower.name).getAttribute("href"), `${originOf(machineOf(follower))}/ui/`);
-  assert.equal(await onLeader.locator(".cell").count(), 3, "the last state stays");
+  await sees(panel(onLeader, "Machines"), "m3");
   await inspect(onLeader, "stale");
 
   const store = panel(onFollower, "Store");

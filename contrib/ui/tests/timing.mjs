@@ -162,7 +162,7 @@ try {
     await page.goto(`${origin}/ui/`);
     loads.push(await page.evaluate(async () => (await window.firstScreen) - performance.timeOrigin));
   }
-  await page.getByText(`of ${UNITS.toLocaleString("en")} units active`).waitFor();
+  await page.getByText(`${UNITS.toLocaleString("en")} units active`).waitFor();
   report("first screen", loads, 1_000);
 
   for (const [index, name] of ["Overview", "Units"].entries()) {

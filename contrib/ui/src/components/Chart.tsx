@@ -21,11 +21,22 @@ export function axis(): uPlot.Axis {
 
 /** An axis for times in milliseconds. */
 export function timeAxis(): uPlot.Axis {
+  // A label at the edge would be cut off.
+  const isNearEdge = (plot: uPlot, time: number) => {
+    const { min = 0, max = 0 } = plot.scales.x!;
+    return (Math.min(time - min, max - time) / (max - min)) * plot.width < 18;
+  };
   const label = (time: number, stepMs: number) => {
     const text = timeOfDay(time);
     return stepMs < 60_000 ? text : text === "00:00:00" ? day(time) : text.slice(0, 5);
   };
-  return { ...axis(), size: 24, gap: 4, space: 70, values: (_plot, times, _axis, _space, step) => times.map((time) => label(time, step)) };
+  return {
+    ...axis(),
+    size: 24,
+    gap: 4,
+    space: (plot) => (plot.width < 500 ? 55 : 70),
+    values: (plot, times, _axis, _space, step) => times.map((time) => (isNearEdge(plot, time) ? "" : label(time, step))),
+  };
 }
 
 interface ChartProps {

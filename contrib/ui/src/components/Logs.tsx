@@ -97,6 +97,12 @@ export function LogsPanel({ machine, unit, children }: { machine: MachineId; uni
   const lastScrollTop = useRef(0);
   const scrollToEnd = () => void (view.current!.scrollTop = view.current!.scrollHeight);
   useLayoutEffect(scrollToEnd, [drawn]);
+  useEffect(() => {
+    if (pause) return;
+    const resize = new ResizeObserver(() => view.current && scrollToEnd());
+    resize.observe(view.current!);
+    return () => resize.disconnect();
+  }, [pause]);
   const pauseIfScrolledUp = () => {
     const { scrollTop, scrollHeight, clientHeight } = view.current!;
     if (!pause && scrollTop < lastScrollTop.current && scrollTop < scrollHeight - clientHeight - 20) setPause({ lines, beforeId });

@@ -63,7 +63,9 @@ function Plan({ plan }: { plan: ActionResult }) {
         <Note>Nothing would change.</Note>
       ) : (
         <pre class="text plan" tabIndex={0} role="group" aria-label="Planned changes">
-          {plan.lines.join("\n")}
+          {plan.lines.map((line) => (
+            <span class="line">{line}</span>
+          ))}
         </pre>
       )}
       {plan.warnings.map((warning) => (

@@ -1,7 +1,7 @@
 // The tables that appear on more than one page.
 
 import type { Member, UnitRow } from "../api";
-import { count, milliseconds, number } from "../format";
+import { milliseconds, number } from "../format";
 import { unitState } from "../states";
 import { type Column, Table } from "./Table";
 import { Age, MachineLink, State, UnitLink, WithCommands } from "./basics";
@@ -11,7 +11,7 @@ const DESIRED = { launched: "started", loaded: "stopped", inactive: "unloaded" }
 export const desiredLabel = (desired: UnitRow["desired"]) => desired && DESIRED[desired];
 
 function UnitStateCell({ row }: { row: UnitRow }) {
-  const detail = row.replicas !== undefined ? count(row.replicas, "replica") : row.sub !== row.active && row.sub;
+  const detail = row.sub !== row.active && row.sub;
   return (
     <>
       <State {...unitState(row)} /> <span class="muted optional">{detail}</span>

@@ -9,7 +9,7 @@ import { GroupStatus, RebootQueue } from "../components/reboots";
 import { MemberTable, UnitTable } from "../components/tables";
 import { count, number } from "../format";
 import { href } from "../router";
-import { byUrgency, isTemplate } from "../states";
+import { byUrgency } from "../states";
 
 const MAX_UNITS = 6;
 const MAX_EVENTS = 16;
@@ -35,10 +35,9 @@ function Health({ cluster }: { cluster: Cluster }) {
   const { health, problems } = cluster.summary!;
   const { title, tone } = HEALTH[health];
   useTitle(title);
-  const units = cluster.units.rows.filter((row) => !isTemplate(row.name));
-  const figures: [string, number, number][] = [
+  const figures: [label: string, part: number, total?: number][] = [
     ["machines present", cluster.machines.rows.filter((machine) => machine.present).length, cluster.machines.rows.length],
-    ["units active", units.filter((row) => row.active === "active").length, units.length],
+    ["units active", cluster.units.rows.filter((row) => row.active === "active").length],
     ["members healthy", cluster.members.rows.filter((member) => member.healthy).length, cluster.members.rows.length],
   ];
   return (
@@ -49,7 +48,8 @@ function Health({ cluster }: { cluster: Cluster }) {
         </h1>
         {figures.map(([label, part, total]) => (
           <p>
-            <strong>{number(part)}</strong> of {number(total)} {label}
+            <strong>{number(part)}</strong> {total !== undefined && `of ${number(total)} `}
+            {label}
           </p>
         ))}
       </div>
@@ -120,7 +120,13 @@ export function Overview() {
             <MemberTable members={cluster.members.rows} />
           </Panel>
           <Panel title="Last events" aside={<a href={href("timeline")}>Timeline</a>}>
-            {eventsError ? <Note>{eventsError}</Note> : <EventList events={cluster.events.slice(-MAX_EVENTS)} pageSize={MAX_EVENTS} />}
+            {eventsError ? (
+              <Note>{eventsError}</Note>
+            ) : (
+              <div class="brief">
+                <EventList events={cluster.events.slice(-MAX_EVENTS)} pageSize={MAX_EVENTS} />
+              </div>
+            )}
           </Panel>
         </div>
       </div>

@@ -99,7 +99,7 @@ function Status({ unit }: { unit: UnitDetail }) {
           <p class="note">
             <State label={state.active || "error"} tone={state.active === "failed" ? "error" : "warning"} /> on{" "}
             <MachineLink id={state.machine} />:{" "}
-            {[state.error || (state.exit_status ? `exit status ${state.exit_status}` : state.result), ...state.drift]
+            {[state.error || (state.exit_status ? `${state.result} ${state.exit_status}` : state.result), ...state.drift]
               .filter(Boolean)
               .join("; ")}
           </p>
@@ -203,7 +203,7 @@ export function Unit({ name }: Route) {
       <div class="columns">
         <div>
           <Panel title="State and cause">
-            {worst?.note && (
+            {worst?.note && (worst.attention || worst.replicas === undefined) && (
               <p class="note reason">
                 <WithCommands text={worst.note} />
               </p>

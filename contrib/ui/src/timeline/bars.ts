@@ -12,7 +12,7 @@ export interface Bar {
 }
 
 /** A unit that has different states on several machines shows the first of these. */
-const UNIT_STATE_ORDER = ["failed", "active", "activating", "pending", "unreachable", "inactive", "removed"];
+const UNIT_STATE_ORDER = ["failed", "active", "activating", "pending", "unknown", "inactive", "removed"];
 
 const rank = (state: string) => UNIT_STATE_ORDER.indexOf(state) + 1 || Infinity;
 
@@ -37,7 +37,7 @@ export function unitBars(events: TimelineEvent[]): Map<string, Bar[]> {
   const copiesByUnit = new Map<string, Map<MachineId | null, string>>();
   for (const { unit, machine, state: reported, kind, time } of events) {
     if (!unit) continue;
-    const state = kind === "unit_removed" ? "removed" : reported;
+    const state = kind === "unit_removed" ? "removed" : reported === "unreachable" ? "unknown" : reported;
     const copies = copiesByUnit.get(unit) ?? new Map<MachineId | null, string>();
     copiesByUnit.set(unit, copies);
     // A new placement outdates the failures of earlier copies. A copy that still runs reports its own end.
