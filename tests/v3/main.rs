@@ -3,7 +3,10 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod auth;
 mod backend;
 mod compare;
+mod gateway;
 mod persistence;
+mod services;
 mod serving;
