@@ -289,6 +289,7 @@ fn other_pages() -> Vec<String> {
         std::fs::read_dir(directory).expect("the pages").map(|entry| entry.expect("a page").file_name());
     let mut pages: Vec<String> =
         names.map(|name| format!("contrib/doc/{}", name.to_string_lossy())).collect();
+    pages.retain(|page| page.ends_with(".md"));
     pages.retain(|page| {
         let text =
             std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).expect("the page");

@@ -15,6 +15,7 @@ mod budgets;
 mod cloudinit;
 mod commands;
 mod containers;
+mod dashboard;
 mod data_directories;
 mod discovery;
 mod doctor;

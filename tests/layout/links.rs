@@ -37,6 +37,7 @@ fn documentation_has_no_broken_links() {
     let directory = root.join("contrib/doc");
     let mut pages: Vec<PathBuf> =
         std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    pages.retain(|page| page.extension().is_some_and(|extension| extension == "md"));
     pages.extend([root.join("README.md"), root.join("CHANGELOG.md")]);
     let texts: BTreeMap<PathBuf, String> = pages
         .into_iter()

@@ -6,8 +6,8 @@ export type Tone = "ok" | "warning" | "error" | "busy" | "held" | "idle";
 
 const STATES: Record<Tone, string[]> = {
   ok: ["healthy", "active", "alive", "done"],
-  warning: ["degraded", "pending", "unknown", "reverting", "reverted"],
-  error: ["failed", "unreachable", "lost", "unhealthy"],
+  warning: ["degraded", "pending", "unknown", "late", "reverting", "reverted"],
+  error: ["failed", "unreachable"],
   busy: ["rebooting", "activating", "deactivating", "reloading"],
   held: ["cordoned", "paused", "canary"],
   idle: [],

@@ -19,11 +19,12 @@ export function RebootPhase({ status }: { status: RebootStatus }) {
   return <State label={status.stuck ? "stuck" : status.phase.replaceAll("-", " ")} tone={tone} />;
 }
 
-export function GroupStatus({ group }: { group: RebootGroup }) {
+export function GroupStatus({ group, isNamed }: { group: RebootGroup; isNamed?: boolean }) {
   const until = group.paused_until ? ` until ${clock(group.paused_until)}` : "";
   return (
     <p class="note">
-      Group {group.id}: {group.available} of {group.max} {group.max === 1 ? "slot" : "slots"} free.{" "}
+      {isNamed && `Group ${group.id}: `}
+      {group.available} of {group.max} {group.max === 1 ? "slot" : "slots"} free.{" "}
       {group.paused !== null && <State label={`Paused${until}: ${group.paused}`} tone="held" />}
     </p>
   );
@@ -40,6 +41,8 @@ export function FreeLockButton({ group, status }: { group: RebootGroup; status: 
     />
   );
 }
+
+const withMachineNames = (text: string) => text.replace(/\b[0-9a-f]{32}\b/g, machineName);
 
 function describeMoves(moves: RebootPlan["turns"][number]["moves"]): string {
   const listed = moves.slice(0, MAX_LISTED_MOVES).map(([unit, to]) => `${unit} to ${machineName(to)}`);
@@ -60,7 +63,7 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
     const parts = [status.holds && "holds the lock", status.reason, turn?.blocked_by ?? status.waits_for, describeMoves(turn?.moves ?? [])];
     return (
       <div class="spread">
-        <span>{parts.filter(Boolean).join("; ")}</span>
+        <span>{withMachineNames(parts.filter(Boolean).join("; "))}</span>
         <FreeLockButton group={group} status={status} />
       </div>
     );

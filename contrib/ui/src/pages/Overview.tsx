@@ -1,7 +1,7 @@
 // The first screen: whether the cluster is healthy, and if not, what is wrong and what to do.
 
 import type { Problem } from "../api";
-import { type Cluster, useCluster } from "../cluster";
+import { type Cluster, connection, useCluster } from "../cluster";
 import { EventList } from "../components/Events";
 import { MachineGrid, MachineLegend } from "../components/MachineGrid";
 import { Note, Panel, WithCommands, useTitle } from "../components/basics";
@@ -9,6 +9,7 @@ import { GroupStatus, RebootQueue } from "../components/reboots";
 import { MemberTable, UnitTable } from "../components/tables";
 import { count, number } from "../format";
 import { href } from "../router";
+import { useSignal } from "../signal";
 import { byUrgency } from "../states";
 
 const MAX_UNITS = 6;
@@ -33,7 +34,8 @@ const PROBLEM_PAGES: Record<Problem["kind"], [label: string, href: string]> = {
 
 function Health({ cluster }: { cluster: Cluster }) {
   const { health, problems } = cluster.summary!;
-  const { title, tone } = HEALTH[health];
+  const isStale = useSignal(connection).state === "stale";
+  const { title, tone } = isStale ? { title: `Last known: ${HEALTH[health].title}`, tone: "idle" } : HEALTH[health];
   useTitle(title);
   const figures: [label: string, part: number, total?: number][] = [
     ["machines present", cluster.machines.rows.filter((machine) => machine.present).length, cluster.machines.rows.length],
@@ -80,7 +82,7 @@ function Reboots({ cluster }: { cluster: Cluster }) {
     <Panel title="Reboots" aside={<a href={href("reboots")}>{queued > 0 ? `Plan for ${count(queued, "machine")}` : "All groups"}</a>}>
       {groups.slice(0, MAX_REBOOT_GROUPS).map((group) => (
         <div key={group.id}>
-          <GroupStatus group={group} />
+          <GroupStatus group={group} isNamed />
           {group.machines.length > 0 && <RebootQueue group={group} maxRows={MAX_REBOOTS} />}
         </div>
       ))}
