@@ -5,7 +5,7 @@ use crate::common;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use common::lab::{Lab, Machine, wait_for};
+use common::lab::{Lab, Machine, expect_success, wait_for};
 use common::skip;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,11 +20,11 @@ struct Etcd {
 }
 
 impl Etcd {
-    fn start(lab: &Lab) -> Self {
+    fn start(lab: &Lab, serves_v2: bool) -> Self {
         let directory = tempfile::tempdir().expect("create a directory");
         let mut etcd = lab.exec(&[
             "etcd",
-            "--enable-v2",
+            &format!("--enable-v2={serves_v2}"),
             "--listen-client-urls",
             STORE_URL,
             "--advertise-client-urls",
@@ -54,7 +54,7 @@ fn unit_lifecycle_works_with_etcd_as_store() {
         return skip("there is no etcd");
     }
     let lab = Lab::up_installed(3);
-    let _etcd = Etcd::start(&lab);
+    let _etcd = Etcd::start(&lab, true);
     for machine in lab.machines() {
         machine.write("/etc/muster/muster.toml", &format!("[client]\nendpoints = [\"{STORE_URL}\"]"));
         machine.ok(&["systemctl", "enable", "--now", "muster-agent"]);
@@ -96,4 +96,90 @@ fn unit_lifecycle_works_with_etcd_as_store() {
     lost.wait_until_booted(None);
     one.ok(&["muster", "unit", "destroy", "web@1", "web@2", "web@"]);
     assert_eq!((machines_running(&lab, "web@1"), machines_running(&lab, "web@2")), (vec![], vec![]));
+}
+
+#[test]
+fn services_work_with_an_etcd_that_has_only_the_v3_api() {
+    if std::process::Command::new("etcd").arg("--version").output().is_err() {
+        return skip("there is no etcd");
+    }
+    let lab = Lab::up_installed(2);
+    let _etcd = Etcd::start(&lab, false);
+    for machine in lab.machines() {
+        machine
+            .write("/etc/muster/muster.toml", &format!("[client]\nendpoints = [\"{STORE_URL}\"]\napi = 3"));
+        machine.ok(&["systemctl", "enable", "--now", "muster-agent", "muster-rebootd"]);
+    }
+    let (one, two) = (lab.machine(1), lab.machine(2));
+    wait_for("two machines", TIMEOUT, || one.sees("m1") && one.sees("m2"));
+    lock_excludes(one, two);
+    reboot_takes_the_lock(&lab);
+
+    // The second machine gets one of the units, and the first takes it over.
+    one.write("/root/web@.service", "[Service]\nExecStart=/bin/sleep infinity\n[X-Muster]\nHeartbeat=yes\n");
+    one.ok(&["muster", "unit", "start", "/root/web@{1..2}.service"]);
+    let moved = ["web@1", "web@2"].into_iter().find(|unit| machines_running(&lab, unit) == ["m2"]);
+    let moved = moved.expect("a unit on m2");
+    let beats_on = |name| {
+        one.ok(&["muster", "heartbeat", "ls"]).lines().any(|line| line.contains(moved) && line.contains(name))
+    };
+    wait_for("the heartbeat", TIMEOUT, || beats_on("m2"));
+    one.ok(&["systemd-run", "-p", "StandardOutput=file:/root/events", "muster", "heartbeat", "watch"]);
+    two.kill();
+    wait_for("the unit on m1", TIMEOUT, || machines_running(&lab, moved) == ["m1"] && beats_on("m1"));
+    wait_for("the lost heartbeat", TIMEOUT, || one.ok(&["cat", "/root/events"]).contains("lost"));
+    assert!(!beats_on("m2"));
+
+    let refused = one.run(&["muster", "token", "create"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("needs a Muster store"), "{refused:?}");
+    one.ok(&["muster", "unit", "destroy", "web@1", "web@2"]);
+    assert!(machines_running(&lab, moved).is_empty());
+}
+
+fn lock_excludes(one: Machine<'_>, two: Machine<'_>) {
+    one.ok(&[
+        "systemd-run",
+        "--unit=holder",
+        "muster",
+        "lock",
+        "job",
+        "--ttl",
+        "60s",
+        "--",
+        "sleep",
+        "infinity",
+    ]);
+    wait_for("the holder", TIMEOUT, || two.ok(&["muster", "lock", "ls"]).contains("holding"));
+    let contend = |wait| two.succeeds(&["muster", "lock", "job", "--wait", wait, "--", "true"]);
+    assert!(!contend("1s"));
+    one.ok(&["systemctl", "stop", "holder"]);
+    assert!(contend("30s"));
+}
+
+fn reboot_takes_the_lock(lab: &Lab) {
+    let (one, two) = (lab.machine(1), lab.machine(2));
+    let (id, boot_id) = (two.ok(&["cat", "/etc/machine-id"]), two.boot_id());
+    let holds_lock = || {
+        let key = "/coreos.com/updateengine/rebootlock/semaphore";
+        expect_success(&mut lab.exec(&[
+            "env",
+            "ETCDCTL_API=3",
+            "etcdctl",
+            "--endpoints",
+            STORE_URL,
+            "get",
+            key,
+        ]))
+        .contains(&id)
+    };
+    // The hook holds the reboot until the test has seen the lock.
+    two.write("/etc/muster/pre-reboot.d/wait", "#!/bin/sh\nuntil test -e /root/go; do sleep 0.2; done");
+    two.ok(&["chmod", "+x", "/etc/muster/pre-reboot.d/wait"]);
+    let mut request = one.spawn(&["muster", "reboot", "request", "--machine", "m2", "--wait"]);
+    wait_for("m2 to take the lock", TIMEOUT, holds_lock);
+    two.run(&["touch", "/root/go"]);
+    two.wait_until_booted(boot_id.as_deref());
+    wait_for("the end of the reboot", TIMEOUT, || request.try_wait().expect("the request's state").is_some());
+    assert!(request.wait().expect("the request's status").success());
+    wait_for("m2 to release the lock", TIMEOUT, || !holds_lock());
 }
