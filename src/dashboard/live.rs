@@ -30,7 +30,8 @@ use crate::schedule::UnitMirrors;
 const MAX_QUEUED_DELTAS: usize = 16;
 /// Minimum time between two computations, so that a burst of changes becomes one delta.
 const MIN_COMPUTE_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval at which unchanged units are computed again, because notes such as "next run in 5m" depend on the time.
+/// Interval at which unchanged units are computed again, because the notes of jobs, such as "next run in 5m",
+/// depend on the time.
 const NOTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a linearizable read counts as failed. It is longer than an election.
@@ -159,23 +160,27 @@ fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
 async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<Publisher>) {
     let mut all = mirrors.all();
     let feeds: Vec<ChangeFeed> = all.iter().map(Mirror::change_feed).collect();
-    let mut computed_at = Instant::now();
+    let (mut computed_at, mut has_jobs) = (Instant::now(), false);
     loop {
         let _ = timeout(NOTE_REFRESH_INTERVAL, select_all(all.iter_mut().map(|it| Box::pin(it.changed()))))
             .await
             .is_ok();
-        if !take_visible_changes(&feeds) && computed_at.elapsed() < NOTE_REFRESH_INTERVAL {
+        let has_old_notes = has_jobs && computed_at.elapsed() >= NOTE_REFRESH_INTERVAL;
+        if !take_visible_changes(&feeds) && !has_old_notes {
             continue;
         }
         computed_at = Instant::now();
         let (mirrors, publisher) = (mirrors.clone(), publisher.clone());
         let compute = move || {
-            if let Some(view) = mirrors.view() {
-                publisher.publish(TableUpdate::Cluster(rows::cluster_rows(&view)));
-            }
+            let Some(view) = mirrors.view() else { return false };
+            publisher.publish(TableUpdate::Cluster(rows::cluster_rows(&view)));
+            view.placements.values().any(|placement| placement.job.is_some())
         };
-        if let Err(error) = tokio::task::spawn_blocking(compute).await {
-            tracing::error!(%error, "cannot compute the dashboard's tables; open pages show old data");
+        match tokio::task::spawn_blocking(compute).await {
+            Ok(found_jobs) => has_jobs = found_jobs,
+            Err(error) => {
+                tracing::error!(%error, "cannot compute the dashboard's tables; open pages show old data")
+            }
         }
         // A cluster that changes all the time costs at most two thirds of one low-priority thread.
         sleep((computed_at.elapsed() / 2).max(MIN_COMPUTE_INTERVAL)).await;

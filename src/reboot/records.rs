@@ -35,7 +35,7 @@ impl RebootRecordsSnapshot {
 
 /// Returns the unparsed `MachineInfo` of each machine in a copy of the machines directory.
 pub fn raw_machine_infos(machines: &DirectoryTree) -> BTreeMap<MachineId, String> {
-    let infos = machines.files.iter().filter_map(|(key, file)| {
+    let infos = machines.files.iter().filter(|(key, _)| key.ends_with("/info")).filter_map(|(key, file)| {
         let id: MachineId = key.strip_prefix(MACHINES_DIR)?.split('/').nth(1)?.parse().ok()?;
         (*key == machine_info_key(&id)).then(|| (id, file.value.clone()))
     });

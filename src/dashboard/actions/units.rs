@@ -12,7 +12,7 @@ use crate::overview::ClusterView;
 use crate::overview::preview::{apply_records, apply_scale, surplus_replicas};
 use crate::overview::update_status::rollback_revision;
 use crate::registry::{self, ParsedUnit};
-use crate::schedule::budget;
+use crate::schedule::{ClusterState, budget};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum UnitRequest {
@@ -55,6 +55,22 @@ fn describe_running(view: &ClusterView, units: &[UnitName], effect: &str) -> Vec
         lines.extend(running.map(|(id, _)| format!("{unit}: {effect} on {}", view.machine_name(id))));
     }
     lines
+}
+
+/// Returns the change of the cluster state that gives `unit` the record `next`. A template's replicas are derived anew.
+fn record_change(
+    view: &ClusterView,
+    unit: UnitName,
+    next: UnitRecord,
+) -> impl FnOnce(&mut ClusterState) + Send + use<> {
+    let count = view.units.get(&unit).and_then(|record| replicas::count(&unit, record));
+    let derived = surplus_replicas(view, &unit, count.unwrap_or_default(), 0);
+    move |cluster| {
+        for replica in &derived {
+            cluster.units.remove(replica);
+        }
+        apply_records(cluster, [(unit, next)]);
+    }
 }
 
 async fn reserve_slots(client: &Client, units: &[UnitName], reason: &str) -> Result<(), ApiError> {
@@ -104,7 +120,7 @@ pub async fn request(
     change.lines.extend(running);
     request.apply(&mut record);
     record.generation += 1;
-    change.with_placements(context, move |cluster| apply_records(cluster, [(unit, record)])).await
+    change.with_placements(context, record_change(&view, unit, record)).await
 }
 
 pub async fn scale(
@@ -192,7 +208,8 @@ async fn replace_file(
         (false, true) => "updated in its turn",
         (false, false) => "restarted",
     };
-    let running = describe_running(&ClusterView::load_units(client).await?, &units, effect);
+    let view = ClusterView::load_units(client).await?;
+    let running = describe_running(&view, &units, effect);
     if loses_replicas {
         check_budgets(client, &units).await?;
     }
@@ -218,5 +235,5 @@ async fn replace_file(
         restarts_all,
         "All copies restart at once. Replicas with Update=rolling restart in steps.",
     );
-    change.with_placements(context, move |cluster| apply_records(cluster, [(unit, next)])).await
+    change.with_placements(context, record_change(&view, unit, next)).await
 }
