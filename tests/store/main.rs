@@ -11,6 +11,7 @@ mod backup;
 mod cluster;
 mod conformance;
 mod corruption;
+mod dashboard;
 mod discovery;
 mod disk;
 mod durability;
