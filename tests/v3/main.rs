@@ -6,6 +6,7 @@ mod common;
 mod auth;
 mod backend;
 mod compare;
+mod etcdctl;
 mod gateway;
 mod persistence;
 mod services;

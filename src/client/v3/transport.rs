@@ -134,7 +134,12 @@ impl Call {
 }
 
 fn transport_failure(error: reqwest::Error) -> CallFailure {
-    CallFailure::Transport(RequestFailure::from_http(error))
+    let mut failure = RequestFailure::from_http(error);
+    // This is how HTTP/2 sees the reply of a TLS or HTTP/1 server.
+    if failure.text.ends_with("frame with invalid size") {
+        failure.text = "the reply is not gRPC; the endpoint may need https, or may lack the v3 API".into();
+    }
+    CallFailure::Transport(failure)
 }
 
 /// Returns whether `headers` end the call successfully, or the error that they report.

@@ -8,27 +8,38 @@ use tokio_rustls::rustls::{AlertDescription, CertificateError, InvalidMessage};
 
 /// Describes the TLS error in the source chain of `error`; `None` if there is none.
 pub fn describe_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
-    find_rustls_error(error).map(error_text)
+    find_rustls_error(error)
+        .map(error_text)
+        .or_else(|| Some(alert_text(find_certificate_alert(error)?).into()))
 }
 
 /// Returns whether `error` means that the server rejected the client certificate as missing or invalid. If so, the
 /// server has not processed the request. This holds even with TLS 1.3, where the rejection can arrive after the request
 /// was sent.
 pub fn is_client_certificate_rejected(error: &(dyn Error + 'static)) -> bool {
+    find_certificate_alert(error).is_some()
+}
+
+/// Returns the alert with which the peer rejected our certificate. HTTP/2 keeps only the text of an I/O error, so the
+/// texts are compared too.
+fn find_certificate_alert(error: &(dyn Error + 'static)) -> Option<AlertDescription> {
     use AlertDescription::*;
-    matches!(
-        find_rustls_error(error),
-        Some(rustls::Error::AlertReceived(
-            CertificateRequired
-                | CertificateExpired
-                | CertificateRevoked
-                | CertificateUnknown
-                | BadCertificate
-                | UnsupportedCertificate
-                | UnknownCA
-                | AccessDenied
-        ))
-    )
+    let alerts = [
+        CertificateRequired,
+        CertificateExpired,
+        CertificateRevoked,
+        CertificateUnknown,
+        BadCertificate,
+        UnsupportedCertificate,
+        UnknownCA,
+        AccessDenied,
+    ];
+    let mut root = error;
+    while let Some(source) = root.source() {
+        root = source;
+    }
+    let text = find_rustls_error(error).map_or_else(|| root.to_string(), ToString::to_string);
+    alerts.into_iter().find(|alert| rustls::Error::AlertReceived(*alert).to_string() == text)
 }
 
 fn find_rustls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
