@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use super::hub::Subscription;
@@ -28,6 +29,9 @@ const EVENTS: Field = Field(11, "events");
 
 /// Number of events above which a batch holds so much memory that the client must read it without stalling.
 const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
+
+/// Number of requests that are handled in a row, so that their responses share one write.
+const MAX_BURST_REQUESTS: usize = 64;
 
 struct Watcher {
     /// Events before this revision have been sent already, or were not asked for.
@@ -105,7 +109,7 @@ pub async fn serve(
             () = stream.subscription.changed() => drop(Box::pin(stream.send_queued()).await?),
             Some(()) = progress => Box::pin(stream.notify_progress()).await?,
             request = requests.next(call), if is_receiving => match request? {
-                Some(request) => Box::pin(stream.handle(request)).await?,
+                Some(request) => Box::pin(stream.handle_burst(request, &mut requests)).await?,
                 None => is_receiving = false,
             },
         }
@@ -127,6 +131,20 @@ impl WatchStream<'_> {
         for (id, error) in self.watchers.keys().filter_map(denied).collect::<Vec<_>>() {
             let (header, cancel_reason) = (self.call.current_header(), cancel_reason(&error));
             self.cancel(id, WatchResponse { header, cancel_reason, ..Default::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Handles `first` and the requests that have already arrived after it.
+    async fn handle_burst(
+        &mut self,
+        first: WatchRequest,
+        rest: &mut Requests<WatchRequest>,
+    ) -> Result<(), V3Error> {
+        self.handle(first).await?;
+        for _ in 1..MAX_BURST_REQUESTS {
+            let Some(request) = rest.next(self.call).now_or_never().transpose()?.flatten() else { break };
+            self.handle(request).await?;
         }
         Ok(())
     }
