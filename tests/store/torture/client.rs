@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::history::{History, Operation, Outcome, Record, VersionedValue};
 use super::seeded_rng::SeededRng;
+use super::v3;
 use crate::common::http::{Connection, RawResponse};
 
 /// Request timeouts, assigned to clients alternately. The longer one exceeds the store's own timeout, so that those
@@ -24,7 +25,7 @@ const MAX_OPERATIONS_PER_KEY: u32 = 48;
 /// Number of unanswered operations after which a key is replaced.
 const MAX_UNANSWERED_PER_KEY: u32 = 4;
 
-pub const KEY_PREFIX: &str = "/v2/keys/t";
+const KEY_PREFIX: &str = "/v2/keys/t";
 
 /// State shared by the clients: the active keys and the last value seen for each.
 pub struct Workload {
@@ -104,7 +105,58 @@ impl Workload {
     }
 }
 
+/// The API through which a client works. Each has its own keys, indexes and history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Api {
+    V2,
+    V3,
+}
+
+impl Api {
+    fn send(self, connection: &mut Connection, key: u64, act: Operation) -> io::Result<Reply> {
+        if self == Self::V3 {
+            return v3::send_operation(connection, key, act);
+        }
+        let response = send_operation(connection, key, act)?;
+        let outcome = parse_outcome(act, &response);
+        let has_index = outcome.is_some_and(|outcome| outcome != Outcome::Untouched);
+        Ok(Reply { outcome, index: has_index.then(|| response.index()) })
+    }
+
+    /// Reads all keys from the node at `url`.
+    pub fn list(self, url: &str, linearizable: bool) -> io::Result<Listing> {
+        if self == Self::V3 {
+            return v3::list(url, linearizable);
+        }
+        let target = format!("{KEY_PREFIX}?recursive=true&quorum={linearizable}");
+        let response = Connection::open(url)?.request("GET", &target, None)?;
+        if response.status != 200 {
+            return Err(io::Error::other(response.text()));
+        }
+        let entry = |node: &Value| {
+            Some((node["key"].as_str()?.rsplit('/').next()?.parse().ok()?, parse_versioned_value(node)?))
+        };
+        let body = response.json();
+        let values = body["node"]["nodes"].as_array().into_iter().flatten().filter_map(entry).collect();
+        Ok(Listing { index: response.index(), values })
+    }
+}
+
+/// The response to an operation. Both fields are `None` if the outcome is unknown.
+#[derive(Default)]
+pub struct Reply {
+    pub outcome: Option<Outcome>,
+    pub index: Option<u64>,
+}
+
+/// The values of all keys at one index.
+pub struct Listing {
+    pub index: u64,
+    pub values: BTreeMap<u64, VersionedValue>,
+}
+
 pub struct Client<'a> {
+    pub api: Api,
     pub number: usize,
     /// Client URLs of all nodes.
     pub urls: &'a [String],
@@ -134,16 +186,15 @@ impl Client<'_> {
             };
             let (key, act) = self.workload.next_operation(&mut rng);
             let began = self.history.now();
-            let answer = send_operation(&mut connection, key, act);
+            let reply = self.api.send(&mut connection, key, act);
             let ended = self.history.now();
-            let told = answer.as_ref().ok().and_then(|answer| parse_outcome(act, answer));
-            let has_index = told.is_some_and(|told| told != Outcome::Untouched);
-            let index = answer.as_ref().ok().filter(|_| has_index).map(RawResponse::index);
+            let is_connected = reply.is_ok();
+            let Reply { outcome: told, index } = reply.unwrap_or_default();
             let ended = told.map(|_| ended);
             let record = Record { client: self.number, node, key, act, began, ended, told, index };
             self.workload.observe(&record);
             self.history.add(record);
-            if answer.is_ok() {
+            if is_connected {
                 connections.insert(node, connection);
             }
             std::thread::sleep(Duration::from_millis(rng.below(6) as u64));
@@ -196,7 +247,7 @@ fn parse_outcome(act: Operation, answer: &RawResponse) -> Option<Outcome> {
 }
 
 /// Extracts the value and modified index from a response node.
-pub fn parse_versioned_value(node: &Value) -> Option<VersionedValue> {
+fn parse_versioned_value(node: &Value) -> Option<VersionedValue> {
     let value = node["value"].as_str()?.parse().expect("a value that a client wrote");
     Some(VersionedValue { value, index: node["modifiedIndex"].as_u64()? })
 }

@@ -7,15 +7,16 @@ use std::time::{Duration, Instant};
 
 use super::Stopwatch;
 use super::checker;
-use super::client::{self, Client, KEY_PREFIX, Workload};
+use super::client::{Api, Client, Workload};
 use super::cluster::Cluster;
 use super::history::{History, Operation, Outcome, Record};
 use super::nemesis::Nemesis;
 use super::seeded_rng::SeededRng;
-use super::ttl;
 use super::verdict::Verdict;
+use super::{ttl, v3};
 
-const CLIENTS: usize = 6;
+const V2_CLIENTS: usize = 6;
+const V3_CLIENTS: usize = 4;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -39,20 +40,26 @@ pub fn run(config: &TortureConfig) -> Verdict {
         println!("clocks stay right: there is no libfaketime (Debian: libfaketime)");
     }
     let history = History::new(Some(&file));
+    let v3_history = History::new(Some(&config.directory.join("history-v3.jsonl")));
     let mut nemesis = Nemesis::new(SeededRng::new(config.seed, 1));
     let urls = cluster.urls();
-    let (workload, stop) = (Workload::default(), AtomicBool::new(false));
-    let lifetimes = std::thread::scope(|scope| {
+    let (v2_workload, v3_workload, stop) = (Workload::default(), Workload::default(), AtomicBool::new(false));
+    let (lifetimes, watched) = std::thread::scope(|scope| {
         let _end = StopOnDrop(&stop);
         let mut clients = Vec::new();
-        for number in 0..CLIENTS {
-            let client = Client { number, urls: &urls, workload: &workload, history: &history, stop: &stop };
+        for number in 0..V2_CLIENTS + V3_CLIENTS {
+            let (api, workload, history) = match number < V2_CLIENTS {
+                true => (Api::V2, &v2_workload, &history),
+                false => (Api::V3, &v3_workload, &v3_history),
+            };
+            let client = Client { api, number, urls: &urls, workload, history, stop: &stop };
             let rng = SeededRng::new(config.seed, 100 + number as u64);
             clients.push(scope.spawn(move || client.run(rng)));
         }
         let (urls, ended) = (&urls, &stop);
         let ttl_checker =
             scope.spawn(move || ttl::run(urls, SeededRng::new(config.seed, 2), ended, SETTLE_TIMEOUT));
+        let watcher = scope.spawn(move || v3::watch(urls, SeededRng::new(config.seed, 3), ended));
         let injected =
             catch_unwind(AssertUnwindSafe(|| inject_faults(config, &mut nemesis, &mut cluster, &history)));
         let injected = injected.unwrap_or_else(|_| Err("fault injection failed: see above".into()));
@@ -60,11 +67,11 @@ pub fn run(config: &TortureConfig) -> Verdict {
         verdict.check("no node ends without a reason", injected);
         let sane = clients.into_iter().all(|client| client.join().is_ok());
         verdict.check("every answer makes sense", if sane { Ok(()) } else { Err("see above".into()) });
-        ttl_checker.join().expect("the lifetimes are watched")
+        (ttl_checker.join().expect("the lifetimes are watched"), watcher.join().expect("the watcher ends"))
     });
     verdict.faults = nemesis.fault_counts;
     verdict.check_ttls(&lifetimes);
-    finish(&mut verdict, &mut cluster, &history);
+    finish(&mut verdict, &mut cluster, [(Api::V2, &history), (Api::V3, &v3_history)], watched);
     verdict
 }
 
@@ -97,69 +104,69 @@ fn inject_faults(
 }
 
 /// Reads all keys from every node after the last fault and runs the checks.
-fn finish(verdict: &mut Verdict, cluster: &mut Cluster, history: &History) {
+fn finish(
+    verdict: &mut Verdict,
+    cluster: &mut Cluster,
+    histories: [(Api, &History); 2],
+    mut watched: Vec<v3::WatchedChange>,
+) {
     let healthy = catch_unwind(AssertUnwindSafe(|| cluster.wait_until_healthy()));
-    if healthy.is_ok() {
-        let agree = read_everywhere(cluster, history).and_then(|()| wait_for_convergence(cluster));
-        verdict.check("every node's copy is the same in the end", agree);
+    let urls = cluster.urls();
+    for (api, history) in histories {
+        if healthy.is_ok() {
+            let agree = read_everywhere(api, &urls, history).and_then(|()| wait_for_convergence(api, &urls));
+            verdict.check(format!("{api:?}: every node's copy is the same in the end"), agree);
+        }
+        let records = history.take();
+        verdict.count_operations(&records);
+        let keys = checker::linearizable(&records);
+        let count = keys.as_ref().copied().unwrap_or_default();
+        verdict.check(format!("{api:?}: linearizable: {count} keys, each for itself"), keys.map(drop));
+        let in_order = checker::indexes_in_order(&records);
+        verdict.check(format!("{api:?}: indexes rise in real time over all keys and nodes"), in_order);
+        if api == Api::V3 {
+            let last = records.iter().filter_map(|record| record.index).max();
+            let mut watch = Stopwatch::start();
+            while watched.last().map(|change| change.revision) < last && watch.elapsed() < SETTLE_TIMEOUT {
+                // The stream ends with a read timeout.
+                let _ = v3::continue_watch(&urls[0], &mut watched);
+            }
+            let description = format!("V3: a watcher gets each of {} changes once, in order", watched.len());
+            verdict.check(description, v3::check_watch(&watched, &records));
+        }
     }
     verdict.check("all nodes serve in the end", healthy.map_err(|_| "see above".into()));
-    let records = history.take();
-    verdict.count_operations(&records);
-    let keys = checker::linearizable(&records);
-    let description =
-        format!("linearizable: {} keys, each for itself", keys.as_ref().copied().unwrap_or_default());
-    verdict.check(description, keys.map(drop));
-    verdict.check("indexes rise in real time over all keys and nodes", checker::indexes_in_order(&records));
     let panics = cluster.grep_logs("panicked at");
     verdict.check("no node panics", if panics.is_empty() { Ok(()) } else { Err(panics.join("\n")) });
 }
 
 /// Reads all keys through every node and appends the reads to the history.
-fn read_everywhere(cluster: &Cluster, history: &History) -> Result<(), String> {
-    let mut keys = std::collections::BTreeSet::new();
+fn read_everywhere(api: Api, urls: &[String], history: &History) -> Result<(), String> {
     let mut found = Vec::new();
-    for (node, one) in cluster.nodes.iter().enumerate() {
+    for (node, url) in urls.iter().enumerate() {
         let began = history.now();
-        let answer =
-            one.get(&format!("{KEY_PREFIX}?recursive=true&quorum=true")).map_err(|e| e.to_string())?;
-        let (ended, body) = (history.now(), answer.json());
-        let cells: std::collections::BTreeMap<u64, _> = body["node"]["nodes"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|node| {
-                Some((
-                    node["key"].as_str()?.rsplit('/').next()?.parse().ok()?,
-                    client::parse_versioned_value(node)?,
-                ))
-            })
-            .collect();
-        keys.extend(cells.keys().copied());
-        found.push((node, began, ended, answer.index(), cells));
+        let listing = api.list(url, true).map_err(|error| error.to_string())?;
+        found.push((node, began, history.now(), listing));
     }
-    for (node, began, ended, index, cells) in found {
+    let last_key = found.iter().filter_map(|(.., listing)| listing.values.keys().last().copied()).max();
+    let last_key = last_key.ok_or("no key was written")?;
+    for (node, began, ended, listing) in found {
         // Keys are numbered consecutively, so a gap in the listing is a read of an absent key.
-        for key in 0..=keys.last().copied().unwrap_or_default() {
-            let told = cells.get(&key).map_or(Outcome::Absent, |cell| Outcome::Found(*cell));
-            let client = CLIENTS + node;
-            let (ended, told, index) = (Some(ended), Some(told), Some(index));
+        for key in 0..=last_key {
+            let told = listing.values.get(&key).map_or(Outcome::Absent, |cell| Outcome::Found(*cell));
+            let client = V2_CLIENTS + V3_CLIENTS + node;
+            let (ended, told, index) = (Some(ended), Some(told), Some(listing.index));
             history.add(Record { client, node, key, act: Operation::Get, began, ended, told, index });
         }
     }
     Ok(())
 }
 
-fn wait_for_convergence(cluster: &Cluster) -> Result<(), String> {
+fn wait_for_convergence(api: Api, urls: &[String]) -> Result<(), String> {
     let mut watch = Stopwatch::start();
     loop {
-        let copies: Vec<_> = cluster
-            .nodes
-            .iter()
-            .filter_map(|node| node.get(&format!("{KEY_PREFIX}?recursive=true&quorum=false")).ok())
-            .map(|answer| answer.body)
-            .collect();
-        if copies.len() == cluster.count() && copies.iter().all(|copy| *copy == copies[0]) {
+        let copies: Vec<_> = urls.iter().filter_map(|url| api.list(url, false).ok()).collect();
+        if copies.len() == urls.len() && copies.iter().all(|copy| copy.values == copies[0].values) {
             return Ok(());
         }
         if watch.elapsed() >= SETTLE_TIMEOUT {

@@ -12,6 +12,7 @@ pub mod model;
 pub mod nemesis;
 mod tests;
 pub mod ttl;
+pub mod v3;
 pub mod verdict;
 
 use std::time::{Duration, Instant};

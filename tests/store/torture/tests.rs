@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::driver::{TortureConfig, history_file, run};
 use super::history::{Operation, Outcome, Record, VersionedValue};
+use super::v3::{WatchedChange, check_watch};
 use super::{checker, env_number};
 use crate::common::network::Network;
 
@@ -138,4 +139,19 @@ fn checker_rejects_visible_write_reported_as_not_applied() {
     assert_eq!(checker::linearizable(&records), Ok(1), "it did not happen");
     records.push(record(4, Operation::Get, 85, 88, found(7, 8)));
     assert!(checker::linearizable(&records).is_err());
+}
+
+#[test]
+fn watch_check_rejects_missed_repeated_and_wrong_events() {
+    let records = [
+        record(1, Operation::Set(7), 0, 10, done(2, None)),
+        record(1, Operation::Delete, 20, 30, done(3, Some((7, 2)))),
+    ];
+    let put = WatchedChange { revision: 2, key: 1, value: Some(7) };
+    let delete = WatchedChange { revision: 3, key: 1, value: None };
+    assert_eq!(check_watch(&[put, delete], &records), Ok(()));
+    let wrong = WatchedChange { value: Some(8), ..put };
+    for changes in [&[delete][..], &[put], &[put, put, delete], &[wrong, delete]] {
+        assert!(check_watch(changes, &records).is_err(), "{changes:?}");
+    }
 }

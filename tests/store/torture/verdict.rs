@@ -23,7 +23,7 @@ pub struct Verdict {
 
 impl Verdict {
     pub fn count_operations(&mut self, records: &[Record]) {
-        self.operations = records.len();
+        self.operations += records.len();
         for record in records {
             match (record.act, record.told) {
                 (_, None) => self.unanswered += 1,
