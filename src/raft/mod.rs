@@ -82,3 +82,5 @@ pub fn random_id() -> io::Result<u64> {
 
 #[cfg(test)]
 mod recorded_test;
+#[cfg(test)]
+mod recorded_v3_test;

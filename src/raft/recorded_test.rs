@@ -1,7 +1,7 @@
 //! Format compatibility tests. `tests/data/VERSION/*.txt` holds every kind of command, record, entry, request and
 //! response, one per line as a label and hex bytes.
 //!
-//! A version that adds variants or fields gets its own directory. Recordings of released versions must never change.
+//! A version that adds variants or fields gets its own directory with those additions. Recordings of released versions must never change.
 //! Re-record an unreleased version with
 //! `cargo nextest run --run-ignored only --lib record_what_this_version_writes`.
 
@@ -25,9 +25,10 @@ use super::membership::progress::{MemberProgress, ReplicationProgress};
 use super::peer::handshake::{HandshakeRequest, HandshakeResponse, PREFACE, check_preface};
 use super::peer::identity::{PeerIdentity, PeerRejection, RejectionReason};
 use super::peer::wire::{self, BootstrapInfo, ClusterInfo, PeerRequest, PeerResponse};
+use super::recorded_v3_test as v3;
 use super::types::{BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftVote};
 use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
-use crate::format::{self, DecodeError, MIN_VERSION, Version, with_encoding_version};
+use crate::format::{self, DecodeError, MIN_VERSION, VERSION_0_2, Version, with_encoding_version};
 use crate::keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
 use crate::keyspace::{
     Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
@@ -41,10 +42,16 @@ const RERECORD_HINT: &str = "what a released version wrote must be read for ever
 /// Pairs of label and encoded bytes.
 type Lines = Vec<(String, Vec<u8>)>;
 
+/// Returns the version of a recording, whose name is `VERSION/NAME`, or just `NAME` for the first version.
+fn split_name(name: &str) -> (Version, &str) {
+    name.split_once('/').map_or((RECORDED_VERSION, name), |(version, name)| {
+        (Version::parse(version).expect("a version"), name)
+    })
+}
+
 fn path(name: &str) -> PathBuf {
-    let directory =
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(RECORDED_VERSION.to_string());
-    directory.join(format!("{name}.txt"))
+    let (version, name) = split_name(name);
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/data/{version}/{name}.txt"))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -80,8 +87,8 @@ fn labelled<T: Debug>(values: Vec<T>) -> Vec<(String, T)> {
     values.into_iter().enumerate().map(label).collect()
 }
 
-fn encode_recorded<T: Serialize>(value: &T) -> Vec<u8> {
-    with_encoding_version(RECORDED_VERSION, || format::encode(value).expect("it can be encoded"))
+fn encode_as<T: Serialize>(version: Version, value: &T) -> Vec<u8> {
+    with_encoding_version(version, || format::encode(value).expect("it can be encoded"))
 }
 
 /// Checks that the recording decodes to `values` and that `values` encode to the recording.
@@ -94,7 +101,7 @@ fn assert_matches_recording<T: Serialize + DeserializeOwned + Debug>(name: &str,
         let read: T =
             format::decode(bytes).unwrap_or_else(|error| panic!("{name} {label}: {error}; {RERECORD_HINT}"));
         assert_eq!(format!("{read:?}"), format!("{value:?}"), "{name}: {RERECORD_HINT}");
-        assert_eq!(hex(&encode_recorded(value)), hex(bytes), "{name} {label}: {RERECORD_HINT}");
+        assert_eq!(hex(&encode_as(split_name(name).0, value)), hex(bytes), "{name} {label}: {RERECORD_HINT}");
     }
 }
 
@@ -104,13 +111,17 @@ fn assert_round_trip<T: Serialize + DeserializeOwned>(name: &str) {
     for (label, bytes) in recorded(name) {
         let read: T =
             format::decode(&bytes).unwrap_or_else(|error| panic!("{name} {label}: {error}; {RERECORD_HINT}"));
-        assert_eq!(hex(&encode_recorded(&read)), hex(&bytes), "{name} {label}: {RERECORD_HINT}");
+        assert_eq!(
+            hex(&encode_as(split_name(name).0, &read)),
+            hex(&bytes),
+            "{name} {label}: {RERECORD_HINT}"
+        );
     }
 }
 
 /// Checks that `values` covers every variant. `more` is the number of variants that only debug builds have.
 fn assert_all_variants<T: Serialize + DeserializeOwned>(name: &str, values: &[T], more: u8) {
-    let kinds: BTreeSet<u8> = values.iter().map(|value| encode_recorded(value)[0]).collect();
+    let kinds: BTreeSet<u8> = values.iter().map(|value| encode_as(VERSION_0_2, value)[0]).collect();
     let count = u8::try_from(kinds.len()).expect("few kinds");
     assert!(kinds.iter().copied().eq(0..count), "{name}: {kinds:?}");
     let unknown = format::decode::<T>(&[count + more]).err();
@@ -376,15 +387,21 @@ fn conversation() -> [(&'static str, Lines); 2] {
 
 #[test]
 fn recorded_commands_decode() {
-    assert_all_variants("commands", &commands(), u8::from(cfg!(debug_assertions)));
+    assert_all_variants("commands", &[commands(), v3::commands()].concat(), u8::from(cfg!(debug_assertions)));
     assert_all_variants("commands on users and roles", &auth_commands(), 0);
     assert_all_variants("steps of a restore", &restore_steps(), 0);
+    assert_all_variants("v3 requests", &v3::requests(), 0);
+    assert_all_variants("commands on v3 users and roles", &v3::auth_commands(), 0);
+    assert_all_variants("senders of v3 requests", &v3::principals(), 0);
     assert_matches_recording("commands", commands());
+    assert_matches_recording("0.2/commands", v3::commands());
 }
 
 #[test]
 fn recorded_snapshot_and_backup_records_decode() {
-    assert_all_variants("records", &records(), 0);
+    assert_all_variants("records", &[records(), v3::records()].concat(), 0);
+    assert_all_variants("v3 records", &v3::v3_records(), 0);
+    assert_round_trip::<KeyspaceRecord>("0.2/records");
     assert_round_trip::<KeyspaceRecord>("records");
 }
 
@@ -446,10 +463,8 @@ async fn recorded_peer_messages_decode() {
 #[ignore = "it writes tests/data anew, which only a version may that is not released"]
 fn record_what_this_version_writes() {
     fn lines<T: Serialize + Debug>(values: Vec<T>) -> Lines {
-        labelled(values).into_iter().map(|(label, value)| (label, encode_recorded(&value))).collect()
+        labelled(values).into_iter().map(|(label, value)| (label, encode_as(VERSION_0_2, &value))).collect()
     }
-    record("commands", lines(commands()));
-    record("records", lines(records()));
-    record("entries", lines(entries()));
-    conversation().into_iter().for_each(|(name, lines)| record(name, lines));
+    record("0.2/commands", lines(v3::commands()));
+    record("0.2/records", lines(v3::records()));
 }

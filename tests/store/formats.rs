@@ -14,7 +14,7 @@ use std::time::Duration;
 use common::store::{Cluster, Node};
 use common::wait_for;
 
-const RECORDED_VERSIONS: [&str; 1] = ["0.1"];
+const RECORDED_VERSIONS: [&str; 2] = ["0.1", "0.2"];
 
 /// Number of keys. The last ones are only in the log, not in a snapshot.
 const KEYS: usize = 45;
@@ -34,6 +34,9 @@ fn put(node: &Node, key: &str, form: &str) {
 
 /// Writes every kind of record that a data directory can hold.
 fn write_fixture_data(node: &Node) {
+    // The first v3 writes end up in a snapshot, and the last one only in the log.
+    v3(node, "lease/grant", &format!(r#"{{"ID":7,"TTL":{LONG_TTL_SECONDS}}}"#));
+    v3(node, "kv/put", r#"{"key":"YQ==","value":"MQ==","lease":7}"#);
     for number in 0..KEYS {
         put(node, &format!("/kept/{number}"), &format!("value=v{number}"));
     }
@@ -47,9 +50,28 @@ fn write_fixture_data(node: &Node) {
     let user = r#"{"user":"root","password":"secret","roles":["root"]}"#;
     let answer = node.request("PUT", "/v2/auth/users/root", Some(user));
     assert_eq!(answer.status, 200, "{}", answer.text());
+    v3(node, "kv/put", r#"{"key":"YQ==","value":"Mg=="}"#);
+}
+
+/// Calls a route of the v3 gateway.
+fn v3(node: &Node, route: &str, request: &str) -> serde_json::Value {
+    let response = node.request("POST", &format!("/v3/{route}"), Some(request));
+    assert_eq!(response.status, 200, "{route}: {}", response.text());
+    response.json()
+}
+
+fn assert_v3_fixture_data(node: &Node) {
+    let at = |revision| {
+        v3(node, "kv/range", &format!(r#"{{"key":"YQ==","revision":{revision}}}"#))["kvs"][0].take()
+    };
+    assert_eq!([&at(2)["value"], &at(2)["lease"], &at(3)["value"]], ["MQ==", "7", "Mg=="]);
+    assert_eq!(v3(node, "lease/timetolive", r#"{"ID":7}"#)["grantedTTL"], LONG_TTL_SECONDS.to_string());
 }
 
 fn assert_fixture_data(node: &Node, version: &str) {
+    if version != "0.1" {
+        assert_v3_fixture_data(node);
+    }
     let json = |target: &str| node.request("GET", target, None).json();
     for number in 0..KEYS {
         let node = &json(&format!("/v2/keys/kept/{number}"))["node"];
@@ -191,9 +213,10 @@ fn record_a_data_folder() {
         std::fs::remove_dir_all(&to).expect("the folder goes");
     }
     let mut sizes = String::new();
-    // Skip partial files, which the node deletes at startup.
-    let names =
-        files(&from, Path::new("")).into_iter().filter(|name| name.extension() != Some("part".as_ref()));
+    // Skip partial files, which the node deletes at startup, and the journal, which it can do without.
+    let is_needed =
+        |name: &PathBuf| name.extension() != Some("part".as_ref()) && !name.starts_with("journal");
+    let names = files(&from, Path::new("")).into_iter().filter(is_needed);
     for name in names {
         let bytes = std::fs::read(from.join(&name)).expect("access the file");
         sizes += &format!("{} {}\n", bytes.len(), name.display());
