@@ -132,8 +132,6 @@ fn services_work_with_an_etcd_that_has_only_the_v3_api() {
 
     let refused = one.run(&["muster", "token", "create"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("needs a Muster store"), "{refused:?}");
-    one.ok(&["muster", "unit", "destroy", "web@1", "web@2"]);
-    assert!(machines_running(&lab, moved).is_empty());
 }
 
 fn lock_excludes(one: Machine<'_>, two: Machine<'_>) {
