@@ -213,7 +213,11 @@ fn revision_that_puts_and_deletes_one_key_survives_compaction_and_snapshots() {
         apply(&mut keyspace, V3Request::Txn(request.clone()), 0).unwrap();
         let mut keyspace = reload(&keyspace);
         let events = keyspace.v3().current().events(ALL_KEYS, 3, 1).unwrap().events;
-        assert!(events.len() == request.success.len() && events.iter().all(|event| event.prev_kv == old));
+        assert_eq!(events.len(), request.success.len());
+        for (index, event) in events.iter().enumerate() {
+            let is_recreated = index > 0 && event.kind() == EventType::Put;
+            assert_eq!(event.prev_kv, old.clone().filter(|_| !is_recreated));
+        }
         let keys = keyspace.v3().current().range(&all_keys());
         compact(&mut keyspace);
         assert_eq!(reload(&keyspace).v3().current().range(&all_keys()), keys);

@@ -12,8 +12,8 @@ use super::key_range::KeyRange;
 use super::list::SharedList;
 use super::selection::{RangeSelection, header, is_in_key_order_without_filter};
 use crate::proto::{
-    Code, Event, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest, TxnResponse,
-    TxnResult, V3Error,
+    Code, Event, EventType, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest,
+    TxnResponse, TxnResult, V3Error,
 };
 
 /// Number of keys that a read may visit and still count as small.
@@ -44,7 +44,7 @@ pub struct EventPage {
 }
 
 impl EventPage {
-    /// A transaction can both put and delete a key. As in etcd, each of these events then gets the value from before the
+    /// A transaction can both put and delete a key. As in etcd, the delete event then gets the value from before the
     /// transaction as its previous value.
     fn new(mut events: Vec<Event>, next_revision: i64) -> Self {
         let revision_of = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
@@ -55,7 +55,10 @@ impl EventPage {
             let mut first_values = BTreeMap::new();
             for event in revision {
                 let key = event.kv.as_ref().map(|kv| kv.key.clone());
-                event.prev_kv = first_values.entry(key).or_insert(event.prev_kv.take()).clone();
+                let first_value = first_values.entry(key).or_insert_with(|| event.prev_kv.clone());
+                if event.kind == i32::from(EventType::Delete) {
+                    event.prev_kv.clone_from(first_value);
+                }
             }
         }
         Self { events, next_revision }
