@@ -108,8 +108,7 @@ async fn run_step(client: &Client, random: &mut SeededRng) -> (String, bool) {
     let kind = random.below(15);
     let put = match kind {
         0 | 1 => Some(value(text, ttl)),
-        // etcd's v2 API answers the update of a directory with a value with an internal error.
-        2 => Some(PutOptions { prev_exist: Some(random.percent(50) && !current.dir), ..value(text, ttl) }),
+        2 => Some(PutOptions { prev_exist: Some(random.percent(50)), ..value(text, ttl) }),
         3 => Some(PutOptions { prev_value: prev_value.clone(), ..value(text, ttl) }),
         4 => Some(PutOptions { prev_index, ..value(text, ttl) }),
         5 => Some(PutOptions {
