@@ -110,7 +110,8 @@ async function measureChanges(page, firstUnit) {
     await put(stateKey(number), { ...running, active: "failed", sub: "failed", result: "exit-code", since: new Date().toISOString() });
     const paintedAt = await page.evaluate(() => window.painted);
     total.push(paintedAt - writtenAt);
-    update.push(paintedAt - (await page.evaluate((name) => window.chunks.find((chunk) => chunk.text.includes(name)).at, name)));
+    // An event about the unit may arrive earlier; only its row has the id NAME/MACHINE.
+    update.push(paintedAt - (await page.evaluate((name) => window.chunks.find((chunk) => chunk.text.includes(`"${name}/`)).at, name)));
   }
   return { total, update };
 }
@@ -151,7 +152,7 @@ try {
   await Promise.all(Array.from({ length: CONCURRENT_WRITES }, write));
 
   browser = await launchChromium();
-  const loads = [];
+  const [loads, draws] = [[], []];
   let page;
   // Each load has an empty cache, and is the store's only viewer.
   while (loads.length < LOADS) {
@@ -161,9 +162,11 @@ try {
     await sleep(1_000);
     await page.goto(`${origin}/ui/`);
     loads.push(await page.evaluate(async () => (await window.firstScreen) - performance.timeOrigin));
+    draws.push(await page.evaluate(async () => (await window.firstScreen) - window.chunks[0].at));
   }
   await page.getByText(`${UNITS.toLocaleString("en")} units active`).waitFor();
   report("first screen", loads, 1_000);
+  report("  after the stream's first byte", draws, 1_000);
 
   for (const [index, name] of ["Overview", "Units"].entries()) {
     await page.getByRole("navigation").getByRole("link", { name }).click();
