@@ -199,6 +199,14 @@ fn reboot_asked_for_by_a_user() {
 }
 
 #[test]
+fn a_cancelled_reboot_is_not_reported_as_completed() {
+    let mut script = Script::running();
+    script.reboot_phase("m3", "waiting-for-lock").reboot_phase("m3", "releasing");
+    let events = script.remove("delete", &format!("reboot/default/holders/{}", id("m3"))).events();
+    assert_eq!(events.last().unwrap().text, "m3 called off its reboot");
+}
+
+#[test]
 fn drain() {
     let mut script = Script::running();
     script.restrict("m2", json!({"cordon": true, "drain": true}));

@@ -74,7 +74,7 @@ fn cordon_and_drain(one: Machine<'_>) {
     one.ok(&["muster", "machine", "uncordon", "m3"]);
     one.ok(&["muster", "machine", "drain", "m2"]);
     expect_why(one, "web", &["runs on m3", "moved from m2 to m3", "m2 was drained, asked for by root"]);
-    one.ok(&["muster", "machine", "uncordon", "m2"]);
+    one.ok(&["muster", "machine", "undrain", "m2"]);
 }
 
 fn requested_reboot(one: Machine<'_>, two: Machine<'_>) {

@@ -54,6 +54,10 @@ pub(super) fn settings(change: &Change, id: &str) -> Option<TimelineEvent> {
     }
     let event = match state {
         State::Draining => event(EventKind::MachineDrained, "was drained"),
+        State::Cordoned if change.old["drain"] == true => {
+            event(EventKind::MachineCordoned, "was undrained and stays cordoned")
+        }
+        State::Up if change.old["drain"] == true => event(EventKind::MachineUncordoned, "was undrained"),
         State::Cordoned => event(EventKind::MachineCordoned, "was cordoned"),
         _ => event(EventKind::MachineUncordoned, "was uncordoned"),
     };
@@ -78,16 +82,17 @@ pub(super) fn reboot(change: &Change, id: &str) -> Option<TimelineEvent> {
     let Change { old, new, .. } = change;
     let event = |kind, what: &str| change.event(kind, format!("{} {what}", change.host(id))).on(id);
     let reason = text_of(&new["reason"]);
-    if change.raw.is_removal() {
-        return Some(match text_of(&old["phase"]) {
-            "back" | "checking" | "releasing" => {
-                event(EventKind::RebootDone, "completed its reboot").entering(State::Up)
+    // Both a completed and a cancelled reboot end in the phase `releasing`, so the phase before it decides.
+    if change.raw.is_removal() || new["phase"] == "releasing" {
+        let cancelled = event(EventKind::RebootCancelled, "called off its reboot");
+        return match text_of(&old["phase"]) {
+            "releasing" | "" => None,
+            "back" | "checking" => {
+                Some(event(EventKind::RebootDone, "completed its reboot").entering(State::Up))
             }
-            "leaving" | "draining" => {
-                event(EventKind::RebootCancelled, "called off its reboot").entering(State::Up)
-            }
-            _ => event(EventKind::RebootCancelled, "called off its reboot"),
-        });
+            "leaving" | "draining" => Some(cancelled.entering(State::Up)),
+            _ => Some(cancelled),
+        };
     }
     if change.differs("stuck") && !matches!(new["stuck"], Value::Null | Value::Bool(false)) {
         let stuck = event(EventKind::RebootStuck, "did not become healthy after its reboot");
