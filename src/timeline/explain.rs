@@ -151,7 +151,9 @@ impl<'a> EventHistory<'a> {
     /// Returns the report that decides the unit's state: that of its machine, or the most urgent of a global unit.
     fn deciding_report(&self, placement: Option<usize>) -> Option<usize> {
         if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
-            return self.last_of_unit_on(self.events.len(), Some(machine), &REPORTS);
+            // The end of an earlier stay on this machine says nothing about the present one.
+            let is_current = |at: &usize| Some(*at) > placement || !self.is(*at, &[UnitStopped, UnitLost]);
+            return self.last_of_unit_on(self.events.len(), Some(machine), &REPORTS).filter(is_current);
         }
         let reports = self.events.iter().enumerate();
         let reports = reports.filter(|(_, event)| REPORTS.contains(&event.kind) && self.concerns_unit(event));

@@ -217,6 +217,8 @@ fn drain() {
     );
     assert_eq!(script.why(WEB), ["web.service runs on m1", moved, drained]);
     assert_eq!(script.why("m2"), ["m2 is drained", drained]);
+    script.place(WEB, Some("m2"), "least loaded (0)");
+    assert_eq!(script.why(WEB)[0], "web.service is waiting to start");
 }
 
 #[test]
