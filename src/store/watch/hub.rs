@@ -6,32 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
 use super::event_queue::{EventJson, EventQueue, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
+pub use super::request::{WatchMode, WatchRequest};
 use crate::keyspace::{AppliedChange, CommandError, History, KeyspaceEvent};
 
 /// Maximum total size of the events that one watcher fetches from the event history at a time. The limit is small
 /// because each watcher encodes its own copy of these events. A single event above the limit is still delivered, by
 /// encoding it piece by piece.
 const MAX_HISTORY_CHUNK_BYTES: usize = 64 << 10;
-
-/// Determines when a watch ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WatchMode {
-    /// Ends after one event.
-    One,
-    /// The watch waits for at least one event, delivers all available events, and then ends.
-    Burst,
-    /// Stays open indefinitely.
-    Stream,
-}
-
-#[derive(Clone, Debug)]
-pub struct WatchRequest {
-    pub path: Vec<u8>,
-    pub recursive: bool,
-    pub mode: WatchMode,
-    /// First index to watch; `None` or 0 means the next change.
-    pub start_index: Option<u64>,
-}
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum SubscribeError {

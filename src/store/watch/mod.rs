@@ -3,3 +3,4 @@
 pub mod event_queue;
 pub mod fanout;
 pub mod hub;
+mod request;
