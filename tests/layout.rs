@@ -14,6 +14,7 @@ const PURE_MODULES: &[&str] = &[
     "format/",
     "keyspace/",
     "model/",
+    "proto/",
     "raft/log/disk_budget",
     "raft/log/wal/record",
     "raft/membership/bootstrap_decision",
@@ -95,7 +96,7 @@ const CONFINED_CRATES: [(&str, &str); 14] = [
 ];
 
 /// Each top-level module with the modules that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 26] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 27] = [
     (
         "cli",
         &[
@@ -179,12 +180,12 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 26] = [
     (
         "store",
         &[
-            "client", "clock", "config", "format", "ids", "keyspace", "model", "raft", "repeats", "serve",
-            "trust",
+            "client", "clock", "config", "format", "ids", "keyspace", "model", "proto", "raft", "repeats",
+            "serve", "trust",
         ],
     ),
     ("raft", &["clock", "format", "ids", "keyspace", "model", "repeats", "trust"]),
-    ("keyspace", &["clock", "format"]),
+    ("keyspace", &["clock", "format", "proto"]),
     // Only tests use this module.
     ("fuzzing", &["client", "config", "keyspace", "model", "raft", "schedule", "store", "trust"]),
     ("client", &["clock", "config", "ids", "model", "proto", "random", "repeats", "trust"]),
@@ -193,6 +194,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 26] = [
     ("config", &["ids", "model"]),
     ("model", &["ids"]),
     ("chain", &[]),
+    ("proto", &[]),
     ("clock", &[]),
     ("format", &[]),
     ("repeats", &[]),

@@ -41,7 +41,7 @@ pub(super) struct MissingPart {
 
 #[derive(Debug)]
 pub(super) enum PartSource {
-    Range(V3View, RangeRequest),
+    Range(Box<V3View>, RangeRequest),
     Deleted(SharedList<KeyEntry>),
 }
 

@@ -131,7 +131,7 @@ impl V3State {
                     TxnResult::Range(self.current.select_checked(range).to_response())
                 }
                 TxnStep::Operation(TxnOperation::Range(range)) => {
-                    context.defer(PartSource::Range(self.view(), range.clone()));
+                    context.defer(PartSource::Range(Box::new(self.view()), range.clone()));
                     TxnResult::Range(RangeResponse::default())
                 }
                 TxnStep::Operation(TxnOperation::Txn(_)) => {
