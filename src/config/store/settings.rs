@@ -123,18 +123,13 @@ impl TryFrom<StoreFragment> for StoreSettings {
             is_new_cluster,
             wait_for_all_members: parse_wait_for_all_members(f.found_with.as_deref())?,
             cluster_token,
-            snapshot_count: f
-                .snapshot_count
-                .map(|count| nonzero_or_default("snapshot_count", Some(count)))
-                .transpose()?,
+            snapshot_count: parse_snapshot_count(f.snapshot_count)?,
             heartbeat_interval: heartbeat,
             election_timeout: election,
             history_events: nonzero_or_default("history_events", f.history_events)?,
             history_bytes: nonzero_or_default("history_bytes", f.history_bytes)?,
             journal,
-            max_connections: nonzero_or_default("max_connections", f.max_connections)?
-                .try_into()
-                .map_err(|_| setting_error("max_connections", "is too large for this platform"))?,
+            max_connections: parse_max_connections(f.max_connections)?,
             max_watchers: nonzero_or_default("max_watchers", f.max_watchers)?,
             join_urls: join,
             join_credentials: credentials.flatten(),
@@ -172,6 +167,15 @@ fn require_certificate_for_domain(tls: ListenerTls, domain: Option<String>) -> L
 /// ports.
 fn client_tls_for_join(tls: &ListenerTls) -> ClientTls {
     ClientTls { allowed_name: None, ..tls.client_tls() }
+}
+
+fn parse_snapshot_count(given: Option<u64>) -> Result<Option<u64>, ConfigError> {
+    given.map(|count| nonzero_or_default("snapshot_count", Some(count))).transpose()
+}
+
+fn parse_max_connections(given: Option<u64>) -> Result<usize, ConfigError> {
+    let count = nonzero_or_default("max_connections", given)?;
+    count.try_into().map_err(|_| setting_error("max_connections", "is too large for this platform"))
 }
 
 /// Returns the configured value of the setting `key`, or its default if it is unset. Fails if the value is 0.
