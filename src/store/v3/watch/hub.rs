@@ -84,6 +84,10 @@ impl EventQueue {
 impl HubState {
     /// Distributes the events of all revisions that this node has applied.
     fn catch_up(&mut self, store: &Store) {
+        // An aborted dispatcher may still get the lock after the last subscription has reset `dispatched`.
+        if self.queues.is_empty() {
+            return;
+        }
         let current = store.node().state().read().keyspace.v3().view();
         // Taken second, so that it holds the view of every recorded compaction that `current` shows.
         let (before_compactions, recorded_compaction) = store.pending.compacted_history.take();
