@@ -97,8 +97,12 @@ impl HubState {
         if !before_compactions.is_empty() {
             drop_in_background(before_compactions);
         }
-        // If the compaction is not recorded yet, its view is about to arrive and will wake the dispatcher.
-        if !self.dispatch(&current, store) && recorded_compaction >= current.compact_revision() {
+        // If a compaction is not recorded yet, its view is about to arrive and will wake the dispatcher. Only that view has
+        // the previous values of the compacted revision.
+        if recorded_compaction.max(self.dispatched) < current.compact_revision() {
+            return;
+        }
+        if !self.dispatch(&current, store) {
             let first_missed = self.dispatched + 1;
             self.queues.values_mut().for_each(|queue| queue.miss(first_missed));
             self.dispatched = current.revision();
