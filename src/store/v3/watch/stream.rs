@@ -156,16 +156,20 @@ impl WatchStream<'_> {
                 let response = WatchResponse { header: self.call.current_header(), ..Default::default() };
                 self.cancel(cancel.watch_id, response).await
             }
-            Some(WatchOperation::Progress(_)) => {
-                self.subscription.catch_up();
-                let revision = self.send_queued().await?;
-                let header = self.call.header(revision);
-                self.writer
-                    .write_message(&WatchResponse { header, watch_id: NO_WATCH_ID, ..Default::default() })
-                    .await
-            }
+            Some(WatchOperation::Progress(_)) => self.answer_progress_request().await,
             None => Ok(()),
         }
+    }
+
+    async fn answer_progress_request(&mut self) -> Result<(), V3Error> {
+        self.subscription.catch_up();
+        let revision = self.send_queued().await?;
+        let header = self.call.header(revision);
+        for watch_id in progress_recipients(&self.watchers, revision) {
+            let response = WatchResponse { header: header.clone(), watch_id, ..Default::default() };
+            self.writer.write_message(&response).await?;
+        }
+        Ok(())
     }
 
     /// Creates a watch and sends it the past events that it asks for.
@@ -331,6 +335,16 @@ impl WatchStream<'_> {
     }
 }
 
+/// Returns the watch ids that may be told of progress up to `revision`; [`NO_WATCH_ID`] stands for all watches.
+///
+/// A watch that has resumed on a lagging member starts after `revision`. Its client would go back to `revision` and get
+/// events again at its next reconnection.
+fn progress_recipients(watchers: &BTreeMap<i64, Watcher>, revision: i64) -> Vec<i64> {
+    let reached = watchers.iter().filter(|(_, watcher)| watcher.next_revision <= revision + 1);
+    let ids: Vec<i64> = reached.map(|(id, _)| *id).collect();
+    if ids.len() == watchers.len() { vec![NO_WATCH_ID] } else { ids }
+}
+
 fn next_progress_time(call: &V3Call) -> Instant {
     Instant::now() + call.store.v3_settings().watch_progress_interval
 }
@@ -380,4 +394,19 @@ fn batch_length(events: &[Arc<Event>]) -> usize {
 /// Formats `error` as Go prints a gRPC error, which is the text that etcd's clients look for.
 fn cancel_reason(error: &V3Error) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_is_not_reported_to_a_watch_that_starts_later() {
+        let watcher = |next_revision: i64| Watcher::new(&WatchCreateRequest::default(), next_revision);
+        let watchers = BTreeMap::from([(0, watcher(5)), (1, watcher(9))]);
+        assert_eq!(progress_recipients(&watchers, 8), [NO_WATCH_ID]);
+        assert_eq!(progress_recipients(&watchers, 7), [0]);
+        assert!(progress_recipients(&watchers, 3).is_empty());
+        assert_eq!(progress_recipients(&BTreeMap::new(), 3), [NO_WATCH_ID]);
+    }
 }
