@@ -35,7 +35,8 @@ impl Store {
     /// Checks and proposes a v3 command and returns its complete response, never `Unfinished`.
     ///
     /// # Errors
-    /// After `Timeout` the command may still take effect. After any other error it changed nothing.
+    /// After `Timeout` the command may still take effect. If its result is too large, it has taken effect. After any other
+    /// error it changed nothing.
     pub async fn propose_v3(&self, command: V3Command) -> V3Result {
         let settings = self.v3_settings();
         validate_request(&command.request, settings.max_txn_ops)?;
@@ -48,7 +49,11 @@ impl Store {
         }
         match self.propose_checked(command).await? {
             unfinished @ V3Response::Unfinished(_) => {
-                tokio::task::spawn_blocking(|| unfinished.finish()).await.map_err(|_| V3Error::Timeout)
+                let finish = move || -> V3Result {
+                    unfinished.check_result_size()?;
+                    Ok(unfinished.finish())
+                };
+                tokio::task::spawn_blocking(finish).await.map_err(|_| V3Error::Timeout)?
             }
             response => Ok(response),
         }

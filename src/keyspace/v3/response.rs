@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::entry::KeyEntry;
 use super::list::SharedList;
-use super::view::V3View;
+use super::view::{V3View, check_txn_result_keys};
 use crate::proto::{
     AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
-    LeaseRevokeResponse, PutResponse, RangeRequest, ResponseHeader, TxnResponse, TxnResult,
+    LeaseRevokeResponse, PutResponse, RangeRequest, ResponseHeader, TxnResponse, TxnResult, V3Error,
 };
 
 /// The answer to the [`V3Request`](super::V3Request) of the same name. Its header holds only the revision.
@@ -56,6 +56,18 @@ impl Eq for UnfinishedResponse {}
 impl V3Response {
     pub(super) fn with_missing_parts(self, parts: Vec<MissingPart>) -> Self {
         if parts.is_empty() { self } else { Self::Unfinished(UnfinishedResponse(Arc::new((self, parts)))) }
+    }
+
+    /// Fails if [`Self::finish`] would build too large a result. It may sort ranges, so it must not run on Raft's thread.
+    pub fn check_result_size(&self) -> Result<(), V3Error> {
+        let Self::Unfinished(unfinished) = self else { return Ok(()) };
+        let (_, parts) = &*unfinished.0;
+        let keys = parts.iter().map(|part| match &part.source {
+            PartSource::Range(view, request) => view.select_checked(request).len(),
+            // A key is deleted only once, so the size of the keyspace limits these.
+            PartSource::Deleted(_) => 0,
+        });
+        check_txn_result_keys(keys.sum())
     }
 
     /// Returns the complete response. For `Unfinished` this takes time in proportion to the keys that it returns.

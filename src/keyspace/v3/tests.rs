@@ -166,6 +166,17 @@ fn large_results_are_left_unfinished_and_see_the_state_at_their_operation() {
 }
 
 #[test]
+fn transaction_whose_ranges_return_too_many_keys_gets_no_result() {
+    let mut keyspace = with_keys(4000);
+    let allowed = super::view::MAX_TXN_RESULT_KEYS / 4000;
+    for (ranges, is_allowed) in [(allowed, true), (allowed + 1, false)] {
+        let request = V3Request::Txn(txn((0..ranges).map(|_| TxnOperation::Range(all_keys()))));
+        let response = apply_unfinished(&mut keyspace, request, 0).unwrap();
+        assert_eq!(response.check_result_size().is_ok(), is_allowed);
+    }
+}
+
+#[test]
 fn pieces_of_a_range_add_up_to_the_range() {
     let view = with_keys(500).v3().view();
     let pieces: Vec<_> = view.select(&all_keys()).unwrap().into_pieces(4096).collect();

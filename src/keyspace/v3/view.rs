@@ -22,6 +22,10 @@ pub(super) const MAX_SMALL_READ_KEYS: usize = 256;
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
 const MAX_SCANNED_CHANGES: usize = 16_384;
 
+/// Limit on the keys that the ranges of one transaction return together. The result is built whole, at about 128 bytes per
+/// key, and every range may cover the same keys.
+pub(super) const MAX_TXN_RESULT_KEYS: usize = 4_000_000;
+
 pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
 
 /// The v3 keys and their history at one revision. Cloning takes constant time, and a clone does not see later writes.
@@ -70,6 +74,16 @@ impl EventPage {
 pub struct EventsCompacted {
     /// Oldest revision from which a watch can start.
     pub compact_revision: i64,
+}
+
+/// Fails if `keys` exceeds [`MAX_TXN_RESULT_KEYS`].
+pub(super) fn check_txn_result_keys(keys: usize) -> Result<(), V3Error> {
+    if keys <= MAX_TXN_RESULT_KEYS {
+        return Ok(());
+    }
+    let text =
+        format!("the transaction was executed, but its ranges return more than {MAX_TXN_RESULT_KEYS} keys");
+    Err(V3Error::Other(Code::ResourceExhausted, text))
 }
 
 impl Default for V3View {
@@ -206,18 +220,21 @@ impl V3View {
 
     /// Runs a transaction that [writes nothing](super::is_read_only).
     pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, V3Error> {
-        Ok(TxnResponse { header: header(self.revision), ..self.nested_txn(request)? })
+        Ok(TxnResponse { header: header(self.revision), ..self.nested_txn(request, &mut 0)? })
     }
 
-    fn nested_txn(&self, request: &TxnRequest) -> Result<TxnResponse, V3Error> {
+    fn nested_txn(&self, request: &TxnRequest, returned_keys: &mut usize) -> Result<TxnResponse, V3Error> {
         let (succeeded, operations) = choose_branch(&self.keys, request);
         let responses = operations.map(|operation| {
             let result = match operation {
                 TxnOperation::Range(range) => {
                     self.check_revision_in_txn(range.revision)?;
-                    TxnResult::Range(self.select_checked(range).to_response())
+                    let selection = self.select_checked(range);
+                    *returned_keys += selection.len();
+                    check_txn_result_keys(*returned_keys)?;
+                    TxnResult::Range(selection.to_response())
                 }
-                TxnOperation::Txn(txn) => TxnResult::Txn(self.nested_txn(txn)?),
+                TxnOperation::Txn(txn) => TxnResult::Txn(self.nested_txn(txn, returned_keys)?),
                 TxnOperation::Put(_) | TxnOperation::DeleteRange(_) => {
                     return Err(V3Error::Other(
                         Code::Internal,
