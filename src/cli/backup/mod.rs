@@ -4,7 +4,7 @@ mod file;
 mod summary;
 
 pub(super) use file::{BackupTarget, display_name, open_backup};
-pub(super) use summary::{format_checksum, render_summary, render_v3_counts};
+pub(super) use summary::{format_checksum, render_key_count, render_summary, render_v3_counts};
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};

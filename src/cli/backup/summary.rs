@@ -38,6 +38,14 @@ pub fn render_v3_counts(summary: &BackupSummary) -> String {
     })
 }
 
+/// Returns the number of keys as text, for each API if the backup has v3 data.
+pub fn render_key_count(summary: &BackupSummary) -> String {
+    match summary.v3 {
+        Some(v3) => format!("{} v2 keys, {} v3 keys", summary.counts.keys, v3.keys),
+        None => format!("{} keys", summary.counts.keys),
+    }
+}
+
 pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> Result<String, Failure> {
     let BackupSummary { info, index, counts, bytes, sha256, .. } = summary;
     let taken = Timestamp::from_nanosecond(info.created_unix_nanos.into())

@@ -7,8 +7,8 @@ use serde::Serialize;
 use tokio_util::bytes::Bytes;
 
 use super::super::backup::{
-    ProgressLine, display_name, format_checksum, open_backup, render_summary, render_v3_counts,
-    verify_backup_file,
+    ProgressLine, display_name, format_checksum, open_backup, render_key_count, render_summary,
+    render_v3_counts, verify_backup_file,
 };
 use super::super::{Context, Failure, Format, block_on};
 use crate::client::{BackupTransferError, Client, RestoreUpload};
@@ -47,7 +47,7 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
             jsonln!(serde_json::to_string(&document)?);
         }
         Format::Simple | Format::Extended => {
-            outln!("Restored: {} keys\nIndex: {index}\nSHA-256: {sha256}", counts.keys);
+            outln!("Restored: {}\nIndex: {index}\nSHA-256: {sha256}", render_key_count(&summary));
             out!("{}", render_v3_counts(&summary));
         }
     }

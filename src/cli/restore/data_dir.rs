@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::super::backup::{
-    display_name, format_checksum, open_backup, render_v3_counts, verify_backup_file,
+    display_name, format_checksum, open_backup, render_key_count, render_v3_counts, verify_backup_file,
 };
 use super::super::{Context, Failure, Format};
 use super::NewMemberArgs;
@@ -49,7 +49,7 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
         }
         Format::Simple | Format::Extended => {
             outln!("Data directory: {}\nMember: {member}\nCluster: {cluster}", data_dir.display());
-            outln!("Restored: {keys} keys\nIndex: {index}\nSHA-256: {sha256}");
+            outln!("Restored: {}\nIndex: {index}\nSHA-256: {sha256}", render_key_count(&summary));
             out!("{}", render_v3_counts(&summary));
         }
     }
