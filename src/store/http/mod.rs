@@ -18,7 +18,7 @@ pub(super) mod go_compat;
 mod handlers;
 mod head;
 mod metrics;
-mod origin;
+pub(super) mod origin;
 mod response;
 mod router;
 mod routes;

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use hyper::HeaderMap;
+
 use crate::trust::Certificate;
 
 #[derive(Debug)]
@@ -41,9 +43,27 @@ impl ClientConnectionInfo {
     }
 }
 
+/// Returns whether a browser sent the request on behalf of another site. Browsers attach their client certificate to such
+/// requests too, so the certificate does not show that its holder wants the request. Other clients lack the header.
+pub fn is_cross_site(headers: &HeaderMap) -> bool {
+    headers.get("sec-fetch-site").is_some_and(|site| !matches!(site.as_bytes(), b"same-origin" | b"none"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_browser_marks_a_request_as_cross_site() {
+        let mut headers = HeaderMap::new();
+        assert!(!is_cross_site(&headers));
+        for (site, expected) in
+            [("none", false), ("same-origin", false), ("same-site", true), ("cross-site", true)]
+        {
+            headers.insert("sec-fetch-site", site.parse().unwrap());
+            assert_eq!(is_cross_site(&headers), expected, "{site}");
+        }
+    }
 
     #[test]
     fn only_tls_and_loopback_connections_are_private() {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use warp::Reply;
 use warp::http::header::AUTHORIZATION;
 use warp::http::request::Parts;
-use warp::http::{Method, Uri};
+use warp::http::{Method, StatusCode, Uri};
 use warp::reply::Response;
 
 use super::HandlerContext;
@@ -24,8 +24,8 @@ use super::go_compat::form::has_form_body;
 use super::go_compat::path;
 use super::handlers::keys;
 use super::head::RequestHead;
-use super::origin::ClientConnectionInfo;
-use super::response::{not_found, with_cors};
+use super::origin::{ClientConnectionInfo, is_cross_site};
+use super::response::{message_response, not_found, with_cors};
 use super::routes::routes;
 use crate::store::Store;
 
@@ -83,7 +83,10 @@ impl Router {
         // `OPTIONS *` is a special case, because Go's HTTP server answers it without calling etcd's handlers.
         let is_asterisk_form = raw == "*";
         let Some(path) = path::percent_decode(raw.as_bytes()) else { return path::invalid_escape_response() };
-        let path = if parts.method == Method::OPTIONS {
+        let path = if origin.certificate.is_some() && is_cross_site(&parts.headers) {
+            let text = b"a request from another site must not use a client certificate";
+            Err(Box::new(message_response(StatusCode::FORBIDDEN, text)))
+        } else if parts.method == Method::OPTIONS {
             Err(Box::new(warp::reply().into_response()))
         } else {
             path::require_canonical(path, parts.uri.query().unwrap_or_default(), &parts.method)

@@ -5,6 +5,7 @@ use super::caller::reject_expired;
 use crate::keyspace::v3::auth::{AuthStates, V3Principal, V3Rights};
 use crate::keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
 use crate::proto::V3Error;
+use crate::store::http::origin::is_cross_site;
 
 /// What a method demands of its caller before its request is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +41,9 @@ impl V3Call {
     /// Identifies the caller and checks that it may call the method.
     pub(super) async fn admit_caller(&self) -> Result<(), V3Error> {
         reject_expired(self.certificate.as_deref())?;
+        if self.certificate.is_some() && is_cross_site(&self.headers) {
+            return Err(V3Error::PermissionDenied);
+        }
         if requirement(self.method, true) == Requirement::Nothing {
             return Ok(());
         }
