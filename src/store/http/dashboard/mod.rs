@@ -22,6 +22,7 @@ use warp::Reply;
 
 use super::origin::ClientConnectionInfo;
 use super::{HandlerContext, body, response};
+use crate::clock::wall_time;
 use crate::serve::HttpBody;
 
 /// Limit on the body of a request to the dashboard.
@@ -62,6 +63,14 @@ pub(super) async fn serve(
             return response::json(status, serde_json::json!({ "error": message }).to_string().into());
         }
     };
+    // As on the API, an expired certificate is good only for its own renewal, even with a password or a session.
+    if connection.certificate.as_ref().is_some_and(|it| it.is_expired(wall_time().as_second())) {
+        let error = "the browser's client certificate has expired; replace or remove it";
+        return response::json(
+            StatusCode::FORBIDDEN,
+            serde_json::json!({ "error": error }).to_string().into(),
+        );
+    }
     let request = Request::from_parts(parts, std::mem::take(&mut buffered.bytes).into());
     let caller = DashboardCaller::new(api.store.clone(), connection.clone());
     let handling = api.store.runtimes().responses.spawn(handler.handle(request, caller));
