@@ -7,16 +7,17 @@ use serde::Serialize;
 use super::error::ApiError;
 use crate::client::Client;
 use crate::model::builtin_roles::UnitPermissions;
-use crate::model::certificate::ADMISSIONS_DIR;
+use crate::model::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 use crate::model::reboot::RebootGroup;
 use crate::model::{
-    ASSIGNMENTS_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR,
-    REFUSED_MACHINES_DIR, UNITS_DIR,
+    ASSIGNMENTS_DIR, HEARTBEATS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
+    REBOOT_DIR, REFUSED_MACHINES_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR,
 };
 use crate::store::http::dashboard::{DashboardCaller, DelegatedUser, PrivateConnection};
 
-/// Directories whose contents the event stream shows. A user must be allowed to read all of them, and the reboot lock.
-const STREAMED_DIRS: [&str; 9] = [
+/// Directories whose contents the event stream shows. A user must be allowed to read all of them, the reboot locks of
+/// all groups, and the scheduler's lease.
+const STREAMED_DIRS: [&str; 10] = [
     HEARTBEATS_DIR,
     UNITS_DIR,
     PLACEMENTS_DIR,
@@ -26,6 +27,7 @@ const STREAMED_DIRS: [&str; 9] = [
     REFUSED_MACHINES_DIR,
     REBOOT_DIR,
     ADMISSIONS_DIR,
+    REVOCATIONS_DIR,
 ];
 /// Time that `muster ui` waits for the store to report a permission.
 const PERMISSION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -165,6 +167,8 @@ impl Account {
         let Self::Delegated(user, _) = self else { return true };
         STREAMED_DIRS.iter().all(|dir| user.may(dir, true, false))
             && user.may(&RebootGroup::default().semaphore_key(), false, false)
+            && user.may(&format!("{LOCKSMITH_DIR}/groups/"), true, false)
+            && user.may(SCHEDULER_LEASE_KEY, false, false)
     }
 
     pub async fn may_read_cluster(&self) -> bool {
