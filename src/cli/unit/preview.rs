@@ -7,10 +7,13 @@ use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::UnitName;
+use crate::model::replicas;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::overview::ClusterView;
 use crate::overview::job_status::job_state;
-use crate::overview::preview::{PlanPreview, actions_caused_by_change, apply_records, load_cluster};
+use crate::overview::preview::{
+    PlanPreview, actions_caused_by_change, apply_records, load_cluster, surplus_replicas,
+};
 use crate::registry;
 use crate::schedule::{ClusterState, PlacementAction};
 
@@ -179,9 +182,20 @@ pub(super) async fn planned_starts(
             starts
                 .insert(0, PlannedStart { location: None, ..PlannedStart::new(&view, service, text.record) });
         }
-        starts.push(PlannedStart::new(&view, unit, record));
+        let stopped = stopped_replicas(&view, &unit, &record);
+        starts.push(PlannedStart::new(&view, unit, record.clone()));
+        starts.extend(stopped.into_iter().map(|replica| PlannedStart::new(&view, replica, record.clone())));
     }
     Ok(starts)
+}
+
+/// Returns the existing replicas that start when a stopped `template` gets the record `next`. The cluster state holds a
+/// copy of the old record for each of them, which a new record of the template alone would not replace.
+fn stopped_replicas(view: &ClusterView, template: &UnitName, next: &UnitRecord) -> Vec<UnitName> {
+    let stored = view.units.get(template).filter(|stored| stored.desired != DesiredUnitState::Launched);
+    let before = stored.and_then(|stored| replicas::count(template, stored)).unwrap_or_default();
+    let after = replicas::count(template, next).unwrap_or_default();
+    surplus_replicas(view, template, before.min(after), 0)
 }
 
 #[cfg(test)]
