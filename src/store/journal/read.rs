@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::bloom;
-use super::entry::{Content, StoredBody, StoredChange, StoredEntry, damaged, timestamp_from_millis};
+use super::entry::{Content, StoredBody, StoredChange, StoredEntry, timestamp_from_millis};
 use super::part::Part;
 use super::segment::{GAP_TOPIC, decode_chunk_list, topics_of};
 use super::view::JournalView;
@@ -195,7 +195,8 @@ pub fn with_previous_value<T>(
         StoredBody::Change(earlier) if entry.position.index == prev.modified => Some(earlier.node.content),
         _ => None,
     });
-    prev.content = earlier.ok_or_else(|| damaged("the entry with a previous value is missing"))?;
+    // A refresh whose TTL overflows leaves neither an entry nor a deadline. That is no damage.
+    prev.content = earlier.unwrap_or(Content::Withheld);
     Ok(use_change(&StoredChange { prev: Some(prev), ..change.clone() }))
 }
 

@@ -145,6 +145,16 @@ async fn a_snapshot_leaves_a_gap_that_no_watch_crosses() {
 }
 
 #[tokio::test]
+async fn a_refresh_that_removes_the_ttl_is_not_taken_for_damage() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(1));
+    let content = WriteContent { value: "".into(), ttl: Some(Ttl::from_secs(10_000_000_000)), refresh: true };
+    node.apply(&[set("/a", "1"), Command::Update { key: key("/a"), content }, set("/a", "2")]);
+    let entries = node.read(JournalQuery::for_key("/a", false)).await;
+    assert_eq!(entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), [1, 3]);
+}
+
+#[tokio::test]
 async fn the_size_limit_drops_the_oldest_changes() {
     let directory = tempfile::tempdir().unwrap();
     let limits = JournalLimits { max_bytes: 16 << 20, ..LIMITS };
