@@ -117,13 +117,21 @@ fn in_order<T>(items: impl IntoIterator<Item = T>, newest_first: bool) -> Vec<T>
     items
 }
 
+/// Returns the smallest position after `position`.
+fn successor(position: JournalPosition) -> JournalPosition {
+    JournalPosition { term: position.term.saturating_add(1), ..position }
+}
+
 /// Returns the segments of `part` that can hold entries within the bounds of `query`.
 fn segment_range(part: &Part, query: &JournalQuery) -> io::Result<Range<u32>> {
     let since = query.since.map_or(i64::MIN, |time| time.as_millisecond());
     let until = query.until.map_or(i64::MAX, |time| time.as_millisecond());
     let start = part.partition_point(|it| Some(it.last) <= query.after || it.max_time < since)?;
-    let end = part
-        .partition_point(|it| query.before.is_none_or(|before| it.after < before) && it.min_time <= until)?;
+    let end = part.partition_point(|it| {
+        // The gap that opens a replaced journal has the position `after` itself.
+        let first = successor(it.after).min(it.last);
+        query.before.is_none_or(|before| first < before) && it.min_time <= until
+    })?;
     Ok(start..end)
 }
 
@@ -146,9 +154,7 @@ pub fn search(
     let (started, newest_first) = (Instant::now(), query.newest_first);
     let continuation = |part: &Part, segment: u32| {
         let summary = part.summary(segment)?;
-        // The smallest position that is greater than that of the last entry before the segment.
-        let first = JournalPosition { term: summary.after.term.saturating_add(1), ..summary.after };
-        Ok(Some(if newest_first { first } else { summary.last }))
+        Ok(Some(if newest_first { successor(summary.after) } else { summary.last }))
     };
     for part in in_order(&view.parts, newest_first) {
         let range = segment_range(part, query)?;
