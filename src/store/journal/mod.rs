@@ -43,6 +43,10 @@ const MAX_CONCURRENT_READS: usize = 4;
 /// How long a read waits for the writer to catch up, and then for its turn.
 const READ_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Minimum time between the reads of a long poll on a key. Any change wakes such a poll and each read makes the writer
+/// publish, so two polls would otherwise wake each other without a pause.
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 /// How long a stopping node waits for the writer. Raft's log supplies the rest at the next start.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -151,6 +155,9 @@ impl Journal {
 
     /// Waits until the journal may hold an entry for `query` that is newer than `query.after`.
     pub async fn wait_for_entry(&self, query: &JournalQuery) {
+        if matches!(query.selector, JournalSelector::Key { .. }) {
+            tokio::time::sleep(KEY_POLL_INTERVAL).await;
+        }
         let has_news = |state: &JournalState| {
             state.view.as_ref().map_or(true, |view| match query.selector {
                 JournalSelector::Key { .. } => Some(view.last_entry) > query.after,
