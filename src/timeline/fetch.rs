@@ -1,6 +1,6 @@
 //! Reads and follows the timeline through a client.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -29,6 +29,9 @@ const MAX_MACHINES_FOR_WHY: usize = 32;
 
 /// Up to this many host names are looked up one by one. More come from one listing of all machines.
 const MAX_HOSTNAME_LOOKUPS: usize = 32;
+
+/// Directories of the present records that `why` compares with the journal.
+const RECORD_DIRS: [&str; 4] = [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR];
 
 const LONG_POLL_SECONDS: u64 = 30;
 
@@ -228,6 +231,7 @@ pub async fn why(client: &Client, subject: &Subject) -> Result<Explanation, Jour
             add_unrecorded(&mut entries, &records, &topics, page.begins_at);
         }
     }
+    add_changes_missed_in_gaps(&mut entries, &records);
     look_up_hostnames(client, &mut interpreter, &entries).await?;
     let events: Vec<_> = entries.iter().flat_map(|entry| interpreter.events_of(entry)).collect();
     let name = match subject {
@@ -262,8 +266,7 @@ fn related_machines(known: &Interpreter, entries: &[JournalEntry]) -> BTreeSet<S
 /// Returns the present records of units and machines as if each had just been created, at its own `since` if it has
 /// one.
 async fn read_present_records(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
-    let directories = [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR];
-    let trees = try_join_all(directories.map(|directory| read_if_allowed(client, directory))).await?;
+    let trees = try_join_all(RECORD_DIRS.map(|directory| read_if_allowed(client, directory))).await?;
     let entries = trees.into_iter().flat_map(|tree| tree.files).map(|(key, file)| {
         let record: Value = serde_json::from_str(&file.value).unwrap_or_default();
         let time = record["since"].as_str().and_then(|since| since.parse().ok()).unwrap_or(Timestamp::MIN);
@@ -274,6 +277,10 @@ async fn read_present_records(client: &Client) -> Result<Vec<JournalEntry>, Jour
     Ok(entries.collect())
 }
 
+fn change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
+    if let JournalChange::Key(change) = &entry.change { Some(change) } else { None }
+}
+
 /// Adds the present records of `topics` whose keys do not occur in `entries`, because they have not changed since the
 /// journal began. Then sorts `entries`.
 fn add_unrecorded(
@@ -282,9 +289,6 @@ fn add_unrecorded(
     topics: &[String],
     journal_since: Option<Timestamp>,
 ) {
-    fn change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
-        if let JournalChange::Key(change) = &entry.change { Some(change) } else { None }
-    }
     let recorded: BTreeSet<&str> = entries.iter().filter_map(change_of).map(|it| it.key.as_str()).collect();
     let is_missing = |change: &JournalKeyChange| {
         !recorded.contains(change.key.as_str())
@@ -302,4 +306,59 @@ fn add_unrecorded(
     entries.append(&mut missing);
     entries.sort_by_key(JournalEntry::position);
     entries.dedup_by_key(|entry| entry.position());
+}
+
+/// Inserts, before the last gap, a change for each key whose present record differs from its last entry before that gap.
+/// `why` would otherwise report the state before the gap as the present one. `entries` are sorted, oldest first.
+pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, records: &[JournalEntry]) {
+    let is_gap = |entry: &JournalEntry| matches!(entry.change, JournalChange::Gap { .. });
+    let Some(gap) = entries.iter().rposition(is_gap) else { return };
+    let mut last_values: BTreeMap<&str, Option<&String>> = BTreeMap::new();
+    for (position, entry) in entries.iter().enumerate() {
+        let Some(change) = change_of(entry) else { continue };
+        let removed = change.removed.iter().map(|key| (key, None));
+        for (key, value) in removed.chain([(&change.key, change.value.as_ref())]) {
+            if position < gap && !change.withheld {
+                last_values.insert(key.as_str(), value);
+            } else {
+                last_values.remove(key.as_str());
+            }
+        }
+    }
+    let present: BTreeMap<&str, &JournalEntry> =
+        records.iter().filter_map(|record| Some((change_of(record)?.key.as_str(), record))).collect();
+    // A directory without records may be one that the user cannot read.
+    let listed: Vec<&str> =
+        RECORD_DIRS.into_iter().filter(|dir| present.keys().any(|key| key.starts_with(*dir))).collect();
+    let mut missed = Vec::new();
+    for (key, old) in last_values {
+        let record = present.get(key).copied();
+        let new = record.and_then(change_of).and_then(|change| change.value.as_ref());
+        if new == old || !listed.iter().any(|dir| key.starts_with(*dir)) {
+            continue;
+        }
+        // A machine's info disappears with its presence directory.
+        let (key, dir) = match ClusterKey::parse(key) {
+            Some(ClusterKey::MachineInfo(id)) if new.is_none() => (format!("{MACHINES_DIR}/{id}"), true),
+            _ => (key.to_string(), false),
+        };
+        let action = if new.is_some() { "set" } else { "delete" };
+        let change = JournalChange::Key(JournalKeyChange {
+            action: action.into(),
+            key,
+            dir,
+            value: new.cloned(),
+            prev_index: old.map(|_| 0),
+            prev_value: old.cloned(),
+            ..Default::default()
+        });
+        let own_time = record.map(|record| record.time).filter(|time| *time != Timestamp::MIN);
+        let time = own_time.unwrap_or(entries[gap].time);
+        let entry = JournalEntry { index: entries[gap].index, time, user: None, change };
+        missed.push((record.map_or(0, |record| record.index), entry));
+    }
+    missed.sort_by_key(|(record_index, _)| *record_index);
+    let mut rest = entries.split_off(gap);
+    entries.extend(missed.into_iter().map(|(_, entry)| entry));
+    entries.append(&mut rest);
 }

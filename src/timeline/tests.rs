@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::explain::explain;
+use super::fetch::add_changes_missed_in_gaps;
 use super::interpret::Interpreter;
 use super::{EventKind, Severity, State, Subject, TimelineEvent};
 use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange};
@@ -204,6 +205,26 @@ fn a_cancelled_reboot_is_not_reported_as_completed() {
     script.reboot_phase("m3", "waiting-for-lock").reboot_phase("m3", "releasing");
     let events = script.remove("delete", &format!("reboot/default/holders/{}", id("m3"))).events();
     assert_eq!(events.last().unwrap().text, "m3 called off its reboot");
+}
+
+#[test]
+fn changes_within_a_gap_come_from_the_present_records() {
+    let mut script = Script::running();
+    let recorded = script.entries.len();
+    script.crash(WEB, "m2", 3).lose("m3");
+    let is_present = |entry: &&JournalEntry| match &entry.change {
+        JournalChange::Key(it) => it.value.is_some() && script.keys.get(&it.key) == it.value.as_ref(),
+        _ => false,
+    };
+    let records: Vec<JournalEntry> = script.entries.iter().filter(is_present).cloned().collect();
+    script.entries.truncate(recorded);
+    script.push("", JournalChange::Gap { after_index: recorded as u64, reason: "a snapshot".into() });
+    add_changes_missed_in_gaps(&mut script.entries, &records);
+    let answer = script.why(WEB);
+    assert_eq!(answer[0], "web.service is failed on m2");
+    assert!(answer.last().unwrap().contains("may be incomplete"), "{answer:?}");
+    assert_eq!(script.why("m3")[0], "m3 is unreachable");
+    assert_eq!(script.why("m1")[0], "m1 is up");
 }
 
 #[test]
