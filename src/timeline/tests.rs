@@ -208,6 +208,13 @@ fn a_cancelled_reboot_is_not_reported_as_completed() {
 }
 
 #[test]
+fn a_request_that_is_withdrawn_without_a_known_user_leaves_no_pending_reboot() {
+    let (mut script, request) = (Script::running(), format!("reboot/default/requests/{}", id("m3")));
+    assert_eq!(script.set(&request, json!({})).why("m3")[0], "m3 is up and has a pending reboot");
+    assert_eq!(script.remove("delete", &request).why("m3")[0], "m3 is up");
+}
+
+#[test]
 fn changes_within_a_gap_come_from_the_present_records() {
     let mut script = Script::running();
     let recorded = script.entries.len();

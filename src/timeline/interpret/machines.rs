@@ -64,13 +64,14 @@ pub(super) fn settings(change: &Change, id: &str) -> Option<TimelineEvent> {
     Some(event.entering(state))
 }
 
-pub(super) fn reboot_request(change: &Change, id: &str) -> Option<TimelineEvent> {
+/// `is_unanswered` says that rebootd has not begun a reboot for the machine's last request.
+pub(super) fn reboot_request(change: &Change, id: &str, is_unanswered: bool) -> Option<TimelineEvent> {
     let host = change.host(id);
     let Some(value) = &change.raw.value else {
         // rebootd also removes a request that it has fulfilled.
         let cancelled =
             change.event(EventKind::RebootCancelled, format!("the reboot request of {host} was withdrawn"));
-        return change.blank.user.is_some().then(|| cancelled.on(id));
+        return (is_unanswered || change.blank.user.is_some()).then(|| cancelled.on(id));
     };
     let reason = if change.new.is_object() { text_of(&change.new["reason"]) } else { value };
     Some(

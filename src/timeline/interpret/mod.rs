@@ -21,6 +21,8 @@ pub(super) struct Interpreter {
     pub hostnames: BTreeMap<String, String>,
     /// Machines that are shutting down for a reboot, so that their absence is no failure.
     rebooting: BTreeSet<String>,
+    /// Machines with a reboot request for which rebootd has reported nothing yet.
+    unanswered: BTreeSet<String>,
     /// Machines that are cordoned or drained, so that they return to that state after a reboot.
     restricted: BTreeMap<String, State>,
 }
@@ -86,7 +88,9 @@ impl Interpreter {
             ClusterKey::Heartbeat { machine, name } => units::heartbeat(&change, machine, name),
             ClusterKey::MachineInfo(id) => machines::info(&change, id),
             ClusterKey::MachineSettings(id) => machines::settings(&change, id),
-            ClusterKey::RebootRequest(id) => machines::reboot_request(&change, id),
+            ClusterKey::RebootRequest(id) => {
+                machines::reboot_request(&change, id, self.unanswered.contains(id))
+            }
             ClusterKey::Reboot(id) => machines::reboot(&change, id),
             ClusterKey::RebootPause { group, machine } => {
                 Some(machines::reboot_pause(&change, group, machine))
@@ -100,6 +104,18 @@ impl Interpreter {
     /// Corrects severity and state by what earlier events have shown about the event's machine.
     fn apply_machine_context(&mut self, event: &mut TimelineEvent) {
         let Some(id) = &event.machine else { return };
+        match event.kind {
+            EventKind::RebootRequested => {
+                self.unanswered.insert(id.clone());
+            }
+            EventKind::RebootProgress
+            | EventKind::RebootStarted
+            | EventKind::RebootDone
+            | EventKind::RebootCancelled => {
+                self.unanswered.remove(id);
+            }
+            _ => {}
+        }
         match (event.kind, event.state) {
             (EventKind::RebootStarted, _) => drop(self.rebooting.insert(id.clone())),
             (EventKind::RebootDone | EventKind::RebootCancelled | EventKind::MachineUp, _) => {
