@@ -5,6 +5,9 @@ use jiff::{SignedDuration, Timestamp};
 use crate::client::{Client, GetOptions, JournalError};
 use crate::model::journal::{JournalChange, JournalEntry, JournalPage, JournalPosition, JournalQuery};
 
+/// etcd's errors "Key not found" and "Not a directory".
+const MISSING_KEY_CODES: [u32; 2] = [100, 104];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PointInTime {
     /// Just after the change with this store index.
@@ -41,7 +44,9 @@ pub async fn read_past_value(
             created_index: response.node.created_index,
             modified_index: response.node.modified_index,
         },
-        Err(crate::client::ClientError::Api(_)) => PastValue::Missing,
+        Err(error) if error.etcd_error().is_some_and(|it| MISSING_KEY_CODES.contains(&it.code)) => {
+            PastValue::Missing
+        }
         Err(error) => return Err(error.into()),
     };
     let mut later = JournalQuery { limit: 1, ..JournalQuery::for_key(key, false) };
