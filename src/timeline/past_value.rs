@@ -63,7 +63,25 @@ pub async fn read_past_value(
     }
     let (earlier, later) =
         (client.read_journal_pages(&earlier).await?, client.read_journal_pages(&later).await?);
+    let is_gap_next = later.entries.first().is_some_and(|it| matches!(it.change, JournalChange::Gap { .. }));
+    let point = match point {
+        PointInTime::Time(time) if is_gap_next && !earlier.entries.is_empty() => {
+            first_change_since(client, time).await?.map_or(point, PointInTime::Index)
+        }
+        _ => point,
+    };
     decide(point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
+}
+
+/// Returns the store index of the first change of any key since `time`, unless a gap comes first or the user may not
+/// read it. A gap has no start time, so only such a change shows that `time` precedes the gap.
+async fn first_change_since(client: &Client, time: Timestamp) -> Result<Option<u64>, JournalError> {
+    let query = JournalQuery { since: Some(time), limit: 1, ..JournalQuery::for_key("/", true) };
+    let page = match client.read_journal_pages(&query).await {
+        Err(JournalError::Client(error)) if error.is_denied() => return Ok(None),
+        result => result?,
+    };
+    Ok(page.entries.first().filter(|it| matches!(it.change, JournalChange::Key(_))).map(|it| it.index))
 }
 
 /// Decides from the last entry up to `point`, the page with the first entry after it, and the present value.
