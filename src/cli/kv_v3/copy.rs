@@ -13,8 +13,9 @@ use super::output::{bad_arguments, print_json};
 use crate::cli::Failure;
 use crate::client::{V3Client, V3ClientError};
 use crate::proto::{
-    Bytes, DeleteRangeRequest, EventType, KeyValue, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
-    RangeRequest, RequestOp, TxnOperation, TxnRequest, V3Error, WatchCreateRequest,
+    Bytes, DeleteRangeRequest, EventType, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnOperation, TxnRequest, V3Error,
+    WatchCreateRequest,
 };
 
 /// Keys in one read. With etcd's largest values, a page stays below 400 MB.
@@ -128,12 +129,14 @@ async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Resul
     if lease.ttl < 0 {
         return Ok(false);
     }
-    match destination.call_idempotent(LeaseGrantRequest { id, ttl: lease.granted_ttl }).await {
-        Err(error) if !error.is(&V3Error::LeaseExists) => {
-            Err(Failure::new(format!("cannot grant lease {id:x}: {error}")))
+    let outcome = match destination.call_idempotent(LeaseGrantRequest { id, ttl: lease.granted_ttl }).await {
+        // The lease of an earlier copy has been running down, because its holder renews it only at the source.
+        Err(error) if error.is(&V3Error::LeaseExists) => {
+            destination.call(LeaseKeepAliveRequest { id }).await.map(drop)
         }
-        _ => Ok(true),
-    }
+        outcome => outcome.map(drop),
+    };
+    outcome.map(|()| true).map_err(|error| Failure::new(format!("cannot grant lease {id:x}: {error}")))
 }
 
 pub(super) async fn mirror(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
