@@ -68,8 +68,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind}
 
 use crate::config::{ClientApi, ClientFragment};
 
-/// Coordinates a group of Linux machines through systemd: a replicated key-value store that speaks the etcd v2
-/// API, a unit scheduler, a reboot lock and heartbeats.
+/// Coordinates a group of Linux machines through systemd: a replicated key-value store with the etcd v2 and v3
+/// APIs, a unit scheduler, a reboot lock, heartbeats and a web dashboard.
 #[derive(Parser, Debug)]
 #[command(
     name = "muster",

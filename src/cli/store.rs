@@ -45,7 +45,7 @@ const MEMBER_REMOVED_EXIT_STATUS: u8 = 3;
 /// Exit status of a node that was started with the wrong data directory for its member. An operator must intervene.
 const WRONG_DATA_DIR_EXIT_STATUS: u8 = 4;
 
-/// Run a node of the replicated store, which serves the etcd v2 HTTP API.
+/// Run a node of the replicated store, which serves the etcd v2 and v3 APIs.
 ///
 /// Without flags, it runs a single-node cluster with its data in ./default.muster. For a cluster of three, start each
 /// node with its own --name and URLs, and the same --initial-cluster. Settings not given as flags come from

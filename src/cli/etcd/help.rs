@@ -19,8 +19,8 @@ Usage:
 pub(super) fn help_text() -> String {
     let mut out = format!(
         "{USAGE}\n\
-         This command runs Muster's store (`muster store`), which serves etcd's v2 API. Each flag can also be\n\
-         set by an environment variable, such as ETCD_DATA_DIR for --data-dir.\n"
+         This command runs Muster's store (`muster store`), which serves etcd's v2 and v3 APIs. Each flag can\n\
+         also be set by an environment variable, such as ETCD_DATA_DIR for --data-dir.\n"
     );
     for (title, flags) in flags_by_heading() {
         out += &format!("\n{title}:\n");

@@ -9,7 +9,8 @@ pub(super) const VERSION_TEXT: &str = "etcdctl version: 3.4.23\nAPI version: 2\n
 /// Renders the top-level help page.
 pub(super) fn render_main_page() -> String {
     let mut text = String::from(
-        "NAME:\n   etcdctl - reads and writes a store that speaks the etcd v2 API (a part of muster).\n\n\
+        "NAME:\n   etcdctl - reads and writes a store that speaks the etcd v2 API (a part of muster).\n   \
+         Set ETCDCTL_API=3 for the commands of the v3 API.\n\n\
          USAGE:\n   etcdctl [global options] command [command options] [arguments...]\n\n\
          VERSION:\n   3.4.23\n\nCOMMANDS:\n",
     );

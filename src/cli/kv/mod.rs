@@ -91,7 +91,7 @@ enum KvSubcommand {
     Auth(role::AuthArgs),
     /// Copy a stopped node's data directory for a new cluster
     Backup(backup::Backup),
-    /// Copy keys from another store, such as etcd 2
+    /// Copy keys from another store, such as etcd
     Copy(copy::CopyKeys),
     /// Import the keys of an etcd 0.4 snapshot
     Import(import::Import),
