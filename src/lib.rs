@@ -1,5 +1,5 @@
-//! Muster coordinates Linux machines through systemd: a replicated key-value store with the etcd v2 API, a scheduler for
-//! systemd units, a reboot coordinator and heartbeats.
+//! Muster coordinates Linux machines through systemd: a replicated key-value store with the etcd v2 and v3 APIs, a
+//! scheduler for systemd units, a reboot coordinator, heartbeats, a timeline and a web dashboard.
 //!
 //! **This crate is internal.** Its Rust API may change in any release. Muster's interface is its commands, settings,
 //! HTTP routes, keys and files.
@@ -8,8 +8,11 @@
 //!
 //! One binary runs four daemons. `muster store` is a store node, built on openraft and warp. The other three are
 //! *helpers*: `muster agent` (presence, units, scheduling), `muster rebootd` and `muster heartbeat`. Helpers use only
-//! the store's public HTTP API, so they work on machines without a node, work against etcd, and restart independently.
-//! They communicate by writing and watching keys. The other commands read and write the same keys.
+//! the store's public API, so they work on machines without a node, work against etcd, and restart independently.
+//! They communicate by writing and watching keys. The other commands and the dashboard use the same keys.
+//!
+//! The store has two keyspaces on one Raft log: the v2 tree and the flat v3 keys. Helpers use the v2 tree; with
+//! `[client] api = 3`, [`client`] maps it to v3 keys and leases.
 //!
 //! Decisions are pure functions or event-driven state machines; a separate driver does the I/O. By default, users' units
 //! keep running when Muster exits, crashes or loses the store.
@@ -31,13 +34,16 @@
 //! | [`serve`] | HTTP serving for helpers, such as FleetLock | |
 //! | [`claim`] | ownership of a machine id | |
 //! | [`enrollment`] | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |
-//! | [`client`] | etcd v2 client: failover, resumable watches, users, members, backups | |
+//! | [`client`] | etcd v2 and v3 clients: failover, resumable watches, users, members, backups | the v2 tree in v3 keys |
 //! | [`systemd`] | systemd and logind over D-Bus; service notifications; transient units | |
 //! | [`model`] | key layout and record types of the helpers; unit file parsing | all |
 //! | [`store`] | one node: reads, writes, watches, members, bootstrap, certificate issuing, backups | |
-//! | [`store::http`] | the node's HTTP API: server, routing, authorization, Go-compatible parsing | |
+//! | [`store::http`] | the node's HTTP API: server, routing, authorization, Go-compatible parsing; gRPC and its JSON gateway | |
+//! | `store::v3` | the v3 services, independent of the transport | |
+//! | `store::journal` | this node's past v2 changes, on disk and not replicated | |
 //! | [`raft`] | openraft integration: log, snapshots, peer protocol, membership | bootstrap and membership decisions |
-//! | [`keyspace`] | the replicated state machine: keys, history, users, roles, members | all |
+//! | [`keyspace`] | the replicated state machine: v2 and v3 keys, history, leases, users, roles, members | all |
+//! | [`proto`] | the messages and errors of the v3 API, as protobuf and JSON | |
 //! | [`format`](mod@format) | versioned encoding of files, records and messages | all |
 //! | [`clock`] | the cluster clock and the wall clock | |
 //! | [`trust`] | TLS, the cluster's certificate authority, join tokens | |
@@ -73,12 +79,16 @@
 //!   absent. An unreachable store does not mean that machines are dead.
 //! - A helper's write is conditional on what it read whenever another writer could race with it.
 //!
-//! # Four flows
+//! # Six flows
 //!
 //! **PUT.** [`store::http`] parses the request into a keyspace command; key requests bypass warp's filters. The store
 //! batches the command and sends the batch to the leader, which stamps it and appends it as one log entry. Once a
 //! majority has flushed the entry, every member applies it with [`keyspace::Keyspace::apply`], updates its history and
 //! notifies its watchers. The member that received the request responds.
+//!
+//! **v3 put.** [`store::http`] passes a gRPC or gateway request to `store::v3`, which decodes it into a [`proto`] message
+//! and checks the caller's rights. The command then takes the same path through the log as a PUT. Applying it raises
+//! the v3 revision, not the v2 index.
 //!
 //! **Unit start.** `muster unit start` writes the unit file and a record with desired state `launched` and a new
 //! generation. The holder of the scheduler lease plans a placement and writes it conditionally. The chosen machine's
@@ -93,6 +103,10 @@
 //! **Heartbeat.** A heartbeat refreshes a key's TTL without waking watchers. When a TTL runs out, the leader proposes
 //! expiry; every member deletes the key at the same log entry and notifies its watchers. A machine's presence is a
 //! directory with a TTL: when it expires, the scheduler moves that machine's units.
+//!
+//! **Timeline.** Each member queues the v2 changes that it applies, and a background thread writes them to its journal.
+//! `muster timeline`, `muster why` and the [`dashboard`] read the journal over HTTP. [`timeline`] turns the changes into
+//! events and follows them back to their causes.
 
 pub mod agent;
 pub mod chain;
