@@ -12,7 +12,7 @@ use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// Copy keys from another store with the etcd v2 API, such as etcd 2, or 3.4 with --enable-v2
+/// Copy keys from another store with the etcd v2 or v3 API
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Copies directories, values and remaining TTLs without modifying the source store. Existing keys are overwritten \
