@@ -14,6 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 
+use super::authority::AuthorityRepair;
 use super::service::StoreResponseBody;
 use crate::store::http::deferred_body::DeferredBodySlot;
 use crate::store::http::go_compat::path::percent_decode;
@@ -71,7 +72,7 @@ pub async fn serve(
             .max_header_list_size(MAX_HEADER_BYTES)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
-            .serve_connection(TokioIo::new(socket), service)
+            .serve_connection(TokioIo::new(AuthorityRepair::new(socket)), service)
     );
     let ended = tokio::select! {
         biased;

@@ -1,5 +1,6 @@
 //! Client connections: handshake, request loop, and streaming of watches and large responses.
 
+mod authority;
 pub mod connection;
 pub mod framing;
 pub mod http2;

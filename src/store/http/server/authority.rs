@@ -1,0 +1,189 @@
+//! Repairs the invalid `:authority` header that etcd's Go client 3.4 sends.
+//!
+//! For a call to one particular endpoint, such as `etcdctl endpoint status`, that client sends the whole URL as the
+//! authority. etcd accepts this, but the HTTP/2 library resets the stream. The filter changes `://` to `B--`, which has
+//! the same length with and without Huffman coding, so that frames and header tables keep their sizes (RFC 7541).
+//! Only a connection's first request is examined; later ones refer to its header. The server never reads the authority.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+const PREFACE_BYTES: usize = 24;
+const FRAME_HEADER_BYTES: usize = 9;
+/// HTTP/2's default limit for a frame. The filter holds back at most one frame.
+const MAX_FRAME_BYTES: usize = 16 << 10;
+const HEADERS_FRAME: u8 = 1;
+
+/// Huffman codes of `http` and `https`, with their lengths in bits.
+const SCHEME_CODES: [(u64, u32); 2] = [(0x27_4a6b, 22), (0x4e9_4d68, 27)];
+/// Huffman codes of `://` and `B--`.
+const SEPARATOR_CODE: u64 = 0x5_c618;
+const REPLACEMENT_CODE: u64 = 0x5_d596;
+const SEPARATOR_BITS: u32 = 19;
+
+/// A socket that passes everything on unchanged, except the authority of the first request.
+pub struct AuthorityRepair<S> {
+    socket: S,
+    held: Vec<u8>,
+    /// Number of bytes that may be passed on before the next frame starts.
+    checked: usize,
+    is_done: bool,
+}
+
+impl<S> AuthorityRepair<S> {
+    pub fn new(socket: S) -> Self {
+        Self { socket, held: Vec::new(), checked: PREFACE_BYTES, is_done: false }
+    }
+
+    fn check_whole_frames(&mut self) {
+        while !self.is_done {
+            let Some(&[a, b, c, kind, ..]) = self.held.get(self.checked..) else { return };
+            let length = u32::from_be_bytes([0, a, b, c]) as usize;
+            let start = self.checked + FRAME_HEADER_BYTES;
+            self.is_done = length > MAX_FRAME_BYTES;
+            let Some(payload) = self.held.get_mut(start..start + length) else { return };
+            if kind == HEADERS_FRAME {
+                self.is_done = true;
+                if let Some((value, is_huffman_coded)) = find_authority(payload) {
+                    replace_separator(value, is_huffman_coded);
+                }
+            }
+            self.checked = start + length;
+        }
+    }
+}
+
+/// Finds the authority in headers of the form that Go writes: method, scheme and path come first.
+fn find_authority(block: &mut [u8]) -> Option<(&mut [u8], bool)> {
+    let mut position = 0;
+    loop {
+        let (kind, prefix) = (*block.get(position)?, *block.get(position + 1)?);
+        let (start, length) = (position + 2, usize::from(prefix & 0x7f));
+        match kind {
+            // A header from the static table.
+            0x80..=0xbd => position += 1,
+            // A value for the name `:path`. The length 0x7f would continue in the next byte.
+            0x44 | 0x45 if length < 0x7f => position = start + length,
+            // A value for the name `:authority`.
+            0x41 if length < 0x7f => {
+                return Some((block.get_mut(start..start + length)?, prefix & 0x80 != 0));
+            }
+            _ => return None,
+        }
+    }
+}
+
+fn replace_separator(value: &mut [u8], is_huffman_coded: bool) {
+    if !is_huffman_coded {
+        if let Some(prefix) =
+            ["http://", "https://"].iter().find(|prefix| value.starts_with(prefix.as_bytes()))
+        {
+            value[prefix.len() - 3..prefix.len()].copy_from_slice(b"B--");
+        }
+        return;
+    }
+    let Some(start) = value.first_chunk_mut::<8>() else { return };
+    let bits = u64::from_be_bytes(*start);
+    for (scheme, scheme_bits) in SCHEME_CODES {
+        let shift = u64::BITS - scheme_bits - SEPARATOR_BITS;
+        if bits >> shift == (scheme << SEPARATOR_BITS) | SEPARATOR_CODE {
+            *start = (bits ^ ((SEPARATOR_CODE ^ REPLACEMENT_CODE) << shift)).to_be_bytes();
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRepair<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        loop {
+            let available = if this.is_done { this.held.len() } else { this.checked.min(this.held.len()) };
+            if available > 0 {
+                let count = available.min(out.remaining());
+                out.put_slice(&this.held[..count]);
+                (this.held, this.checked) = (this.held.split_off(count), this.checked.saturating_sub(count));
+                return Poll::Ready(Ok(()));
+            }
+            if this.is_done {
+                return Pin::new(&mut this.socket).poll_read(context, out);
+            }
+            let mut chunk = [0; 1024];
+            let mut chunk = ReadBuf::new(&mut chunk);
+            ready!(Pin::new(&mut this.socket).poll_read(context, &mut chunk))?;
+            this.is_done = chunk.filled().is_empty();
+            this.held.extend_from_slice(chunk.filled());
+            this.check_whole_frames();
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityRepair<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    /// Returns a preface, a SETTINGS frame, a HEADERS frame with `authority`, and the start of another frame.
+    fn connection(authority: &[u8], huffman_flag: u8) -> Vec<u8> {
+        let block =
+            [&[0x83, 0x86, 0x45, 2, b'/', b'a', 0x41, authority.len() as u8 | huffman_flag], authority]
+                .concat();
+        let frames = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, block.len() as u8, 1, 4, 0, 0, 0, 1];
+        [&[b'P'; PREFACE_BYTES][..], &frames, &block, b"http://"].concat()
+    }
+
+    #[tokio::test]
+    async fn only_a_url_in_the_first_authority_changes_wherever_the_input_is_split() {
+        // The start of `https://www.example.com` in RFC 7541, C.6.1.
+        let coded = [0x9d, 0x29, 0xad, 0x17, 0x18, 0x63, 0xc7, 0x8f];
+        let repaired = [0x9d, 0x29, 0xad, 0x17, 0x56, 0x5b, 0xc7, 0x8f];
+        for (sent, expected) in [
+            (connection(b"http://a:1", 0), connection(b"httpB--a:1", 0)),
+            (connection(b"http:2379", 0), connection(b"http:2379", 0)),
+            (connection(&coded, 0x80), connection(&repaired, 0x80)),
+        ] {
+            for split in 0..sent.len() {
+                let mut received = Vec::new();
+                let mut socket = AuthorityRepair::new(sent[..split].chain(&sent[split..]));
+                socket.read_to_end(&mut received).await.unwrap();
+                assert_eq!(received, expected, "split at {split}");
+            }
+        }
+    }
+}
