@@ -154,9 +154,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_install_is_both_topic_and_command_and_each_topic_has_a_title() {
+    fn only_two_topics_are_also_commands_and_each_topic_has_a_title() {
         for (name, page) in TOPICS {
-            assert_eq!(Cli::command().find_subcommand(name).is_some(), *name == "install", "{name}");
+            let is_command = Cli::command().find_subcommand(name).is_some();
+            assert_eq!(is_command, ["install", "timeline"].contains(name), "{name}");
             assert!(page.starts_with("# "), "{name}");
         }
     }

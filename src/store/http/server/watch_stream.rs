@@ -43,7 +43,6 @@ pub async fn stream_events(
     stop: CancellationToken,
 ) -> Option<(MaybeTlsStream, Bytes)> {
     let WatchResponse { mut subscription, mut authorization, idle_timeout, framing } = watch;
-    // Boxed, so that a watch without a timeout holds no timer.
     let mut idle_timer = idle_timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
     let mut cancelled = pin!(stop.cancelled());
     let ended = loop {
