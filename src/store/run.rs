@@ -106,14 +106,8 @@ pub async fn run(
     for (listener, tls) in listeners.clients {
         let listener = move_to_runtime(listener, &runtimes.clients)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?;
-        let serving = http::serve(
-            store.clone(),
-            listener,
-            tls,
-            client_stop.clone(),
-            connections.clone(),
-            dashboard.clone(),
-        );
+        let (stop, tracker) = (client_stop.clone(), connections.clone());
+        let serving = http::serve(store.clone(), listener, tls, stop, tracker, dashboard.clone());
         connections.spawn_on(serving, &runtimes.clients);
     }
 
@@ -128,13 +122,10 @@ pub async fn run(
         result = serve => result,
         needed = node.state().cluster_version().wait_until_upgrade_required() => Err(StoreNodeError::VersionTooOld { needed, can: max_supported_version() }),
         reason = node.wait_for_failure() => Err(StoreNodeError::Failed(reason)),
-        rejection = node.wait_until_rejected() => {
-            let directory = settings.data_dir.display().to_string();
-            Err(match rejection {
-                Ok(rejected_for) => rejection_error(id.member, directory, rejected_for),
-                Err(cause) => StoreNodeError::DataDir { folder: directory, cause },
-            })
-        }
+        rejection = node.wait_until_rejected() => Err(match rejection {
+            Ok(rejected_for) => rejection_error(id.member, settings.data_dir.display().to_string(), rejected_for),
+            Err(cause) => StoreNodeError::DataDir { folder: settings.data_dir.display().to_string(), cause },
+        }),
         () = stop.cancelled() => Ok(()),
     };
 
