@@ -9,7 +9,7 @@
 //! One binary runs four daemons. `muster store` is a store node, built on openraft and warp. The other three are
 //! *helpers*: `muster agent` (presence, units, scheduling), `muster rebootd` and `muster heartbeat`. Helpers use only
 //! the store's public API, so they work on machines without a node, work against etcd, and restart independently.
-//! They communicate by writing and watching keys. The other commands and the dashboard use the same keys.
+//! Helpers communicate by writing and watching keys. The other commands and the dashboard use the same keys.
 //!
 //! The store has two keyspaces on one Raft log: the v2 tree and the flat v3 keys. Helpers use the v2 tree; with
 //! `[client] api = 3`, [`client`] maps it to v3 keys and leases.

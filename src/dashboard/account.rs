@@ -1,4 +1,4 @@
-//! Who a request acts as, what that user may do, and how the request reaches the store.
+//! A dashboard request's user, that user's rights, and the connection to the store.
 
 use std::time::Duration;
 

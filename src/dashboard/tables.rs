@@ -42,7 +42,7 @@ pub struct Tables {
     sources: SourceStates,
 }
 
-/// What the summary and the machines' states are derived from. `None`: the source has not reported yet.
+/// Inputs of the summary and the machines' states. `None`: the source has not reported yet.
 #[derive(Default)]
 struct SourceStates {
     /// Machine rows that do not show reboots yet.

@@ -72,7 +72,7 @@ pub struct V3State {
     before_compactions: Vec<V3View>,
 }
 
-/// What a node announces to its services after it has applied a log entry or installed a snapshot.
+/// State that a node announces to its services after it has applied a log entry or installed a snapshot.
 #[derive(Clone, Debug)]
 pub struct V3Announcement {
     pub revision: i64,

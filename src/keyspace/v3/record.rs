@@ -49,7 +49,7 @@ pub enum V3Record {
     Auth(Arc<V3AuthState>),
 }
 
-/// What a backup holds of the v3 keyspace.
+/// Revision and numbers of v3 keys and leases in a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct V3Counts {
     pub revision: i64,

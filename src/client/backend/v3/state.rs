@@ -1,4 +1,4 @@
-//! What the store holds at and around one path, and its translation to v2 nodes.
+//! The v3 keys at and around one path, and their translation to v2 nodes.
 
 use std::collections::BTreeMap;
 

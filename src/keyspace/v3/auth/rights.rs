@@ -7,7 +7,7 @@ use crate::keyspace::v3::command::V3Request;
 use crate::keyspace::v3::lease::LeaseTable;
 use crate::proto::{DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
 
-/// What one principal may do under one version of the users and roles.
+/// Rights of one principal under one version of the users and roles.
 #[derive(Clone, Copy, Debug)]
 pub enum V3Rights<'a> {
     All,

@@ -14,7 +14,7 @@ use crate::store::Store;
 use crate::store::http::origin::ClientConnectionInfo;
 use crate::store::v3::{Encoding, Method, RequestReader, V3Call};
 
-/// What all calls on one connection share.
+/// State shared by all calls on one connection.
 #[derive(Clone)]
 pub struct V3Connection {
     pub store: Arc<Store>,
