@@ -18,9 +18,11 @@ const LOAD_DURATION: Duration = Duration::from_secs(5);
 /// Number of keys that the PUT benchmark writes in turn.
 const WRITTEN_KEYS: usize = 10_000;
 
-/// Connections that the watchers share. Each watcher has a stream of its own.
+const WATCHERS: usize = 10_000;
+
+/// Connections that the watchers share.
 const WATCH_CONNECTIONS: usize = 100;
-const FANOUT_ROUNDS: usize = 5;
+const FANOUT_ROUNDS: usize = 9;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -30,6 +32,11 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 fn field(number: u8, content: &[u8]) -> Vec<u8> {
     let length = u8::try_from(content.len()).ok().filter(|length| *length < 128).expect("a short field");
     [&[number << 3 | 2, length], content].concat()
+}
+
+fn frame(message: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(message.len()).expect("a short message").to_be_bytes();
+    [&[0], &length[..], message].concat()
 }
 
 fn put_message(key: &str) -> Vec<u8> {
@@ -51,19 +58,18 @@ impl Channel {
         Self(sender)
     }
 
-    /// Starts a call with one message. The request ends after it if `is_unary`.
-    async fn start(&self, path: &str, message: &[u8], is_unary: bool) -> (SendStream<Bytes>, RecvStream) {
+    /// Starts a call with `frames`. The request ends after them if `is_unary`.
+    async fn start(&self, path: &str, frames: Vec<u8>, is_unary: bool) -> (SendStream<Bytes>, RecvStream) {
         let request = Request::post(format!("http://h{path}")).header("content-type", "application/grpc");
         let request = request.header("te", "trailers").body(()).expect("a request");
         let mut sender = self.0.clone().ready().await.expect("an open connection");
         let (response, mut input) = sender.send_request(request, false).expect("a stream");
-        let length = u32::try_from(message.len()).expect("a short message").to_be_bytes();
-        input.send_data([&[0], &length[..], message].concat().into(), is_unary).expect("send the message");
+        input.send_data(frames.into(), is_unary).expect("send the messages");
         (input, response.await.expect("a response").into_body())
     }
 
     async fn call(&self, path: &str, message: &[u8]) {
-        let (_, mut response) = self.start(path, message, true).await;
+        let (_, mut response) = self.start(path, frame(message), true).await;
         while receive(&mut response).await.is_some() {}
         let trailers = response.trailers().await.expect("the end of the response");
         assert!(trailers.is_some_and(|trailers| trailers["grpc-status"] == "0"), "{path} failed");
@@ -76,15 +82,17 @@ async fn receive(response: &mut RecvStream) -> Option<Bytes> {
     Some(data)
 }
 
-/// Reads one message from a stream that has no further one yet.
-async fn receive_message(response: &mut RecvStream) {
-    let mut received = Vec::new();
-    let is_whole = |bytes: &[u8]| match bytes.split_first_chunk::<5>() {
-        Some(([_, length @ ..], rest)) => rest.len() >= u32::from_be_bytes(*length) as usize,
-        None => false,
-    };
-    while !is_whole(&received) {
-        received.extend(receive(response).await.expect("a message"));
+/// Reads `count` messages from a stream that has no further one yet.
+async fn receive_messages(response: &mut RecvStream, mut count: usize) {
+    let (mut received, mut start) = (Vec::new(), 0);
+    while count > 0 {
+        match received[start..].split_first_chunk::<5>() {
+            Some((&[_, a, b, c, d], rest)) if rest.len() >= u32::from_be_bytes([a, b, c, d]) as usize => {
+                start += 5 + u32::from_be_bytes([a, b, c, d]) as usize;
+                count -= 1;
+            }
+            _ => received.extend_from_slice(&receive(response).await.expect("a message")),
+        }
     }
 }
 
@@ -123,22 +131,25 @@ pub fn ranges(cluster: &mut Cluster) -> Vec<f64> {
     vec![load(cluster, CONNECTIONS, RANGE, |_| (Instant::now() < end).then(|| field(1, b"read")))]
 }
 
-/// Returns the median time in milliseconds from a put until the last watcher of its key has the event.
-pub fn fanout(cluster: &Cluster, watchers: usize) -> Vec<f64> {
+/// Returns the median time in milliseconds from a put until the last watcher of its key has the event. etcd's Go
+/// client puts all watches of a connection on one stream; some other clients open a stream for each.
+pub fn fanout(cluster: &Cluster, watches_per_stream: usize) -> Vec<f64> {
     let port = cluster.port(cluster.leader());
     block_on(async {
         let channels = join_all((0..WATCH_CONNECTIONS).map(|_| Channel::open(port))).await;
-        let create = field(1, &field(1, b"fan"));
+        let create = frame(&field(1, &field(1, b"fan"))).repeat(watches_per_stream);
         let watch = async |n: usize| {
-            let (input, mut events) = channels[n % WATCH_CONNECTIONS].start(WATCH, &create, false).await;
-            receive_message(&mut events).await;
+            let (input, mut events) =
+                channels[n % WATCH_CONNECTIONS].start(WATCH, create.clone(), false).await;
+            receive_messages(&mut events, watches_per_stream).await;
             (input, events)
         };
-        let mut streams = join_all((0..watchers).map(watch)).await;
+        let mut streams = join_all((0..WATCHERS / watches_per_stream).map(watch)).await;
         let (writer, put, mut times) = (Channel::open(port).await, put_message("fan"), Vec::new());
         for _ in 0..FANOUT_ROUNDS {
             let began = Instant::now();
-            let all_received = join_all(streams.iter_mut().map(|(_, events)| receive_message(events)));
+            let all_received =
+                join_all(streams.iter_mut().map(|(_, events)| receive_messages(events, watches_per_stream)));
             let timed = async {
                 all_received.await;
                 began.elapsed().as_secs_f64() * 1e3

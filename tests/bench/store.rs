@@ -9,6 +9,7 @@ mod listings;
 mod load;
 mod measurements;
 mod mutual_tls;
+mod observers;
 mod servers;
 mod table;
 mod wrk;
@@ -21,8 +22,10 @@ use nix::sys::signal::Signal;
 use servers::{Cluster, ServerKind};
 use table::{Row, Target};
 
-/// Name of the only row that has no value for etcd.
 const SNAPSHOT_ROW: &str = "PUT p99 slowdown during a snapshot";
+const JOURNAL_ROW: &str = "PUT throughput, journal / none";
+const DASHBOARD_ROW: &str = "PUT throughput, 100 dashboards / none";
+const ROWS_WITHOUT_ETCD: [&str; 3] = [SNAPSHOT_ROW, JOURNAL_ROW, DASHBOARD_ROW];
 
 /// Measures one cluster: a number for each row of the group.
 type Measure = Box<dyn Fn(&mut Cluster) -> Vec<f64>>;
@@ -189,11 +192,22 @@ fn grpc_groups(keys: usize) -> Vec<Group> {
     vec![
         group("v3put", vec![row("v3 put, 64 connections", "1/s", AtLeast(2.0))], grpc::puts),
         group("v3range", vec![row("v3 range, linearizable", "1/s", AtLeast(3.0))], grpc::ranges),
-        group("v3fan", vec![row("v3 fan-out to 10,000 watchers", "ms", AtMost(0.5))], |cluster| {
-            grpc::fanout(cluster, 10_000)
+        group("v3fan", vec![row("v3 fan-out, 10,000 watchers, 100 streams", "ms", AtMost(0.5))], |cluster| {
+            grpc::fanout(cluster, 100)
+        }),
+        group("v3streams", vec![row("v3 fan-out, 10,000 streams", "ms", AtMost(0.5))], |cluster| {
+            grpc::fanout(cluster, 1)
         }),
         Group { own_cluster: true, ..group("v3large", memory, move |cluster| grpc::memory(cluster, keys)) },
     ]
+}
+
+fn observer_groups() -> Vec<Group> {
+    let journal = vec![row(JOURNAL_ROW, "x", Target::OwnAtLeast(0.98))];
+    let pages = vec![row(DASHBOARD_ROW, "x", Target::OwnAtLeast(0.95))];
+    [group("journal", journal, observers::journal), group("pages", pages, observers::dashboards)]
+        .map(|group| Group { etcd: Some(|_| vec![f64::NAN]), ..group })
+        .into()
 }
 
 fn main() {
@@ -207,8 +221,8 @@ fn main() {
     raise_file_limit();
     let wanted =
         |group: &Group| options.only.is_empty() || options.only.iter().any(|name| name == group.name);
-    let groups: Vec<Group> =
-        groups(options.keys).into_iter().chain(grpc_groups(options.keys)).filter(wanted).collect();
+    let all = [groups(options.keys), grpc_groups(options.keys), observer_groups()];
+    let groups: Vec<Group> = all.into_iter().flatten().filter(wanted).collect();
     if groups.is_empty() {
         eprintln!("bench: --only matches no benchmark");
         std::process::exit(64);
@@ -233,7 +247,10 @@ fn main() {
     }
     table::print(&results);
     let failed = |values: &[f64]| values.iter().any(|value| value.is_nan());
-    if results.iter().any(|it| failed(&it.muster) || it.row.name != SNAPSHOT_ROW && failed(&it.etcd)) {
+    if results
+        .iter()
+        .any(|it| failed(&it.muster) || !ROWS_WITHOUT_ETCD.contains(&it.row.name) && failed(&it.etcd))
+    {
         eprintln!("bench: some measurements failed");
         std::process::exit(1);
     }
