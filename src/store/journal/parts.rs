@@ -21,8 +21,14 @@ const PARTS_PER_LIMIT: u32 = 8;
 /// Disk space that the journal leaves to Raft's log and snapshots.
 const MIN_FREE_BYTES: u64 = 512 << 20;
 
-/// sled's file can grow by this much while one segment is written.
+/// Room for the data in sled's write buffers, and for the steps in which its file grows.
 const GROWTH_ALLOWANCE_BYTES: u64 = 2 << 20;
+
+/// sled writes a value once when it is inserted, and again when its page is merged or split.
+const WRITE_AMPLIFICATION: u64 = 4;
+
+/// Size from which a segment is flushed at once, because the file's size would otherwise lag by more than the allowance.
+const LARGE_SEGMENT_BYTES: usize = 320 << 10;
 
 pub struct JournalParts {
     directory: PathBuf,
@@ -102,10 +108,16 @@ impl JournalParts {
         self.newest.seal(self.owner)
     }
 
-    /// Stores a segment and then enforces the limits. `now` is in milliseconds since 1970.
+    /// Makes room for a segment and stores it. `now` is in milliseconds since 1970.
     pub fn append(&mut self, mut segment: Segment, now: i64) -> io::Result<()> {
         segment.close_chunk();
+        let bytes = segment.bytes;
+        // The segment may refer to values in the newest part, so that part must not be closed before it is stored.
+        self.delete_oldest(WRITE_AMPLIFICATION * bytes as u64, now)?;
         self.newest.append(segment)?;
+        if bytes >= LARGE_SEGMENT_BYTES {
+            self.newest.flush()?;
+        }
         self.enforce_limits(now)
     }
 
@@ -114,19 +126,27 @@ impl JournalParts {
     /// # Errors
     /// `StorageFull` if the disk is too full even without the closed parts.
     pub fn enforce_limits(&mut self, now: i64) -> io::Result<()> {
-        let (max_age, mut size) = (millis(self.limits.max_age), self.newest.size_on_disk()?);
+        let (max_age, size) = (millis(self.limits.max_age), self.newest.size_on_disk()?);
         let is_due = |begin: i64| {
             size >= self.limits.max_bytes / u64::from(PARTS_PER_LIMIT)
                 || now.saturating_sub(begin) >= max_age / i64::from(PARTS_PER_LIMIT)
         };
         if self.newest.begins_at.is_some_and(is_due) {
             self.seal()?;
+            let sealed_size = self.newest.size_on_disk()?;
             let path = part_directory(&self.directory, self.newest_number + 1);
             let next = Part::create(path, self.owner, self.newest.newest)?;
-            self.closed.push((std::mem::replace(&mut self.newest, next), size));
-            (self.newest_number, size) = (self.newest_number + 1, 0);
+            self.closed.push((std::mem::replace(&mut self.newest, next), sealed_size));
+            self.newest_number += 1;
         }
-        let mut total = size + GROWTH_ALLOWANCE_BYTES + self.closed.iter().map(|(_, size)| size).sum::<u64>();
+        self.delete_oldest(0, now)
+    }
+
+    /// Deletes closed parts until none is too old and the journal can grow by `incoming_bytes`.
+    fn delete_oldest(&mut self, incoming_bytes: u64, now: i64) -> io::Result<()> {
+        let (max_age, closed) = (millis(self.limits.max_age), self.closed.iter().map(|(_, size)| size));
+        let mut total =
+            closed.sum::<u64>() + self.newest.size_on_disk()? + incoming_bytes + GROWTH_ALLOWANCE_BYTES;
         while let Some((oldest, size)) = self.closed.first()
             && (total > self.limits.max_bytes
                 || now.saturating_sub(oldest.newest.max_time) >= max_age

@@ -155,19 +155,21 @@ async fn a_refresh_that_removes_the_ttl_is_not_taken_for_damage() {
 }
 
 #[tokio::test]
-#[ignore = "known defect: with large values, the files can exceed the size limit"]
 async fn the_size_limit_drops_the_oldest_changes() {
-    let directory = tempfile::tempdir().unwrap();
-    let limits = JournalLimits { max_bytes: 16 << 20, ..LIMITS };
-    let mut node = Node::start(directory.path(), limits, Keyspace::new(1));
-    for _ in 0..40 {
-        node.apply(&[set("/a", &"x".repeat(500_000))]);
-        node.settle().await;
-        assert!(disk_usage(directory.path()) <= limits.max_bytes);
+    for (value_bytes, batch) in [(1 << 20, 1), (500_000, 1), (20_000, 25)] {
+        let directory = tempfile::tempdir().unwrap();
+        let limits = JournalLimits { max_bytes: 16 << 20, ..LIMITS };
+        let mut node = Node::start(directory.path(), limits, Keyspace::new(1));
+        for _ in 0..24 {
+            node.apply(&vec![set("/a", &"x".repeat(value_bytes)); batch]);
+            node.settle().await;
+            let used = disk_usage(directory.path());
+            assert!(used <= limits.max_bytes, "{used} bytes on disk with values of {value_bytes}");
+        }
+        let entries = node.read(JournalQuery::for_key("/a", false)).await;
+        assert!(entries.len() < 24 * batch && entries.last().unwrap().index == node.keyspace.index());
+        assert!(node.journal.replay_watch(b"/a", false, entries[0].index - 1, 1).await.is_none());
     }
-    let entries = node.read(JournalQuery::for_key("/a", false)).await;
-    assert!(entries.len() < 40 && entries.last().unwrap().index == 40);
-    assert!(node.journal.replay_watch(b"/a", false, entries[0].index - 1, 1).await.is_none());
 }
 
 #[tokio::test]
