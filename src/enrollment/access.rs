@@ -28,21 +28,17 @@ impl EnrollmentDir {
             server_name: Some(STORE_DNS_NAME.into()),
             ..ClientTls::default()
         };
-        ClientSettings {
-            endpoints,
-            request_timeout: REQUEST_TIMEOUT,
-            credentials: None,
-            on_behalf_of: None,
-            api: Default::default(),
-            tls,
-        }
+        settings_with_tls(endpoints, tls)
     }
 }
 
 /// Returns settings that skip server verification, for use before the CA is known. Do not trust the responses or send
 /// secrets.
 pub fn insecure_client_settings(endpoints: Vec<Url>) -> ClientSettings {
-    let tls = ClientTls { skip_verification: true, ..ClientTls::default() };
+    settings_with_tls(endpoints, ClientTls { skip_verification: true, ..ClientTls::default() })
+}
+
+fn settings_with_tls(endpoints: Vec<Url>, tls: ClientTls) -> ClientSettings {
     ClientSettings {
         endpoints,
         request_timeout: REQUEST_TIMEOUT,

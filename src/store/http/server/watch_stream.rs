@@ -43,13 +43,11 @@ pub async fn stream_events(
     stop: CancellationToken,
 ) -> Option<(MaybeTlsStream, Bytes)> {
     let WatchResponse { mut subscription, mut authorization, idle_timeout, framing } = watch;
+    // Boxed, so that a watch without a timeout holds no timer.
     let mut idle_timer = idle_timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
     let mut cancelled = pin!(stop.cancelled());
     let ended = loop {
-        if subscription.is_behind()
-            && store.advance_watch(&mut subscription).is_err()
-            && !Box::pin(store.advance_watch_from_journal(&mut subscription)).await
-        {
+        if !catch_up(&store, &mut subscription).await {
             // Close without terminating the body, so that the client sees an error.
             log_history_cleared(&store, peer, &subscription);
             return None;
@@ -103,6 +101,13 @@ pub async fn stream_events(
         }
     }
     Some((stream, pipelined.into()))
+}
+
+/// Continues a watch that has fallen behind from the history or the journal. Returns false if neither has its events.
+async fn catch_up(store: &Store, subscription: &mut Subscription) -> bool {
+    !subscription.is_behind()
+        || store.advance_watch(subscription).is_ok()
+        || Box::pin(store.advance_watch_from_journal(subscription)).await
 }
 
 /// Waits for the next watch event. If `idle_timer` fires first, returns a synthetic `idle` event instead. That event
