@@ -1,6 +1,7 @@
 //! Serves a connection that speaks HTTP/2: gRPC, the JSON gateway, and the routes whose bodies hyper can send.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +11,13 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 
 use super::authority::AuthorityRepair;
 use super::service::StoreResponseBody;
+use super::streams::ConnectionStreams;
 use crate::store::http::deferred_body::DeferredBodySlot;
 use crate::store::http::go_compat::path::percent_decode;
 use crate::store::http::response::message_response;
@@ -59,8 +61,9 @@ pub async fn serve(
         }
         respond(connection.clone(), &router, request)
     });
+    let mut streams = ConnectionStreams::default();
     let mut serving = pin!(
-        http2::Builder::new(TokioExecutor::new())
+        http2::Builder::new(streams.executor())
             .timer(TokioTimer::new())
             .auto_date_header(false)
             .max_concurrent_streams(MAX_STREAMS)
@@ -76,7 +79,7 @@ pub async fn serve(
     );
     let ended = tokio::select! {
         biased;
-        result = serving.as_mut() => Some(result),
+        result = poll_fn(|context| streams.poll(serving.as_mut(), context)) => Some(result),
         () = stop.cancelled() => None,
         () = should_reconnect.notified() => None,
     };
@@ -84,7 +87,7 @@ pub async fn serve(
         Some(result) => result,
         None => {
             serving.as_mut().graceful_shutdown();
-            serving.await
+            poll_fn(|context| streams.poll(serving.as_mut(), context)).await
         }
     };
     if let Err(error) = result {

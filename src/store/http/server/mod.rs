@@ -9,5 +9,6 @@ pub mod refusals;
 pub mod response_stream;
 pub mod service;
 pub mod socket;
+mod streams;
 pub mod target;
 pub mod watch_stream;
