@@ -160,7 +160,10 @@ pub fn main() -> ExitCode {
     if kv_v3::native::is_selected(std::env::args_os()) {
         return match kv_v3::native::clap_command().try_get_matches() {
             Ok(matches) => exit_code(kv_v3::native::run(&matches)),
-            Err(error) => report_parse_error(&error),
+            Err(error) => match kv_v3::native::explain_v2_command(&error, &Cli::command()) {
+                Some(failure) => exit_code(Err(failure)),
+                None => report_parse_error(&error),
+            },
         };
     }
     let cli = match parse_arguments() {

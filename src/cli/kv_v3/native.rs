@@ -71,6 +71,18 @@ pub(in crate::cli) fn explain_missing_api_flag(
     })
 }
 
+/// Returns a better failure than `error` if it rejects a `muster kv` command that only the v2 API has.
+pub(in crate::cli) fn explain_v2_command(error: &clap::Error, v2_syntax: &Command) -> Option<Failure> {
+    let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
+    v2_syntax.find_subcommand("kv")?.find_subcommand(&name)?;
+    let is_v3_command = commands::is_group(&name) || commands::find_command(&name).is_some();
+    (!is_v3_command).then(|| {
+        Failure::usage(format!(
+            "{name} is a command of the v2 API: run `muster kv --api 2 {name} …`, or see `muster kv --api 3 --help`"
+        ))
+    })
+}
+
 /// Returns the syntax of `muster` with `kv` for the v3 API as its only command.
 pub(in crate::cli) fn clap_command() -> Command {
     let api = Arg::new("api").long("api").value_name("VERSION").value_parser(["2", "3"]).global(true);
