@@ -1,9 +1,14 @@
-//! Repairs the invalid `:authority` header that etcd's Go client 3.4 sends.
+//! Repairs the invalid `:authority` header that etcd's Go clients 3.4 and 3.5.0 send.
 //!
-//! For a call to one particular endpoint, such as `etcdctl endpoint status`, that client sends the whole URL as the
+//! For a call to one particular endpoint, such as `etcdctl endpoint status`, client 3.4 sends the whole URL as the
 //! authority. etcd accepts this, but the HTTP/2 library resets the stream. The filter changes `://` to `B--`, which has
 //! the same length with and without Huffman coding, so that frames and header tables keep their sizes (RFC 7541).
-//! Only a connection's first request is examined; later ones refer to its header. The server never reads the authority.
+//!
+//! Client 3.5.0 sends `#initially=[URL;URL]` with every call. The filter overwrites each byte of that with an `X`. If the
+//! value is Huffman-coded, the server's table entry becomes smaller than the client's, which only delays its eviction.
+//!
+//! That client sends the value again whenever its header table has evicted it, so all its requests are examined. On other
+//! connections, only the first request is. The server never reads the authority.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -23,19 +28,23 @@ const SCHEME_CODES: [(u64, u32); 2] = [(0x27_4a6b, 22), (0x4e9_4d68, 27)];
 const SEPARATOR_CODE: u64 = 0x5_c618;
 const REPLACEMENT_CODE: u64 = 0x5_d596;
 const SEPARATOR_BITS: u32 = 19;
+/// Huffman code of `X`, which fills exactly one byte.
+const FILLER_CODE: u8 = 0xfc;
 
-/// A socket that passes everything on unchanged, except the authority of the first request.
+/// A socket that passes everything on unchanged, except an invalid authority.
 pub struct AuthorityRepair<S> {
     socket: S,
     held: Vec<u8>,
     /// Number of bytes that may be passed on before the next frame starts.
     checked: usize,
     is_done: bool,
+    /// Whether the client has sent an endpoint list as its authority.
+    checks_all_requests: bool,
 }
 
 impl<S> AuthorityRepair<S> {
     pub fn new(socket: S) -> Self {
-        Self { socket, held: Vec::new(), checked: PREFACE_BYTES, is_done: false }
+        Self { socket, held: Vec::new(), checked: PREFACE_BYTES, is_done: false, checks_all_requests: false }
     }
 
     fn check_whole_frames(&mut self) {
@@ -46,10 +55,11 @@ impl<S> AuthorityRepair<S> {
             self.is_done = length > MAX_FRAME_BYTES;
             let Some(payload) = self.held.get_mut(start..start + length) else { return };
             if kind == HEADERS_FRAME {
-                self.is_done = true;
                 if let Some((value, is_huffman_coded)) = find_authority(payload) {
+                    self.checks_all_requests |= overwrite_endpoint_list(value, is_huffman_coded);
                     replace_separator(value, is_huffman_coded);
                 }
+                self.is_done = !self.checks_all_requests;
             }
             self.checked = start + length;
         }
@@ -63,17 +73,38 @@ fn find_authority(block: &mut [u8]) -> Option<(&mut [u8], bool)> {
         let (kind, prefix) = (*block.get(position)?, *block.get(position + 1)?);
         let (start, length) = (position + 2, usize::from(prefix & 0x7f));
         match kind {
-            // A header from the static table.
-            0x80..=0xbd => position += 1,
+            // A header from a table. An index of 127 or more takes a second byte.
+            0x80..=0xfe => position += 1,
+            0xff if prefix < 0x80 => position += 2,
             // A value for the name `:path`. The length 0x7f would continue in the next byte.
             0x44 | 0x45 if length < 0x7f => position = start + length,
             // A value for the name `:authority`.
-            0x41 if length < 0x7f => {
+            0x41 => {
+                // RFC 7541, 5.1. Two more bytes suffice for any length that fits in a frame.
+                let (start, length) = match (length, block.get(start..)?) {
+                    (..0x7f, _) => (start, length),
+                    (_, &[low @ ..0x80, ..]) => (start + 1, length + usize::from(low)),
+                    (_, &[low, high @ ..0x80, ..]) => {
+                        (start + 2, length + usize::from(low & 0x7f) + (usize::from(high) << 7))
+                    }
+                    _ => return None,
+                };
                 return Some((block.get_mut(start..start + length)?, prefix & 0x80 != 0));
             }
             _ => return None,
         }
     }
+}
+
+/// Returns whether `value` was an endpoint list.
+fn overwrite_endpoint_list(value: &mut [u8], is_huffman_coded: bool) -> bool {
+    match (is_huffman_coded, &*value) {
+        (false, [b'#', ..]) => value.fill(b'X'),
+        // The Huffman code of `#` is 0xffa.
+        (true, [0xff, 0xa0..=0xaf, ..]) => value.fill(FILLER_CODE),
+        _ => return false,
+    }
+    true
 }
 
 fn replace_separator(value: &mut [u8], is_huffman_coded: bool) {
@@ -176,6 +207,8 @@ mod tests {
         for (sent, expected) in [
             (connection(b"http://a:1", 0), connection(b"httpB--a:1", 0)),
             (connection(b"http:2379", 0), connection(b"http:2379", 0)),
+            (connection(b"#initially=[a:1]", 0), connection(&[b'X'; 16], 0)),
+            (connection(&[0xff, 0xa3, 0x54], 0x80), connection(&[FILLER_CODE; 3], 0x80)),
             (connection(&coded, 0x80), connection(&repaired, 0x80)),
         ] {
             for split in 0..sent.len() {
@@ -185,5 +218,18 @@ mod tests {
                 assert_eq!(received, expected, "split at {split}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn an_endpoint_list_is_overwritten_again_in_a_later_request() {
+        let two_requests = |authority: &[u8; 130]| {
+            // The path is entry 128 of the header table, and the authority's length is 127 + 3.
+            let frame =
+                [&[0, 0, 137, 1, 4, 0, 0, 0, 1, 0x83, 0x86, 0xff, 1, 0x41, 0x7f, 3][..], authority].concat();
+            [&[b'P'; PREFACE_BYTES][..], &frame, &frame].concat()
+        };
+        let (sent, mut received) = (two_requests(&[b'#'; 130]), Vec::new());
+        AuthorityRepair::new(sent.as_slice()).read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, two_requests(&[b'X'; 130]));
     }
 }
