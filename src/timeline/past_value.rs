@@ -49,7 +49,8 @@ pub async fn read_past_value(
         }
         Err(error) => return Err(error.into()),
     };
-    let mut later = JournalQuery { limit: 1, ..JournalQuery::for_key(key, false) };
+    // Writing a key creates its parent directories without an entry for them, so the keys below `key` count too.
+    let mut later = JournalQuery { limit: 1, ..JournalQuery::for_key(key, true) };
     let mut earlier = JournalQuery { newest_first: true, ..later.clone() };
     match point {
         PointInTime::Index(index) => {
@@ -70,7 +71,7 @@ pub async fn read_past_value(
         }
         _ => point,
     };
-    decide(point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
+    decide(key, point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
 }
 
 /// Returns the store index of the first change of any key since `time`, unless a gap comes first or the user may not
@@ -84,8 +85,14 @@ async fn first_change_since(client: &Client, time: Timestamp) -> Result<Option<u
     Ok(page.entries.first().filter(|it| matches!(it.change, JournalChange::Key(_))).map(|it| it.index))
 }
 
-/// Decides from the last entry up to `point`, the page with the first entry after it, and the present value.
+fn depth(key: &str) -> usize {
+    key.split('/').filter(|name| !name.is_empty()).count()
+}
+
+/// Decides from the last entry up to `point`, the page with the first entry after it, and the present value. The entries
+/// are about `key`, a key below it, or the removal of a directory above it.
 fn decide(
+    key: &str,
     point: PointInTime,
     earlier: Option<&JournalEntry>,
     later: &JournalPage,
@@ -103,6 +110,7 @@ fn decide(
             return Err(format!("the journal reaches back only to {begin:.0}"));
         }
         (PointInTime::Time(_), None) if begins_after > 0 => return Err("the journal is still empty".into()),
+        _ if depth(key) == 0 => return Ok(PastValue::Directory),
         _ => {}
     }
     let next = later.entries.first().map(|entry| &entry.change);
@@ -115,8 +123,9 @@ fn decide(
     let withheld = || Err("the journal left this value out, because it is secret or too large".into());
     if let Some(JournalEntry { index, change: JournalChange::Key(change), .. }) = earlier {
         match &change.value {
-            // Writing a key creates its parent directories without an entry for them.
-            _ if change.is_removal() && present == PastValue::Directory => {}
+            _ if depth(&change.key) > depth(key) => return Ok(PastValue::Directory),
+            // The query skips hidden keys, and one of them may have created the directory again.
+            _ if change.is_removal() && next.is_none() && present == PastValue::Directory => {}
             _ if change.is_removal() => return Ok(PastValue::Missing),
             _ if change.dir => return Ok(PastValue::Directory),
             Some(value) => {
@@ -128,7 +137,12 @@ fn decide(
     }
     match next {
         None => Ok(present),
-        Some(JournalChange::Key(change)) if change.removed_more || !change.removed.is_empty() => {
+        Some(JournalChange::Key(change)) if depth(&change.key) > depth(key) => match change.prev_index {
+            Some(_) => Ok(PastValue::Directory),
+            None if earlier.is_none() && begins_after == 0 => Ok(PastValue::Missing),
+            None => Err("the journal cannot tell whether this directory existed then".into()),
+        },
+        Some(JournalChange::Key(change)) if depth(&change.key) < depth(key) => {
             Err("the key was written before the journal began, and removed with its directory".into())
         }
         Some(JournalChange::Key(change)) => match (change.prev_index, &change.prev_value) {

@@ -71,6 +71,22 @@ fn history_and_past_values_survive_restarts() {
 }
 
 #[test]
+fn a_directory_exists_from_its_first_key_until_its_removal() {
+    let cluster = Cluster::start(1, &[]);
+    let node = &cluster.nodes[0];
+    let created = put(node, "/d/x/k", "one");
+    let removed = node.request("DELETE", "/v2/keys/d?recursive=true", None).index();
+    let recreated = put(node, "/d/x/k", "two");
+    for key in ["/d", "/d/x"] {
+        let at = |index: u64| refusal(node, &format!("kv get {key} --at {index}"));
+        assert!(at(created - 1).contains("Key not found"), "{key}");
+        assert!(at(created).contains("is a directory"), "{key}");
+        assert!(at(removed).contains("Key not found"), "{key}");
+        assert!(at(recreated).contains("is a directory"), "{key}");
+    }
+}
+
+#[test]
 fn watches_older_than_memory_continue_into_the_present() {
     let cluster = Cluster::start(1, &["--history-events", "10"]);
     let node = &cluster.nodes[0];
