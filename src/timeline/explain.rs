@@ -64,6 +64,13 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
             (Some(state), Some(events[at].time), summary);
         explanation.causes = causes.iter().map(|at| cause_from(&events[*at])).collect();
         explanation.notes.extend(history.unanswered_request(at));
+        // A unit that its file breaks also fails after each move, and the chain then names only the move.
+        if state == State::Failed
+            && let Some(change) = history.last_of_unit(at, &[UnitChanged])
+            && !causes.contains(&change)
+        {
+            explanation.notes.push(format!("earlier, {}", cause_from(&events[change]).text));
+        }
     }
     let gap = events[oldest..].iter().rfind(|event| event.kind == Gap);
     explanation.notes.extend(gap.map(|gap| format!("this answer may be incomplete, because {}", gap.text)));

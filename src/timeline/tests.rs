@@ -279,6 +279,17 @@ fn preemption() {
 }
 
 #[test]
+fn failure_after_a_move_names_the_new_unit_file() {
+    let mut script = Script::running();
+    let record = json!({"hash": "b", "desired": "launched", "history": [{"revision": 2}]});
+    script.set_as("bob", "units/web.service", record).crash(WEB, "m2", 3);
+    let change = "web.service got a new unit file (revision 2), asked for by bob";
+    assert_eq!(script.why(WEB).last().unwrap(), change);
+    script.lose("m2").place(WEB, Some("m3"), "m2 is absent; least loaded (0)").crash(WEB, "m3", 3);
+    assert_eq!(script.why(WEB).last().unwrap(), &format!("earlier, {change}"));
+}
+
+#[test]
 fn failed_update_and_rollback() {
     let (mut script, template, replica) = (Script::running(), "app@.service", "app@1.service");
     script
