@@ -17,6 +17,7 @@ import { type Route, href } from "../router";
 const POLL_INTERVAL_MS = 2_000;
 const MAX_SAMPLES = 150;
 const MIN_CHART_RANGE_MS = 60_000;
+const VIEWER_DIRECTORIES = ["/muster/machines", "/muster/schedule", "/muster/units"];
 
 const keyHref = (key: string) => href("store", { key });
 const parentOf = (key: string) => key.slice(0, key.lastIndexOf("/")) || "/";
@@ -148,6 +149,23 @@ function KeyContent({ listing }: { listing: KeyListing }) {
   );
 }
 
+/** Only the root role may list "/", so most users start here. */
+function UnlistedRoot() {
+  const directories = session.value!.rights.read ? VIEWER_DIRECTORIES : [];
+  return (
+    <Note>
+      Your roles do not allow listing all keys. Enter a key that you may read
+      {directories.map((key, index) => (
+        <>
+          {index === 0 ? ", or open " : ", "}
+          <a href={keyHref(key)}>{key}</a>
+        </>
+      ))}
+      .
+    </Note>
+  );
+}
+
 function Keys({ path }: { path: string }) {
   const listing = useFetched<KeyListing>(withQuery("keys", { key: path }));
   const parts = path.split("/").filter(Boolean);
@@ -174,7 +192,11 @@ function Keys({ path }: { path: string }) {
           </>
         ))}
       </nav>
-      <Loaded from={listing}>{(data) => <KeyContent key={data.key} listing={data} />}</Loaded>
+      {path === "/" && listing.error?.status === 403 ? (
+        <UnlistedRoot />
+      ) : (
+        <Loaded from={listing}>{(data) => <KeyContent key={data.key} listing={data} />}</Loaded>
+      )}
     </Panel>
   );
 }
