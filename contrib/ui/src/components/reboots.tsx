@@ -54,8 +54,10 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
   const path = group.machines.length > 0 ? withQuery("reboot-plan", { group: group.id }) : null;
   const plan = useFetched<RebootPlan>(path, group, PLAN_POLL_INTERVAL_MS);
   const turns = new Map(plan.data?.turns.map((turn) => [turn.machine, turn]));
-  const planned = ({ machine }: RebootStatus) => {
+  const planned = ({ machine, holds }: RebootStatus) => {
     const turn = turns.get(machine);
+    // The plan's times assume that the reboots are resumed now.
+    if (turn?.from && !holds && group.paused !== null && !group.paused_until) return "paused";
     return turn?.from ? clock(turn.from).slice(0, -3) : turn?.blocked_by ? "blocked" : "–";
   };
   const details = (status: RebootStatus) => {
@@ -70,7 +72,7 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
   };
   const columns: Column<RebootStatus>[] = [
     { title: "Machine", class: "name", cell: (status) => <MachineLink id={status.machine} /> },
-    { title: "Phase", cell: (status) => <RebootPhase status={status} /> },
+    { title: "Phase", class: "phase", cell: (status) => <RebootPhase status={status} /> },
     { title: "Planned", class: "number", cell: planned },
     { title: "For", class: "number optional", cell: (status) => <Age time={status.since} /> },
     { title: "Details", class: "text", cell: details },
