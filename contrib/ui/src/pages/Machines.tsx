@@ -4,7 +4,7 @@ import type { Machine } from "../api";
 import { useCluster } from "../cluster";
 import { type Column, Table } from "../components/Table";
 import { Age, Choice, FilterInput, MachineLink, PageHeader, State, WithCommands } from "../components/basics";
-import { bytes, cores, matcher } from "../format";
+import { bytes, cores, count, matcher } from "../format";
 import { type Route, setQuery } from "../router";
 import { MACHINE_STATES } from "../states";
 
@@ -35,6 +35,7 @@ const COLUMNS: Column<Machine>[] = [
     class: "text",
     cell: (machine) => (
       <>
+        {machine.failing_units > 0 && <div>{count(machine.failing_units, "unit")} not running</div>}
         {machine.note && (
           <div>
             <WithCommands text={machine.note} />
