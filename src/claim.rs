@@ -1,6 +1,6 @@
-//! Decides which machine owns a machine id. The owner is the machine that keeps the id's presence directory, a store
-//! directory with a TTL, alive. The agent, the scheduler and the reboot coordinator check ownership before they act, so
-//! a second machine with the same id cannot disturb the first.
+//! Decides which machine owns a machine id. The owner is the machine that refreshes the TTL of the id's presence
+//! directory in the store. The agent, the scheduler and the reboot coordinator check ownership before they act, so a
+//! second machine with the same id cannot disturb the first.
 
 use std::time::Duration;
 
@@ -135,8 +135,8 @@ pub async fn wait_until_id_available(
             Ok(Some(found)) => match &found.owner {
                 PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
                 PresenceOwner::OtherBoot(other) => {
-                    // A v3 lease has no expiry time that only a refresh changes. It proves a refresh if it still has
-                    // time left after its TTL, unless an election has extended it.
+                    // A v3 lease reports no fixed expiry time, so a refresh shows only as the lease outliving its TTL.
+                    // A Raft election also extends leases, so restart the detection in each new term.
                     let is_lease = client.api() == ClientApi::V3;
                     if is_lease && std::mem::replace(&mut last_term, found.raft_term) != found.raft_term {
                         detector.reset();

@@ -19,7 +19,7 @@ pub struct LogThrottle<K = ()>(Mutex<LogThrottleState<K>>);
 struct LogThrottleState<K> {
     interval: Duration,
     kinds: BTreeMap<K, ThrottleEntry>,
-    /// Rate-limit state shared by all further kinds of log message once [`MAX_MESSAGE_KINDS`] kinds are being tracked.
+    /// Rate-limit state shared by the message kinds that exceed the limit of [`MAX_MESSAGE_KINDS`].
     overflow_entry: Option<ThrottleEntry>,
 }
 

@@ -95,7 +95,7 @@ impl FileHeader {
         let words = std::str::from_utf8(&line[prefix.len()..end]).map_err(|_| wrong_kind)?;
         let mut words = words.split(' ');
         let found: u16 = words.next().and_then(|word| word.parse().ok()).ok_or(wrong_kind)?;
-        // Check the format first: the rest of the line may differ in other formats.
+        // Check the format number first, because the rest of the header line may differ between formats.
         match found.cmp(&format_version) {
             std::cmp::Ordering::Less => {
                 return Err(FileFormatError::OldFormat { form: found, read: format_version });

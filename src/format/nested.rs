@@ -39,7 +39,7 @@ pub fn write_nested<S: Serializer>(value: &impl Serialize, serializer: S) -> Res
     serializer.serialize_bytes(&bytes)
 }
 
-/// Reads the output of [`write_nested`], decoding the fields with `read`.
+/// Deserializes a length-prefixed value written by [`write_nested`]. `read` decodes the value's fields.
 ///
 /// # Errors
 /// The value is truncated or has unknown fields.

@@ -20,8 +20,8 @@ pub fn is_next_version_simulated() -> bool {
     *IS_SIMULATED
 }
 
-/// Returns whether this thread encodes for a release older than the one that upgrade tests simulate. Used with
-/// `skip_serializing_if` to omit the dummy fields that only the simulated release has.
+/// Returns whether the current encoding version predates the future release that upgrade tests simulate. Used with
+/// `skip_serializing_if` to omit that release's dummy fields.
 #[cfg(debug_assertions)]
 pub fn is_before_next<T>(_: &T) -> bool {
     super::version::is_encoding_older_than(VERSION)

@@ -12,7 +12,7 @@ pub struct Version(u16);
 /// Oldest version that this build supports: the previous release series, if there is one.
 pub const MIN_VERSION: Version = Version::new(0, 1);
 
-/// First version with the v3 keyspace and with the names of users in the log.
+/// First data format version that supports the v3 keyspace and records in the Raft log which user made a change.
 pub const VERSION_0_2: Version = Version::new(0, 2);
 
 pub const CURRENT_VERSION: Version = VERSION_0_2;

@@ -42,8 +42,8 @@ pub fn encode(commands: &[Command], cluster: Version) -> Result<Vec<u8>, BatchEr
     if needed > cluster {
         return Err(BatchError::ClusterVersionTooLow { needed, cluster });
     }
-    // A batch that raises the cluster version is marked with the new version, so that a member that is too old stops
-    // before applying the batch.
+    // If the batch raises the cluster version, put the new version in its header. A member that does not support that
+    // version then stops instead of applying the batch.
     let raised = commands.iter().filter_map(|command| match command {
         Command::RaiseVersion { version } => Some(*version),
         _ => None,

@@ -147,7 +147,8 @@ pub enum Command {
     },
     /// Changes the v3 keyspace. Does not change the store index.
     V3(Box<V3Command>),
-    /// Names the user who requested the following commands of the same batch, for the journal. Changes nothing.
+    /// Attributes the following commands of the same batch to a user. Only the change journal uses the name; the
+    /// keyspace does not change.
     Author {
         user: Option<String>,
     },

@@ -20,8 +20,8 @@ impl OperationCount {
 /// Counts of the operations applied from the log. They are identical on all members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationCounters {
-    /// Number of internal reads that etcd would perform when changing users, roles or members. They are counted so that
-    /// the statistics match etcd's.
+    /// Number of internal reads that etcd would perform when changing users, roles or members. These reads are counted
+    /// only so that the statistics match etcd's.
     pub gets: OperationCount,
     pub sets: OperationCount,
     /// Unconditional deletes.

@@ -15,7 +15,7 @@ pub struct HistoryLimits {
     pub bytes: u64,
 }
 
-/// Limits the number of events but not the size.
+/// Converts a number of events into history limits that have no size limit.
 impl From<u64> for HistoryLimits {
     fn from(events: u64) -> Self {
         Self { events, bytes: u64::MAX }
@@ -138,8 +138,8 @@ impl History {
 
     /// Returns the oldest index that can be watched, given the current store `index`.
     pub fn oldest_index(&self, index: u64) -> u64 {
-        // Assume that only the last `limits.events` indexes are complete, unless older events are present. Older
-        // releases left earlier events out of their snapshots without updating `last_dropped_index`.
+        // `last_dropped_index` can be too low in snapshots from older releases. So also limit watches to the last
+        // `limits.events` indexes, or to the oldest stored event if that is older.
         let window_start = (index + 1).saturating_sub(self.limits.events.max(1));
         let first_kept = self.iter().next().map_or(u64::MAX, |event| event.index);
         window_start.min(first_kept).max(self.last_dropped_index + 1)

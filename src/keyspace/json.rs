@@ -130,7 +130,7 @@ pub(super) fn write_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
 pub(super) fn floor_char_boundary(bytes: &[u8], offset: usize) -> usize {
     let is_continuation =
         |position: usize| bytes.get(position).is_some_and(|byte| (0x80..0xc0).contains(byte));
-    // A character has at most three continuation bytes, so splitting before a fourth is safe.
+    // A UTF-8 character has at most three continuation bytes, so there is no need to step back further.
     let offset = offset.min(bytes.len());
     (offset.saturating_sub(3)..=offset).rev().find(|position| !is_continuation(*position)).unwrap_or(offset)
 }

@@ -1,5 +1,5 @@
-//! Renders the response to a get in chunks. Between chunks it holds only a cursor and a snapshot of the tree, which
-//! shares unchanged nodes with the live one.
+//! Renders the JSON response to a GET request in chunks. Between chunks the renderer holds only a cursor and a snapshot
+//! of the key tree. The snapshot shares unchanged nodes with the live tree.
 
 use std::mem;
 use std::sync::Arc;

@@ -88,9 +88,8 @@ pub struct Keyspace {
     now: LogTimestamp,
     staged_restore: Option<StagedRestore>,
     last_restore: Option<CompletedRestore>,
-    /// Cluster time at which the restored backup was taken, in nanoseconds. It is needed to compute the remaining TTLs
-    /// of the restored keys. It is set only between building this keyspace from a backup and applying the first log
-    /// entry.
+    /// Cluster time at which the restored backup was taken, in nanoseconds; used to compute the restored keys'
+    /// remaining TTLs. Set when this keyspace is built from a backup, and cleared when the first log entry is applied.
     backup_clock: Option<i64>,
     version: Version,
     deferred_drops: DeferredDrops,
@@ -163,7 +162,7 @@ impl Keyspace {
         &self.members
     }
 
-    /// Returns the users and roles. Each change replaces the `Arc`.
+    /// Returns the users and roles. The returned `Arc` is an immutable snapshot: each change creates a new one.
     pub fn auth(&self) -> &Arc<AuthState> {
         &self.auth
     }
@@ -177,7 +176,8 @@ impl Keyspace {
         self.v3.check_command(command, self.auth.is_enabled())
     }
 
-    /// Returns what the v3 services must learn about the commands applied since the last call.
+    /// Returns the current v3 revision and auth state, and the compactions since the last call. The caller passes them
+    /// to the v3 services.
     pub fn take_v3_announcement(&mut self) -> V3Announcement {
         self.v3.take_announcement()
     }

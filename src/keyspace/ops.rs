@@ -26,7 +26,7 @@ impl Keyspace {
         }
         let value = value_to_store(old.as_deref(), content);
         let kind = if dir { NodeKind::Dir } else { NodeKind::File(value) };
-        // The ancestors of an existing node exist already.
+        // Parent directories can be missing only if the key is new.
         if old.is_none() {
             self.make_parents(key)?;
         }

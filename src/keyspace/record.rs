@@ -53,6 +53,6 @@ pub enum KeyspaceRecord {
     /// `KeyspaceRecord`, so that malformed input cannot cause unbounded recursion in the decoder.
     Staged(Blob),
     Version(Version),
-    /// Part of the v3 keyspace; written only if that has been used, which needs version 0.2.
+    /// Part of the v3 keyspace. Written only if the v3 API has been used. Requires data format version 0.2.
     V3(V3Record),
 }

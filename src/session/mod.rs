@@ -82,7 +82,7 @@ impl LockSession {
             let sent_at = Instant::now();
             let key = match self.client.post(&self.dir, &text, Some(self.ttl)).await {
                 Ok(response) => response.node.key,
-                // The ticket may have been created anyway.
+                // The request may have created the ticket even though no response arrived.
                 Err(ClientError::UnknownOutcome { .. }) => {
                     match self
                         .backoff()
@@ -176,7 +176,7 @@ impl LockSession {
     /// Keeps the lock by periodically refreshing the TTL of this session's key. Calls `on_refresh` after each success.
     /// Returns when the key is gone, or when no refresh has succeeded for a third of the TTL.
     pub async fn keep_alive(&mut self, mut on_refresh: impl FnMut()) -> LockLoss {
-        // Watch the ticket to notice its deletion, or a replaced store, before the next refresh.
+        // Watch the ticket, so that its deletion or a replacement of the store's data is noticed at once.
         let mut ticket_watch = Some(self.client.watch(&self.key, false, None));
         loop {
             let lost_at = self.refreshed_at + Duration::from_secs(self.ttl) / 3;
@@ -212,7 +212,7 @@ impl LockSession {
         let mut key = Some(self.key.clone());
         while let Some(ticket_key) = key.take() {
             match self.client.delete(&ticket_key, &DeleteOptions::default()).await {
-                // The ticket may exist under another key, if it was recreated and the response was lost.
+                // If the response to recreating the ticket was lost, the ticket has a new key. Search for it.
                 Err(error) if error.is_not_found() => key = self.find_ticket_key().await?,
                 outcome => drop(outcome?),
             }

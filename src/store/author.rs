@@ -1,6 +1,7 @@
-//! The user on whose behalf a task proposes commands. The batcher puts the name into Raft's log, for the journal.
+//! Tracks the user on whose behalf a task proposes commands. The user name is written to the Raft log with the
+//! commands, so that the change journal can show who made each change.
 
-/// Longer names are not recorded.
+/// Maximum length of a user name that is recorded as the author of a change. Longer names are omitted.
 const MAX_AUTHOR_BYTES: usize = 256;
 
 tokio::task_local! {

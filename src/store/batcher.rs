@@ -34,8 +34,7 @@ const MAX_IN_FLIGHT_BATCHES: usize = 4;
 /// batches even if each reply takes a second.
 const MAX_PIPELINED_BATCHES: usize = 256;
 
-/// Controls when a batch is large enough to send without delay. With N batches already in flight, the next batch needs N
-/// times this many commands.
+/// A batch is sent without delay once it has this many commands for each batch that is already in flight.
 const MIN_COMMANDS_PER_IN_FLIGHT_BATCH: usize = 24;
 
 /// Maximum time that a small batch waits for more commands while earlier batches are in flight. After this time the
@@ -144,7 +143,7 @@ impl CommandQueue {
 struct CommandBatch {
     commands: Vec<Command>,
     waiters: Vec<WriteWaiter>,
-    /// The user whom the last `Author` command names.
+    /// User named by the latest `Author` command in this batch. The commands after it are attributed to this user.
     author: Option<String>,
     bytes: usize,
     deadline: Option<Instant>,
@@ -168,7 +167,7 @@ impl CommandBatch {
         }
         if request.author != self.author {
             self.commands.push(Command::Author { user: request.author.clone() });
-            // Results are matched to waiters by position.
+            // Results are matched to waiters by position, so the `Author` command needs a dummy waiter.
             self.waiters.push(oneshot::channel().0);
             self.author = request.author;
         }

@@ -1,5 +1,5 @@
-//! Keeps compacted v3 history until its events have been dispatched. Otherwise a compaction that closely follows a write
-//! would cancel watches that are up to date.
+//! Keeps compacted v3 history until its events have been sent to watchers. Otherwise a compaction right after a write
+//! would cancel watches that are only waiting for that write's event.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use crate::keyspace::v3::V3View;
 use crate::raft::drop_in_background;
 
-/// Number of compactions that the dispatcher may lag behind before watches are cancelled.
+/// Maximum number of pre-compaction views to keep. If watch delivery lags by more compactions, watches are cancelled.
 const MAX_KEPT_VIEWS: usize = 16;
 
 #[derive(Debug, Default)]
@@ -16,13 +16,14 @@ pub struct CompactedHistory(Mutex<CompactedHistoryState>);
 #[derive(Debug, Default)]
 struct CompactedHistoryState {
     is_needed: bool,
-    /// The state just before each compaction, oldest first.
+    /// Views of the v3 keyspace, each taken just before a compaction, oldest first.
     views: VecDeque<V3View>,
     compact_revision: i64,
 }
 
 impl CompactedHistory {
-    /// Records what an applied log entry compacted. Returns whether the compact revision has changed.
+    /// Stores the new compact revision and the views of the v3 keyspace from before each compaction. Returns whether
+    /// the compact revision has changed.
     pub fn record(&self, compact_revision: i64, before_compactions: Vec<V3View>) -> bool {
         let mut state = self.0.lock().expect("compacted history lock poisoned");
         state.views.extend(before_compactions);
@@ -33,12 +34,12 @@ impl CompactedHistory {
         std::mem::replace(&mut state.compact_revision, compact_revision) != compact_revision
     }
 
-    /// Sets whether there are watches. Without any, nothing is kept.
+    /// Sets whether any v3 watch is open. Compacted history is kept only while one is.
     pub fn set_needed(&self, is_needed: bool) {
         self.0.lock().expect("compacted history lock poisoned").is_needed = is_needed;
     }
 
-    /// Takes the kept views. Also returns the compact revision that was recorded last.
+    /// Removes and returns the stored pre-compaction views, together with the latest compact revision.
     pub fn take(&self) -> (VecDeque<V3View>, i64) {
         let mut state = self.0.lock().expect("compacted history lock poisoned");
         (std::mem::take(&mut state.views), state.compact_revision)

@@ -1,5 +1,5 @@
-//! Leader task that removes the keyspace directories left empty when heartbeat and lock keys expire. The machine that
-//! wrote the keys is gone, and other machines lack permission to remove its directories.
+//! Leader task that removes the keyspace directories left empty when heartbeat and lock keys expire. Clients cannot do
+//! this: the machine that wrote the keys is gone, and other machines lack permission.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -88,8 +88,8 @@ impl Store {
         if json.len() <= SMALL_RESPONSE_BYTES {
             return Some(ResponseContent::Small(json.into_bytes()));
         }
-        // Start tracking the old data that this response keeps in memory before waiting for a permit. Subtracting the
-        // response size makes its own values count toward the limit.
+        // Start tracking overwritten data now, because waiting for a permit can take long. Lower the starting count by
+        // the response size, so that the response's own values count toward the memory limit.
         let overwritten_at_start = {
             let replica = self.node.state().read();
             replica.keyspace.track_listing(replica.keyspace.index());

@@ -175,7 +175,7 @@ impl Store {
         let gets = LocalReadCounters { success: AtomicU64::new(0), fail: AtomicU64::new(1) };
         let passwords = PasswordHasher::new()?;
         {
-            // Hold the lock, so that this cannot overwrite a newer auth state.
+            // Publish while holding the state lock, so that a newer auth state cannot be overwritten with this one.
             let replica = node.state().read();
             pending.auth.send_replace(replica.keyspace.auth().clone());
             pending.announce_v3(replica.keyspace.v3().announcement());

@@ -1,4 +1,5 @@
-//! Watches that start before the history in memory. They read the journal until they reach that history.
+//! Serves watches whose start index is older than the in-memory event history. Such a watch reads the on-disk journal
+//! until it has caught up with that history.
 
 use super::watch::hub::{Subscription, WatchMode, WatchRequest};
 use super::{Store, StoreError, history_and_index};
@@ -8,10 +9,11 @@ fn max_events(mode: WatchMode) -> usize {
 }
 
 impl Store {
-    /// Starts a watch that [`Self::watch`] has refused with `refusal`, because its events have left the history.
+    /// Starts a watch from the journal. Call it after [`Self::watch`] has failed with `refusal` because the in-memory
+    /// history no longer has the requested events.
     ///
     /// # Errors
-    /// `refusal`, unless the journal holds exactly those events.
+    /// Returns `refusal` if the journal cannot reproduce the events either.
     pub async fn watch_from_journal(
         &self,
         request: WatchRequest,
@@ -29,7 +31,8 @@ impl Store {
             .map_err(|error| self.watch_error(error))
     }
 
-    /// Like [`Self::advance_watch`], for a stream that began in the journal. Returns whether the watch can go on.
+    /// Queues the next journal events for a watch that started in the journal. Returns false if the watch cannot
+    /// continue.
     pub async fn advance_watch_from_journal(&self, subscription: &mut Subscription) -> bool {
         let Some((journal, (recursive, next_index))) =
             self.pending.journal.as_ref().zip(subscription.journal_cursor())

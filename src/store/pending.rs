@@ -51,9 +51,9 @@ pub struct PendingBatches {
     /// Publishes this node's current users and roles. A permission change is published before any later key change is
     /// delivered to watchers.
     pub auth: watch::Sender<Arc<AuthState>>,
-    /// Publishes the v3 users and roles, before any later revision.
+    /// Publishes the v3 users and roles. A permission change is published before any later v3 revision.
     pub v3_auth: watch::Sender<Arc<V3AuthState>>,
-    /// Publishes the v3 revision. A compaction wakes the receivers too.
+    /// Publishes the current v3 revision. Receivers are also woken by a compaction, which keeps the revision.
     pub v3_revision: watch::Sender<i64>,
     pub compacted_history: CompactedHistory,
     fanout: WatchEventFanout,

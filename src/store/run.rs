@@ -134,7 +134,8 @@ pub async fn run(
     result
 }
 
-/// Stops a node whose clients are gone. The journal comes last, so that it has every entry that Raft has applied.
+/// Stops a node after its client connections have closed. Stops the journal last, so that it records every applied
+/// entry.
 async fn shut_down(store: &Store, stop: &CancellationToken, tasks: &TaskTracker) {
     store.audit().flush().await;
     stop_peer_listeners(stop, tasks).await;
@@ -247,7 +248,7 @@ async fn start_raft_node(
     Ok(StartedNode { pending, node, start_epoch })
 }
 
-/// Runs until Raft stops.
+/// Records leader elections in the journal, if that is enabled, until Raft stops.
 async fn record_elections(pending: Arc<PendingBatches>, node: Arc<RaftNode>) {
     if let Some(journal) = &pending.journal {
         journal.record_elections(&node).await;
@@ -343,7 +344,7 @@ async fn publish_member(
                             RejectionReason::OtherFolder,
                         ));
                     }
-                    // A removed member learns of its removal separately.
+                    // This member was removed. Stop retrying; the removal is detected and reported elsewhere.
                     break;
                 }
                 Err(StoreError::TimedOut | StoreError::NoLeader | StoreError::Busy) => {

@@ -1,5 +1,5 @@
-//! Automatic compaction of the v3 history, on etcd's schedule. Every member notes its revisions, so that a new leader can
-//! continue. Only the leader proposes.
+//! Automatic compaction of the v3 history, on etcd's schedule. Only the leader proposes compactions. All members sample
+//! the revision over time, so that a new leader can continue the schedule.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::proto::{CompactionRequest, V3Error};
 
 const REVISION_MODE_INTERVAL: Duration = Duration::from_mins(5);
 
-/// In periodic mode, compactions are one retention period apart, or this long if that is shorter.
+/// Maximum time between two compactions in periodic mode. If the retention period is shorter, that is the interval.
 const MAX_PERIODIC_INTERVAL: Duration = Duration::from_hours(1);
 
-/// Number of times that the revision is noted between two periodic compactions.
+/// Number of times that the current revision is sampled between two periodic compactions.
 const SAMPLES_PER_INTERVAL: u32 = 10;
 
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -46,7 +46,7 @@ impl CompactionSchedule {
         }
     }
 
-    /// Notes the current revision and returns the revision to compact to, if a compaction is due.
+    /// Records a sample of the current revision. Returns the revision to compact to, if a compaction is due.
     fn observe(&mut self, now: Duration, revision: i64) -> Option<i64> {
         let period = match self.mode {
             AutoCompaction::Revisions(kept) => return Some(revision - kept),
@@ -64,13 +64,14 @@ impl CompactionSchedule {
     }
 }
 
-/// Compacts as `mode` says, until `stop` is cancelled.
+/// Compacts the v3 history on the schedule in `mode` while this node is the leader, until `stop` is cancelled.
 pub async fn run_compaction_loop(store: Arc<Store>, mode: AutoCompaction, stop: CancellationToken) {
     let (mut schedule, started_at) = (CompactionSchedule::new(mode), Instant::now());
     let run = async {
         loop {
             let (now, (revision, compact_revision)) = (started_at.elapsed(), revisions(&store));
-            // Nothing precedes revision 1, and a cluster that does not use v3 must get no v3 command.
+            // Never compact to revision 1. It would remove nothing, and a cluster that does not use v3 must log no v3
+            // command.
             let target = schedule.observe(now, revision).filter(|target| *target > compact_revision.max(1));
             if let Some(target) = target
                 && store.node().is_leader()
@@ -90,7 +91,7 @@ fn revisions(store: &Store) -> (i64, i64) {
     (state.keyspace.v3().revision(), state.keyspace.v3().compact_revision())
 }
 
-/// Returns whether the history before `revision` is gone.
+/// Compacts the v3 history before `revision`. Returns true on success, or if that history was already compacted.
 async fn compact(store: &Store, revision: i64) -> bool {
     let request = V3Request::Compact(CompactionRequest { revision, physical: false });
     match store.propose_v3(V3Command { request, user: V3Principal::Unrestricted }).await {

@@ -1,4 +1,5 @@
-//! Proposes v3 writes. The member that receives a request checks its form, its size and the quota.
+//! Proposes v3 writes. The member that receives a request first validates it and checks the size limit and storage
+//! quota.
 
 use super::{Store, StoreError};
 use crate::config::V3Settings;
@@ -35,8 +36,8 @@ impl Store {
     /// Checks and proposes a v3 command and returns its complete response, never `Unfinished`.
     ///
     /// # Errors
-    /// After `Timeout` the command may still take effect. If its result is too large, it has taken effect. After any other
-    /// error it changed nothing.
+    /// After `Timeout` the command may still take effect. If the response is too large, the command has taken effect.
+    /// After any other error nothing changed.
     pub async fn propose_v3(&self, command: V3Command) -> V3Result {
         let settings = self.v3_settings();
         validate_request(&command.request, settings.max_txn_ops)?;
@@ -69,8 +70,8 @@ impl Store {
             > self.v3_settings().quota_bytes
     }
 
-    /// Raises this member's NOSPACE alarm because of `refused`, and returns the error for its client. A client that may
-    /// not send the request raises no alarm.
+    /// Raises this member's NOSPACE alarm because the command `refused` exceeds the quota. Returns the error for the
+    /// client. Raises no alarm if the command would be rejected anyway, for example for lack of permission.
     async fn raise_no_space_alarm(&self, refused: V3Command) -> V3Error {
         if let Err(error) = self.node.state().read().keyspace.check_v3_command(&refused) {
             return error;

@@ -21,7 +21,7 @@ type HmacFunction = fn(&[u8], &[u8]) -> Vec<u8>;
 const HMAC_METHODS: [(&str, HmacFunction); 3] =
     [("HS256", hmac_sha256), ("HS384", hmac::<Sha384, 128>), ("HS512", hmac::<Sha512, 128>)];
 
-/// Each method's name and scheme, and for ECDSA the size in bytes of each of the two numbers of a signature.
+/// JWT signing methods that use a key pair: name, signature scheme and, for ECDSA, the byte size of `r` and of `s`.
 const KEY_PAIR_METHODS: [(&str, SignatureScheme, Option<usize>); 10] = [
     ("RS256", SignatureScheme::RSA_PKCS1_SHA256, None),
     ("RS384", SignatureScheme::RSA_PKCS1_SHA384, None),
@@ -37,7 +37,7 @@ const KEY_PAIR_METHODS: [(&str, SignatureScheme, Option<usize>); 10] = [
 
 const DER_INTEGER: u8 = 0x02;
 const DER_SEQUENCE: u8 = 0x30;
-/// Marks a DER length that follows in one byte; needed from 128 on.
+/// DER prefix for a length that is stored in the next byte. Lengths of 128 or more need it.
 const DER_LONG_LENGTH: u8 = 0x81;
 
 pub struct JwtKeys {
@@ -78,7 +78,7 @@ impl JwtKeys {
         Ok(keys)
     }
 
-    /// Returns a token with the JSON object `claims`; `None` without a private key.
+    /// Returns a signed JWT with the JSON object `claims` as its payload, or `None` if there is no signing key.
     pub fn sign(&self, claims: &[u8]) -> Option<String> {
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.method);
         let text = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
@@ -95,7 +95,8 @@ impl JwtKeys {
         Some(format!("{text}.{}", BASE64.encode(signature)))
     }
 
-    /// Returns the claims of a token whose signature is valid. The token's header cannot choose the algorithm.
+    /// Verifies the signature of `token` and returns its claims. Always uses the configured algorithm, whatever the
+    /// token's header says.
     pub fn verify(&self, token: &str) -> Option<Vec<u8>> {
         let (text, signature) = token.rsplit_once('.')?;
         let signature = BASE64.decode(signature).ok()?;
@@ -158,7 +159,7 @@ fn key_bits(info: &[u8]) -> Option<Vec<u8>> {
     Some(SubjectPublicKeyInfo::from_der(info).ok()?.1.subject_public_key.data.to_vec())
 }
 
-/// Converts an ECDSA signature from DER, which TLS uses, to two numbers of `size` bytes (RFC 7518, 3.4).
+/// Converts an ECDSA signature from DER to JWT's format: `r` and `s`, each `size` bytes long (RFC 7518, 3.4).
 fn ecdsa_from_der(der: &[u8], size: usize) -> Option<Vec<u8>> {
     let mut rest = der.get(if *der.get(1)? == DER_LONG_LENGTH { 3 } else { 2 }..)?;
     let mut numbers = Vec::with_capacity(2 * size);

@@ -52,8 +52,8 @@ impl AuthState {
     }
 }
 
-/// Prefix of Muster's own keys. In permission patterns below this prefix, `/*/` matches any one path component. In other
-/// patterns `/*/` has no special meaning, as in etcd.
+/// Prefix of Muster's own keys. Only permission patterns with this prefix may use `/*/` as a wildcard for one path
+/// component; etcd has no such wildcard.
 const MUSTER_PREFIX: &str = "/muster/";
 
 /// Returns whether a permission pattern allows the requested access.

@@ -130,8 +130,8 @@ impl AuthState {
         names
     }
 
-    /// Merges the users and roles of a backup (`self`) into the live state (`current`) and returns the result. Used for
-    /// a restore in a cluster that has its own CA.
+    /// Merges the users and roles of a backup (`self`) into the live state (`current`) and returns the result. Used
+    /// when a backup is restored into a cluster that issues its own certificates.
     ///
     /// Entries from the backup are added or overwrite live entries, but the users and roles of machines stay as they
     /// are. If auth is currently enabled, it stays enabled and keeps the current guest role.

@@ -20,8 +20,7 @@ crate::format::extendable!(Permissions);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct StoredRole {
-    /// Key patterns that the role grants. They keep their original order until the first update, which sorts and
-    /// deduplicates them.
+    /// Key patterns that the role grants. The first update of the role sorts and deduplicates them.
     pub permissions: Permissions,
     /// Copy of the `grant` field from the request that created the role. It has no effect on permissions. It is stored
     /// because etcd includes it in responses until the role is first updated.

@@ -12,8 +12,7 @@ use crate::keyspace::Blob;
 #[serde(remote = "Self")]
 pub struct StoredUser {
     pub hash: PasswordHash,
-    /// Role names; `None` if never set. They keep their original order until the first update, which sorts and
-    /// deduplicates them.
+    /// Names of the user's roles; `None` if never set. The first update of the user sorts and deduplicates them.
     roles: Option<Vec<String>>,
 }
 

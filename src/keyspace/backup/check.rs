@@ -7,8 +7,8 @@ use crate::keyspace::{Key, KeyspaceRecord, NodeKind, TreeNode};
 /// Exclusive upper bound on the store index in a backup, so that incrementing it cannot overflow.
 const STORE_INDEX_LIMIT: u64 = 1 << 62;
 
-/// Exclusive upper bound on the store index of a backup that may be restored. It is half of the valid index range, which
-/// leaves the other half for writes after the restore.
+/// Exclusive upper bound on the store index of a backup that is restored. Half of the valid index range stays free for
+/// writes after the restore.
 pub const RESTORED_INDEX_LIMIT: u64 = STORE_INDEX_LIMIT / 2;
 
 /// Validates the sequence of records in a backup. The header record must come first, keys must be sorted with parents

@@ -13,7 +13,7 @@ use crate::keyspace::{Blob, Deadline, NodeKind};
 
 pub const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 
-/// Records from a backup in the legacy file format 1 are converted to the encoding of this Muster version.
+/// Data format version that records have after conversion from the legacy backup file format 1.
 pub const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
 
 pub fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {

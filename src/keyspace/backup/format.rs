@@ -34,11 +34,11 @@ pub const MAX_FRAME_BYTES: usize = 16 << 20;
 /// Size of the record count and the SHA-256 at the end of the file.
 const TRAILER_BYTES: usize = 8 + 32;
 
-/// Size of the blocks that an etcd snapshot consists of, not counting its checksum.
+/// `etcdctl` expects a snapshot file to be a multiple of this size, plus a trailing checksum.
 const SNAPSHOT_BLOCK_BYTES: u64 = 512;
 
-/// Returns the bytes that make a backup acceptable to `etcdctl snapshot save`: zeros up to a multiple of 512 bytes, then
-/// the SHA-256 of everything before it. `hash` has consumed the backup, which is `length` bytes long.
+/// Returns the suffix to append to a backup so that `etcdctl snapshot save` accepts it: zero padding to a multiple of
+/// 512 bytes, then a SHA-256 of the backup and padding. `hash` and `length` are the backup's running hash and size.
 pub fn snapshot_suffix(hash: Sha256, length: u64) -> Vec<u8> {
     let mut suffix = vec![0; (length.next_multiple_of(SNAPSHOT_BLOCK_BYTES) - length) as usize];
     let sum = hash.chain_update(&suffix).finalize();
@@ -378,7 +378,8 @@ impl BackupReader {
         Ok(())
     }
 
-    /// Returns the only bytes that may follow the trailer. They stay in the buffer.
+    /// Returns the padding and checksum that follow the trailer if the backup was saved with v3's `Snapshot` call. No
+    /// other trailing bytes are valid.
     fn snapshot_suffix(&self) -> Vec<u8> {
         snapshot_suffix(self.hash.clone(), self.bytes - self.buffer.len() as u64)
     }

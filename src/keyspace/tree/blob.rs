@@ -28,7 +28,7 @@ impl Deref for Blob {
 
 impl From<&[u8]> for Blob {
     fn from(bytes: &[u8]) -> Self {
-        // The default does not allocate, and empty values are common for marker keys.
+        // Empty values are common, and `Blob::default()` avoids an allocation for them.
         if bytes.is_empty() { Self::default() } else { Self(bytes.into()) }
     }
 }

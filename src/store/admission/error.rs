@@ -19,8 +19,8 @@ pub enum AdmissionError {
     UnknownToken,
     #[error(transparent)]
     TokenUnusable(#[from] TokenRejection),
-    /// The clock of the joining machine differs too much from this node's clock. A new certificate might not be valid on
-    /// both.
+    /// The joining machine's clock differs too much from this node's. One of the two might consider a new certificate
+    /// not yet valid.
     #[error(
         "clock skew is too large: this machine's time is {theirs}, the cluster's is {ours}; run `timedatectl set-ntp \
          true`"

@@ -1,5 +1,5 @@
-//! Loads the CA: certificates from the keyspace, private keys from local files. Both are rarely needed and are read on
-//! each use, so a rotation needs no restart.
+//! Loads the CA's certificates from the keyspace and its private keys from local files. Nothing is cached, so a CA
+//! rotation needs no restart.
 
 use std::path::{Path, PathBuf};
 
@@ -42,7 +42,7 @@ impl Store {
     async fn local_ca_certificates(&self) -> Result<String, AdmissionError> {
         match self.read_record::<AuthorityRecord>(CA_RECORD_KEY)? {
             Some(record) => Ok(record.value.certificates),
-            // The CA is not recorded yet, or is external.
+            // The keyspace has no CA record yet, or the cluster uses an external CA.
             None => read_pem(self.ca_files.cert_file.clone()).await,
         }
     }

@@ -30,8 +30,8 @@ const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 /// this amount, so they are valid at once on both clocks.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
-/// Empty kernel boot id, passed to the check for duplicate machine ids on behalf of a joining machine. It matches no
-/// real boot id, so the check never mistakes a registered machine for the joining one.
+/// Placeholder boot id of a joining machine in the check for duplicate machine ids. It matches no real boot id, so any
+/// existing registration counts as another machine.
 const NO_BOOT_ID: &str = "";
 
 struct JoinSigningRequests {
@@ -107,8 +107,8 @@ impl Store {
             let is_expired =
                 record.remaining_ttl_seconds().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
             let admission = record.value.admit_machine(token_use.clone(), is_expired)?;
-            // `admit_machine` returns the previously recorded id if this machine has already used the token. Such a retry needs
-            // no write.
+            // If this machine has already used the token, `admit_machine` returns the admission id from that first use.
+            // The request is then a retry and needs no write.
             let is_retry = admission != token_use.admission;
             if is_retry || self.replace_record(key, &record).await? {
                 return Ok((admission, record.value));

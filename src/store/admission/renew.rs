@@ -35,7 +35,7 @@ impl Store {
         let subject = CertificateSubject::from_common_name(name, hostname, addresses)
             .map_err(AdmissionError::Request)?;
         let now = wall_time();
-        // Record the key before issuing the certificate, because only recorded keys are accepted.
+        // Record the public key before issuing the certificate: the cluster rejects certificates with unrecorded keys.
         let (signed_by, cluster) = (signer.authority.fingerprint().to_string(), self.cluster_id_hex());
         let update = |holder: &mut AdmissionRecord| {
             holder.expires_at = RecordTime::new(now + CERTIFICATE_LIFETIME);
@@ -59,8 +59,8 @@ impl Store {
         Ok(RenewResponse { certificate, authority: signer.trusted_ca_pem })
     }
 
-    /// Records a machine's report of which CAs it trusts and which signed its certificates. `presented` identifies the
-    /// machine.
+    /// Records which CAs a machine trusts and which CAs signed its certificates, as reported by that machine. The
+    /// client certificate `presented` identifies the machine.
     pub async fn record_ca_status(
         &self,
         presented: &Certificate,

@@ -6,8 +6,8 @@ use crate::format::VERSION_0_2;
 use crate::keyspace::backup::{BackupEncoder, BackupInfo};
 use crate::keyspace::v3::V3Import;
 
-/// Writes `import` to `output`. The backup names no source and no time, so the same data gives the same bytes. Members
-/// that each convert one snapshot need that, because their cluster id depends on the backup's checksum.
+/// Writes `import` to `output` as a backup file. The output is deterministic: it has no source name and no timestamp.
+/// The cluster id depends on the backup's checksum, so members that convert the same snapshot must get the same bytes.
 pub fn write_imported_backup(import: &V3Import, output: &mut impl Write) -> io::Result<()> {
     let info = BackupInfo {
         cluster_id: 0,

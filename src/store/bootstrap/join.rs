@@ -178,7 +178,8 @@ async fn list_peers_or_add_self(
 ) -> Result<Option<Vec<Vec<String>>>, ClientError> {
     let own_urls = &settings.advertise_peer_urls;
     let Some(member_statuses) = client.member_statuses().await? else {
-        // Stop before adding the node, because etcd would count it towards its quorum.
+        // The server is probably etcd. Do not add this node there: it could never join, yet would count towards the
+        // quorum.
         let message = "the server at the --join URL is not Muster".into();
         return Err(ClientError::Http { status: 404, message });
     };

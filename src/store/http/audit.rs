@@ -136,7 +136,7 @@ pub async fn run_audited(
     head: RequestHead<'_>,
     handler: impl Future<Output = Response>,
 ) -> Response {
-    // The handlers of these actions verify the name before they propose a command.
+    // Record the user as author only for actions whose handlers authenticate the user before they propose a command.
     let is_attributed =
         matches!(audit_action_for_path(head.path), "user" | "role" | "access control" | "member" | "restore");
     let requester = claimed_user(head);

@@ -29,7 +29,8 @@ const AUTH_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
-/// Requires the root role if auth is enabled, and v3's root role if only v3 auth is. The error is a 401 response.
+/// Requires the v2 root role if v2 auth is enabled. If only v3 auth is enabled, requires the v3 root role instead. The
+/// error is a 401 response.
 pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Root).await
 }
@@ -126,7 +127,7 @@ enum RequiredAccess {
     Root,
     /// An operation that requires the root role in Muster, but is missing or unrestricted in etcd.
     Operator,
-    /// Any user and any guest.
+    /// An operation that needs no permission. Credentials are still verified if the client sends them.
     Nothing,
 }
 
@@ -217,7 +218,7 @@ impl Authorization {
     /// Resolves when users or roles change. Call [`Self::recheck`] afterwards.
     pub async fn wait_auth_changed(&mut self) {
         if self.auth.changed().await.is_err() {
-            // The store has stopped, which ends the caller anyway.
+            // The store has stopped, so no change will come. The shutdown ends the calling task.
             std::future::pending().await
         }
     }

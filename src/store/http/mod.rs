@@ -87,7 +87,7 @@ pub async fn serve(
                     tracing::debug!(%error, "cannot set socket options; closing the client connection");
                     continue;
                 }
-                // While this waits, further clients queue in the listen backlog instead of being closed.
+                // Until a permit is free, new clients wait in the listen backlog instead of being disconnected.
                 match stop.run_until_cancelled(store.limits().acquire_connection()).await {
                     Some(ClientConnectionPermit::Client(permit)) => {
                         connections.spawn(serve_connection(

@@ -43,8 +43,8 @@ impl ClientConnectionInfo {
     }
 }
 
-/// Returns whether a browser sent the request on behalf of another site. Browsers attach their client certificate to such
-/// requests too, so the certificate does not show that its holder wants the request. Other clients lack the header.
+/// Returns whether the `Sec-Fetch-Site` header marks the request as cross-site. Browsers attach the client certificate
+/// to cross-site requests too, so trusting the certificate there would allow request forgery (CSRF).
 pub fn is_cross_site(headers: &HeaderMap) -> bool {
     headers.get("sec-fetch-site").is_some_and(|site| !matches!(site.as_bytes(), b"same-origin" | b"none"))
 }

@@ -1,4 +1,5 @@
-//! The routing table: warp filters for all endpoints except `/v2/keys`. They get canonical paths with minimal escapes.
+//! The routing table: warp filters for all endpoints except `/v2/keys`. The router normalizes each request path before
+//! the filters see it.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -80,7 +81,7 @@ async fn handle_members(request: &RoutedRequest, body: impl BodyStream) -> Respo
     members::handle(&request.api.store, head, body).await
 }
 
-/// Rejects invalid requests to the v3 gateway. Valid ones never reach the router.
+/// Returns error responses for invalid requests to the v3 JSON gateway. Valid requests are handled before routing.
 fn v3_gateway_routes() -> RouteFilter {
     let handler = |path: FullPath| ready(v3::gateway::reject(path.as_str()).ok_or_else(warp::reject));
     warp::path::full().and_then(handler).boxed()

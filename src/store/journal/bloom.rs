@@ -1,17 +1,18 @@
-//! Bloom filters over the keys of a chunk, so that a search for a key reads few chunks. The hashes are stored, so they
-//! must not change.
+//! Bloom filters over the keys in each chunk of journal entries. They let a search for a key skip most chunks. The
+//! filters are stored on disk, so the hash functions must not change.
 
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
-/// With three probes, about one chunk in a hundred is read in vain.
+/// Bloom filter bits per inserted hash. With three probes, the false positive rate is about 1%.
 const BITS_PER_HASH: usize = 12;
 const PROBES: u64 = 3;
 
-/// Added for a gap, which every query selects.
+/// Marker in the Bloom filter of a chunk that has a gap entry (a record of missing changes). Every key search also
+/// looks for this marker.
 pub const GAP_HASH: u64 = 1;
 
-/// Calls `visit` with the hash of the root, of each directory above `key`, and last of `key` itself.
+/// Calls `visit` with the hash of each path prefix of `key`: the root, each parent directory, and finally `key` itself.
 pub fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {
     let mut hash = FNV_OFFSET;
     for byte in key {
@@ -23,7 +24,7 @@ pub fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {
     visit(hash);
 }
 
-/// Returns the hash that stands for the removal of the directory with the hash `directory`.
+/// Returns the Bloom filter hash that marks a directory's removal. `directory` is the hash of the directory's path.
 pub fn removal_hash(directory: u64) -> u64 {
     !directory
 }

@@ -1,4 +1,5 @@
-//! Stored form of the journal's entries. It is written by hand, so that decoding borrows and encoding only copies.
+//! On-disk encoding of journal entries. It does not use serde, so that decoded entries can borrow from the input and
+//! encoding only copies bytes.
 
 use std::io;
 use std::sync::Arc;
@@ -9,15 +10,15 @@ use crate::keyspace::{Deadline, EventAction, Key, KeyspaceEvent, NodeKind, NodeW
 use crate::model::journal::JournalPosition;
 use crate::model::token::TOKENS_DIR;
 
-/// Larger values are left out.
+/// Maximum size of a value that the journal stores. A change with a larger value is recorded without the value.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// Stands for the key of any join token, whose name is the hash of its secret.
+/// Placeholder that the journal stores instead of a join token's key, because the real key contains the secret's hash.
 const MASKED_TOKEN_KEY: &[u8] = b"/muster/tokens/(secret)";
 
 const PRIVATE_KEY_MARKER: &[u8] = b"PRIVATE KEY-----";
 
-/// An entry begins with the position of its action in this list, or with `NOTE_TAG`.
+/// Key actions in the order of their on-disk tags: an action's index in this list is the tag of its journal entries.
 const ACTIONS: [EventAction; 7] = [
     EventAction::Set,
     EventAction::Create,
@@ -29,7 +30,7 @@ const ACTIONS: [EventAction; 7] = [
 ];
 const NOTE_TAG: u64 = 15;
 
-/// Flags above the tag.
+/// Flag bits that are combined with an entry's 4-bit tag. Each marks an optional field as present.
 const HAS_PREV: u64 = 16;
 const HAS_REMOVED_KEYS: u64 = 32;
 const HAS_USER: u64 = 64;
@@ -44,9 +45,9 @@ pub enum Content<'a> {
     Directory,
     RemovedValue,
     RemovedDirectory,
-    /// A value that is secret or too large.
+    /// The value was not stored, because it is secret or too large.
     Withheld,
-    /// The value of the entry at the node's `modified` index, in the same part.
+    /// The value is stored in an earlier entry of the same journal part: the entry at the node's `modified` index.
     Earlier,
 }
 
@@ -55,7 +56,7 @@ pub struct StoredNode<'a> {
     pub content: Content<'a>,
     pub created: u64,
     pub modified: u64,
-    /// Expiry time in nanoseconds since 1970, and remaining seconds.
+    /// Expiry time in nanoseconds since 1970, and the remaining TTL in seconds. `None` if the key has no TTL.
     pub expiry: Option<(i64, i64)>,
 }
 
@@ -65,7 +66,7 @@ pub struct StoredChange<'a> {
     pub key: &'a [u8],
     pub node: StoredNode<'a>,
     pub prev: Option<StoredNode<'a>>,
-    /// Keys that were removed with a directory.
+    /// Keys that the directory contained, if this change removed a directory.
     pub removed: Vec<&'a [u8]>,
     pub removed_more: bool,
 }
@@ -73,16 +74,16 @@ pub struct StoredChange<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoredBody<'a> {
     Change(StoredChange<'a>),
-    /// The JSON of a `JournalChange` that is no key change.
+    /// An event other than a key change, such as a leader election, as the JSON of a `JournalChange`.
     Note(&'a [u8]),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredEntry<'a> {
     pub position: JournalPosition,
-    /// Milliseconds since 1970.
+    /// Time of the change, in milliseconds since 1970.
     pub time: i64,
-    /// Empty if unknown.
+    /// Name of the user who made the change; empty if unknown.
     pub user: &'a [u8],
     pub body: StoredBody<'a>,
 }
@@ -105,12 +106,13 @@ fn holds_private_key(value: &[u8]) -> bool {
 }
 
 impl<'a> StoredNode<'a> {
-    /// `is_stored_earlier` says that the journal's newest part holds the change that wrote the node.
+    /// Converts a key to its journal form. Set `is_stored_earlier` if an earlier entry of the current journal part
+    /// already holds the key's value; the value is then not stored again.
     fn new(view: &'a NodeWithTtl, is_stored_earlier: bool) -> Self {
         let node = &*view.node;
         let content = match &node.kind {
             NodeKind::File(_) if is_token_key(node.key.as_bytes()) => Content::Withheld,
-            // A TTL refresh changes the index without an entry, and leaves a deadline.
+            // A key with a TTL cannot refer to an earlier entry: a refresh changes its index but is not journaled.
             NodeKind::File(_) if is_stored_earlier && node.deadline.is_none() => Content::Earlier,
             NodeKind::File(value) if value.len() > MAX_VALUE_BYTES || holds_private_key(value) => {
                 Content::Withheld
@@ -185,7 +187,8 @@ impl<'a> StoredNode<'a> {
 }
 
 impl<'a> StoredChange<'a> {
-    /// Leaves out secrets, and a previous value that was written after store index `stored_after`.
+    /// Converts an event to its journal form, without secrets. If the key's previous value was written after store
+    /// index `stored_after`, the journal already has it, so only a reference is stored.
     pub fn new(event: &'a KeyspaceEvent, removed: &'a [Key], removed_more: bool, stored_after: u64) -> Self {
         Self {
             action: event.action,
@@ -197,7 +200,7 @@ impl<'a> StoredChange<'a> {
         }
     }
 
-    /// Returns the event as watchers received it; `None` if a value is missing.
+    /// Rebuilds the watch event for this change. Returns `None` if the journal did not store one of its values.
     pub fn to_event(&self, index: u64) -> Option<KeyspaceEvent> {
         let key = Key::parse(self.key).filter(|_| !is_token_key(self.key))?;
         let prev = match self.prev {
@@ -209,7 +212,8 @@ impl<'a> StoredChange<'a> {
 }
 
 impl<'a> StoredEntry<'a> {
-    /// Appends the entry. `base` is the index and time of the entry before it in the chunk, or zeros.
+    /// Appends the encoded entry to `out`. Its index and time are stored as deltas from `base`, which holds those of
+    /// the previous entry in the chunk, or zeros for the first entry.
     pub fn encode(&self, base: (u64, i64), out: &mut Vec<u8>) {
         let flag = |is_set: bool, flag: u64| if is_set { flag } else { 0 };
         let tag = match &self.body {
@@ -286,7 +290,7 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// The bytes that remain to be decoded.
+/// Decoder for journal entries. Holds the input that has not been read yet.
 pub struct Decoder<'a>(pub &'a [u8]);
 
 impl<'a> Decoder<'a> {

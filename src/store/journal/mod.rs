@@ -1,11 +1,11 @@
-//! This node's journal: the changes of the v2 keyspace with time and user, kept in sled long after they have left the
-//! history in memory. It is not replicated, and nothing else depends on it.
+//! This node's journal: a record of v2 keyspace changes with their time and user. It is stored in sled and reaches back
+//! much further than the in-memory event history. It is not replicated, and the store works without it.
 //!
-//! - `recorder` queues applied events. It is all that runs on Raft's task, and it only clones pointers.
+//! - `recorder` queues applied events. Only this step runs on Raft's task, and it only clones pointers.
 //! - `writer` is a background thread that encodes (`entry`), indexes (`segment`) and stores (`part`) them.
-//! - `parts` bounds the journal by deleting its oldest part, a sled database of its own.
+//! - `parts` splits the journal into several sled databases (parts) and deletes the oldest to limit its size.
 //! - `read` answers queries from the parts that the writer has published; `watch` serves old watches from them.
-//! - Changes that were not recorded appear as a gap entry. Any damage, error or panic costs the journal, never the store.
+//! - A gap entry marks changes that were not recorded. Corruption, errors and panics here never stop the store.
 
 mod bloom;
 mod entry;
@@ -40,14 +40,15 @@ pub const JOURNAL_DIR: &str = "journal";
 
 const MAX_CONCURRENT_READS: usize = 4;
 
-/// How long a read waits for the writer to catch up, and then for its turn.
+/// Timeout for each of the two waits of a journal read: for queued entries to be written, and for a read permit.
 const READ_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Minimum time between the reads of a long poll on a key. Any change wakes such a poll and each read makes the writer
-/// publish, so two polls would otherwise wake each other without a pause.
+/// Minimum time between two journal reads of a long poll on a key. Each read makes the writer publish its state, which
+/// wakes the other polls. Without this delay, two polls would wake each other in a busy loop.
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a stopping node waits for the writer. Raft's log supplies the rest at the next start.
+/// Maximum wait for the journal writer at shutdown. Unwritten entries are recovered from the Raft log at the next
+/// start.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -68,8 +69,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Starts the writer, which opens `directory` in the background. `owner` identifies the data directory, so that a
-    /// journal left by another member is not continued.
+    /// Starts the journal's writer thread, which opens `directory` in the background. `owner` is the id of the data
+    /// directory; an existing journal with a different owner is discarded.
     pub fn start(directory: PathBuf, owner: u64, limits: JournalLimits) -> io::Result<Self> {
         let recorder = Arc::new(JournalRecorder::default());
         let (sender, state) = channel::channel(JournalState::default());
@@ -82,13 +83,14 @@ impl Journal {
         &self.recorder
     }
 
-    /// Records each leader that `node` learns of. Raft's log does not name leaders.
+    /// Adds a journal entry for each new Raft leader that `node` sees. Elections are not keyspace commands, so they
+    /// must be recorded separately.
     pub async fn record_elections(&self, node: &RaftNode) {
         let mut known_term = 0;
         while let Some((leader, term)) = node.wait_for_leader_after_term(known_term).await {
             let mut name = node.state().read().member_name(leader);
             if name.is_empty() {
-                // The first election precedes the first applied membership.
+                // At the first election the keyspace has no member names yet, so use the Raft configuration.
                 name = node.members().remove(&leader).map(|peer| peer.name).unwrap_or_default();
             }
             self.recorder.record_leader(if name.is_empty() { format!("{leader:x}") } else { name }, term);
@@ -96,7 +98,7 @@ impl Journal {
         }
     }
 
-    /// Writes what is queued and ends the writer.
+    /// Writes the queued entries and stops the writer thread.
     pub async fn stop(&self) {
         self.recorder.close();
         let mut state = self.state.clone();
@@ -106,7 +108,7 @@ impl Journal {
         }
     }
 
-    /// Returns a view that holds everything that this node has applied so far.
+    /// Waits until all changes that this node has applied are in the journal, and returns a snapshot of the journal.
     async fn current_view(&self) -> Result<Arc<JournalView>, JournalReadError> {
         let request = self.recorder.request_write();
         let mut state = self.state.clone();
@@ -118,7 +120,7 @@ impl Journal {
         }
     }
 
-    /// Runs `read` on a blocking thread. If it finds damage, the writer starts a new journal.
+    /// Runs `read` on a blocking thread. If the read finds corrupt data, tells the writer to start a new journal.
     async fn run_read<T: Send + 'static>(
         &self,
         view: Arc<JournalView>,

@@ -20,20 +20,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::entry::damaged;
 use super::segment::{Segment, SegmentSummary};
 
-/// First word of the seal. It changes whenever the stored form does.
+/// Format identifier at the start of a journal part's `seal` file. Change it whenever the on-disk format changes.
 const FORMAT: &str = "muster-journal-1";
 
 const SEAL_FILE: &str = "seal";
 
-/// sled keeps 256 pages of up to 16 values in memory, however large they are. Longer values are therefore split.
+/// Maximum size of one sled value; longer data is split into pieces. This bounds memory use, because sled caches 256
+/// pages of up to 16 values regardless of their size.
 const MAX_PIECE_BYTES: usize = 4 << 10;
 
 const CACHE_BYTES: u64 = 256 << 10;
 
 const CHECKSUM_BYTES: usize = 4;
 
-/// A part with the segments that it had when it was cloned. Segment 0 has no entries; its summary continues the
-/// previous part.
+/// Handle to one of the sled databases that make up the journal. A clone sees only the segments that existed when it
+/// was made. Segment 0 has no entries and only records where the previous part ended.
 #[derive(Clone, Debug)]
 pub struct Part {
     database: Database,
@@ -48,7 +49,7 @@ pub struct Part {
     pub begins_at: Option<i64>,
 }
 
-/// Keeps sled's `Debug` output, which lists all pages, out of ours.
+/// Wraps a sled database to replace its `Debug` output, which would list all pages.
 #[derive(Clone)]
 struct Database(sled::Db);
 
@@ -79,7 +80,7 @@ fn topic_key(topic: &str, segment: u32) -> Vec<u8> {
 }
 
 impl Part {
-    /// Creates a part that continues after `previous`.
+    /// Creates an empty journal part. `previous` is the summary of the last segment in the preceding part.
     pub fn create(directory: PathBuf, owner: u64, previous: SegmentSummary) -> io::Result<Self> {
         let database = open_database(&directory)?;
         let newest = SegmentSummary { after: previous.last, min_time: previous.max_time, ..previous };
@@ -133,7 +134,7 @@ impl Part {
         Ok(part)
     }
 
-    /// Syncs the database to disk and records that it did.
+    /// Syncs the database to disk, then writes the number of synced segments to the `seal` file.
     pub fn seal(&self, owner: u64) -> io::Result<()> {
         self.flush()?;
         File::open(self.directory.join("db"))?.sync_all()?;
@@ -147,19 +148,19 @@ impl Part {
     /// Deletes the part's files.
     pub fn delete(self) -> io::Result<()> {
         fs::remove_file(self.directory.join(SEAL_FILE))?;
-        // sled frees a closed database late, and its file would occupy the disk until then.
+        // Truncate the file too: sled keeps it open for a while, so unlinking alone would not free the disk space.
         let file = File::options().write(true).open(self.directory.join("db"))?;
         self.is_deleted.store(true, Ordering::SeqCst);
         fs::remove_dir_all(&self.directory)?;
         file.set_len(0)
     }
 
-    /// Whether the part was deleted after it was cloned. Errors in reading it then are no damage.
+    /// Returns whether this journal part has been deleted. If so, a read error does not indicate corruption.
     pub fn is_deleted(&self) -> bool {
         self.is_deleted.load(Ordering::SeqCst)
     }
 
-    /// Hands the written segments to the operating system.
+    /// Flushes sled's write buffers to the operating system.
     pub fn flush(&self) -> io::Result<()> {
         Ok(self.database.0.flush().map(drop)?)
     }
@@ -184,7 +185,8 @@ impl Part {
         Ok(())
     }
 
-    /// Stores `bytes` and their checksum. The last piece is the first one that is not full, and may be empty.
+    /// Stores `bytes` and their checksum as numbered pieces under the key `prefix`. A piece shorter than
+    /// [`MAX_PIECE_BYTES`], possibly empty, marks the end.
     fn put_pieces(&self, prefix: Vec<u8>, mut bytes: Vec<u8>) -> io::Result<()> {
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         let terminator = bytes.len().is_multiple_of(MAX_PIECE_BYTES).then_some(&[][..]);
@@ -222,7 +224,8 @@ impl Part {
         SegmentSummary::decode(&bytes.ok_or_else(|| damaged("a segment is missing"))?)
     }
 
-    /// Returns the first segment with entries for which `is_before` is false, or the number of segments.
+    /// Binary search: returns the number of the first segment for which `is_before` is false, or the segment count if
+    /// there is none. Skips segment 0, which has no entries.
     pub fn partition_point(&self, is_before: impl Fn(&SegmentSummary) -> bool) -> io::Result<u32> {
         if is_before(&self.newest) {
             return Ok(self.segment_count);
@@ -235,8 +238,8 @@ impl Part {
         Ok(low)
     }
 
-    /// Returns the segments in `range` that have `topic`, each with one bit per chunk that may have it. After a crash,
-    /// a segment's number is used again, so a bit can be set for a chunk that does not exist.
+    /// Returns the segments in `range` that have entries for `topic`, each with a bitmap of the matching chunks. A
+    /// bitmap can name chunks that do not exist, because segment numbers are reused after a crash.
     pub fn segments_with_topic(
         &self,
         topic: &str,

@@ -1,6 +1,8 @@
-//! The journal's directory: numbered parts, of which the newest is written and the oldest are deleted.
+//! Manages the journal's directory. The journal is split into numbered sled databases, called parts. New entries go to
+//! the newest part, and the oldest parts are deleted.
 //!
-//! sled hardly shrinks its file when keys are removed, so deleting a whole database is the way to bound the disk.
+//! Deleting whole databases is the only way to bound disk use, because sled barely shrinks a file when keys are
+//! removed.
 
 use std::fs;
 use std::io;
@@ -15,19 +17,22 @@ use super::part::Part;
 use super::segment::{Segment, SegmentSummary};
 use crate::config::JournalLimits;
 
-/// A part is closed at this fraction of the size limit or the age limit.
+/// A new journal part starts when the current one reaches 1/N of the journal's size or age limit, where N is this
+/// value.
 const PARTS_PER_LIMIT: u32 = 8;
 
 /// Disk space that the journal leaves to Raft's log and snapshots.
 const MIN_FREE_BYTES: u64 = 512 << 20;
 
-/// Room for the data in sled's write buffers, and for the steps in which its file grows.
+/// Margin added to the journal's measured size. It covers data still in sled's write buffers and sled's file growth
+/// steps.
 const GROWTH_ALLOWANCE_BYTES: u64 = 2 << 20;
 
-/// sled writes a value once when it is inserted, and again when its page is merged or split.
+/// Estimated disk growth per byte stored. sled writes a value on insertion and again when its page is merged or split.
 const WRITE_AMPLIFICATION: u64 = 4;
 
-/// Size from which a segment is flushed at once, because the file's size would otherwise lag by more than the allowance.
+/// Journal segments of at least this size are flushed immediately. Otherwise the measured file size could be too low by
+/// more than [`GROWTH_ALLOWANCE_BYTES`].
 const LARGE_SEGMENT_BYTES: usize = 320 << 10;
 
 pub struct JournalParts {
@@ -60,7 +65,7 @@ fn millis(duration: Duration) -> i64 {
 }
 
 impl JournalParts {
-    /// Opens the journal, or creates one that begins after `start`.
+    /// Opens the journal in `directory`. If there is none, creates an empty one whose entries will follow `start.last`.
     pub fn open(
         directory: &Path,
         owner: u64,
@@ -112,7 +117,7 @@ impl JournalParts {
     pub fn append(&mut self, mut segment: Segment, now: i64) -> io::Result<()> {
         segment.close_chunk();
         let bytes = segment.bytes;
-        // The segment may refer to values in the newest part, so that part must not be closed before it is stored.
+        // Only delete old parts here. Do not start a new one yet: the segment may refer to values in the current part.
         self.delete_oldest(WRITE_AMPLIFICATION * bytes as u64, now)?;
         self.newest.append(segment)?;
         if bytes >= LARGE_SEGMENT_BYTES {
@@ -158,7 +163,8 @@ impl JournalParts {
         require_free_space(&self.directory)
     }
 
-    /// Returns the time until the age limit next needs [`Self::enforce_limits`]; `None` if the journal is empty.
+    /// Returns the time until [`Self::enforce_limits`] must next close or delete a journal part because of its age.
+    /// Returns `None` if the journal is empty.
     pub fn next_expiry(&self, now: i64) -> Option<Duration> {
         let max_age = millis(self.limits.max_age);
         let close_at =

@@ -1,4 +1,5 @@
-//! Searches the journal. Summaries narrow a query to a range of segments, and topics or Bloom filters to a few chunks.
+//! Searches the journal. A search first uses the segment summaries to find a range of segments. It then uses the topic
+//! index or the Bloom filters to pick the chunks to read.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,20 +19,20 @@ use crate::model::journal::{
     JournalSelector, MAX_PAGE_ENTRIES,
 };
 
-/// A search that has taken this long returns what it has, with the position from which to continue.
+/// Time limit for one journal search. At the limit, the search returns partial results and a position to resume from.
 const MAX_SEARCH_TIME: Duration = Duration::from_millis(500);
 
-/// A page ends once its keys and values have this size.
+/// Size of keys and values at which a page of journal query results is full.
 const TARGET_PAGE_BYTES: usize = 1 << 20;
 
 /// Number of segments whose index entries are read at once.
 const SEGMENTS_PER_STEP: u32 = 512;
 
-/// The caller of a query, with the users and roles at that time.
+/// Decides which journal entries a client may read. Holds the client's user name and a snapshot of the users and roles.
 #[derive(Clone, Debug, Default)]
 pub struct ReadRights {
     pub auth: Arc<AuthState>,
-    /// The authenticated name. A name that is no user's counts as a guest.
+    /// Authenticated user name. A name that matches no stored user is treated as a guest.
     pub user: Option<String>,
 }
 
@@ -64,20 +65,20 @@ fn covers(path: &[u8], recursive: bool, key: &[u8]) -> bool {
     key == path || recursive && is_below(key, path) && !key[path.len()..].windows(2).any(|pair| pair == b"/_")
 }
 
-/// Whether a watch on `path` reports `change`; the same rule as for the history in memory.
+/// Returns whether a watch on `path` reports `change`. Must agree with the rule for the in-memory event history.
 pub fn matches_watch(change: &StoredChange, path: &[u8], recursive: bool) -> bool {
     covers(path, recursive, change.key)
         || change.node.content == Content::RemovedDirectory && is_below(path, change.key)
 }
 
-/// What a search looks for. It also finds gaps, and entries that only share a chunk with a match.
+/// Key or topics to search the journal for. The search yields whole chunks, so the caller must filter the entries.
 pub enum SearchTarget<'a> {
     Key(&'a [u8]),
     Topics(&'a [String]),
 }
 
 impl SearchTarget<'_> {
-    /// Returns the segments of `range` that may hold a match, each with one bit per chunk.
+    /// Returns the segments in `range` that may contain a match, each with a bitmap of the chunks to read.
     fn candidates(&self, part: &Part, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
         let mut found = BTreeMap::new();
         match self {
@@ -128,7 +129,7 @@ fn segment_range(part: &Part, query: &JournalQuery) -> io::Result<Range<u32>> {
     let until = query.until.map_or(i64::MAX, |time| time.as_millisecond());
     let start = part.partition_point(|it| Some(it.last) <= query.after || it.max_time < since)?;
     let end = part.partition_point(|it| {
-        // The gap that opens a replaced journal has the position `after` itself.
+        // Entries normally follow `after`, but the gap entry that starts a recreated journal is at `after` itself.
         let first = successor(it.after).min(it.last);
         query.before.is_none_or(|before| first < before) && it.min_time <= until
     })?;
@@ -143,8 +144,8 @@ fn is_within(entry: &StoredEntry, query: &JournalQuery) -> bool {
         && query.until.is_none_or(|until| time <= until)
 }
 
-/// Calls `visit` with the candidates for `target` within the bounds of `query`, in its order. Returns the position from
-/// which to continue if `visit` or the time limit has ended the search.
+/// Calls `visit` for each journal entry that may match `target`, within the bounds and in the order of `query`. If
+/// `visit` or the time limit stops the search early, returns the position to resume from.
 pub fn search(
     view: &JournalView,
     target: &SearchTarget,
@@ -184,7 +185,8 @@ pub fn search(
     Ok(None)
 }
 
-/// Calls `use_change` with `change`, after looking up a previous value that an earlier entry holds.
+/// Calls `use_change` with a complete copy of `change`. If the key's previous value is stored only as a reference,
+/// first loads that value from the earlier entry.
 pub fn with_previous_value<T>(
     part: &Part,
     change: &StoredChange,
@@ -201,7 +203,8 @@ pub fn with_previous_value<T>(
         StoredBody::Change(earlier) if entry.position.index == prev.modified => Some(earlier.node.content),
         _ => None,
     });
-    // A refresh whose TTL overflows leaves neither an entry nor a deadline. That is no damage.
+    // A missing entry is not corruption: a refresh with an overflowing TTL makes a key permanent without being
+    // journaled.
     prev.content = earlier.unwrap_or(Content::Withheld);
     Ok(use_change(&StoredChange { prev: Some(prev), ..change.clone() }))
 }
@@ -227,7 +230,8 @@ fn describe_change(change: &StoredChange) -> JournalKeyChange {
     }
 }
 
-/// Returns what the caller gets to see of `entry`; `None` if `target` does not select it or `rights` hide it.
+/// Returns `entry` as the client may see it. Returns `None` if it does not match `target` or `rights` forbid reading
+/// it.
 fn select(
     part: &Part,
     entry: StoredEntry,
@@ -259,7 +263,7 @@ fn select(
         change.removed.retain(|removed| covers(key, recursive, removed));
     }
     change.removed.retain(|removed| rights.may_read(removed));
-    // A key query is authorized for its key, which an incomplete list may have omitted.
+    // Also show a parent directory's removal if its key list is truncated, because the list may omit the queried key.
     let is_visible =
         !change.removed.is_empty() || if is_own { rights.may_read(change.key) } else { change.removed_more };
     if !is_visible {

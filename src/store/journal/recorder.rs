@@ -1,4 +1,5 @@
-//! The queue between Raft's task and the journal's writer. It shares its events with the history in memory.
+//! Queue that passes applied changes from Raft's task to the journal's writer thread. Events are not copied; the queue
+//! shares them with the in-memory event history.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -12,22 +13,22 @@ use crate::keyspace::{
 use crate::model::journal::JournalChange;
 use crate::raft::AppliedBatch;
 
-/// Approximate limit on the queued events. Further ones become a gap.
+/// Approximate size limit of the journal's write queue. Further events are dropped and recorded as a gap.
 const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
 /// Queue size at which the writer stops waiting for more events.
 const WRITE_THRESHOLD_BYTES: u64 = 4 << 20;
 
-/// How long events wait to be written together.
+/// Maximum time that an event stays queued, so that several events can be written to the journal together.
 const WRITE_DELAY: Duration = Duration::from_millis(500);
 
-/// Like `WRITE_DELAY`, for events that people may be following in the timeline.
+/// Shorter [`WRITE_DELAY`] for changes of Muster's own keys and cluster events, which the timeline shows live.
 const CLUSTER_WRITE_DELAY: Duration = Duration::from_millis(50);
 
 /// Limit on the total length of the keys that are listed for one removed directory.
 const MAX_REMOVED_KEY_BYTES: usize = 256 << 10;
 
-/// Approximate size of a queued entry that is no key change.
+/// Approximate size of a queued journal entry other than a key change, such as a leader election.
 const NOTE_BYTES: u64 = 256;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
@@ -39,7 +40,7 @@ pub fn now_millis() -> i64 {
 #[derive(Debug)]
 pub struct QueuedEntry {
     pub index: u64,
-    /// Milliseconds since 1970.
+    /// Time of the change, in milliseconds since 1970.
     pub time: i64,
     pub user: Option<Arc<str>>,
     pub body: QueuedBody,
@@ -53,30 +54,30 @@ pub enum QueuedBody {
         removed_more: bool,
     },
     Note(Box<JournalChange>),
-    /// The changes up to the entry's index were not queued, for this reason.
+    /// Marks that changes up to this entry's index are missing from the journal. Holds the reason.
     Gap(&'static str),
 }
 
-/// State of the keyspace before a run of queued entries.
+/// State of the keyspace just before a batch of queued journal entries. The writer uses it to detect missing changes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Baseline {
     pub index: u64,
-    /// Store index of the last change that belongs in the journal. A journal that ends earlier has a gap.
+    /// Store index of the last change that should already be in the journal. If the journal ends earlier, it has a gap.
     pub last_change: u64,
-    /// Milliseconds since 1970; 0 for an empty keyspace.
+    /// Time of the last change, in milliseconds since 1970; 0 for an empty keyspace.
     pub time: i64,
 }
 
-/// What the writer takes from the queue at once.
+/// One batch of work for the journal's writer thread: everything queued since the previous batch.
 #[derive(Debug, Default)]
 pub struct WriterInput {
     pub baseline: Baseline,
     pub entries: Vec<QueuedEntry>,
-    /// Store index after the entries, including TTL refreshes.
+    /// Store index at the end of this batch. It can exceed the last entry's index, because TTL refreshes have no entry.
     pub index: u64,
-    /// Number of the last write request.
+    /// Sequence number of the latest [`JournalRecorder::request_write`] call.
     pub request: u64,
-    /// Generation of the journal in which a reader has found damage, and what it found.
+    /// Corruption that a reader has reported: the generation of the affected journal, and the error message.
     pub damage: Option<(u64, String)>,
     pub is_closed: bool,
 }
@@ -87,7 +88,7 @@ struct Queue {
     bytes: u64,
     /// When the writer should take the input; `None` while there is nothing to do.
     due: Option<Instant>,
-    /// Whether the keyspace was loaded. Until then the baseline is unknown.
+    /// Whether the node has loaded its keyspace at startup. Until then `input.baseline` is not valid.
     is_loaded: bool,
 }
 
@@ -139,7 +140,7 @@ impl JournalRecorder {
         }
     }
 
-    /// Takes note of the keyspace from which the node starts.
+    /// Records the store index and time of the keyspace loaded at startup, and lets the journal writer begin.
     pub fn record_loaded(&self, keyspace: &Keyspace) {
         let (history, mut queue) = (keyspace.history(), self.queue());
         let last_change = history.newest_index().max(history.last_dropped_index());
@@ -170,7 +171,7 @@ impl JournalRecorder {
             }
             let index = result.as_ref().map_or_else(|refusal| refusal.index, |applied| applied.index);
             let own_event = result.as_ref().ok().and_then(|applied| applied.event.as_ref());
-            // Keys that are due expire before the command runs.
+            // Besides the command's own change, this takes the expiries that were applied just before it.
             while let Some(change) = changes.next_if(|change| change.event.index <= index) {
                 queue.input.index = change.event.index;
                 if !change.event.is_ttl_refresh {
@@ -210,7 +211,7 @@ impl JournalRecorder {
         self.record_now(None, QueuedBody::Note(Box::new(JournalChange::Leader { member, term })));
     }
 
-    /// Asks for everything queued to be written now, and returns the number of the request.
+    /// Asks the writer to write all queued entries now. Returns a sequence number that the caller can wait for.
     pub fn request_write(&self) -> u64 {
         let mut queue = self.queue();
         queue.input.request += 1;
@@ -224,7 +225,7 @@ impl JournalRecorder {
         self.schedule(&mut queue, Duration::ZERO);
     }
 
-    /// Ends the recording. The writer writes what is queued and exits.
+    /// Closes the queue. The writer thread writes the remaining entries and exits.
     pub fn close(&self) {
         let mut queue = self.queue();
         queue.input.is_closed = true;
@@ -245,7 +246,7 @@ impl JournalRecorder {
             };
         }
         let WriterInput { baseline, index, request, is_closed, .. } = queue.input;
-        // An election is no change, and the writer skips one that it knows.
+        // Ignore elections when finding the last change. The writer skips known elections, which would look like a gap.
         let is_change = |it: &&QueuedEntry| !matches!(&it.body, QueuedBody::Note(note) if matches!(**note, JournalChange::Leader { .. }));
         let last = queue
             .input

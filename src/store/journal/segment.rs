@@ -1,4 +1,5 @@
-//! A segment is what the journal writes at once: up to 64 chunks of entries, an index by topic, and a summary.
+//! Segments, the unit in which the journal is written. A segment has up to 64 chunks of entries, a topic index and a
+//! summary.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,28 +9,29 @@ use super::entry::{Content, Decoder, StoredBody, StoredEntry, put_bytes, put_num
 use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, topics_of_key};
 use crate::model::{LOCKSMITH_DIR, ROOT};
 
-/// A chunk is closed once it has this size. A query decodes whole chunks, and sled loads up to 16 of them at once.
+/// Size at which a chunk of journal entries is closed. It is small because a query decodes whole chunks, and sled loads
+/// up to 16 chunks at once.
 const TARGET_CHUNK_BYTES: usize = 3 << 10;
 
-/// The index by topic has one bit for each chunk.
+/// Maximum number of chunks in a journal segment, because the topic index stores a 64-bit bitmap of chunks.
 const MAX_CHUNKS: usize = 64;
 
 /// A segment is closed once it has this size, even with fewer chunks.
 const TARGET_SEGMENT_BYTES: usize = 256 << 10;
 
-/// Topic of gaps, which every query selects.
+/// Topic under which gap entries (records of missing changes) are indexed. Every query by topic includes it.
 pub const GAP_TOPIC: &str = "gap";
 
-/// Describes a segment. The newest summary is also the journal's durable state.
+/// Positions and time range of one journal segment. After a restart, writing resumes from the newest summary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentSummary {
     /// Position of the last entry before the segment, or the position at which the journal began.
     pub after: JournalPosition,
     pub last: JournalPosition,
-    /// Range of the entries' times, in milliseconds since 1970.
+    /// Time of the earliest entry, in milliseconds since 1970.
     pub min_time: i64,
     pub max_time: i64,
-    /// Every change after this store index is recorded.
+    /// Store index after which the journal has no gaps.
     pub complete_after: u64,
     /// Raft term of the last recorded election.
     pub term: u64,
@@ -71,7 +73,7 @@ impl SegmentSummary {
     }
 }
 
-/// Returns the store index of the last entry and the Bloom filter of each chunk.
+/// Decodes a segment's chunk list. Returns one pair per chunk: the store index of its last entry, and its Bloom filter.
 pub fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
     let (mut input, mut chunks) = (Decoder(bytes), Vec::new());
     while !input.0.is_empty() {
@@ -80,12 +82,12 @@ pub fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
     Ok(chunks)
 }
 
-/// Whether `key` can have topics. This test is cheap, because it runs for every change.
+/// Returns whether `key` is one of Muster's or locksmith's keys. Only these keys are indexed by topic.
 pub fn is_cluster_key(key: &[u8]) -> bool {
     key.starts_with(ROOT.as_bytes()) || key.starts_with(LOCKSMITH_DIR.as_bytes())
 }
 
-/// Returns the topics of an entry; a removed directory also has those of its keys.
+/// Returns the topics under which `entry` is indexed. A directory removal also gets the topics of the removed keys.
 pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
     match &entry.body {
         StoredBody::Note(_) => vec![CLUSTER_TOPIC.into()],
@@ -102,26 +104,26 @@ pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
     }
 }
 
-/// A segment in memory.
+/// A journal segment that is being built in memory: chunks of entries and their search indexes.
 #[derive(Debug)]
 pub struct Segment {
     pub summary: SegmentSummary,
     pub chunks: Vec<Vec<u8>>,
-    /// See [`decode_chunk_list`].
+    /// Last store index and Bloom filter of each closed chunk, encoded for [`decode_chunk_list`].
     pub chunk_list: Vec<u8>,
-    /// For each topic, one bit per chunk that has it.
+    /// Maps each topic to a bitmap of the chunks that contain entries for it.
     pub topics: BTreeMap<String, u64>,
     pub bytes: usize,
     open_chunk: Vec<u8>,
     /// Index and time of the last entry in the open chunk.
     base: (u64, i64),
     hashes: Vec<u64>,
-    /// Hashes of the previous key's directories, which most keys share with their predecessor.
+    /// Path prefix hashes of the previous key. Prefixes shared with that key are not added to the Bloom filter again.
     previous_path: Vec<u64>,
 }
 
 impl Segment {
-    /// Starts the segment that follows the one with the summary `previous`.
+    /// Starts an empty segment. `previous` is the summary of the preceding segment.
     pub fn after(previous: SegmentSummary) -> Self {
         Self {
             summary: SegmentSummary {

@@ -1,4 +1,4 @@
-//! What the journal's writer publishes to readers.
+//! State that the journal's writer thread publishes to readers.
 
 use std::sync::Arc;
 
@@ -7,9 +7,9 @@ use crate::model::journal::JournalPosition;
 
 #[derive(Debug)]
 pub struct JournalState {
-    /// Number of the last write request that the view satisfies.
+    /// Sequence number of the last write request that the writer has handled. A reader waits for its own number.
     pub served_request: u64,
-    /// The error says why there is no journal at present.
+    /// Current snapshot of the journal, or the reason why the journal is unavailable.
     pub view: Result<Arc<JournalView>, String>,
 }
 
@@ -22,15 +22,15 @@ impl Default for JournalState {
 /// The journal at one moment. Later writes do not change it.
 #[derive(Debug)]
 pub struct JournalView {
-    /// Counts how often the journal was opened, so that damage in a discarded journal does not cost the new one.
+    /// Number of times the journal has been opened. The writer ignores corruption reports for an older generation.
     pub generation: u64,
-    /// Oldest first; never empty.
+    /// The journal's databases, oldest first; never empty.
     pub parts: Vec<Part>,
-    /// Position up to which the journal is written. It passes the last entry if only TTL refreshes followed.
+    /// Position up to which the journal is current. It can be past the last entry, because TTL refreshes have no entry.
     pub head: JournalPosition,
     pub last_entry: JournalPosition,
-    /// No entry with a topic follows this position.
+    /// Upper bound on the position of the newest entry that is indexed by topic.
     pub last_entry_with_topic: JournalPosition,
-    /// Every change after this store index is recorded.
+    /// Store index after which the journal has no gaps.
     pub complete_after: u64,
 }

@@ -1,4 +1,4 @@
-//! Finds the events for a watch whose start index has left the history in memory.
+//! Reads events from the journal for a watch whose start index is older than the in-memory event history.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -13,13 +13,13 @@ use crate::keyspace::KeyspaceEvent;
 use crate::model::journal::{JournalPosition, JournalQuery};
 use crate::store::watch::event_queue::MAX_QUEUED_EVENTS;
 
-/// No further event is read once the events have this size.
+/// Total value size at which one batch of watch events from the journal is full.
 const TARGET_REPLAY_BYTES: usize = 64 << 10;
 
-/// A watch that has found nothing in this time gets etcd's error for a cleared history.
+/// Time limit for searching the journal for a watch's next event. After it, the watch fails with "history cleared".
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Consecutive events for one watch.
+/// A batch of consecutive events that were read from the journal for one watch.
 #[derive(Debug, Default)]
 pub struct WatchReplay {
     pub events: Vec<Arc<KeyspaceEvent>>,
@@ -28,8 +28,9 @@ pub struct WatchReplay {
 }
 
 impl Journal {
-    /// Returns the first events from `start_index` on, or none and the index after the journal's head. Returns `None`
-    /// unless the journal can tell exactly what the history in memory would have.
+    /// Returns the next batch of events for a watch on `path`, from `start_index` on. The batch is empty if the journal
+    /// has no further match. Returns `None` if the journal cannot reproduce the events exactly, for example after a
+    /// gap.
     pub async fn replay_watch(
         &self,
         path: &[u8],

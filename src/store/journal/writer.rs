@@ -18,13 +18,13 @@ use crate::config::JournalLimits;
 use crate::model::journal::{JournalChange, JournalPosition};
 use crate::raft::lower_thread_priority;
 
-/// Requests go first, but the writer still gets enough of a busy CPU to keep up.
+/// Nice value of the journal's writer thread. It favors client requests but lets the writer keep up on a busy CPU.
 const WRITER_NICENESS: i32 = 10;
 
-/// Time without a journal after a failure that a new journal did not cure.
+/// Delay before the journal is tried again after a temporary error or repeated corruption.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Whether `error` says nothing against the journal's files.
+/// Returns whether `error` is a temporary lack of resources, such as a full disk, rather than journal corruption.
 pub fn is_temporary(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory | WouldBlock)
@@ -40,11 +40,11 @@ pub struct JournalWriter {
     parts: Option<JournalParts>,
     generation: u64,
     last_entry_with_topic: JournalPosition,
-    /// Why changes are missing, if the next input turns out not to continue the journal.
+    /// Reason to put in the gap entry if the writer finds that changes are missing from the journal.
     gap_reason: String,
-    /// Whether the next journal replaces a damaged one, and must say so.
+    /// Whether a corrupt journal was deleted. If so, the new journal must start with a gap entry.
     was_damaged: bool,
-    /// The last failure, until a write succeeds, and when to try again.
+    /// Message of the last failure and the time of the next attempt. Cleared when a write succeeds.
     failure: Option<(String, Instant)>,
 }
 
@@ -77,7 +77,7 @@ impl JournalWriter {
         while let Some(input) = self.recorder.take(timeout) {
             let view = self.process(&input);
             let is_written = view.is_ok();
-            // Readers need not wait for the disk.
+            // Publish before flushing, so that readers do not wait for the disk.
             self.state.send_replace(JournalState { served_request: input.request, view });
             if is_written && let Err(error) = self.guarded(|writer| writer.flush(&input)) {
                 self.handle_failure(&error);
@@ -90,7 +90,7 @@ impl JournalWriter {
         }
     }
 
-    /// Turns a panic, which sled raises on some kinds of damage, into an error.
+    /// Runs `work` and converts a panic into an error, because sled panics on some kinds of corruption.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
         catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|_| Err(damaged("using it panicked")))
     }
@@ -119,12 +119,14 @@ impl JournalWriter {
         }
     }
 
-    /// Deletes a damaged journal, so that a new one starts at once. Any other failure, or a second one, pauses it.
+    /// Handles a journal error. A corrupt journal is deleted and recreated at once. After a temporary or repeated
+    /// error, writing pauses for [`RETRY_DELAY`].
     fn handle_failure(&mut self, error: &io::Error) {
         let (problem, directory) = (error.to_string(), self.directory.display().to_string());
         let is_repeat = self.failure.is_some();
         let is_damage = !is_temporary(error);
-        // sled refuses all writes after one has failed. The journal's own check for free space has no OS error.
+        // Close the databases, because sled refuses all writes after one has failed. Keep them open if only the free
+        // space check failed, which has no OS error code.
         if is_damage || error.raw_os_error().is_some() {
             let parts = self.parts.take();
             let _ = catch_unwind(AssertUnwindSafe(|| drop(parts)));
@@ -216,8 +218,8 @@ impl JournalWriter {
     }
 }
 
-/// Adds `entry`, unless the journal has it already because Raft applies its log again after a restart. The newest part
-/// begins after store index `part_begins_after`.
+/// Adds `entry` to `segment`. Skips entries that the journal already has, because Raft reapplies its log after a
+/// restart. `part_begins_after` is the store index after which the current journal part begins.
 fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64) -> io::Result<()> {
     let SegmentSummary { last, complete_after, term: known_term, .. } = segment.summary;
     let (position, time) = (JournalPosition::at(entry.index), entry.time);
@@ -241,7 +243,8 @@ fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64
             push_note(segment, position, time, user, &gap)
         }
         QueuedBody::Change { event, removed, removed_more } => {
-            // The timeline compares the old and new value of every change, so Muster's keys keep both.
+            // For Muster's keys, always store the previous value inline, because the timeline needs it for every
+            // change.
             let is_compared = is_cluster_key(event.key().as_bytes());
             let stored_after = if is_compared { u64::MAX } else { part_begins_after.max(complete_after) };
             let body = StoredBody::Change(StoredChange::new(event, removed, *removed_more, stored_after));

@@ -161,7 +161,7 @@ struct FanoutPanicGuard<'a>(&'a FanoutQueue);
 
 impl Drop for FanoutPanicGuard<'_> {
     fn drop(&mut self) {
-        // A poisoned lock signals the failure too.
+        // If the lock is poisoned, senders notice the panic without the flag.
         if std::thread::panicking()
             && let Ok(mut state) = self.0.state.lock()
         {

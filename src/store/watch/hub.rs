@@ -114,12 +114,12 @@ impl Subscription {
         &self.path
     }
 
-    /// Returns whether the watch is recursive and the next index that it needs, if it began in the journal.
+    /// Returns `(recursive, next_index)` if this watch started by reading the journal, and `None` otherwise.
     pub fn journal_cursor(&self) -> Option<(bool, u64)> {
         self.began_in_journal.then_some((self.recursive, self.next_index))
     }
 
-    /// Queues events from the journal for a watch that is behind, which then continues at `next_index`.
+    /// Queues `events`, which were read from the journal, and sets the watch to continue at `next_index`.
     pub fn queue_replay(&mut self, events: &[Arc<KeyspaceEvent>], next_index: u64) {
         events.iter().for_each(|event| self.queue_past_event(event));
         self.next_index = next_index;
@@ -302,7 +302,7 @@ impl WatcherHub {
         self.subscribe_after_replay(request, &[], read, view)
     }
 
-    /// Like [`Self::subscribe`], but first delivers `replayed`, the journal's events before the request's start index.
+    /// Like [`Self::subscribe`], but first delivers `replayed`: earlier events that were read from the journal.
     pub fn subscribe_after_replay<R>(
         self: &Arc<Self>,
         request: WatchRequest,

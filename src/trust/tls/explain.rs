@@ -20,8 +20,8 @@ pub fn is_client_certificate_rejected(error: &(dyn Error + 'static)) -> bool {
     find_certificate_alert(error).is_some()
 }
 
-/// Returns the alert with which the peer rejected our certificate. HTTP/2 keeps only the text of an I/O error, so the
-/// texts are compared too.
+/// Returns the TLS alert with which the peer rejected our certificate, if `error` was caused by one. Also matches on
+/// error messages, because the HTTP/2 library reduces I/O errors to text.
 fn find_certificate_alert(error: &(dyn Error + 'static)) -> Option<AlertDescription> {
     use AlertDescription::*;
     let alerts = [

@@ -153,7 +153,7 @@ pub fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
     let temp_path = path.with_extension("new");
-    // Remove any leftover, because the mode applies only to a newly created file.
+    // Remove a leftover temporary file, because mode 0600 is set only when the file is created.
     match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

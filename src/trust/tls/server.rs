@@ -26,8 +26,8 @@ pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// ALPN protocols (RFC 7301) that the server offers to API clients, in order of preference. `h2` comes last, so that
-/// only gRPC clients, which offer nothing else, get it: the v2 keys API needs HTTP/1.
+/// ALPN protocols (RFC 7301) that the server offers to API clients, in order of preference. `h2` comes last because the
+/// v2 keys API needs HTTP/1. gRPC clients still get `h2`, because they offer nothing else.
 const ALPN_PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
 
 /// Performs the server handshakes of one listener. Clones share the state.
@@ -279,7 +279,7 @@ fn load_server_config(
         .with_protocol_versions(provider::protocol_versions(tls.min_version))?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
-    // New ticket keys prevent resuming sessions that were verified with the old files.
+    // Generate new session ticket keys, so that sessions verified with the old TLS files cannot be resumed.
     config.ticketer = Ticketer::new()?;
     if listener == ListenerKind::Clients {
         config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();

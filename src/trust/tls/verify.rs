@@ -168,7 +168,7 @@ impl ClientVerifier {
             error,
             Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. })
         );
-        // Within the grace period an expired certificate passes the handshake, but it authorizes only its own renewal.
+        // Accept an expired certificate during the renewal grace period. The API then allows only its renewal.
         let not_after = Certificate::from_der(leaf).ok().and_then(|leaf| u64::try_from(leaf.not_after).ok());
         match not_after {
             Some(not_after)

@@ -196,7 +196,8 @@ impl DiscoveryRegistration {
                     return self.wait_until_registration_visible(response.node.created_index).await;
                 }
                 Err(error) if error.is_already_exists() && !may_be_registered => {
-                    // The key belongs to another node. Remove the marker, or the next start would adopt the key.
+                    // Another node owns the key. Remove the marker file, or after a restart this node would treat the
+                    // key as its own.
                     let removed = tokio::fs::remove_file(&marker_file).await;
                     removed
                         .map_err(|cause| DiscoveryError::MarkerFile { path: marker_file.clone(), cause })?;
@@ -322,7 +323,7 @@ fn last_component(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
 }
 
-/// Whether a child of the registry directory is a member key: a file that is not hidden.
+/// Returns whether an entry of the discovery directory is a member's registration: a non-hidden key with a value.
 fn is_member_key(node: &KeyNode) -> bool {
     !node.dir && !last_component(&node.key).starts_with('_')
 }

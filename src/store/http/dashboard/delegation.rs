@@ -28,13 +28,13 @@ pub struct DelegatedUser {
 
 #[derive(Clone)]
 enum IdentityProof {
-    /// Valid until the user's password changes.
+    /// The user gave a password that matched this hash. Valid until the password changes.
     Password(PasswordHash),
-    /// Valid until the certificate expires or is revoked.
+    /// The user presented this client certificate. Valid until it expires or is revoked.
     Certificate(Arc<Certificate>),
-    /// Valid until access control is enabled.
+    /// No credentials were needed. Valid until access control is enabled.
     AccessControlOff,
-    /// The node itself.
+    /// The store node's own identity, which has root access and is always valid.
     Node,
 }
 
@@ -60,7 +60,7 @@ impl DashboardCaller {
         self.store.is_published()
     }
 
-    /// Returns the caller as it is while access control is off, and otherwise `None`.
+    /// Signs the caller in without credentials. Returns `None` unless access control is known to be disabled.
     pub fn without_access_control(&self) -> Option<DelegatedUser> {
         let certificate = self.connection.certificate.as_deref();
         // A node that has just started may not have applied the entry that enabled access control yet.
@@ -79,7 +79,8 @@ impl DashboardCaller {
     pub async fn with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
         let auth = auth_state(&self.store);
         let hash_of = |name: &str| auth.user(name.as_bytes()).map(|(_, user)| user.hash.clone());
-        // An unknown name takes as long as a wrong password. `delegate` rejects it.
+        // For an unknown user, check against root's hash so that timing does not reveal which users exist. `delegate`
+        // then rejects the unknown user.
         let hash = hash_of(name).or_else(|| hash_of(ROOT))?;
         let is_correct = self.store.passwords().verify(&hash, password.as_bytes()).await;
         self.delegate(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
@@ -102,7 +103,8 @@ impl DelegatedUser {
         self.name.as_deref()
     }
 
-    /// Returns whether the proof of the user's identity still holds.
+    /// Returns whether the sign-in is still valid. It ends if the user is deleted, the password changes, the
+    /// certificate expires or is revoked, or access control is enabled after a sign-in without credentials.
     pub fn is_valid(&self) -> bool {
         let auth = auth_state(&self.store);
         let user = self.name().and_then(|name| auth.user(name.as_bytes()));
@@ -118,7 +120,7 @@ impl DelegatedUser {
         }
     }
 
-    /// Returns whether this node's users and roles allow the access.
+    /// Returns whether the user may read `key`, or write it if `write` is set. Uses this node's local auth state.
     pub fn may(&self, key: &str, recursive: bool, write: bool) -> bool {
         let auth = auth_state(&self.store);
         let user = self.name().and_then(|name| auth.user(name.as_bytes()));

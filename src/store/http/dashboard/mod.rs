@@ -1,4 +1,4 @@
-//! Hands requests below `/ui/` to the dashboard, which the store knows only as a [`DashboardHandler`].
+//! Passes requests below `/ui/` to the dashboard, through the [`DashboardHandler`] trait.
 //!
 //! The dashboard is a client of the store's API. It signs users in through [`DashboardCaller`], and sends its requests
 //! as a [`DelegatedUser`] over a [`PrivateConnection`]. The store authorizes and audits them like all others.
@@ -63,7 +63,7 @@ pub(super) async fn serve(
             return response::json(status, serde_json::json!({ "error": message }).to_string().into());
         }
     };
-    // As on the API, an expired certificate is good only for its own renewal, even with a password or a session.
+    // Reject an expired client certificate even if the request has a password or session, as the API does.
     if connection.certificate.as_ref().is_some_and(|it| it.is_expired(wall_time().as_second())) {
         let error = "the browser's client certificate has expired; replace or remove it";
         return response::json(

@@ -1,8 +1,8 @@
 //! Connects the dashboard to the API of its own node.
 //!
-//! The node's client ports may require a certificate or a password, and the dashboard keeps neither. It gets a port of
-//! its own on loopback for as long as it needs one. The port serves one user, and only connections whose first request
-//! carries a random ticket, which never leaves this process.
+//! The node's client ports may require a certificate or a password, and the dashboard stores neither. So the node opens
+//! a temporary loopback port that acts as one user. The port accepts a connection only if its first request contains
+//! the *ticket*, a random secret known only to this process.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,22 +27,25 @@ use crate::trust::{Certificate, MaybeTlsStream};
 const MAX_CONNECTIONS: usize = 64;
 /// Time within which a connection must send its first request.
 const TICKET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of bytes that are searched for the ticket. Equals the limit on a request's line and headers.
+/// Number of bytes at the start of a connection that are searched for the secret ticket. Equals the size limit of a
+/// request head.
 const MAX_TICKET_OFFSET_BYTES: usize = 32 << 10;
 
-/// A store client that acts as one user. Dropping it closes the port and its connections.
+/// A store client that acts as one user, over a private loopback port. Dropping it closes that port and its
+/// connections.
 pub struct PrivateConnection {
     pub client: Client,
     _server: AbortOnDropHandle<()>,
 }
 
 impl PrivateConnection {
-    /// Opens the port. The audit log shows its requests with the name of `user` and the address of `caller`.
+    /// Opens a private loopback port that acts as `user`, and creates a client for it. The audit log attributes the
+    /// client's requests to `user` and to the address of `caller`.
     pub async fn open(caller: &DashboardCaller, user: &DelegatedUser) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let mut secret = [0; 32];
         crate::random::fill(&mut secret)?;
-        // The name appears in the client's error messages. The router ignores it.
+        // The user name is only for the client's error messages. The server does not use it for authorization.
         let credentials = Credentials {
             username: user.name().unwrap_or("guest").into(),
             password: STANDARD.encode(secret),
@@ -91,8 +94,8 @@ async fn accept_connections(
     }
 }
 
-/// Looks for the ticket in the first bytes without consuming them. The client writes a request's headers at once, and
-/// loopback delivers them together.
+/// Returns whether the first request on `stream` contains the secret `ticket`, without consuming input. One peek is
+/// enough, because the client writes all headers at once and loopback does not split them.
 async fn has_ticket(stream: &TcpStream, ticket: &str) -> bool {
     let mut head = vec![0; MAX_TICKET_OFFSET_BYTES];
     let Ok(Ok(length)) = tokio::time::timeout(TICKET_TIMEOUT, stream.peek(&mut head)).await else {
@@ -106,7 +109,7 @@ async fn has_ticket(stream: &TcpStream, ticket: &str) -> bool {
     head[..length].split(u8::is_ascii_whitespace).any(is_ticket)
 }
 
-/// Returns what a verified client certificate of the user `name` would tell the handlers.
+/// Builds a synthetic client certificate with the common name `name`, so that handlers treat requests as that user's.
 fn certificate_naming(name: &str) -> Certificate {
     Certificate {
         common_name: Some(name.into()),

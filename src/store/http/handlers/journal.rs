@@ -20,7 +20,8 @@ use crate::store::{Consistency, ResourcePermit};
 
 const MAX_TOPICS: usize = 64;
 
-/// How long a read waits for this node to catch up with the leader. Without a quorum, the journal answers as it is.
+/// Maximum time that a journal read waits for this node to catch up with the leader. After that, the read returns the
+/// local entries, which may be stale.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 enum Refusal {
@@ -45,7 +46,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     message_response(status, message.as_bytes())
 }
 
-/// A response body that counts against the memory for large responses until it is sent.
+/// A response body that holds a reservation from the memory budget for large responses until it is sent.
 struct ReservedBody {
     json: Vec<u8>,
     _permit: Option<ResourcePermit>,
@@ -81,7 +82,8 @@ async fn respond(api: &HandlerContext, head: RequestHead<'_>) -> Result<Response
         }
     };
     let body = serde_json::to_vec(&page).map_err(|error| Refusal::Invalid(error.to_string()))?;
-    // Waiting for memory would hold the page meanwhile, so a busy node refuses at once.
+    // Fail at once if the memory budget is exhausted. Waiting would keep the rendered page in memory, outside the
+    // budget.
     let permit = match body.len() > SMALL_RESPONSE_BYTES {
         true => Some(
             api.store

@@ -147,7 +147,7 @@ async fn get_key(
         None | Some(true) => Consistency::Linearizable,
     };
     api.store.wait_for_consistency(consistency).await?;
-    // The read barrier may have applied newer users and roles.
+    // Users or roles may have changed while this node caught up with the leader.
     access.recheck_if_changed().await?;
     let found = api.store.get(key, params.recursive, Consistency::Local).await;
     // Users and roles may have changed again while the read waited for response memory.
@@ -207,7 +207,7 @@ pub(super) async fn propose_write(
     let refresh_delay = command
         .refreshed_key()
         .map(|key| api.store.max_refresh_delay(key, head.connection.last_ttl_refresh.elapsed()));
-    // The journal does not record TTL refreshes.
+    // A TTL refresh needs no author, because the journal does not record refreshes.
     let has_author = access.is_auth_enabled() && refresh_delay.is_none();
     let author = has_author.then(|| authorization::unverified_user_name(head)).flatten();
     let delay = refresh_delay.unwrap_or_default();

@@ -132,7 +132,7 @@ async fn remove_member(store: &Store, rest: &[u8], query: &str) -> MemberResult 
     let force = query_parameter(query, FormField::FORCE);
     match store.remove_member(id, force.as_deref() == Some("true")).await {
         Ok(()) => Ok(no_content()),
-        // Clients that send `force` get the reason; others get etcd's generic error.
+        // Only clients that send a `force` parameter get the detailed reason. Others get etcd's generic error.
         Err(StoreError::FailedPrecondition(reason)) if force.is_some() => {
             Err(MemberRequestError(StatusCode::CONFLICT, reason))
         }

@@ -97,7 +97,7 @@ impl KeyRequestParams {
             wait,
             wait_index,
             stream,
-            // Any value is accepted, because etcd ignores this parameter.
+            // `burst` is a Muster extension. An invalid value is no error, because etcd ignores the parameter.
             burst: form.get(FormField::BURST) == Some(b"true"),
             idle_timeout: Some(index(FormField::IDLE_TIMEOUT)?)
                 .filter(|seconds| *seconds > 0 && !stream)

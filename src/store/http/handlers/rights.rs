@@ -1,6 +1,6 @@
-//! Serves `GET /muster/v1/rights?user=ann&unit=web.service`: a user's permissions on a unit. Agents use it to authorize
-//! their own clients, because they cannot read users and roles. With `?key=/a/b`, it serves the caller's own permissions on
-//! a key, from which `muster ui` decides which controls to offer.
+//! Serves `GET /muster/v1/rights`. With `?user=ann&unit=web.service`, returns that user's permissions on the unit.
+//! Agents need this to authorize their own clients, because they cannot read users and roles. With `?key=/a/b`, returns
+//! the caller's permissions on the key; `muster ui` uses them to decide which controls to show.
 
 use url::form_urlencoded;
 use warp::http::{Method, StatusCode};

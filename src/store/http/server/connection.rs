@@ -83,11 +83,11 @@ pub async fn serve_connection(
         Box::pin(trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS)).await;
         return;
     }
-    // Revocation also ends waiting requests, such as watches.
+    // Revoking the certificate closes the connection at once, including long-running requests such as watches.
     let presented = origin.certificate.as_deref();
     let revoked = revocations.wait_until_revoked(presented);
     let shutdown = stop.child_token();
-    // Shut down gracefully, because the client will reconnect with its new certificate.
+    // If the certificate expires or its CA is removed, close gracefully: the client will reconnect with a new one.
     let invalidated = async {
         tokio::select! {
             () = revocations.wait_until_ca_removed(presented) => {}
@@ -118,7 +118,8 @@ async fn wait_for_expiry(certificate: Option<&Certificate>) {
     }
 }
 
-/// Reads until the input either is HTTP/2's preface or differs from it. Returns `None` if the connection ends first.
+/// Reads enough of the connection's first bytes to tell whether they are the HTTP/2 preface. Returns `None` if the
+/// connection ends first.
 async fn read_first_bytes(stream: &mut MaybeTlsStream, router: &Router) -> Option<Bytes> {
     stream.readable().await.ok()?;
     let mut bytes = Vec::with_capacity(FIRST_READ_BYTES);

@@ -1,4 +1,5 @@
-//! Serves a connection that speaks HTTP/2: gRPC, the JSON gateway, and the routes whose bodies hyper can send.
+//! Serves an HTTP/2 connection: gRPC, the JSON gateway, and all other routes except those that need HTTP/1 for
+//! streaming.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -27,22 +28,22 @@ use crate::store::http::v3::{V3Connection, gateway, grpc};
 /// Limit on the calls in progress on one connection. Some clients open a stream for each watch.
 const MAX_STREAMS: u32 = 16_384;
 
-/// Request bytes that a client may send before they are read, for one stream and for the whole connection.
+/// HTTP/2 flow control windows for request data, per stream and per connection.
 ///
-/// The HTTP/2 library closes a connection that has more unread small frames than one per 512 bytes of the connection's
-/// window. With these sizes, a stream's window full of watch requests or lease renewals stays below that, and so does
-/// one request on each of [`MAX_STREAMS`].
+/// The HTTP/2 library allows one unread small frame per 512 bytes of the connection window, and closes the connection
+/// beyond that. These sizes avoid the limit in two cases: one stream fills its window with small messages, or each of
+/// [`MAX_STREAMS`] streams sends one request.
 const STREAM_WINDOW_BYTES: u32 = 192 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Amount of unsent data at which a stream takes no further piece of its response.
+/// Maximum unsent response data per HTTP/2 stream. At this limit, the stream stops polling its response body.
 const MAX_SEND_BUFFER_BYTES: usize = 64 << 10;
 
 /// Limit on the headers of a request, as for HTTP/1.
 const MAX_HEADER_BYTES: u32 = 32 << 10;
 
-/// Silence after which the server sends a ping, and the time it waits for the reply. Both are etcd's defaults. TCP
-/// keepalive detects a dead host much sooner.
+/// Idle time after which the server sends an HTTP/2 ping; `PING_TIMEOUT` limits the wait for the reply. Both are etcd's
+/// defaults. TCP keepalive detects a dead host much sooner.
 const PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -116,7 +117,8 @@ fn respond(
     })
 }
 
-/// Whether the response may be a v2 watch or listing, which are written directly to an HTTP/1 socket.
+/// Returns whether `path` needs HTTP/1. It does if the response may be a v2 watch or listing, because those are written
+/// directly to the socket.
 fn needs_http1(path: &str) -> bool {
     percent_decode(path.as_bytes()).is_some_and(|path| path.starts_with(b"/v2/keys"))
 }

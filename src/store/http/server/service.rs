@@ -43,7 +43,7 @@ pub struct DeferredResponse {
 pub struct HttpExchangeState {
     /// A request is being answered.
     is_handling_request: AtomicBool,
-    /// The current request is a v3 stream or wait, which must end when the client disconnects.
+    /// Whether the current request is a streaming or blocking v3 call, which is cancelled if the client disconnects.
     ends_on_disconnect: AtomicBool,
     /// Part of the next request head has arrived.
     is_receiving_headers: AtomicBool,
@@ -184,8 +184,8 @@ pub enum StoreResponseBody {
     /// Placeholder body for a watch or large response. Hyper sends only the headers, and the real body is then written
     /// directly to the socket.
     Deferred {
-        /// State of the connection. Hyper polls this body only after it has buffered the response headers, so polling
-        /// sets `headers_buffered` in this state.
+        /// State of the connection. Polling this body sets `headers_buffered` in it, because hyper polls a body only
+        /// after it has buffered the response headers.
         progress: Arc<HttpExchangeState>,
     },
 }

@@ -46,13 +46,14 @@ impl<'a> HyperSocket<'a> {
         }
     }
 
-    /// Returns `parsed_last`, the input that hyper has read but not used, followed by the input that it has not read.
+    /// Returns all client input that hyper has not parsed: first `parsed_last`, the rest of hyper's read buffer, and
+    /// then the bytes buffered in this wrapper.
     pub fn into_unread(self, parsed_last: &[u8]) -> Vec<u8> {
         [parsed_last, &*self.rewritten_input, &*self.raw_input].concat()
     }
 
-    /// Fails if the client has closed the connection. Hyper does not read while it waits for a response, so a quiet
-    /// stream would otherwise outlive its client.
+    /// Fails if the client has closed the connection. Hyper does not read while it waits for response data, so it would
+    /// not notice a disconnect during an idle streaming response.
     fn check_connected(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.raw_input.len() >= MAX_READ_AHEAD_BYTES {
             return Ok(());

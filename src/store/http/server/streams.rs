@@ -1,7 +1,7 @@
 //! Runs the streams of an HTTP/2 connection in the connection's own task.
 //!
-//! With a task per stream, Tokio runs the connection right after each stream that has output, so every message costs a
-//! system call. Here all ready streams run first, and their output shares one write.
+//! If each stream had its own task, Tokio would poll the connection after every stream's output, at one system call per
+//! message. Here all ready streams are polled first, so their output is sent in one write.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
@@ -40,13 +40,14 @@ impl ConnectionStreams {
         self.poll_running(context);
         let ended = connection.poll(context);
         self.running.extend(self.accepted.0.lock().expect("accepted streams lock poisoned").drain(..));
-        // A stream with output wakes the connection, and thereby this task.
+        // Poll the new streams too. Any output wakes this task again, which then polls the connection to send it.
         self.poll_running(context);
         ended
     }
 
     fn poll_running(&mut self, context: &mut Context<'_>) {
-        // If Tokio's budget for the task ran out, all remaining streams would be polled in vain, again and again.
+        // Bypass Tokio's cooperative budget. Once it is used up, every remaining stream would be polled repeatedly
+        // without making progress.
         let all = unconstrained(async { while self.running.next().await.is_some() {} });
         let _: Poll<()> = pin!(all).poll(context);
     }

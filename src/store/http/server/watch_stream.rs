@@ -103,7 +103,8 @@ pub async fn stream_events(
     Some((stream, pipelined.into()))
 }
 
-/// Continues a watch that has fallen behind from the history or the journal. Returns false if neither has its events.
+/// Queues the events that a lagging watch has missed, from the in-memory history or the journal. Returns false if
+/// neither still has them.
 async fn catch_up(store: &Store, subscription: &mut Subscription) -> bool {
     !subscription.is_behind()
         || store.advance_watch(subscription).is_ok()
