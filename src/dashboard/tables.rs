@@ -205,6 +205,13 @@ mod tests {
     }
 
     #[test]
+    fn a_template_does_not_count_as_a_unit() {
+        let update = cluster(&[("a.service", "no machine fits"), ("b@.service", "")]);
+        let delta = apply(&mut Tables::default(), update);
+        assert_eq!(delta["summary"]["problems"][0]["text"], "1 of 1 unit is not running: a.service");
+    }
+
+    #[test]
     fn an_unread_cluster_is_not_healthy() {
         let mut tables = Tables::default();
         assert_eq!(apply(&mut tables, TableUpdate::Quorum(None))["summary"]["health"], "degraded");

@@ -4,6 +4,7 @@ use super::machines::{machine_note, note_needs_attention};
 use super::unit_rows::UnitRow;
 use super::view::ClusterView;
 use crate::client::{MemberStatus, MemberStatuses};
+use crate::model::unit::DesiredUnitState;
 use crate::reboot::overview::RebootGroupStatus;
 
 /// Maximum number of machines, units or members named in one problem message. The rest appear as "and N more".
@@ -26,7 +27,11 @@ pub fn unavailable_machines_problem(view: &ClusterView) -> Option<String> {
 
 pub fn units_not_running_problem(view: &ClusterView, rows: &[UnitRow]) -> Option<String> {
     let not_running = rows.iter().filter(|row| row.needs_attention(view)).map(|row| row.unit.to_string());
-    format_affected_count(not_running.collect(), rows.len(), "unit", "is not running", "are not running")
+    let is_only_stored = |row: &UnitRow| {
+        row.state.is_none() && (row.unit.is_template() || row.desired == Some(DesiredUnitState::Inactive))
+    };
+    let total = rows.iter().filter(|row| !is_only_stored(row) || row.needs_attention(view)).count();
+    format_affected_count(not_running.collect(), total, "unit", "is not running", "are not running")
 }
 
 pub fn unknown_units_problem(view: &ClusterView) -> Option<String> {
