@@ -115,7 +115,8 @@ pub(super) fn settings_from_flags(
     let tls = ClientTlsFragment { trusted_ca_file, cert_file, key_file, ..ClientTlsFragment::default() };
     let fragment = ClientFragment {
         endpoints: Some(endpoints.split(',').map(|text| text.trim().into()).collect()),
-        tls: (has_file || is_tls_requested || skips_verification).then_some(tls),
+        // As in etcdctl, `--insecure-skip-tls-verify` alone does not make `https` the default scheme.
+        tls: (has_file || is_tls_requested).then_some(tls),
         ..ClientFragment::default()
     };
     let mut settings = ClientSettings::try_from(fragment).map_err(bad_arguments)?;

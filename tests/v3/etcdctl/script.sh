@@ -265,6 +265,7 @@ cluster() {
     t snapshot restore
     t snapshot save file.db
     t snapshot status missing.db
+    t get missing --insecure-skip-tls-verify
     t check perf --load huge
     t check datascale --load huge
     t check perf --prefix a
