@@ -197,6 +197,8 @@ fn permission_range(args: &Arguments, position: usize) -> Result<(Bytes, Bytes),
         (_, true) if has_end => Err(bad_arguments("unexpected endkey argument with --from-key flag")),
         (true, _) => Ok(prefix_range(&key)),
         (_, true) => Ok((prefix_range(&key).0, ZERO_BYTE)),
+        // etcdctl replaces an empty key with the lowest key.
+        _ if key.is_empty() => Ok((ZERO_BYTE, args.operand(position + 1))),
         _ => Ok((key, args.operand(position + 1))),
     }
 }

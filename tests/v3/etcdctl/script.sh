@@ -318,6 +318,9 @@ access() {
     t role revoke-permission r m n
     t role revoke-permission r z --from-key
     t role revoke-permission r q
+    t role grant-permission r read ''
+    t role get r
+    t role revoke-permission r ''
     t role grant-permission r all a
     t role grant-permission r read a b --prefix
     t role grant-permission r read a b --from-key
