@@ -34,17 +34,16 @@ pub(super) async fn save(args: &Arguments, context: &V3Context) -> Result<(), Fa
             format!("snapshot must be requested to one selected node, not multiple [{}]", names.join(" "));
         return Err(Failure::with_code(INTERRUPTED_STATUS, message));
     }
-    let mut target = BackupTarget::open(&path, true)?;
+    let with_status = |failure: Failure| {
+        if context.is_link() { Failure { code: INTERRUPTED_STATUS, ..failure } } else { failure }
+    };
+    let mut target = BackupTarget::open(&path, true).map_err(with_status)?;
     if let Err(failure) = download(context, &mut target).await {
         target.discard();
-        return Err(if context.is_link() {
-            Failure { code: INTERRUPTED_STATUS, ..failure }
-        } else {
-            failure
-        });
+        return Err(with_status(failure));
     }
     let is_stdout = target.is_stdout();
-    target.finish()?;
+    target.finish().map_err(with_status)?;
     if !is_stdout && context.needs_json() {
         print_json(&format!(r#"{{"file":{}}}"#, json_string(&args.word(0))))?;
     } else if !is_stdout {
