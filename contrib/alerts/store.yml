@@ -34,3 +34,7 @@ groups:
         expr: muster_tls_certificate_seconds_left < 6 * 86400
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Run muster cert ls."
+      - alert: MusterStoreAlarm
+        expr: muster_v3_alarms > 0
+        annotations:
+          summary: The store has raised an alarm, and v3 writes fail. Run muster status.

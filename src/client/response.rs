@@ -129,6 +129,9 @@ pub struct MemberStatuses {
     /// Raft election timeout of the server that sent this response, in milliseconds.
     #[serde(default, rename = "electionTimeoutMs")]
     pub election_timeout_ms: Option<u64>,
+    /// Names of the raised v3 alarms, such as `NOSPACE`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub alarms: Vec<String>,
 }
 
 /// Response to `GET /v2/members`.

@@ -258,14 +258,14 @@ pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<Problem>
     let unhealthy =
         problems::format_affected_count(unhealthy, members.len(), "member", "is unhealthy", "are unhealthy");
     let advice = "Check `systemctl status muster-store` on that machine, and its network.";
-    let slow = problems::slow_link_warnings(statuses).into_iter().map(|text| Problem {
+    let warnings = problems::store_warnings(statuses).into_iter().map(|text| Problem {
         kind: "member",
         text,
         advice: "",
     });
     (
         members,
-        unhealthy.map(|text| Problem { kind: "member", text, advice }).into_iter().chain(slow).collect(),
+        unhealthy.map(|text| Problem { kind: "member", text, advice }).into_iter().chain(warnings).collect(),
     )
 }
 

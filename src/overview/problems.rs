@@ -72,9 +72,17 @@ pub fn format_affected_count(
     ))
 }
 
+/// Returns the store's raised alarms and slow links, each with what to do.
+pub fn store_warnings(statuses: &MemberStatuses) -> Vec<String> {
+    let alarms = statuses.alarms.iter().map(|alarm| {
+        format!("the alarm {alarm} is raised and v3 writes fail: see `muster help etcd-v3`, then run `muster kv --api 3 alarm disarm`")
+    });
+    alarms.chain(slow_link_warnings(statuses)).collect()
+}
+
 /// Returns a warning for each member whose network round-trip time exceeds the election timeout. Each warning suggests a
 /// new timeout.
-pub fn slow_link_warnings(statuses: &MemberStatuses) -> Vec<String> {
+fn slow_link_warnings(statuses: &MemberStatuses) -> Vec<String> {
     let describe = |status: &MemberStatus| {
         let (round_trip, name) = (status.round_trip_ms?, &status.member.name);
         let advised = round_trip.saturating_mul(2).div_ceil(1000).saturating_mul(1000);

@@ -142,6 +142,11 @@ fn quota_raises_an_alarm_that_outlasts_the_compaction() {
     assert_eq!(results, [Ok(2), Ok(3), Ok(4), no_space.clone()]);
     compact(node, 4);
     assert_eq!(put(node, "b", "", 0), no_space);
+    assert!(node.request("GET", "/metrics", None).text().contains("\nmuster_v3_alarms 1\n"));
+    let status =
+        Command::new(env!("CARGO_BIN_EXE_muster")).args(["--endpoints", &node.url(), "status"]).output();
+    let status = String::from_utf8(status.expect("run muster status").stdout).expect("text");
+    assert!(status.contains("Degraded") && status.contains("the alarm NOSPACE is raised"), "{status}");
     let raised = call(node, "maintenance/alarm", &AlarmRequest::default()).expect("the alarms").alarms;
     let [AlarmMember { member_id, alarm }] = raised[..] else { panic!("{raised:?}") };
     let disarm = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm };

@@ -13,7 +13,7 @@ use crate::client::{Client, ClientError};
 use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::model::reboot::RebootGroup;
-use crate::overview::problems::slow_link_warnings;
+use crate::overview::problems::store_warnings;
 use crate::reboot::RebootError;
 use crate::reboot::member_probe::probe_members;
 use crate::reboot::overview::RebootGroupStatus;
@@ -54,7 +54,7 @@ pub(super) async fn build_report(
         // Ignore errors: the store may have no cluster CA, or the user may lack permission to read its records.
         ca_warnings: ca_warnings.unwrap_or_default(),
         // Ignore errors: the `members` part already reports an unreachable store.
-        latency_warnings: statuses.ok().flatten().as_ref().map(slow_link_warnings).unwrap_or_default(),
+        store_warnings: statuses.ok().flatten().as_ref().map(store_warnings).unwrap_or_default(),
         is_access_denied: denied,
         members: ReportPart::from(members),
         cluster: ReportPart::from(cluster.map_err(|failure| failure.message)),

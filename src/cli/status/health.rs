@@ -48,15 +48,12 @@ pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHe
             }
             false => (
                 OverallHealth::NoQuorum,
-                [NO_QUORUM_MESSAGE.into()]
-                    .into_iter()
-                    .chain(report.latency_warnings.iter().cloned())
-                    .collect(),
+                [NO_QUORUM_MESSAGE.into()].into_iter().chain(report.store_warnings.iter().cloned()).collect(),
             ),
         };
     }
     let mut problems = member_problems(report, now);
-    problems.extend(report.latency_warnings.iter().cloned());
+    problems.extend(report.store_warnings.iter().cloned());
     if let ReportPart::Read(cluster) = &report.cluster {
         problems.extend(unavailable_machines_problem(&cluster.view));
         problems.extend(units_not_running_problem(&cluster.view, &cluster.units));
@@ -103,7 +100,7 @@ mod tests {
     fn report(denied: bool) -> StatusReport {
         StatusReport {
             ca_warnings: vec![],
-            latency_warnings: vec![],
+            store_warnings: vec![],
             members: ReportPart::Read(vec![]),
             cluster: missing(),
             reboot: missing(),

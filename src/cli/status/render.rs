@@ -325,7 +325,7 @@ mod tests {
         let report = StatusReport {
             ca_warnings: vec!["It is being changed".into()],
             is_access_denied: false,
-            latency_warnings: Vec::new(),
+            store_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "http", None)]),
             cluster: ReportPart::Missing { error: "no endpoint answers".into() },
@@ -391,7 +391,7 @@ mod tests {
         StatusReport {
             ca_warnings: vec![],
             is_access_denied: false,
-            latency_warnings: Vec::new(),
+            store_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "https", Some(86_400))]),
             cluster: ReportPart::Read(cluster),

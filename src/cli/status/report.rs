@@ -28,9 +28,9 @@ pub(super) struct StatusReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "authority")]
     pub ca_warnings: Vec<String>,
-    /// One warning for each member whose network round-trip time exceeds the election timeout.
+    /// Raised v3 alarms, and members whose network round-trip time exceeds the election timeout.
     #[serde(skip)]
-    pub latency_warnings: Vec<String>,
+    pub store_warnings: Vec<String>,
     /// The store denied access.
     #[serde(skip)]
     pub is_access_denied: bool,

@@ -9,6 +9,7 @@ use super::list::generate_member_id;
 use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
 use crate::clock::wall_nanos;
 use crate::keyspace::{Command, KeyError, MemberError};
+use crate::proto::AlarmType;
 use crate::raft::{MemberProgress, NodeError, has_quorum};
 use crate::store::batcher::WRITE_TIMEOUT;
 use crate::store::{Consistency, Store, StoreError};
@@ -210,7 +211,17 @@ impl Store {
             members,
             version,
             election_timeout_ms: Some(millis(self.node.timeouts().election_timeout)),
+            alarms: self.raised_alarm_names(),
         }
+    }
+
+    fn raised_alarm_names(&self) -> Vec<String> {
+        let replica = self.node.state().read();
+        let alarms = [(AlarmType::NoSpace, "NOSPACE"), (AlarmType::Corrupt, "CORRUPT")].into_iter();
+        alarms
+            .filter(|(alarm, _)| replica.keyspace.v3().has_alarm(*alarm))
+            .map(|(_, name)| name.into())
+            .collect()
     }
 }
 

@@ -63,6 +63,7 @@ pub struct V3Metrics {
     compact_revision: IntGauge,
     keys: IntGauge,
     leases: IntGauge,
+    alarms: IntGauge,
     size: IntGauge,
     size_in_use: IntGauge,
     history_size: IntGauge,
@@ -112,6 +113,7 @@ impl V3Metrics {
             )?,
             keys: gauge("etcd_debugging_mvcc_keys_total", "Number of v3 keys.")?,
             leases: gauge("muster_v3_leases", "Number of leases.")?,
+            alarms: gauge("muster_v3_alarms", "Number of raised alarms.")?,
             size: gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes of v3 keys, history and leases.")?,
             size_in_use: gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Equals the total size.")?,
             history_size: gauge("muster_v3_history_bytes", "Bytes of the v3 history.")?,
@@ -140,6 +142,7 @@ impl V3Metrics {
         self.compact_revision.set(state.compact_revision());
         set(&self.keys, state.current().key_count() as u64);
         set(&self.leases, state.leases().len() as u64);
+        set(&self.alarms, state.alarms().len() as u64);
         set(&self.size, state.size_bytes());
         set(&self.size_in_use, state.size_bytes());
         set(&self.history_size, state.history_bytes());
