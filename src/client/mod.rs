@@ -107,7 +107,7 @@ pub struct Client {
     /// Idle time after which a watch replaces its long-poll request with a new one. Normally the server ends the idle
     /// request after this time. The client waits slightly longer before it ends the request itself.
     poll_renewal_interval: Duration,
-    /// Set if the keys are in the v3 keyspace.
+    /// Back end for the v3 API; `None` if the client uses the v2 API.
     v3_backend: Option<Arc<V3Backend>>,
 }
 
@@ -192,7 +192,7 @@ impl Client {
         }
     }
 
-    /// Fails if this client uses the v3 API, for requests that only a store with the v2 keyspace can serve.
+    /// Fails if this client uses the v3 API. Call it before a request that needs the v2 API.
     fn require_v2(&self) -> Result<(), ClientError> {
         match self.api() {
             ClientApi::V2 => Ok(()),

@@ -141,7 +141,7 @@ impl RequestFailure {
         let disconnected = !error.is_builder() && !error.is_timeout();
         let error = error.without_url();
         if let Some(text) = trust::describe_tls_error(&error) {
-            // A TLS error shows that the server is running.
+            // A TLS error shows that the server is running, so it does not count as a failed connection.
             return Self { text, may_be_applied: sent, connection_failed: false };
         }
         let mut text = String::new();

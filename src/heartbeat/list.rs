@@ -88,7 +88,7 @@ pub(super) fn build_heartbeat_list(
     name: Option<&str>,
 ) -> HeartbeatList {
     let mut listing = HeartbeatList::default();
-    // Reverse order puts keys in machine directories first, so that the agent's record wins over a duplicate.
+    // Visit the keys in machine directories first, so that the agent's record wins if a heartbeat has two keys.
     for (key, mut status) in found.into_iter().rev() {
         if let Some(info) = infos.get(&status.machine) {
             status.hostname = Some(info.hostname.clone());

@@ -16,7 +16,7 @@ use crate::systemd::transient::{self, TransientOutcome};
 use crate::systemd::{Bus, Systemd, systemctl};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between the first checks of a service that has never passed one. It grows up to the regular interval.
+/// Initial interval between health checks of a service that has not passed one yet. It grows to the regular interval.
 const MIN_STARTUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Numbers of consecutive check results needed to change a service's health.
@@ -141,7 +141,7 @@ impl HealthChecker {
     /// # Errors
     /// A description of the first failed check.
     pub async fn check_all(&self) -> Result<(), String> {
-        // The interval is a third of the TTL, so a hang is detected before the heartbeat expires.
+        // Limit a check to one interval (a third of the TTL), so that a hang is detected before the heartbeat expires.
         let time_limit = self.interval.min(CHECK_TIMEOUT);
         let attempts = self.checks.iter().map(|check| async move {
             // An uncaught panic would end the probing task and freeze its last result.

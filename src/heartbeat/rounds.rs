@@ -1,5 +1,5 @@
-//! The loop that sends unit heartbeats, for both the agent and `muster heartbeat --unit`. They differ in where they get
-//! unit states from and in how they write the keys.
+//! The loop that sends unit heartbeats, shared by the agent and `muster heartbeat --unit`. Each of them has its own way
+//! to read unit states and to write the keys.
 
 use std::convert::Infallible;
 

@@ -52,7 +52,7 @@ impl MetadataStore {
             Err(sled::Error::ReportableBug(text.to_string()))
         });
         let db = opened.map_err(|error| open_error(directory, error))?;
-        // Kept for fsync: sled flushes with sync_file_range(2), which does not survive a power loss.
+        // Open sled's file to fsync it. sled only calls sync_file_range(2), which is not safe against power loss.
         let file = File::open(directory.join("db"))?.into();
         Ok(Self { db, file })
     }

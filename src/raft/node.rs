@@ -329,7 +329,7 @@ impl RaftNode {
                     let channel = self.peers.channel(leader, &peer, TrafficClass::Control);
                     let request = request();
                     let answer = async {
-                        // Connect separately: a failure here proves that the leader did not get the request.
+                        // Connect before sending: a failure here proves that the leader never got the request.
                         let connected = tokio::time::timeout(remaining, channel.get_or_connect()).await;
                         let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
                         if let Err(error) = connected {
@@ -443,7 +443,7 @@ impl RaftNode {
     pub async fn wait_for_failure(&self) -> String {
         tokio::select! {
             biased;
-            // Checked first: a panic also stops Raft, and is the root cause.
+            // Check for a panic first: it also stops Raft, and is the root cause.
             task_name = self.state.panic_signal().wait_for_panic() => format!("{task_name} panicked"),
             reason = self.wait_for_raft_failure() => reason,
         }

@@ -134,7 +134,7 @@ pub fn check_free_space(data_dir: &Path) -> io::Result<()> {
 fn require_free_bytes(directory: &Path, needed: u64) -> io::Result<()> {
     let disk = statvfs(directory)?;
     let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-    // Some file systems report no size.
+    // Skip the check on file systems that report a size of zero.
     if disk.blocks() > 0 && free < needed {
         let [free, needed] = [free, needed].map(|bytes| bytes.div_ceil(1 << 20));
         let message = format!(

@@ -38,8 +38,8 @@ impl RebootGroupSnapshot<'_> {
         });
         let mut blocked: RebootBlockers = machine_blockers.collect();
         if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
-            // Another machine is rebooting. Waits for the quorum or a budget end with that reboot, so they do not count
-            // as blocked.
+            // Another machine is rebooting. Do not count a machine as blocked if it waits for the quorum or a budget,
+            // because that wait ends when the current reboot finishes.
             blocked.retain(|_, reason| {
                 !reason.starts_with(QUORUM_ERROR_PREFIX) && !reason.starts_with("budget ")
             });

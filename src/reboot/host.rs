@@ -121,7 +121,7 @@ impl RebootHost for SystemdRebootHost {
     }
 
     async fn system_state(&self) -> Result<String, RebootError> {
-        // While logind delays a shutdown for inhibitors, systemd does not report it yet.
+        // Ask logind first: systemd does not report a shutdown while logind delays it for inhibitors.
         if login1::is_shutting_down(&self.bus).await? {
             return Ok("stopping".into());
         }

@@ -55,7 +55,7 @@ pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase,
         (RebootPhase::WaitingForLock | RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::Closed) => {
             Ok(RebootPhase::WaitingForWindow)
         }
-        // Go through `Releasing`: the lock may have just been acquired.
+        // A withdrawn reboot goes through `Releasing`, because it may have just acquired the lock.
         (
             RebootPhase::WaitingForWindow
             | RebootPhase::WaitingForLock
@@ -63,7 +63,7 @@ pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase,
             | RebootPhase::Leaving,
             RebootEvent::Withdrawn,
         ) => Ok(RebootPhase::Releasing),
-        // A reboot can happen in any phase, for example after a power failure.
+        // A machine can reboot in any phase, for example after a power failure. In `Idle` there is no reboot to resume.
         (RebootPhase::Idle, RebootEvent::Booted) => Err(InvalidTransition { phase, event }),
         (_, RebootEvent::Booted) => Ok(RebootPhase::Back),
         (RebootPhase::Back, RebootEvent::Settled) => Ok(RebootPhase::Checking),

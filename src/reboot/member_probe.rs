@@ -83,7 +83,7 @@ async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
 async fn fetch_local_index(client: &Client, endpoint: &Url) -> Option<u64> {
     let client = client.with_endpoint(endpoint.clone());
     let local_read = GetOptions { quorum: Some(false), ..GetOptions::default() };
-    // Every coordinator may read this key. A not-found error carries the index too.
+    // Read the default lock, which every rebootd may access. A not-found error also carries the store index.
     match tokio::time::timeout(
         REQUEST_TIMEOUT,
         client.get(&RebootGroup::default().semaphore_key(), &local_read),

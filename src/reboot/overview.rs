@@ -207,7 +207,7 @@ impl RebootGroupStatus {
             };
             MachineRebootStatus {
                 present: present.contains(id),
-                // Releasing a stuck machine's slot unblocks the group.
+                // A machine counts as stuck only until its slot is released, which unblocks the group.
                 stuck: record
                     .is_some_and(|record| record.health_timed_out && (holds_lock || !record.took_lock)),
                 machine: id.clone(),

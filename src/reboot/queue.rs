@@ -75,8 +75,8 @@ pub struct RebootQueuePosition {
     free_slots: usize,
     /// Store index at which the reboot lock was last modified.
     lock_index: u64,
-    /// Start of the period in which a free slot of the reboot lock is reserved for machines ahead in the queue; `None`
-    /// if no slot is free. Restarts when one of them takes a slot, unless enough slots remain for this machine too.
+    /// Time since which a free slot of the reboot lock has been reserved for the machines ahead in the queue; `None` if
+    /// no slot is free. It is reset when a machine ahead takes a slot, unless a slot remains for this machine too.
     slot_free_since: Option<Duration>,
 }
 
@@ -175,8 +175,8 @@ impl RebootQueuePosition {
             return Some(free_since);
         }
         let reservation = |rank| SLOT_RESERVATION_TIMEOUT + delay_for_queue_position(rank);
-        // Wait longer if machines ahead have shown that they are alive. They may themselves be waiting for dead machines
-        // to time out.
+        // Wait longer if enough machines ahead have recently rewritten their records, which shows that they are alive.
+        // They may still be waiting for dead machines further ahead to time out.
         let alive = self.ahead.iter().filter(|(_, index)| *index > self.lock_index).count();
         let extension = if alive >= self.free_slots { reservation(self.ahead.len()) } else { Duration::ZERO };
         Some(free_since + reservation(self.rank()) + extension)

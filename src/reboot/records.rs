@@ -111,7 +111,7 @@ impl RebootRecords {
         for id in machines {
             match self.read_reboot_record(&id).await {
                 Ok(Some(record)) => drop(records.insert(id, record)),
-                // Skip an unreadable record silently. It is logged when all records are read before each reboot.
+                // Skip an unreadable record silently. `list_reboot_records` logs it before each reboot.
                 Ok(None) | Err(RebootError::Record { .. }) => {}
                 Err(error) => return Err(error),
             }

@@ -192,7 +192,7 @@ async fn read_topology(
         candidate.runs_store_member = !member_ids.is_empty();
         store_members.insert(candidate.id.clone(), member_ids);
     }
-    // Always allow one member to reboot. If the store cannot tolerate that, the forecast assumes `keep_quorum = false`.
+    // Allow at least one member to reboot. For a store too small for that, this assumes `keep_quorum = false`.
     Ok(StoreTopology {
         max_members_down: (members.len().saturating_sub(1) / 2).max(1),
         store_members,

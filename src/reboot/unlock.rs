@@ -9,7 +9,7 @@ use crate::model::reboot::RebootPhase;
 
 pub struct ReleasedSlot {
     pub semaphore: RebootSemaphore,
-    /// Consequences that the user must know.
+    /// Warnings for the user about the consequences of releasing the slot.
     pub warnings: Vec<String>,
 }
 

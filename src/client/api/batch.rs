@@ -106,7 +106,7 @@ impl Client {
                 None => self.write_individually(batch).await,
             }
         });
-        // Collected first because the compiler cannot prove that a stream holding the closure is `Send`.
+        // Collect the batches first: the compiler cannot prove that a stream that holds the closure is `Send`.
         let batches: Vec<_> = batches.collect();
         let outcomes: Vec<Vec<_>> = stream::iter(batches).buffered(MAX_CONCURRENT_REQUESTS).collect().await;
         outcomes.into_iter().flatten().collect()

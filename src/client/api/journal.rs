@@ -9,14 +9,14 @@ use crate::client::error::ClientError;
 use crate::client::request::{EndpointRequest, HttpReply};
 use crate::model::journal::{JOURNAL_PATH, JournalPage, JournalQuery, JournalSelector};
 
-/// Status of a node whose journal is switched off or cannot be written.
+/// HTTP status that a store node returns if its journal is disabled or cannot be written.
 const JOURNAL_UNAVAILABLE: u16 = 409;
 
 const NOT_FOUND: u16 = 404;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum JournalError {
-    /// The store keeps no journal, or the journal cannot answer the question. The text says why.
+    /// The store keeps no journal, or its journal cannot answer the query. The string says why.
     #[error("{0}")]
     NoJournal(String),
     #[error(transparent)]
@@ -39,7 +39,7 @@ impl Client {
                 result => return result,
             }
         }
-        // One endpoint at a time, because a long poll is slow on purpose.
+        // Try one endpoint at a time, without hedging: a slow reply to a long poll does not indicate a failure.
         let timeout = self.timeout + Duration::from_secs(query.wait_seconds);
         let (mut attempts, mut refusal) = (Vec::new(), None);
         for position in self.endpoints.failover_order() {
@@ -57,7 +57,7 @@ impl Client {
         Err(refusal.unwrap_or(ClientError::Unavailable { attempts }.into()))
     }
 
-    /// Reads pages until `query.limit` entries have arrived or the range ends. The limit may exceed that of a page.
+    /// Reads journal pages until `query.limit` entries have arrived or the queried range ends.
     pub async fn read_journal_pages(&self, query: &JournalQuery) -> Result<JournalPage, JournalError> {
         let mut all = self.read_journal(query).await?;
         let mut rest = query.clone();

@@ -41,8 +41,8 @@ struct MemberChangeBody<'a> {
 pub enum EarlyExpiryRisk {
     /// etcd measures v2 TTLs with the wall clock.
     ClockJump,
-    /// Before etcd 3.4.31 and 3.5.13, a leader that stalls can revoke leases which its successor has renewed. The text
-    /// names a member that may be affected.
+    /// Before etcd 3.4.31 and 3.5.13, a stalled former leader can revoke leases that the new leader has renewed. The
+    /// string names a member that may be affected.
     StalledLeader(String),
 }
 
@@ -101,8 +101,8 @@ impl Client {
         self.backend().find_leader().await
     }
 
-    /// Returns the members with their replication status, or `None` if the server is not Muster. With the v3 API, every
-    /// server counts as etcd.
+    /// Returns the members with their replication status. Returns `None` if the server is not Muster or if this client
+    /// uses the v3 API.
     pub async fn member_statuses(&self) -> Result<Option<MemberStatuses>, ClientError> {
         if self.v3_backend.is_some() {
             return Ok(None);

@@ -12,7 +12,7 @@ impl Client {
         let query = form_urlencoded::Serializer::new(String::new()).append_pair("key", key).finish();
         let request = EndpointRequest { query, ..EndpointRequest::get("/muster/v1/rights") };
         let (reply, endpoint) = self.send_idempotent(&request).await?;
-        // A store of version 0.1 rejects the parameter.
+        // Muster 0.1 rejects the `key` parameter with 400, and etcd responds with 404.
         if matches!(reply.status, 400 | 404) { Ok(None) } else { reply.parse(&endpoint).map(Some) }
     }
 }

@@ -19,14 +19,14 @@ use super::response::{KeyResponse, MemberInfo, WatchEvent};
 
 pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
 
-/// Whether the caller of a read uses remaining TTLs. With the v3 API they cost one request per lease.
+/// Whether a read must report each key's remaining TTL. With the v3 API, that costs one extra request per lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RemainingTtls {
     Needed,
     Unused,
 }
 
-/// The methods of [`super::Client`] document the results and errors.
+/// Store operations, implemented once for each etcd API version. [`super::Client`] documents their results and errors.
 pub(super) trait Backend: Send + Sync {
     fn read<'a>(
         &'a self,
@@ -52,7 +52,7 @@ pub(super) trait Backend: Send + Sync {
     fn check_health<'a>(&'a self, endpoint: &'a Url) -> BoxFuture<'a, bool>;
 }
 
-/// The methods of [`super::KeyWatch`] document the results and errors.
+/// A watch, implemented once for each etcd API version. [`super::KeyWatch`] documents the results and errors.
 pub(super) trait BackendWatch: Send {
     fn connect(&mut self) -> Reply<'_, ()>;
 

@@ -1,5 +1,5 @@
-//! Spreads the daemons of all machines over the store's members. Each picks a *home* endpoint and returns to it after a
-//! failover, so that a rolling restart of the members does not leave all connections on one of them.
+//! Spreads the daemons' connections over the store's members. Each daemon picks a *home* endpoint and returns to it
+//! after a failover. Otherwise a rolling restart of the members could leave all connections on one member.
 
 use std::net::{IpAddr, UdpSocket};
 

@@ -33,7 +33,7 @@ impl V3Client {
 
     async fn try_each_endpoint(&self, call: &Call, deadline: Instant) -> Result<RawStream, V3ClientError> {
         let is_write = call.kind == CallKind::Write;
-        // A member that is cut off would keep a watch silent, and would hold a write until its outcome is unknown.
+        // Require a leader: on a partitioned member, a watch would get no events and a write would time out.
         let requires_leader = call.kind == CallKind::Bidirectional || (is_write && self.endpoints.len() > 1);
         let mut untried = self.endpoints.failover_order().into_iter();
         let hedge_delay =

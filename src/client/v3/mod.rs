@@ -30,7 +30,7 @@ use crate::proto::{
 use crate::trust;
 use transport::{Call, CallKind, RawStream};
 
-/// Replaces the request timeout of calls that wait for another client.
+/// Practically infinite timeout, for calls that block until another client acts, such as acquiring a lock.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Methods that change nothing, or that can be applied twice without harm.
@@ -56,7 +56,7 @@ const IDEMPOTENT_METHODS: [&str; 14] = [
 pub struct ConnectionOptions {
     /// `None` derives the timeout from the endpoints and the request timeout.
     pub connect_timeout: Option<Duration>,
-    /// etcd closes connections that ping more often than every 5 seconds.
+    /// Interval of HTTP/2 pings. etcd closes connections that ping more often than every 5 seconds.
     pub ping_interval: Duration,
     pub ping_timeout: Duration,
 }
@@ -79,12 +79,12 @@ enum Token {
     Issued(HeaderValue),
 }
 
-/// Cheap to clone; clones share connections, endpoint state and the token.
+/// Client for the etcd v3 API. Cheap to clone; clones share connections, endpoint state and the auth token.
 #[derive(Clone, Debug)]
 pub struct V3Client {
     http: reqwest::Client,
     endpoints: Arc<Endpoints>,
-    /// Total timeout of a call across all endpoints. For a stream it ends with the first response.
+    /// Total timeout of a call across all endpoints. For a stream, it applies only until the first response.
     timeout: Duration,
     /// Whether unreachable endpoints are tried again until the timeout.
     waits_for_server: bool,
@@ -148,7 +148,7 @@ impl V3Client {
         Self { endpoints: Arc::new(Endpoints::new(vec![endpoint])), ..self.clone() }
     }
 
-    /// Returns a clone that uses `endpoints`, and so follows the failovers of the other clients that use them.
+    /// Returns a clone that uses the shared list `endpoints`. A failover by any client of that list applies to all.
     pub(super) fn sharing_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
         Self { endpoints, ..self.clone() }
     }
@@ -189,13 +189,14 @@ impl V3Client {
         Ok(V3Stream::new(self.start(Call::new(R::PATH, &request, CallKind::ServerStream)).await?))
     }
 
-    /// Streams the leaders of an election. Waits without a timeout for the first one.
+    /// Streams the leader changes of a v3 election. Waits without a timeout until there is a leader.
     pub async fn observe(&self, request: LeaderRequest) -> Result<V3Stream<LeaderRequest>, V3ClientError> {
         let call = Call::new(OBSERVE_PATH, &request, CallKind::ServerStream);
         Ok(V3Stream::new(self.with_timeout(NO_TIMEOUT).start(call).await?))
     }
 
-    /// Sends `call` with the token. A server rejects a token before it applies anything, so a write may be repeated.
+    /// Sends `call` with the auth token, and retries with a new token if the server rejects the old one. This is safe
+    /// for writes, because the server checks the token before it applies anything.
     async fn start(&self, mut call: Call) -> Result<RawStream, V3ClientError> {
         use V3Error::{AuthOldRevision, InvalidAuthToken, UserEmpty};
         call.token = self.token().await?;

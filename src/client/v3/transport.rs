@@ -15,9 +15,9 @@ use super::V3ClientError;
 use crate::client::request::RequestFailure;
 use crate::proto::{Bytes, Code, Message, V3Error};
 
-/// A compression flag and the length of the message.
+/// Size of a gRPC frame header: a one-byte compression flag and a four-byte message length.
 const FRAME_HEADER_BYTES: usize = 5;
-/// The limit of etcd's own client.
+/// Maximum size of a response message. etcd's own client has the same limit.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 const MAX_QUEUED_REQUESTS: usize = 16;
 
@@ -46,7 +46,8 @@ impl CallFailure {
         Self::Transport(RequestFailure { text: text.into(), may_be_applied: true, connection_failed: false })
     }
 
-    /// Returns the server's final answer as `Ok`, and a failure that another endpoint may not have as `Err`.
+    /// Classifies this failure: `Ok` holds a definitive error from the server, and `Err` a failure that is specific to
+    /// this endpoint.
     pub fn into_answer(self) -> Result<V3Error, RequestFailure> {
         let error = match self {
             Self::Status(error) => error,
@@ -58,7 +59,7 @@ impl CallFailure {
             (V3Error::NoLeader | V3Error::NotCapable, _) => false,
             (_, Code::Unavailable) if text.ends_with("not supported for learner") => false,
             (_, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled) => true,
-            // etcd passes the errors of Go's contexts on without a code.
+            // etcd reports Go's `context canceled` and `context deadline exceeded` errors with the code `Unknown`.
             (_, Code::Unknown) if text.starts_with("context ") => true,
             _ => return Ok(error),
         };
@@ -79,7 +80,8 @@ impl Call {
         Self { path, frame: frame(&request.encode_to_vec()), kind, token: None }
     }
 
-    /// Sends the call and waits for its first response. With `requires_leader`, a member without a leader fails it.
+    /// Sends the call and waits for its first response. With `requires_leader`, a member that has no leader rejects the
+    /// call.
     pub async fn send(
         &self,
         http: &reqwest::Client,
@@ -92,7 +94,7 @@ impl Call {
         let timed_out = |_| Err(CallFailure::Transport(RequestFailure::timed_out(timeout)));
         let mut outcome = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(timed_out);
         if let Err(CallFailure::Transport(failure)) = &mut outcome {
-            // Taking the message back ensures that the connection cannot send it later.
+            // If the message is still unsent, remove it, so that it certainly never reaches the server.
             failure.may_be_applied &= unsent.lock().expect("request lock poisoned").take().is_none();
         }
         outcome
@@ -135,14 +137,14 @@ impl Call {
 
 fn transport_failure(error: reqwest::Error) -> CallFailure {
     let mut failure = RequestFailure::from_http(error);
-    // This is how HTTP/2 sees the reply of a TLS or HTTP/1 server.
+    // The HTTP/2 library reports this error if the server replies with TLS or HTTP/1.
     if failure.text.ends_with("frame with invalid size") {
         failure.text = "the reply is not gRPC; the endpoint may need https, or may lack the v3 API".into();
     }
     CallFailure::Transport(failure)
 }
 
-/// Returns whether `headers` end the call successfully, or the error that they report.
+/// Reads the gRPC status in `headers`. Returns `true` for OK, `false` if there is no status, and otherwise the error.
 fn read_status(headers: &HeaderMap) -> Result<bool, CallFailure> {
     match tonic::Status::from_header_map(headers) {
         Some(status) if status.code() != Code::Ok => Err(CallFailure::Status(status.into())),
@@ -213,12 +215,12 @@ impl RawStream {
 
     pub async fn send(&self, message: Bytes) {
         if let Some(requests) = &self.requests {
-            // The queue is closed only if the call has ended, which the reader of the responses reports.
+            // Sending fails only if the call has ended, and `next` reports that.
             let _ = requests.send(frame(&message)).await;
         }
     }
 
-    /// Cancel safe.
+    /// Returns the next response message, or `None` at the end of the stream. Cancel safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, CallFailure> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));

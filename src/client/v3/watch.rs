@@ -16,7 +16,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub struct V3Watch {
     client: V3Client,
-    /// Its `start_revision` is the first revision that has not been delivered.
+    /// Request that opens or reopens the watch. Its `start_revision` is the first revision not yet delivered.
     request: WatchCreateRequest,
     stream: Option<V3Stream<WatchRequest>>,
     next_attempt: Instant,
@@ -27,7 +27,7 @@ impl V3Client {
     /// Creates a watch without connecting. With `start_revision` 0, it starts at the first call of
     /// [`V3Watch::connect`] or [`V3Watch::next`].
     pub fn watch(&self, request: WatchCreateRequest) -> V3Watch {
-        // Without fragments, a response holds whole revisions, so the watch can resume after any response.
+        // Disable fragments, so that each response holds whole revisions and the watch can resume after any response.
         let request = WatchCreateRequest { fragment: false, ..request };
         V3Watch {
             client: self.clone(),
@@ -40,12 +40,13 @@ impl V3Client {
 }
 
 impl V3Watch {
-    /// Returns the first revision whose events have not been delivered; 0 before a watch "from now" has connected.
+    /// Returns the first revision whose events have not been delivered. Returns 0 if the watch has no start revision
+    /// and has not connected yet.
     pub fn next_revision(&self) -> i64 {
         self.request.start_revision
     }
 
-    /// Returns the header of the last response, even if that canceled the watch.
+    /// Returns the header of the last response, including a response that canceled the watch.
     pub fn last_header(&self) -> Option<&ResponseHeader> {
         self.last_header.as_ref()
     }
@@ -80,7 +81,7 @@ impl V3Watch {
         Ok(())
     }
 
-    /// Asks for a response without events that tells the server's revision. Does nothing while disconnected.
+    /// Requests a progress notification, which reports the server's revision. Does nothing while disconnected.
     pub async fn request_progress(&self) {
         if let Some(stream) = &self.stream {
             let progress = WatchOperation::Progress(WatchProgressRequest {});
@@ -128,7 +129,7 @@ impl V3Watch {
 fn resume_revision(current: i64, response: &WatchResponse) -> i64 {
     let delivered = match response.events.last() {
         Some(event) => event.kv.as_ref().map(|kv| kv.mod_revision),
-        // etcd answers a progress request, with watch id -1, even while older events are still to come.
+        // Do not advance on a reply to a progress request (watch id -1): etcd may still send older events.
         None if response.watch_id < 0 => None,
         None => response.header.as_ref().map(|header| header.revision),
     };

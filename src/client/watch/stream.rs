@@ -241,7 +241,7 @@ impl WatchSpec {
             poll = loop {
                 tokio::select! {
                     outcome = &mut events => return outcome,
-                    // Another request failed at this endpoint, so it may never deliver the event.
+                    // Another request to this endpoint failed, so end the poll: it may never deliver an event.
                     _ = failures.changed() => return Err(RequestFailure::long_poll_ended().into()),
                     () = sleep(poll_renewal_delay(interval)) => {}
                 }

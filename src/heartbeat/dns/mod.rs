@@ -178,7 +178,7 @@ impl DnsHandler {
         let depth = usize::from(name.num_labels() - self.domain.num_labels());
         let labels: Vec<String> =
             name.iter().take(depth).map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
-        // Hash the counter: resolvers query A and AAAA in pairs, so plain rotation could give each type a fixed order.
+        // Resolvers query A and AAAA in pairs. Hash the counter, or each type could always get the same order.
         let rotation =
             self.query_counter.fetch_add(1, Ordering::Relaxed).wrapping_mul(FIBONACCI_HASH_MULTIPLIER) >> 16;
         let query_name = info.query.original().name();

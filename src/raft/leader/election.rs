@@ -26,7 +26,7 @@ pub enum VoteRequestKind {
 pub async fn run_election_timer(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     let (mut reset_at, mut jitter) = (Instant::now(), random_fraction());
-    // Each term after the last term with a leader counts as one failed election.
+    // Count failed elections as the number of terms since the last term that had a leader.
     let mut vote = node.vote();
     let mut last_led_term = vote.leader_id.term;
     if node.voters() == [node.identity.member].into() && campaign(&node).await.is_err() {

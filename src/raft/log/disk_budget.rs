@@ -55,8 +55,8 @@ impl DiskUsage {
     /// Returns whether the log has grown enough to justify a new snapshot. `entries` is the number of entries applied
     /// since the last snapshot.
     pub fn should_snapshot(&self, entries: u64) -> bool {
-        // Estimate the size of the next snapshot. `live` excludes the event history, so use the size of the previous
-        // snapshot if that is larger.
+        // Estimate the size of the next snapshot. `live_data` excludes the event history, so use the size of the
+        // previous snapshot if that is larger.
         let snapshot_bytes = self.live_data.max(self.newest_snapshot);
         entries >= MIN_SNAPSHOT_ENTRIES && self.unsnapshotted_log >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
     }
@@ -115,7 +115,7 @@ impl DiskBudget {
         let limit = available.max(min_log_bytes);
         let snapshot_threshold = self.fixed_bytes / 4 + live_data / 2;
         let full = log >= limit;
-        // The newest snapshot is mostly data that has since been deleted.
+        // Detect a snapshot that consists mostly of data that has since been deleted.
         let is_oversized = newest_snapshot > 2 * snapshot + self.fixed_bytes / 8;
         let kept = self.fixed_bytes / 8;
         CompactionPlan {

@@ -50,7 +50,7 @@ impl LogDiskLimit {
     fn update_full_flag(&self) {
         let mut seen = (0, 0);
         let changed = self.full.send_if_modified(|was_full| {
-            // Read under the sender's lock, so the later of two concurrent updates wins.
+            // Read the sizes under the watch channel's lock, so that a concurrent update cannot publish a stale result.
             seen = (self.bytes(), self.max_bytes.load(Ordering::Acquire));
             let full = seen.0 >= seen.1;
             std::mem::replace(was_full, full) != full

@@ -159,7 +159,7 @@ fn initial_join_record(
     config: &BootstrapConfig,
     proposal: BootstrapProposal,
 ) -> io::Result<JoinRecord> {
-    // A data directory restored from a backup has the initial membership in its snapshot.
+    // After a restore from a backup, the snapshot already holds the initial membership, so record no members here.
     let initial_members =
         if storage.snapshot_dir.newest_path()?.is_none() { config.members.clone() } else { BTreeMap::new() };
     let BootstrapProposal { incarnation: bootstrap_id, folders: data_dir_ids, .. } = proposal;

@@ -337,7 +337,7 @@ fn step_with_accepted_proposal(
             BootstrapStep::Accept((*offer).clone())
         }
         _ if left < needed => BootstrapStep::DropProposal,
-        // The other participants are gone. Withdrawing is safe: this node has not started Raft, so it has not voted.
+        // The proposal's other members are gone. Dropping it is safe: this node has not started Raft or voted.
         _ if inputs.phase == BootstrapWaitPhase::ProposerOverdue && blank >= needed && !stalled => {
             BootstrapStep::DropProposal
         }

@@ -167,8 +167,7 @@ async fn apply_change(node: &RaftNode, step: MembershipChange) -> Result<(), Str
         MembershipChange::Forget(removed) => ChangeMembers::RemoveNodes(removed),
         MembershipChange::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
     };
-    // Remove former voters entirely instead of keeping them as learners. Existing learners are not affected by this
-    // flag.
+    // Remove former voters entirely instead of keeping them as learners. This does not affect existing learners.
     let retain = false;
     node.raft().change_membership(change, retain).await.map(drop).map_err(|error| error.to_string())
 }

@@ -32,13 +32,13 @@ pub async fn run(node: Arc<RaftNode>) {
         if !members.is_empty() {
             node.peers.update_members(&members);
         }
-        // A leader that was removed while unavailable still considers itself leader, so check its quorum.
+        // A leader that was removed while unreachable still acts as leader, so on a leader check the quorum.
         let has_leader_contact = node.statistics().leader_contact_age()
             < HOUSEKEEPING_INTERVAL.max(node.timeouts().member_loss_timeout());
         let has_contact = if node.is_leader() { node.healthy_leader().is_some() } else { has_leader_contact };
         let (registry, me) = (node.peers.registry(), node.identity().member);
-        // A rejection by this node itself means that it dialed a peer's address and reached its own listener. A leader's
-        // address list is current, so the leader must be running at the wrong address.
+        // If this node has rejected itself, it dialed a peer's address and reached its own listener. A leader knows the
+        // current addresses, so this leader must be listening at an address that belongs to another member.
         let has_wrong_address = node.is_leader() && registry.recent_rejections().contains_key(&me);
         if has_contact && !has_wrong_address {
             isolated_since = None;

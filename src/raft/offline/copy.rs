@@ -34,7 +34,7 @@ pub async fn copy_as_new_cluster(from: &Path, to: &Path) -> io::Result<MemberIde
     };
     // Write the snapshot last, so no node can start from an incomplete directory.
     let Storage { mut log, metadata, snapshot_dir, .. } = Storage::open(to).map_err(add_path)?;
-    // The log starts after the snapshot.
+    // Record the snapshot's version, and purge the log up to `last` so that it starts right after the snapshot.
     snapshot_dir.raise_data_dir_version(contents.version()).map_err(add_path)?;
     log.purge(last).await.map_err(add_path)?;
     metadata.write(IDENTITY_KEY, &identity).map_err(add_path)?;

@@ -42,7 +42,7 @@ impl Storage {
         let alone = Command::KeepOnlyMember { id: me, peer_urls: peer.peer_urls.clone() };
         let bootstrap = Command::Found { incarnation, folders: data_dir_ids.clone() };
         let commands = batch::encode(&[alone, bootstrap], self.version).map_err(io::Error::other)?.into();
-        // The cluster clock ignores older stamps, so `i64::MIN` leaves it unchanged.
+        // The cluster clock never moves backward, so a timestamp of `i64::MIN` leaves it unchanged.
         let at = LogTimestamp { clock: i64::MIN, wall: wall_nanos() };
         // Use the current start epoch for this batch only. Later batches get a higher epoch, so they are not mistaken
         // for duplicates.

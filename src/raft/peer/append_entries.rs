@@ -52,7 +52,7 @@ pub async fn handle_append_entries(
     };
     let term = entries.vote.leader_id.term;
     let mut answer = pin!(node.raft().append_entries(entries));
-    // The first poll queues the request in openraft, so the lock can be released after it.
+    // The first poll queues the request in openraft. That fixes its order, so the lock can then be released.
     let first_poll = unconstrained(poll_fn(|context| Poll::Ready(answer.as_mut().poll(context)))).await;
     drop(guard);
     let answer = match first_poll {

@@ -418,7 +418,7 @@ impl PeerConnection {
                 return Err(io::Error::new(io::ErrorKind::NotConnected, "the connection is closed"));
             }
             if pending.requests.len() >= MAX_UNANSWERED_REQUESTS {
-                // The next request opens a new connection.
+                // Close the connection, so that the next request opens a new one.
                 pending.closed = true;
                 pending.requests.clear();
                 return Err(io::Error::other(format!(

@@ -95,9 +95,8 @@ impl PeerIdentity {
         if known.data_dir_id.is_some_and(|data_dir_id| data_dir_id != other.folder) {
             return Err(RejectionReason::OtherFolder);
         }
-        // The peer's data directory is outdated if this member knows of a start that the directory does not record.
-        // Check each known epoch separately: the higher one may be the current start, while the lower one is the missing
-        // start.
+        // The peer's data directory is outdated if it lacks a start epoch that this member has seen. Check both known
+        // epochs, not just the higher one: that one may belong to the peer's current start and hide the missing epoch.
         if let Some(forgotten) = known
             .start_epochs
             .iter()

@@ -304,7 +304,7 @@ async fn check_peer_identity(node: &RaftNode, hello: &HandshakeRequest) -> Resul
     if identity.cluster == registry.identity().cluster
         && identity.incarnation != registry.identity().incarnation
     {
-        // The caller is from another bootstrap, so the member id it expects is irrelevant.
+        // The caller's cluster was bootstrapped separately, so the member id that it expects is irrelevant.
         return Err(RejectionReason::OtherFounding(registry.identity().incarnation));
     }
     let refusal = RejectionReason::OtherMember(*to);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::TcpStream;
 
-/// How long sent data may stay unacknowledged by the other machine's TCP (tcp(7), TCP_USER_TIMEOUT). Allows three
-/// retransmissions at a round trip of 400 ms.
+/// Time for which sent data may stay unacknowledged before the kernel closes the connection (`TCP_USER_TIMEOUT` in
+/// tcp(7)). It allows for three retransmissions at a round trip of 400 ms.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Idle time before keepalive probes start. Probes unanswered for [`TCP_USER_TIMEOUT`] close the connection.

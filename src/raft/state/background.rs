@@ -68,7 +68,7 @@ pub fn run_at_low_priority(
     step: &mut (dyn FnMut() -> io::Result<bool> + Send),
 ) -> io::Result<()> {
     let low_priority_work = || {
-        // Raising the priority again needs privileges, so this thread exits when the work becomes urgent.
+        // This thread cannot raise its priority again without privileges, so it exits if the work becomes urgent.
         lower_thread_priority(LOW_PRIORITY_NICE);
         while !is_urgent.load(Ordering::Acquire) {
             if !step()? {

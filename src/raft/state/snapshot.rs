@@ -169,7 +169,7 @@ pub(super) fn read_all(
             let (record, after) =
                 record::split(rest).ok_or_else(|| corruption_error("a record is truncated"))?;
             let record = format::decode(record).map_err(corruption_error)?;
-            // Validate these records as for a backup, since the snapshot may come from a peer.
+            // The snapshot may come from a peer, so validate these records like those of an uploaded backup.
             if matches!(
                 record,
                 KeyspaceRecord::Head { .. } | KeyspaceRecord::Node(_) | KeyspaceRecord::Auth(_)

@@ -107,8 +107,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if request.is_none() && self.active_trigger().await?.is_none() {
             return Ok(Some(RebootEvent::Withdrawn));
         }
-        // Update the flag. If a `--now` request was cancelled and only a trigger remains, the reboot windows apply
-        // again.
+        // Refresh `ignore_windows`. If a `--now` request was cancelled and only a trigger remains, the reboot windows
+        // apply again.
         reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
         let event = if self.check_pause_and_window(reboot).await?.is_err() {
             RebootEvent::Closed
@@ -196,7 +196,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn sleep_unless_cancelled(&self, until: Instant) {
         let wait_until_withdrawn = async {
             loop {
-                // Sleep first. A short backoff then ends without opening a watch, and errors cannot cause a busy loop.
+                // Sleep first, so that a short wait needs no watch and store errors cannot cause a busy loop.
                 tokio::time::sleep(self.settings.check_interval).await;
                 let Ok((request, index)) = self.records.read_request(&self.id).await else { continue };
                 if request.is_none() && matches!(self.active_trigger().await, Ok(None)) {

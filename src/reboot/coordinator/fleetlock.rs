@@ -95,8 +95,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // Serialize grants, so that each sees the slots taken before it.
         let _guard = self.grant_mutex.lock().await;
         self.require_free_slot(&lock, &id).await?;
-        // Refuse before acquiring. Otherwise the error path below would release a slot that the machine's own rebootd
-        // holds.
+        // Check for a reboot in progress before acquiring the lock. Otherwise the error path below would release a slot
+        // that the machine's own rebootd holds.
         if let Some(record) =
             self.find_reboot_in_any_group(&id).await.map_err(FleetLockError::server_error)?
         {
@@ -202,7 +202,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let record =
                 self.records.read_reboot_record(&self.id).await.map_err(FleetLockError::server_error)?;
             let is_cancellable = |record: &RebootRecord| {
-                // A cancelled reboot still holds its slot at the start of `Releasing`.
+                // Also wait while a cancelled reboot is in `Releasing`, because it may still hold its slot.
                 let is_cleaning_up =
                     record.phase == RebootPhase::Releasing && record.shutdown_started_at.is_none();
                 record.via_fleetlock

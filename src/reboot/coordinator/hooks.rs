@@ -40,8 +40,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             let outcome = run.await;
             if let Some(trigger) = trigger {
-                // Retry here instead of returning the error. If the caller repeated the whole step, the hooks would
-                // already have removed the trigger.
+                // Retry here instead of returning the error. A repeat of the whole step could no longer see the
+                // trigger, because the hooks may have removed it.
                 while let Err(error) = self.keep_aborted_reboot_pending(reboot, &trigger.description).await {
                     tracing::warn!(%error, "cannot request another attempt at the aborted reboot; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
@@ -94,12 +94,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         {
             return Ok(());
         }
-        // If the shutdown began before the slot was lost, the machine reboots anyway, so do not run the hooks now.
+        // A shutdown may already be under way. Run the hooks only once systemd confirms that none is pending.
         while !self.no_shutdown_pending().await {
             tokio::time::sleep(self.settings.check_interval).await;
         }
-        // Clear `took_lock` if the slot is already gone. Otherwise a later hook failure would look as if an operator had
-        // overridden it by releasing the slot.
+        // Clear `took_lock` if the slot is already gone. Otherwise, if a hook fails later, the missing slot would look
+        // as if an operator had released it to override the failure.
         if reboot.record.took_lock && !reboot.record.health_timed_out {
             reboot.record.took_lock = self.lock.read().await?.semaphore.is_held_by(&self.id);
         }

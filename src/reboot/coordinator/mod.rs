@@ -168,7 +168,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// left; the method then returns when that reboot is complete.
     async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
-        // The id may belong to another machine, or the presence from this machine's previous boot may not have expired.
+        // Wait while another machine uses this id, or until the registration from the previous boot has expired.
         claim::wait_until_id_available(&self.client, &self.id, &boot_id, false).await?;
         let mut retry_delay = self.settings.check_interval;
         let mut is_initialized = false;
@@ -297,7 +297,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.record.leaving_index = None;
         reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
         reboot.record.pre_hooks_started &= event != RebootEvent::Booted;
-        // A waiting machine has no slot, except while it undoes its hooks.
+        // A waiting machine holds no slot, unless it still has to undo its pre-reboot hooks.
         reboot.record.took_lock &= to >= RebootPhase::Draining || reboot.record.pre_hooks_started;
         (reboot.record.checks_passed, reboot.record.health_timed_out) = (false, false);
         reboot.record.drains_units &= to == RebootPhase::Leaving;

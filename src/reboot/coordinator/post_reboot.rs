@@ -81,7 +81,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         (reboot.record.health_timed_out, reboot.record.blocked_by) = (true, Some(failure_reason.into()));
         let written = self.write_record(reboot).await;
-        // Reset the flag after a failed write, so that the retry still notifies.
+        // If the write failed, clear the flag again, so that the retry still runs `notify_command`.
         reboot.record.health_timed_out = written.is_ok();
         written?;
         tracing::error!(
@@ -169,7 +169,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         let machine = self.client.read_tree(&model::machine_dir(&self.id)).await;
         let mut machine = machine.map_err(RebootError::store("read the state of adopted units"))?.files;
-        // The registration of the agent that ran before the reboot may not have expired yet.
+        // Ignore the machine's keys if they come from a stopped agent or from before the reboot.
         let info_key = model::machine_info_key(&self.id);
         let info =
             machine.get(&info_key).and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());

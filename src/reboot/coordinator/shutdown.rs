@@ -31,7 +31,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             {
                 return Ok(event);
             }
-            // For a FleetLock client this is the last check before the shutdown.
+            // If a FleetLock client performs the reboot, this is the final check, so read all machines' records.
             let scan = if reboot.record.via_fleetlock {
                 RebootRecordScope::AllMachines
             } else {
@@ -48,8 +48,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     return self.postpone_reboot(reboot, inhibitor, self.settings.check_interval).await;
                 }
             }
-            // Store the method before the quorum check, because older versions derive the shutdown order from each
-            // record's last write.
+            // Write the reboot method to the record before the quorum check. Older Muster versions order shutdowns by
+            // each record's last write, so a later write would change the order.
             let method = match self.select_reboot_method(reboot).await? {
                 Ok(method) => method,
                 Err(reason) => return self.postpone_reboot(reboot, reason.into(), BLOCKED_RETRY_DELAY).await,
@@ -76,7 +76,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
             if let Err(refusal) = self.request_shutdown(method, reboot).await {
-                // The reply may have been lost because the shutdown already stopped D-Bus.
+                // The shutdown may have begun anyway and stopped D-Bus before the reply arrived. Wait, then check.
                 tokio::time::sleep(self.settings.check_interval).await;
                 if self.no_shutdown_pending().await {
                     // If an inhibitor blocked the shutdown, a short delay is enough, because inhibitors are checked
@@ -167,7 +167,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         {
             tracing::info!(%method, reason = why, "selected the reboot method");
             reboot.record.method = Some(method);
-            // Recorded for every method: a command or a FleetLock client may soft-reboot too, which keeps the boot id.
+            // Record this for every method: a command or FleetLock client may soft-reboot, which keeps the boot id.
             reboot.record.userspace_started_at = Some(self.host.userspace_start_us().await?);
             self.write_record(reboot).await?;
         }

@@ -89,7 +89,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn has_outdated_processes(&self) -> bool {
         let program = std::env::current_exe().map(|path| path.to_string_lossy().into_owned());
         let program = program.unwrap_or_else(|_| DEFAULT_EXECUTABLE.into());
-        // Muster's own executable may have been replaced.
+        // If Muster's own executable was replaced, the kernel appends " (deleted)" to its path.
         let argv = [program.trim_end_matches(" (deleted)").into(), "reboot".into(), "outdated".into()];
         // If the check fails, assume that a reboot is needed.
         self.cached_exit_status("outdated", &argv, OUTDATED_PROCESS_CHECK_INTERVAL).await != Some(0)
@@ -291,7 +291,7 @@ async fn sentinel_file_trigger(path: &Path) -> Option<RebootTrigger> {
     }
     let path = path.display();
     let description = if packages.trim().is_empty() { &content } else { &packages };
-    // Debian appends a package to the list each time it is upgraded.
+    // Remove duplicates: Debian appends a package to the list each time the package is upgraded.
     let mut listed = BTreeSet::new();
     let words =
         description.split_whitespace().filter(|word| packages.trim().is_empty() || listed.insert(*word));

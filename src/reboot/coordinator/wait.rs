@@ -58,7 +58,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let record = RebootRecord {
             request_index,
             hostname: Some(self.host.hostname()),
-            // Recorded now in case the machine reboots before the next check.
+            // Record the system state now, in case the machine reboots before the precondition checks record it.
             system_state_before: self
                 .host
                 .system_state()
@@ -221,7 +221,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         &self,
         reboot: &mut ActiveReboot,
     ) -> Result<Option<LockSnapshot>, RebootError> {
-        // The slot may have been taken during slow checks.
+        // Read the lock again: another machine may have taken the free slot during the precondition checks.
         if self.needs_lock() && self.lock.read().await?.semaphore.acquire(&self.id).is_err() {
             return Ok(None);
         }

@@ -1,4 +1,4 @@
-//! Members, their health and their versions.
+//! Queries the member list and each member's health and version through the v3 API.
 
 use futures_util::future::join_all;
 use url::Url;
@@ -33,20 +33,22 @@ impl V3Backend {
         leader.ok_or_else(|| self.unavailable(&V3Error::NoLeader.to_string()))
     }
 
-    /// Tries a linearizable read at `endpoint`. A learner serves none, so it is healthy if it has a leader.
+    /// Returns whether the member at `endpoint` reports no errors and serves a linearizable read. A learner cannot
+    /// serve such reads, so only its reported errors count.
     pub(super) async fn is_healthy(&self, endpoint: &Url) -> bool {
         let member = self.calls.with_endpoint(endpoint.clone());
         let read = RangeRequest { key: path::marker(MUSTER_ROOT), count_only: true, ..Default::default() };
         let (read, status) = tokio::join!(member.call(read), member.call(StatusRequest {}));
         match status {
-            // The errors include alarms, such as a full database.
+            // `status.errors` includes a missing leader and alarms, such as a full database.
             Ok(status) => status.errors.is_empty() && (read.is_ok() || status.is_learner),
-            // Some versions of etcd tell their status only to root.
+            // Some etcd versions allow only root to request the status, so rely on the read alone.
             Err(_) => read.is_ok(),
         }
     }
 
-    /// Tests with a login that cannot succeed, because etcd 3.4 has no request for this.
+    /// Returns whether authentication is enabled. etcd 3.4 has no request for this, so the method attempts a login with
+    /// empty credentials and inspects the error.
     pub async fn is_auth_enabled(&self) -> Result<bool, ClientError> {
         match self.calls.call_idempotent(AuthenticateRequest::default()).await {
             Err(V3ClientError::Server(V3Error::AuthNotEnabled)) => Ok(false),
@@ -82,7 +84,7 @@ impl V3Backend {
     }
 }
 
-/// Returns whether etcd `version` ignores the revocations of a leader that was replaced while it was stalled.
+/// Returns whether etcd `version` ignores lease revocations that come from a stalled former leader.
 pub(super) fn ignores_deposed_leaders(version: &str) -> bool {
     let numbers: Vec<u32> = version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect();
     match numbers[..] {

@@ -36,7 +36,7 @@ pub(super) fn translate_revision(watched: &KeyPath, recursive: bool, events: &[E
             if written_dirs.contains(changed) || parents.clone().any(|parent| removed_dirs.contains(parent)) {
                 continue;
             }
-            // Compaction may have removed the previous version, and with it the lease.
+            // If compaction has removed `prev_kv`, the key's lease is unknown. Assume that it had one.
             let was_permanent = event.prev_kv.as_ref().is_some_and(|previous| previous.lease == 0);
             let is_deleted =
                 was_permanent || deleted.contains(changed) || parents.any(|parent| deleted.contains(parent));

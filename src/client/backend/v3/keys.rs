@@ -1,4 +1,5 @@
-//! Reads and writes of keys. A write reads the [`PathState`], decides, and commits; after a conflict it starts over.
+//! Reads and writes keys through the v3 API. A write reads the [`PathState`], checks its conditions and commits a
+//! transaction. After a conflict it starts over.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use crate::proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V
 
 /// Maximum number of keys in one response of a listing.
 const PAGE_KEYS: i64 = 1000;
-/// Number of keys below its path that a write reads, to tell whether the path is a directory with contents.
+/// Maximum number of keys that a write reads below its target path, to tell whether the path is a non-empty directory.
 const PROBE_KEYS: i64 = 8;
 /// Maximum number of times that a listing starts over because its revision was compacted.
 const MAX_READ_ATTEMPTS: u32 = 5;
@@ -41,7 +42,7 @@ impl V3Backend {
             let remaining = |id| leases.get(&id).map_or(0, remaining_seconds);
             node =
                 state.listing(options.recursive, &mut |node, id| set_remaining_ttl(node, remaining(id)))?;
-            // An election extends all leases, so the response names the latest term that may have changed a TTL.
+            // An election resets all lease TTLs. Report the highest term seen, so that the caller can detect this.
             let terms = leases.values().filter_map(|lease| Some(lease.header.as_ref()?.raft_term));
             header.raft_term = terms.fold(header.raft_term, u64::max);
         }
@@ -60,7 +61,7 @@ impl V3Backend {
         })
     }
 
-    /// Reads the state with the contents that `options` ask for, in pages of one revision.
+    /// Reads the keys at and below `path`, recursively if `options` say so. All pages are read at the same revision.
     async fn read_contents(&self, path: &KeyPath, options: &GetOptions) -> Result<PathState, V3ClientError> {
         let serializable = options.quorum == Some(false);
         let mut attempts = 0;
@@ -91,7 +92,7 @@ impl V3Backend {
             match self.try_put(&path, options).await {
                 Ok(None) => {}
                 Ok(Some(response)) => return Ok(response),
-                // As with the v2 API, the caller may repeat such a write.
+                // An idempotent write is safe to retry, so report `Unavailable`, as the v2 back end does.
                 Err(ClientError::UnknownOutcome { attempt }) if options.is_idempotent() => {
                     return Err(ClientError::Unavailable { attempts: vec![attempt] });
                 }
@@ -101,7 +102,7 @@ impl V3Backend {
         Err(self.contention_error(&path))
     }
 
-    /// Returns `None` after a conflict.
+    /// Attempts the write once. Returns `None` after a conflict with a concurrent change.
     async fn try_put(
         &self,
         path: &KeyPath,
@@ -148,7 +149,7 @@ impl V3Backend {
         };
         let unused_lease = match &outcome {
             Ok(Some(_)) => state.own_lease(),
-            // The transaction may still be applied, or the store is unreachable anyway.
+            // Keep the new lease: the transaction may still be applied, or the store is unreachable.
             Err(ClientError::UnknownOutcome { .. } | ClientError::Unavailable { .. }) => None,
             Ok(None) | Err(_) => lease,
         };
@@ -171,7 +172,8 @@ impl V3Backend {
         Ok(Some(state::response(checked.action, node, state.node(), &header)))
     }
 
-    /// Creates a key with a random name, because the revision of a write is not known in advance.
+    /// Creates a key with a random name. The v2 API names the key after the write's index, but a v3 client cannot know
+    /// the revision in advance.
     pub(super) async fn post(
         &self,
         dir: &str,
@@ -215,7 +217,8 @@ impl V3Backend {
         Err(self.contention_error(&path))
     }
 
-    /// Returns `None` if the transaction changed nothing because a key or a lease is no longer as it was read.
+    /// Commits `txn`. Returns `None`, with nothing changed, if a key or lease that it depends on has changed since it
+    /// was read.
     async fn commit(&self, txn: TxnRequest, path: &KeyPath) -> Result<Option<TxnResponse>, ClientError> {
         match self.calls.call(txn).await {
             Ok(response) => Ok(response.succeeded.then_some(response)),

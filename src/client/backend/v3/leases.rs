@@ -1,4 +1,4 @@
-//! The leases that stand for TTLs. Each belongs to one file or directory.
+//! Implements v2 TTLs with v3 leases. Each file or directory with a TTL has its own lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -17,16 +17,16 @@ use crate::proto::{
 };
 
 const MAX_CONCURRENT_LEASE_REQUESTS: usize = 32;
-/// Time for removing a tombstone and unused leases after a write. Whatever is left expires with its TTL.
+/// Timeout for removing the tombstone and unused leases after a write. Leftovers disappear when their TTL expires.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Renewal {
-    /// The lease lasts for this number of seconds.
+    /// The lease was renewed for this many seconds.
     Renewed(i64),
-    /// The lease was granted with another TTL, which cannot be changed.
+    /// The lease's TTL differs from the requested one. A lease's TTL cannot be changed, so the key needs a new lease.
     OtherTtl,
-    /// The lease is gone, or a deposed leader may have renewed it.
+    /// The key must be read again: its lease no longer exists, or a deposed leader may have handled the renewal.
     ReadAgain,
 }
 
@@ -54,10 +54,11 @@ impl V3Backend {
         Ok(granted)
     }
 
-    /// Renews the lease `id`, which `state` has shown to be in use.
+    /// Renews the lease `id`. `state` is the result of the linearizable read that found this lease on the key.
     ///
-    /// A leader renews a lease without asking a quorum. The renewal therefore counts only in the term of the
-    /// linearizable read that produced `state`, or in a later one. Each later leader starts with the full TTL.
+    /// A leader renews a lease without asking a quorum, so a deposed leader could report success. A renewal from a term
+    /// older than that of `state` is therefore not trusted. A later election is harmless, because a new leader resets
+    /// every lease to its full TTL.
     pub(super) async fn renew(&self, id: i64, ttl: u64, state: &PathState) -> Result<Renewal, V3ClientError> {
         let renewed = match self.calls.call(LeaseKeepAliveRequest { id }).await {
             Err(error) if error.is(&V3Error::LeaseNotFound) => return Ok(Renewal::ReadAgain),
@@ -82,8 +83,8 @@ impl V3Backend {
         stream::iter(ids).map(describe).buffer_unordered(MAX_CONCURRENT_LEASE_REQUESTS).try_collect().await
     }
 
-    /// Removes `tombstone`, and revokes those of `leases` that have no keys. A lease may still have keys if another
-    /// program has attached one of Muster's keys to its own lease.
+    /// Deletes the `tombstone` key, and revokes each of `leases` that has no keys left. A lease that belongs to another
+    /// program may still have keys, and is kept.
     pub(super) async fn clean_up(&self, tombstone: Option<Bytes>, leases: BTreeSet<i64>) {
         let revoke_if_unused = |id| async move {
             let lease = self.calls.call(LeaseTimeToLiveRequest { id, keys: true }).await?;

@@ -48,13 +48,15 @@ const UNAUTHORIZED_ERROR_CODE: u32 = 110;
 #[derive(Clone, Debug)]
 pub(in crate::client) struct V3Backend {
     calls: V3Client,
-    /// Watches have their own connections, so that unread events cannot use up the flow control window of requests.
+    /// Client with separate connections for watches, so that unread events cannot fill the HTTP/2 flow control window
+    /// of other requests.
     watches: V3Client,
     endpoints: Arc<Endpoints>,
     settings: Arc<ClientSettings>,
     user_name: Option<Arc<str>>,
     denial_log_throttle: Arc<LogThrottle<String>>,
-    /// Shortest TTL that the server grants; 0 until it has raised a requested TTL.
+    /// Minimum lease TTL of the server, in seconds. It is 0 until the server has granted a longer TTL than was
+    /// requested.
     min_lease_seconds: Arc<AtomicI64>,
 }
 
@@ -116,7 +118,7 @@ impl V3Backend {
         }
     }
 
-    /// Translates the error of a request that changes no key. The result never says that a key is missing.
+    /// Translates the error of a request that changes no key. Never returns a "key not found" error.
     fn translate_error(&self, error: V3ClientError, operation: &str) -> ClientError {
         use V3Error::{
             AuthFailed, AuthOldRevision, InvalidAuthToken, PermissionDenied, TooManyRequests, UserEmpty,

@@ -1,23 +1,24 @@
-//! The v3 keys that stand for a path in the tree.
+//! Maps v2 paths to v3 keys.
 
 use crate::client::error::ClientError;
 use crate::model::LOCKSMITH_DIR;
 use crate::proto::{Bytes, RangeRequest};
 
-/// Directories that hold all of Muster's keys. They always exist and have no marker, so that permissions for the
-/// prefixes `ROOT/` suffice.
+/// Top-level directories that hold all of Muster's keys. They always count as existing and need no marker key, so a
+/// user needs permissions only for the prefixes `ROOT/`.
 const ROOTS: [&str; 2] = [MUSTER_ROOT, LOCKSMITH_DIR];
 pub(super) const MUSTER_ROOT: &str = "/muster";
 
-/// Maximum number of names in a path. A write compares two keys for each, and etcd allows 128 comparisons.
+/// Maximum number of components in a path. A write makes two comparisons per component, and etcd allows 128 comparisons
+/// per transaction.
 const MAX_DEPTH: usize = 24;
 
-/// Ending of a tombstone: a key that is written together with the deletion of a leased key, and removed right after. It
-/// tells watchers that the key did not expire. It sorts between the key and the key's marker.
+/// Suffix of a tombstone key. A tombstone is written when a leased key is deleted, so that watchers can tell the
+/// deletion from an expiry. It is removed right afterwards. `KEY#deleted` sorts between `KEY` and `KEY/`.
 pub(super) const TOMBSTONE_SUFFIX: &str = "#deleted";
 
-/// Value of the marker of a directory that was written itself. The marker of a directory that was created as a parent
-/// is empty, and causes no event.
+/// Value of the marker key `DIR/` of an explicitly written directory. An implicitly created parent directory has an
+/// empty marker, which causes no watch event.
 pub(super) const EXPLICIT_MARKER_VALUE: &str = r#"{"dir":true}"#;
 
 /// An absolute path at or below one of the roots, without a trailing slash.
@@ -28,7 +29,8 @@ pub(super) struct KeyPath {
 }
 
 impl KeyPath {
-    /// Normalizes `key` as the v2 API does. Fails if the key may belong to another program.
+    /// Normalizes `key` as the v2 API does. Fails if the key is outside Muster's root directories, is nested too deeply
+    /// or uses the tombstone suffix.
     pub fn parse(key: &str) -> Result<Self, ClientError> {
         let mut names = Vec::new();
         for name in key.split('/') {
@@ -74,8 +76,8 @@ impl KeyPath {
         RangeRequest { key: marker(&self.text), range_end: contents_end(&self.text), ..Default::default() }
     }
 
-    /// Returns the start and end of a range with the key, its tombstone, its marker and, if `recursive`, everything
-    /// below. The range also holds neighbors such as `KEY.bak`.
+    /// Returns the start and end of the v3 key range to watch for this path. The range covers the key, its tombstone,
+    /// its directory marker and, if `recursive`, all keys below it. It also covers unrelated keys such as `KEY.bak`.
     pub fn watch_range(&self, recursive: bool) -> (Bytes, Bytes) {
         let start = if self.is_root() { marker(&self.text) } else { bytes(&self.text) };
         (start, if recursive { contents_end(&self.text) } else { format!("{}/\0", self.text).into() })
@@ -86,7 +88,7 @@ pub(super) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Returns the key that stands for the directory `dir`.
+/// Returns `DIR/`, the v3 key that represents the directory `dir`.
 pub(super) fn marker(dir: &str) -> Bytes {
     format!("{dir}/").into()
 }
@@ -109,8 +111,8 @@ pub(super) fn relative<'a>(key: &'a str, dir: &str) -> Option<&'a str> {
     key.strip_prefix(dir)?.strip_prefix('/')
 }
 
-/// Returns whether listings and watches of a directory leave out the key with this relative path. These are the hidden
-/// keys of the v2 API, and v3 keys that are no path.
+/// Returns whether directory listings and watches omit the key with this relative path. They omit the v2 API's hidden
+/// keys, and v3 keys that are not valid paths.
 pub(super) fn is_hidden(relative: &str) -> bool {
     relative.starts_with(['_', '/']) || relative.contains("/_") || relative.contains("//")
 }

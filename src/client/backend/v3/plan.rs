@@ -11,10 +11,10 @@ use crate::proto::{
     TxnOperation, TxnRequest,
 };
 
-/// Number of puts in one nested transaction. By default, etcd allows 128 operations for a transaction and one of its
-/// nested transactions together.
+/// Number of puts in one nested transaction. By default, etcd limits the operations of the outer transaction plus those
+/// of any one nested transaction to 128.
 const PUTS_PER_NESTED_TXN: usize = 64;
-/// Maximum number of keys that move to a new lease with their directory.
+/// Maximum number of keys that can be moved to a new lease when their directory's TTL changes.
 pub(super) const MAX_MOVED_KEYS: usize = 3840;
 
 /// A put whose conditions hold.
@@ -78,8 +78,8 @@ fn check_conditions(state: &PathState, value: Option<&str>, index: Option<u64>) 
     }
 }
 
-/// Returns the transaction for `checked`. `own_lease` stands for its TTL. If the path is an existing directory, `state`
-/// must have all its contents, which move to the directory's new lease.
+/// Builds the transaction that applies the put `checked`. `own_lease` is the lease for the put's TTL, if it has one. If
+/// the path is an existing directory, `state` must hold all keys below it, because they move to the new lease.
 pub(super) fn put_txn(
     state: &PathState,
     checked: &CheckedPut,
@@ -123,7 +123,7 @@ fn move_contents(state: &PathState, lease: i64) -> Result<Vec<RequestOp>, Client
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct CheckedDelete {
     pub action: &'static str,
-    /// Its first operation returns the deleted keys.
+    /// Transaction that performs the deletion. Its first operation returns the deleted keys.
     pub txn: TxnRequest,
     pub tombstone: Option<Bytes>,
 }
@@ -154,9 +154,9 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
     let lease = state.entry().map_or(0, |entry| entry.lease);
     let tombstone = (lease != 0).then(|| path::tombstone(state.path.as_str()));
     match &tombstone {
-        // With the lease, the tombstone disappears even if this client does not remove it.
+        // Attach the tombstone to the deleted key's lease, so that it expires if this client fails to remove it.
         Some(tombstone) => txn.success.push(put(tombstone.clone(), Bytes::new(), lease)),
-        // A directory outlives its last key, also if another tool wrote that key without markers.
+        // Create missing markers for the parent directories, so that they still exist after their last key is deleted.
         None => txn.success.extend(missing_markers(state)),
     }
     Ok(CheckedDelete { action: if is_conditional { "compareAndDelete" } else { "delete" }, txn, tombstone })

@@ -27,15 +27,15 @@ pub(super) enum Refusal {
 pub(super) struct PathState {
     pub path: KeyPath,
     pub header: ResponseHeader,
-    /// The existing files and markers of the path and of its parents, by key.
+    /// The v3 entries that exist for the path and its parents, as files or as directory markers.
     pub entries: BTreeMap<Bytes, KeyValue>,
-    /// The first keys below the path, without its marker and without tombstones.
+    /// Keys read so far below the path, excluding the directory marker and tombstones.
     pub contents: Vec<KeyValue>,
     /// Last key that was read below the path, if more follow.
     pub more_after: Option<Bytes>,
 }
 
-/// Returns the keys that would stand for `path` and its parents, as files and as directories.
+/// Returns the v3 keys to look up for `path` and its parents: a file key and a directory marker key for each.
 pub(super) fn entry_keys(path: &KeyPath) -> impl Iterator<Item = Bytes> {
     let paths = path.parents().chain((!path.is_root()).then(|| path.as_str()));
     paths.flat_map(|path| [path::bytes(path), path::marker(path)])
@@ -50,7 +50,7 @@ pub(super) fn operation(request: TxnOperation) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// Translates a file or a marker, without TTL and children.
+/// Converts a v3 file key or directory marker to a v2 node without TTL and children.
 pub(super) fn node(entry: &KeyValue) -> KeyNode {
     let key = String::from_utf8_lossy(&entry.key);
     let dir = key.strip_suffix('/');
@@ -83,7 +83,7 @@ impl PathState {
         TxnRequest { success: ranges.map(read).collect(), ..Default::default() }
     }
 
-    /// Returns `None` if `response` does not answer [`PathState::request`].
+    /// Parses the response to [`PathState::request`]. Returns `None` if it has an unexpected shape.
     pub fn parse(path: &KeyPath, response: TxnResponse) -> Option<Self> {
         let ranges = response.responses.into_iter().map(|result| match result.response {
             Some(TxnResult::Range(range)) => Some(range),
@@ -133,7 +133,8 @@ impl PathState {
         !self.contents.is_empty() || self.more_after.is_some()
     }
 
-    /// A directory needs no marker if it has contents, because other tools write keys without markers.
+    /// Returns whether the path is a directory: it has a marker key or keys below it. Other tools write keys without
+    /// markers.
     pub fn is_dir(&self) -> bool {
         self.file().is_none() && (self.path.is_root() || self.entry().is_some() || self.has_contents())
     }
@@ -145,7 +146,7 @@ impl PathState {
         leases.filter(|lease| *lease != 0).last().unwrap_or(0)
     }
 
-    /// Returns the lease that stands for the path's own TTL.
+    /// Returns the path's lease, unless it has none or inherits it from a parent directory.
     pub fn own_lease(&self) -> Option<i64> {
         self.entry().map(|entry| entry.lease).filter(|lease| ![0, self.inherited_lease()].contains(lease))
     }
@@ -209,7 +210,7 @@ impl PathState {
     }
 }
 
-/// Number of levels that a recursive listing descends. It bounds the recursion for keys that other tools wrote.
+/// Maximum depth of a recursive listing. It bounds the recursion if other tools have written deeply nested keys.
 const MAX_LISTING_DEPTH: usize = 32;
 
 /// Builds the children of `dir` from the keys below it, which are in key order and paired with their relative paths.

@@ -22,7 +22,7 @@ use crate::proto::{Event, RangeRequest, WatchCreateRequest, WatchOperation, Watc
 const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The events up to a revision that the previous batch did not have.
+/// The watch events that follow the previous batch, up to and including `revision`.
 struct EventBatch {
     events: VecDeque<WatchEvent>,
     revision: i64,
@@ -38,7 +38,8 @@ pub(super) struct StreamWatch {
     /// Revision up to which all events have been returned. One revision can have several events.
     reported: Option<i64>,
     batch: Option<EventBatch>,
-    /// The task that reads the stream. With a task, a caller that stops waiting interrupts no request.
+    /// Background task that reads the stream. Because it is a separate task, canceling `next_event` interrupts no
+    /// request.
     reader: Option<(BatchReceiver, AbortOnDropHandle<()>)>,
 }
 
@@ -157,15 +158,15 @@ impl StreamReader {
     async fn open(&mut self) -> Result<V3Stream<WatchRequest>, ClientError> {
         let (key, range_end) = self.path.watch_range(self.recursive);
         let (client, failed) = (&self.backend.watches, |error| self.backend.read_error(error, &self.path));
-        // The linearizable read detects a replaced cluster. It also renews an expired token, which a watch cannot do.
+        // Read first, to detect a replaced cluster and to renew an expired auth token, which a watch cannot do.
         let read = client.call(RangeRequest { key: key.clone(), count_only: true, ..Default::default() });
         let header = read.await.map_err(failed)?.header.unwrap_or_default();
         let after = *self.after.get_or_insert(header.revision);
         if *self.cluster_id.get_or_insert(header.cluster_id) != header.cluster_id || header.revision < after {
             return Err(history_cleared("the store was replaced or restored".into(), header.revision));
         }
-        // The watch starts one revision early. Some versions of etcd lose the deletions of the revision that was
-        // compacted last, and still accept a watch from that revision.
+        // Start at `after` instead of `after + 1`. Some etcd versions accept a watch that starts exactly at the
+        // compaction revision, but omit that revision's deletions.
         let start_revision = after.max(1);
         let create = WatchCreateRequest {
             key,
@@ -190,7 +191,7 @@ impl StreamReader {
         if !response.canceled {
             return Ok(());
         }
-        // Missing permissions fail the read before the next attempt.
+        // Treat this as temporary. If the cause is a missing permission, the read in the next `open` reports it.
         Err(self.backend.unavailable(&format!("the server canceled a watch: {}", response.cancel_reason)))
     }
 
@@ -203,7 +204,7 @@ impl StreamReader {
             .filter(|events| events.iter().any(|event| revision_of(event) > after))
             .flat_map(|events| translate_revision(&self.path, self.recursive, events))
             .collect();
-        // Only the header of a progress notification says that no older event will follow.
+        // Use the header's revision only for a progress notification, which guarantees that no older event follows.
         let progress =
             || response.header.as_ref().filter(|_| !response.created).map(|header| header.revision);
         let revision = response.events.last().map(revision_of).or_else(progress).unwrap_or(after).max(after);

@@ -180,7 +180,7 @@ impl FlushThread {
                 }
             }
             let file = self.files.lock().expect("open segments lock poisoned").remove(number);
-            // Subtract only segments that were open. Leftovers from an earlier start were never added to the disk usage.
+            // Only open segments count toward the disk usage. Leftovers from an earlier start were never counted.
             if let Some(length) = file.and_then(|file| file.length().ok()) {
                 self.disk_limit.subtract(length);
             }

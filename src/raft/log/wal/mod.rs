@@ -97,7 +97,7 @@ impl OpenedLog {
         let files = SegmentFiles::default();
         for segment in &log.segments {
             segment::open(fs, segment.number, &files)?;
-            // A killed process may have left unflushed records, which now count as durable.
+            // A killed process may have left unflushed records. Flush them, because they now count as durable.
             segment::get_file(&files, segment.number)?.sync_data()?;
         }
         fs.sync_dir(LOG_DIR)?;
@@ -404,7 +404,7 @@ impl<'a> PendingRecords<'a> {
             segment.next_entry = index + 1;
             segment.number
         });
-        // `record::write` has checked the length.
+        // The length fits in a `u32`; `record::write` has checked that.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         log.entries.push_back(EntryLocation { segment, offset, length });
     }

@@ -372,7 +372,7 @@ pub fn encode_segment_start(size: u64, purged: Option<&[u8]>, vote: Option<&[u8]
     out.extend_from_slice(&size.to_le_bytes());
     for part in [purged, vote] {
         let part = part.unwrap_or_default();
-        // Cannot overflow: both are a few bytes long.
+        // Cannot overflow: the purged id and the vote are only a few bytes long.
         out.extend_from_slice(&u32::try_from(part.len()).unwrap_or(u32::MAX).to_le_bytes());
         out.extend_from_slice(part);
     }

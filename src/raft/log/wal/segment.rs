@@ -77,7 +77,7 @@ impl Segment {
     pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if let Some(direct) = &mut self.direct {
             match direct.write(bytes, offset) {
-                // Not an append, or the device needs another alignment: fall back to buffered I/O.
+                // Fall back to buffered I/O: the write is not an append, or the device needs another alignment.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.direct = None,
                 written => return written,
             }
@@ -160,7 +160,7 @@ impl SegmentPreallocator {
     fn take_file(&mut self, size: u64) -> io::Result<String> {
         match self.pending.take_if(|_| size == self.sizes.segment).map(JoinHandle::join) {
             Some(Ok(Ok(name))) => Ok(name),
-            // A preallocation failure may have been temporary.
+            // Create the file now, even if preallocation failed: that failure may have been temporary.
             Some(Ok(Err(_)) | Err(_)) | None => create_zeroed_temp_file(&*self.filesystem, size),
         }
     }
