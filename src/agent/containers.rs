@@ -57,7 +57,7 @@ pub(super) async fn pull_images(
         };
         let output = std::fs::read(&output_path).unwrap_or_default();
         if let Err(error) = remove_pull_service(systemd, files, &name, &id).await {
-            tracing::warn!(%unit, %error, "cannot remove the service that pulled the image; it stays loaded");
+            tracing::warn!(%unit, %error, "cannot remove the temporary image pull service; that service stays loaded");
         }
         match result.map_err(|error| format_error_chain(&error))? {
             JobResult::Done => Ok(()),

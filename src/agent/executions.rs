@@ -172,7 +172,7 @@ impl RunExecution {
         }
         let (bus, since) = (Bus::system(), Instant::now());
         let command_line: String = run.command.join(" ").chars().take(MAX_LOGGED_COMMAND_CHARS).collect();
-        tracing::info!(run = %self.run, command = %command_line, "executing the command of a run");
+        tracing::info!(run = %self.run, command = %command_line, "executing a `muster run` command on this machine");
         let started = if is_new_claim { self.start_command(&bus, &run).await } else { Ok(()) };
         let has_started = started.is_ok();
         let outcome = match started {
@@ -390,7 +390,7 @@ impl RunExecution {
 
     async fn unload_unit(&self, bus: &Bus) {
         if let Err(error) = persistent_run::stop_and_unload(bus, &self.run.unit_name()).await {
-            tracing::warn!(run = %self.run, error = %format_error_chain(&error), "cannot unload the transient unit of a run");
+            tracing::warn!(run = %self.run, error = %format_error_chain(&error), "cannot unload the transient unit of a `muster run` command");
         }
     }
 }

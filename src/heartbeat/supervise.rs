@@ -75,7 +75,7 @@ impl HeartbeatReporter {
             Ok(outcome) => {
                 self.has_started = true;
                 if self.outage_log.reset() {
-                    tracing::info!("the heartbeat reaches the store again");
+                    tracing::info!("store reachable again; heartbeats resumed");
                 }
                 if outcome == HeartbeatOutcome::Created {
                     tracing::info!("created the heartbeat key");

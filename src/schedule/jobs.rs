@@ -119,7 +119,7 @@ pub(super) fn log_job_change(unit: &UnitName, before: &PlacementRecord, after: &
             tracing::info!(%unit, run = run.start.number, machine = %run.start.machine, "starting a run of the job");
         }
         (Some(_), None, Some(run)) => {
-            tracing::info!(%unit, run = run.start.number, outcome = ?run.outcome, exit = run.exit, "run of the job ended");
+            tracing::info!(%unit, run = run.start.number, outcome = ?run.outcome, exit = run.exit, "scheduled job finished a run");
         }
         _ => {
             tracing::info!(%unit, next = after.next_due().map(|due| due.to_string()), "updated the job's schedule")

@@ -151,12 +151,12 @@ pub(super) fn log_placement(
         Some(PlacementRecord { machine: Some(_), claim, .. })
             if stays && previous.is_some_and(|it| it.claim != *claim) =>
         {
-            tracing::info!(%unit, %claim, "recorded the unit's new claim");
+            tracing::info!(%unit, %claim, "recorded the unit's new CPU and memory claim");
         }
         Some(PlacementRecord { version: Some(version), .. })
             if stays && previous.is_some_and(|it| it.version.as_ref() != Some(version)) =>
         {
-            tracing::info!(%unit, version = version.id, withdrawn = version.withdrawn, "took an update step");
+            tracing::info!(%unit, version = version.id, withdrawn = version.withdrawn, "advanced a replica to the next step of its update");
         }
         Some(PlacementRecord { finished_generation: Some(_), .. }) if stays => {
             tracing::info!(%unit, "oneshot unit finished")

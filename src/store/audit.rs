@@ -208,7 +208,7 @@ fn log_entry(line: Result<&AuditEntry, u64>) {
                 target: AUDIT_LOG_TARGET,
                 MUSTER_AUDIT = 1,
                 MUSTER_AUDIT_LEFT_OUT = count,
-                "{count} changes by machines and guests, or denied ones, were too many to be written down"
+                "audit rate limit exceeded; dropped {count} entries for machines, guests or denied requests"
             );
             return;
         }

@@ -412,7 +412,7 @@ impl UnitDriver {
         if let Err(error) = self.context.files.write_completed_request(unit, &completed) {
             tracing::error!(
                 error = %format_error_chain(&error), %unit,
-                "cannot record that the unit's requested change is done; a restarted agent may repeat it"
+                "cannot record a completed unit request; a restarted agent may repeat the request"
             );
         }
         if let Some(installed) = self.managed.get_mut(unit) {

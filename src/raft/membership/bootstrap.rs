@@ -462,7 +462,7 @@ impl BootstrapDriver {
 
     fn log_throttled(&self, reason: String) {
         if self.log_throttle.should_log(&reason).is_some() {
-            tracing::info!(%reason, "member startup is pending");
+            tracing::info!(%reason, "this member cannot bootstrap or join the cluster yet; waiting");
         }
     }
 }

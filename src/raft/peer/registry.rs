@@ -98,7 +98,7 @@ impl PeerRegistry {
             let write = move |start_epochs: &BTreeMap<u64, u64>| store.write(START_EPOCHS_KEY, start_epochs);
             if let Err(error) = save_start_epoch(&mut start_epochs, other, write).await {
                 // Without the saved epoch, a stale copy of the peer's data could go undetected.
-                tracing::warn!(%error, "cannot save a peer's start counter to disk; refusing the peer's connection");
+                tracing::warn!(%error, "cannot save a peer's start epoch to disk; refusing the peer's connection");
                 return Err(RejectionReason::Blank);
             }
         }

@@ -75,7 +75,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.records.put_request(&self.id, &request).await?;
         tracing::warn!(
             reason,
-            "requested the aborted reboot again, because post-reboot.d removed its trigger"
+            "post-reboot.d removed the trigger of an aborted reboot; stored a request so that it is retried"
         );
         Ok(())
     }

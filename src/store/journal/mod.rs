@@ -104,7 +104,9 @@ impl Journal {
         let mut state = self.state.clone();
         // The wait ends with an error when the writer drops its sender.
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, state.wait_for(|_| false)).await.is_err() {
-            tracing::warn!("journal not written completely before shutdown");
+            tracing::warn!(
+                "the store's change journal was not flushed before shutdown; it may lack the latest changes"
+            );
         }
     }
 

@@ -110,7 +110,7 @@ impl JournalWriter {
             match self.guarded(|writer| writer.write(input)) {
                 Ok(view) => {
                     if self.failure.take().is_some() {
-                        tracing::info!("the journal is being written again");
+                        tracing::info!("writes to the store's change journal succeed again");
                     }
                     return Ok(Arc::new(view));
                 }
@@ -136,7 +136,7 @@ impl JournalWriter {
                 tracing::error!(
                     directory,
                     error = problem,
-                    "the journal is damaged; starting a new one, the keys are unaffected"
+                    "the journal is damaged; starting a new journal (current keys are unaffected)"
                 );
             }
             let removed =

@@ -220,7 +220,7 @@ impl DiscoveryRegistration {
     async fn publish_client_urls(&self, client_urls: &[String]) {
         let key = format!("{CLIENT_URLS_DIR}/{}", self.own_member_key());
         if let Err(error) = self.registry.set(&key, &client_urls.join(",")).await {
-            tracing::warn!(%error, "cannot publish client URLs for discovery; extra nodes cannot join through this node");
+            tracing::warn!(%error, "cannot publish client URLs for discovery; nodes beyond the initial size cannot join via this node");
         }
     }
 
