@@ -59,7 +59,8 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
         let member_tracker = tokio::spawn(members::track_members(client.clone(), endpoints, stop.clone()));
         let _member_tracker = AbortOnDropHandle::new(member_tracker);
         let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;
-        // Runs in the background, because systemd starts the watchdog unit after the store's unit, which can be slow.
+        // Configure the cluster watchdog in the background. Starting its unit waits for the store's unit, which can be
+        // slow.
         let (manager, is_enabled) = (systemd.clone(), settings.machine_watchdog);
         let watchdog_setup =
             tokio::spawn(async move { cluster_watchdog::set_watchdog_enabled(&manager, is_enabled).await });

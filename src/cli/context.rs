@@ -246,8 +246,8 @@ impl Context {
         if authority.is_some() || cert.is_some() || key.is_some() {
             let tls = fragment.tls.get_or_insert_default();
             tls.trusted_ca_file = authority.or(tls.trusted_ca_file.take());
-            // Either flag replaces both the configured certificate and its key, because files from different sources
-            // would not match.
+            // If `--cert` or `--key` is given, ignore both the configured certificate and the configured key. A
+            // certificate and a key from different sources would not match.
             if cert.is_some() || key.is_some() {
                 (tls.cert_file, tls.key_file) = (cert, key);
             }

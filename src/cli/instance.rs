@@ -61,7 +61,8 @@ pub(super) fn lock_directory(service: &str, directory: &Path) -> Result<(), Fail
     let to_failure = |error| Failure::new(format!("cannot use {}: {error}", directory.display()));
     std::fs::create_dir_all(directory).map_err(to_failure)?;
     let path = directory.canonicalize().map_err(to_failure)?;
-    // Containers can share a network namespace and have different directories at the same path.
+    // Identify the directory by its inode too. Containers that share a network namespace also share socket names, but
+    // may have different directories at the same path.
     let metadata = path.metadata().map_err(to_failure)?;
     let key = format!("{} {} {}", path.display(), metadata.dev(), metadata.ino());
     acquire_instance_lock(service, &key, &format!("in {}", directory.display()))
@@ -102,8 +103,8 @@ fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Fa
             Err(_) => std::thread::sleep(RETRY_DELAY),
         }
     }
-    // Start without the lock. Any user can bind an abstract socket name, and must not be able to block a service that
-    // way.
+    // Start without the lock, because its holder is not trusted. Any user can bind an abstract socket name, and could
+    // otherwise block the service.
     tracing::warn!(
         service,
         socket = name,

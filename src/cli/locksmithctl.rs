@@ -308,7 +308,7 @@ async fn acquire_slot(lock: &RebootLock, id: &MachineId) -> Result<(), Failure> 
     match lock.acquire(id).await {
         Ok(changed) if changed.outcome == SemaphoreChange::Changed => Ok(()),
         Ok(_) => Err(to_failure(&"holder exists")),
-        // Another client won the race.
+        // Another client took the last free slot in the meantime.
         Err(RebootError::Semaphore(_)) => Err(to_failure(&"semaphore is at 0")),
         Err(error) => Err(to_failure(&error)),
     }

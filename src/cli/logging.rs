@@ -114,7 +114,7 @@ fn parse_levels(directives: &str) -> Result<Targets, Failure> {
             return Err(invalid_levels_failure(format!("missing module name in \"{part}\"")));
         }
     }
-    // A store setting controls audit logging, regardless of `MUSTER_LOG`.
+    // Always let audit events through: a store setting turns them on or off, not `MUSTER_LOG`.
     directives
         .parse()
         .map(|targets: Targets| targets.with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))

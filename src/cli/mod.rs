@@ -201,7 +201,7 @@ fn run(cli: Cli) -> Result<(), Failure> {
             "-o env, hosts, haproxy and prometheus are supported only by `muster heartbeat ls`",
         ));
     }
-    // These commands would write records that no store reads, or set up a store that the services do not use.
+    // These commands manage Muster's own store. Refuse them if `client.api` is 3, which suggests an external etcd.
     let needs_muster_store = matches!(
         cli.command,
         Command::Init(_) | Command::Join(_) | Command::Leave(_) | Command::Token(_) | Command::Cert(_)

@@ -64,9 +64,9 @@ pub struct Args {
     tls: StoreTlsFlags,
 }
 
-/// Returns the TLS settings for a store node's request to join a cluster: `client`, the command-line client's settings.
-/// If this process cannot read that private key, it uses the certificate and key of `member`, the node's settings for
-/// connections to its Raft peers.
+/// Returns the TLS settings for a store node's request to join a cluster. Normally these are the `client` settings. If
+/// this process cannot read their private key, the certificate and key come from `member`, the node's peer TLS
+/// settings.
 fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
     let is_key_readable = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
     if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }
@@ -167,7 +167,8 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
             stopping.cancelled().await;
             notify::stopping();
         });
-        // The watchdog skips the low-priority threads, which can stall for a long time on a busy machine.
+        // systemd's watchdog does not monitor the low-priority threads, which can stall for a long time on a busy
+        // machine.
         tokio::spawn(watchdog::keep_alive(vec![clients.handle().clone(), watchers.handle().clone()]));
         let threads = RuntimeHandles {
             clients: clients.handle().clone(),

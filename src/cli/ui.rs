@@ -41,7 +41,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     });
     block_on(async {
         let mut signals = ShutdownSignals::listen()?;
-        // A local read works without a quorum, which the dashboard should show.
+        // Check access with a non-quorum read, so that the dashboard also opens for a cluster that has lost its quorum.
         match client.get(UNITS_DIR, &GetOptions { quorum: Some(false), ..GetOptions::default() }).await {
             Err(error) if !error.is_not_found() => return Err(error.into()),
             _ => {}
@@ -83,7 +83,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     })
 }
 
-/// Returns the user that the store takes this client for, if any.
+/// Returns the user name that this client authenticates as: the configured name, or else its certificate's common name.
 fn user_name(settings: &ClientSettings) -> Option<String> {
     let by_password = settings.credentials.as_ref().map(|credentials| credentials.username.clone());
     by_password.or_else(|| {
@@ -92,7 +92,8 @@ fn user_name(settings: &ClientSettings) -> Option<String> {
     })
 }
 
-/// Reports each line of standard input. Reads nothing in a background job, which the terminal would stop for it.
+/// Returns a channel that gets one message per line of standard input. In a background job, standard input is not read,
+/// because that would suspend the process with SIGTTIN.
 fn input_lines() -> mpsc::Receiver<()> {
     let (sender, receiver) = mpsc::channel(1);
     let foreground = rustix::termios::tcgetpgrp(std::io::stdin());

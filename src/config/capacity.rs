@@ -1,11 +1,12 @@
-//! The settings `agent.reserve` and `agent.overcommit`, which decide how much of a machine units may claim.
+//! The settings `agent.reserve` and `agent.overcommit`, which limit the CPU and memory that units may claim on a
+//! machine.
 
 use serde::Deserialize;
 
 use super::error::ConfigError;
 use crate::model::resources::{Resource, ResourceAmounts, scale_decimal};
 
-/// Shares and factors are stored in thousandths.
+/// Scale of reserve shares and overcommit factors, which are stored in thousandths.
 const PER_MILLE: u64 = 1000;
 const MAX_OVERCOMMIT: u64 = 100;
 const DEFAULT_CPU_RESERVE: Reserve = Reserve::PerMille(50);
@@ -31,7 +32,8 @@ pub enum NumberOrText {
     Text(String),
 }
 
-/// Rejects a table in text form, so that the value of an environment variable is parsed again as TOML.
+/// Deserializes an amount given as a string. Rejects a string that starts with `{`, so that an inline table in an
+/// environment variable is retried as TOML.
 fn deserialize_amount_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?;
     if text.starts_with('{') { Err(serde::de::Error::custom("expected an amount")) } else { Ok(text) }

@@ -24,7 +24,7 @@ pub enum ClientApi {
     V3,
 }
 
-/// Reads the API version from a number, or from a string as the environment gives it.
+/// Deserializes the API version from a number, or from a string if it comes from an environment variable.
 fn api_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ClientApi>, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
     match value.as_integer().or_else(|| value.as_str()?.parse().ok()) {

@@ -136,7 +136,7 @@ impl Config {
         }
     }
 
-    /// Says which files or variables set a dotted `key`, as in "set in /etc/muster/muster.toml".
+    /// Describes the files or variables that set the dotted `key`, such as "set in /etc/muster/muster.toml".
     pub fn describe_source(&self, key: &str) -> Option<String> {
         self.sources.describe(key)
     }

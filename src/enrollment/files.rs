@@ -94,7 +94,7 @@ impl EnrollmentFile {
         match self {
             Self::Authority => ("tls/ca.crt", FileAccess::All),
             Self::AuthorityKey => ("tls/authority.key", FileAccess::Store),
-            // systemd's search path for encrypted credentials.
+            // This directory is in systemd's search path for encrypted credentials.
             Self::SealedKey => ("../credstore.encrypted/muster-authority.key", FileAccess::Root),
             Self::Machine => ("tls/machine.crt", FileAccess::All),
             Self::MachineKey => ("tls/machine.key", FileAccess::Daemons),
@@ -146,7 +146,8 @@ impl EnrollmentDir {
         let has_key =
             self.has_file(EnrollmentFile::AuthorityKey)? || self.has_file(EnrollmentFile::SealedKey)?;
         let has_more = has_key || self.has_certificates()? || self.has_file(EnrollmentFile::Config)?;
-        // The CA file may belong to an external CA that the operator installed.
+        // A CA file counts as a leftover only if Muster created that CA. The operator may have installed an external
+        // one.
         Ok(!has_more && self.read(EnrollmentFile::Authority)?.is_none_or(|text| is_cluster_ca(&text)))
     }
 

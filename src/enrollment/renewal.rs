@@ -152,7 +152,7 @@ fn load_private_keys(
     let mut keys = PrivateKey::all_from_pem(&directory.read(file)?.unwrap_or_default())?;
     let matching = keys.iter().position(|key| key.id() == local.certificate.key_id);
     if let Some(position @ 1..) = matching {
-        // Earlier keys belong to replaced certificates.
+        // Drop the keys before the matching one, which belong to certificates that have been replaced.
         keys.drain(..position);
     }
     if keys.is_empty() {

@@ -21,7 +21,8 @@ pub async fn sync_certificates(
     addresses: &[IpAddr],
     now: Timestamp,
 ) -> Result<String, EnrollmentError> {
-    // Renew even if this fails: the store is unreachable once its own certificates have expired.
+    // Defer this error until after renewal. If the store's certificates have expired, only a renewal makes it
+    // reachable.
     let trusted = update_trusted_cas(directory, endpoints).await;
     for local in LocalCertificate::load_all(directory)? {
         if let Some(why) = local.renewal_reason(now, addresses) {
@@ -31,7 +32,7 @@ pub async fn sync_certificates(
     }
     let trusted = trusted?;
     let authorities = read_local_ca_state(directory)?;
-    // Report once with each certificate, so that the store learns which keys are in use.
+    // Send the report once per certificate, authenticated with it, so that the store learns which keys are in use.
     for local in LocalCertificate::load_all(directory)? {
         Client::new(&directory.client_settings(endpoints.to_vec(), Some(local.file)))?
             .report_ca_status(&authorities)

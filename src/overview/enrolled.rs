@@ -1,4 +1,4 @@
-//! The machines that belong to the cluster, also while they are offline.
+//! Lists the machines that have joined the cluster, including offline ones.
 
 use crate::client::{Client, ClientError};
 use crate::ids::MachineId;
@@ -28,7 +28,8 @@ impl EnrolledMachines {
         Ok(Self::from_trees(&admissions, &revocations))
     }
 
-    /// Parses copies of the admissions and revocations directories. `admissions` may hold other keys too.
+    /// Builds the machine lists from the store's records of issued (`admissions`) and revoked certificates. Ignores
+    /// unrelated keys in `admissions`.
     pub fn from_trees(admissions: &DirectoryTree, revocations: &DirectoryTree) -> Self {
         let mut enrolled = Self::default();
         for (key, file) in admissions.files.iter().filter(|(key, _)| key.starts_with(ADMISSIONS_DIR)) {

@@ -10,14 +10,15 @@ use crate::model::RecordTime;
 use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
 use crate::model::unit::DesiredUnitState;
 
-/// Delay after its due time from which a run is described as late.
+/// A job's run is described as late if it starts this long after its scheduled time.
 const LATE_AFTER_SECONDS: u64 = 10;
 
 pub fn is_job(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled()) && !unit.is_template()
 }
 
-/// Returns the state of a scheduled job that the scheduler has seen, and `None` for any other unit.
+/// Returns the state of a scheduled job. Returns `None` if `unit` is not a job or the scheduler has not processed it
+/// yet.
 pub fn job_state<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a JobState> {
     view.placements.get(unit).and_then(|placement| placement.job.as_ref()).filter(|_| is_job(view, unit))
 }
@@ -28,7 +29,8 @@ pub fn has_job_failed(job: &JobState) -> bool {
         || job.schedule.as_ref().is_some_and(|armed| !armed.problem.is_empty())
 }
 
-/// Returns whether `unit` is a job that is running, or waits on a present machine for its next run and has not failed.
+/// Returns whether `unit` is a healthy scheduled job. A job is healthy if it is running, or if it has not failed and is
+/// waiting for its next run on an online machine.
 pub fn is_healthy_job(view: &ClusterView, unit: &UnitName) -> bool {
     let state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     state.is_some_and(|state| state.error.is_empty())
@@ -62,7 +64,7 @@ pub fn result_text(run: &FinishedRun) -> String {
     }
 }
 
-/// Says when the job runs next, or why it does not.
+/// Describes when the job runs next, or why no run is scheduled.
 pub fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp) -> String {
     let job = job_state(view, unit);
     let repeat = job.and_then(|job| job.repeat.as_ref()).map(|repeat| repeat.not_before);
@@ -84,8 +86,8 @@ pub fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp) -> Str
     }
 }
 
-/// Returns what `muster unit start` reports for a job, or why its schedule does not work. Returns `None` until the
-/// scheduler has armed the current schedule.
+/// Returns the message that `muster unit start` prints for a job, or `Err` if the job's schedule does not work. Returns
+/// `None` until the scheduler has processed the current schedule.
 pub fn job_start_text(view: &ClusterView, unit: &UnitName) -> Option<Result<String, String>> {
     let (job, record) = (job_state(view, unit)?, view.units.get(unit)?);
     let armed = job.schedule.as_ref().filter(|armed| armed.calendars == record.options.job.schedule)?;

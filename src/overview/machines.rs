@@ -1,4 +1,4 @@
-//! Notes on machines, and what their units have claimed.
+//! Builds the NOTE column of `muster machine ls`, and sums the CPU and memory that units claim on each machine.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ pub fn format_duplicate_id_note(other: &RefusedMachineRecord) -> String {
     format!("{hostname}{location} (boot {boot_id}) {DUPLICATE_ID_NOTE} at {since}")
 }
 
-/// Returns the sum of the claims on each present machine, as the scheduler counts it.
+/// Returns the total CPU and memory that units claim on each online machine, computed as in the scheduler.
 pub fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmounts> {
     let machines = view.machines.iter().map(|(id, info)| {
         (id.clone(), MachineState::new(info, &view.settings.get(id).cloned().unwrap_or_default()))

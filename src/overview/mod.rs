@@ -1,4 +1,4 @@
-//! The state of the cluster as people see it. The commands and the dashboard share it, so that both say the same.
+//! The cluster's state, prepared for display. The commands and the dashboard share this module, so their output agrees.
 //!
 //! - [`ClusterView`] holds the parsed records of units and machines.
 //! - [`unit_rows`], [`job_status`], [`update_status`] and [`machines`] explain each state; [`problems`] sums them up.

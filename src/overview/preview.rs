@@ -37,7 +37,7 @@ impl PlanPreview {
             PlacementAction::Update { unit, step } => format!("{unit}: {step}"),
             PlacementAction::Job { unit, step } => format!("{unit}: {step}"),
         };
-        // A preempted unit that has to wait is an intended result.
+        // Do not count a preempted unit as unplaceable, because making it wait is the purpose of preemption.
         let is_preempted = |unit: &UnitName| {
             actions
                 .iter()
@@ -74,8 +74,8 @@ pub fn actions_caused_by_change(
     forecast(&cluster).into_iter().filter(|action| !baseline.contains(action)).collect()
 }
 
-/// Returns the replicas that scaling `template` from `before` to `count` removes. Instances that were started by name
-/// stay, because they have records of their own.
+/// Returns the replicas that are removed when `template` is scaled from `before` to `count`. Omits instances that a
+/// user started individually, because those have their own records and keep running.
 pub fn surplus_replicas(view: &ClusterView, template: &UnitName, before: u32, count: u32) -> Vec<UnitName> {
     let surplus = replicas::instance_names(template, before).skip(count as usize);
     surplus.filter(|unit| !view.unit_modified_indexes.contains_key(unit)).collect()

@@ -76,7 +76,8 @@ pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
         let is_reported =
             placed.is_some_and(|id| rows[before..].iter().any(|row| row.machine.as_ref() == Some(id)));
         let wanted = record.desired > DesiredUnitState::Inactive && !unit.is_template();
-        // An unplaced unit may already have a row from its previous machine.
+        // Check whether the unit still lacks a row. An unplaced unit may have one from the report of its previous
+        // machine.
         let unreported = match record.options.global || placed.is_none() {
             true => rows.len() == before,
             false => !is_reported,
@@ -240,7 +241,7 @@ fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
     }
 }
 
-/// Returns the NOTE cell of `muster unit ls`.
+/// Returns the NOTE cell of `muster unit ls` for an adopted unit.
 pub fn adoption_note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
     match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
         (_, None) => "adopted".into(),

@@ -46,7 +46,7 @@ pub struct UpdateStatus {
     pub failure: String,
 }
 
-/// Returns the latest revision of a unit that has the file `hash`.
+/// Returns the number of the unit's latest revision whose file has the given `hash`.
 fn revision_of(record: &UnitRecord, hash: &str) -> Option<u64> {
     record.history.iter().rfind(|revision| revision.hash == hash).map(|revision| revision.revision)
 }
@@ -56,7 +56,8 @@ fn revision_name(revision: Option<u64>) -> String {
 }
 
 impl UpdateStatus {
-    /// Returns `None` if the template's current unit file did not come with an update.
+    /// Returns the status of the template's latest rolling update. Returns `None` if its current unit file was
+    /// installed without a rolling update.
     pub fn of(view: &ClusterView, template: &UnitName) -> Option<Self> {
         let record = view.units.get(template)?;
         let (request, count) = (record.update.as_ref()?, replicas::count(template, record)?);
@@ -121,7 +122,7 @@ impl UpdateStatus {
     }
 }
 
-/// Returns the note in `muster unit ls` for a replica that an update concerns.
+/// Returns the NOTE cell of `muster unit ls` for a replica whose rolling update is pending or has failed.
 pub fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     let (replica, template) = (view.units.get(unit).filter(|it| it.update.is_some())?, unit.template()?);
     let withdrawn =

@@ -26,9 +26,10 @@ pub struct ClusterView {
     /// Store index at which each unit's record was last modified, used for compare-and-swap. Replicas of a template are
     /// not listed, because they have no records of their own.
     pub unit_modified_indexes: BTreeMap<UnitName, u64>,
-    /// The stored records of the units whose entry in `units` has the additions of [`timer_services`].
+    /// Original records of timers and their services, as stored. Their entries in `units` were modified by
+    /// [`timer_services`] to keep each pair on one machine.
     pub unlinked_records: BTreeMap<UnitName, UnitRecord>,
-    /// Units of the hosts that the cluster only observes.
+    /// Locally installed units that the cluster observes but never starts, stops or moves.
     pub adopted: Vec<AdoptedUnit>,
     /// Placements chosen by the scheduler.
     pub placements: BTreeMap<UnitName, PlacementRecord>,

@@ -1,4 +1,4 @@
-//! Keeps commands and APIs for cluster units away from adopted units.
+//! Prevents commands and APIs that manage cluster units from acting on adopted units.
 
 use super::RegistryError;
 use super::text::read_raw_record;
@@ -6,11 +6,11 @@ use crate::client::{Client, ClientError, DeleteOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::{self, ADOPTIONS_DIR};
 
-/// Fails if one of `units` is adopted on some machine. A name that also has a unit record passes, so that users can
-/// destroy that record.
+/// Fails if one of `units` is adopted on some machine. Accepts the name if a cluster unit has it too, so that users can
+/// still destroy that cluster unit.
 pub async fn require_not_adopted(client: &Client, units: &[UnitName]) -> Result<(), RegistryError> {
     let records = match client.read_tree(ADOPTIONS_DIR).await {
-        // A role can be limited to unit records. Agents refuse the names of host units in any case.
+        // Skip the check if the user may not read adoption records. Agents still refuse a name that a local unit has.
         Err(error) if error.is_denied() => return Ok(()),
         records => records?.files,
     };

@@ -38,7 +38,7 @@ pub async fn update_unit_records(
     for unit in units {
         let generation = match done.get(unit) {
             Some(generation) => Ok(*generation),
-            // An individual retry either succeeds or yields the specific error.
+            // The batch did not update this unit. Retry it alone, which either succeeds or yields a specific error.
             None => update_unit_record(client, unit, &update).await,
         };
         results.push((unit.clone(), generation));
@@ -46,8 +46,8 @@ pub async fn update_unit_records(
     results
 }
 
-/// Deletes each unit's record by compare-and-swap. The first attempt uses the already loaded `records`. Also deletes
-/// its history. Returns the hashes of the files that each unit referred to, or an error.
+/// Deletes each unit's record by compare-and-swap, and then the unit's revision history. The first attempt uses the
+/// already loaded `records`. Returns, per unit, the hashes of the unit files that it referred to, or an error.
 pub async fn delete_unit_records(
     client: &Client,
     units: &[UnitName],
@@ -81,8 +81,8 @@ pub async fn delete_unit_records(
     results
 }
 
-/// Deletes the history of a unit whose deleted record was `json`. Returns the hashes of the files that the record
-/// referred to; a corrupt record has none.
+/// Deletes the revision history of a destroyed unit. `json` is the unit's last record. Returns the hashes of the unit
+/// files that the record referred to, or none if it is corrupt.
 async fn delete_history(client: &Client, unit: &UnitName, json: &str) -> Result<Vec<String>, RegistryError> {
     let record = serde_json::from_str::<UnitRecord>(json).ok();
     if record.as_ref().is_none_or(|record| !record.history.is_empty()) {
@@ -91,7 +91,7 @@ async fn delete_history(client: &Client, unit: &UnitName, json: &str) -> Result<
     Ok(record.iter().flat_map(UnitRecord::runnable_hashes).cloned().collect())
 }
 
-/// Reads the record of a unit that must have one of its own.
+/// Reads a unit's record. Fails if the unit does not exist or is a replica, which has no record of its own.
 pub async fn require_record(client: &Client, unit: &UnitName) -> Result<UnitRecord, RegistryError> {
     match text::read_record(client, unit).await? {
         Some(stored) => Ok(stored.record),

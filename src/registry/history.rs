@@ -1,4 +1,5 @@
-//! The earlier revisions of unit files. A unit's record lists them by hash, and their texts are kept per unit.
+//! Keeps the earlier revisions of unit files. A unit's record lists their hashes, and a directory per unit holds their
+//! texts.
 
 use super::RegistryError;
 use super::text::{ParsedUnit, parse_unit, read_stored_unit_file};
@@ -10,8 +11,8 @@ use crate::model::{RecordTime, UNIT_FILES_DIR, unitfile};
 /// Number of revisions that a unit's record lists, including the current one.
 const MAX_REVISIONS: usize = 10;
 
-/// Returns the directory of a unit's earlier texts. It is hidden below the unit files, so that every role that may
-/// replace a unit file can write it, and listings of the unit files do not show it.
+/// Returns the store directory that holds a unit's earlier files. It lies inside the directory of unit files, so every
+/// role that may replace a unit file can write to it. Its name is hidden, so listings omit it.
 fn history_dir(unit: &UnitName) -> String {
     format!("{UNIT_FILES_DIR}/_history/{unit}")
 }
@@ -27,7 +28,7 @@ pub fn current_user_at_host() -> String {
 /// Returns the revisions of a unit, oldest first. The last one is the current unit file.
 pub fn revisions(record: &UnitRecord) -> Vec<UnitRevision> {
     let mut revisions = record.history.clone();
-    // The first revision is not stored, and neither is one that a user wrote directly into the record.
+    // Add the current file if the history lacks it: it is the unit's first file, or a user edited the record directly.
     if revisions.last().is_none_or(|last| last.hash != record.hash) {
         let revision = revisions.last().map_or(1, |last| last.revision + 1);
         revisions.push(UnitRevision { revision, hash: record.hash.clone(), since: None, by: String::new() });
@@ -35,7 +36,8 @@ pub fn revisions(record: &UnitRecord) -> Vec<UnitRevision> {
     revisions
 }
 
-/// Adds the unit file `hash` to the record's history. Returns the hashes that no longer fit.
+/// Appends the unit file `hash` to the record's history, which keeps [`MAX_REVISIONS`] entries. Returns the hashes of
+/// the files that dropped out of the history.
 pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: RecordTime, by: &str) -> Vec<String> {
     let mut history = revisions(record);
     let revision = history.last().map_or(1, |last| last.revision + 1);
@@ -45,8 +47,8 @@ pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: RecordTim
     history.into_iter().map(|dropped| dropped.hash).filter(is_dropped).collect()
 }
 
-/// Copies the unit file `hash` into the unit's history. Does nothing if the file is missing, so that replacing a lost
-/// file works.
+/// Copies the unit file `hash` into the unit's history. A missing file is not an error, so that a unit whose file was
+/// lost can still get a new one.
 pub(super) async fn archive_unit_file(
     client: &Client,
     unit: &UnitName,
@@ -82,14 +84,14 @@ pub async fn read_revision(
     Ok(text)
 }
 
-/// Parses `source`, the file of an earlier revision, as the next file of the unit whose record is `record`.
+/// Parses the unit file `source` of an earlier revision for a rollback. `record` is the unit's current record.
 pub fn parse_rollback(
     unit: &UnitName,
     record: &UnitRecord,
     source: String,
 ) -> Result<ParsedUnit, RegistryError> {
     let mut text = parse_unit(unit, source)?;
-    // The return to a file from before `Update=` was added also happens in steps.
+    // If the earlier file has no `Update=`, keep the current policy, so that the rollback is a rolling update too.
     let options = &mut text.record.options;
     if options.update.is_none() && options.replicas.is_some() && record.options.update.is_some() {
         options.update.clone_from(&record.options.update);

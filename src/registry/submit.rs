@@ -38,8 +38,8 @@ async fn require_monotonic_ttl(
     Err(RegistryError::refused(unit, format!("{reason}{hint}")))
 }
 
-/// Rejects a scheduled job while an agent of an earlier release is registered. As the scheduler, that agent would ignore
-/// `Schedule=` and run the job at once.
+/// Rejects a scheduled job if any registered agent is too old to support jobs. If that agent became the scheduler, it
+/// would ignore `Schedule=` and run the job at once.
 async fn require_job_support(
     client: &Client,
     unit: &UnitName,
@@ -53,7 +53,7 @@ async fn require_job_support(
         .iter()
         .filter(|(key, _)| matches!(model::parse_machine_key(key), Some((_, MachineKey::Info))));
     let mut infos = infos.filter_map(|(_, file)| serde_json::from_str::<MachineInfo>(&file.value).ok());
-    // Jobs and adoption came with the same release.
+    // `can_adopt` also indicates support for jobs, because both features were added in the same release.
     let Some(old) = infos.find(|info| !info.can_adopt) else { return Ok(()) };
     let reason =
         format!("the agent on {} is from a release without Schedule=; upgrade Muster there", old.hostname);
@@ -108,8 +108,8 @@ pub async fn create_unit(
     Ok(created)
 }
 
-/// Replaces a unit's file and applies `update` to its record in one write. If the new file has update options, running
-/// replicas get it in steps. Returns the new generation.
+/// Replaces a unit's file and applies `update` to its record in one write. If the new file has `Update=`, also requests
+/// a rolling update of the running replicas. Returns the record's new generation.
 pub async fn replace_unit_file(
     client: &Client,
     unit: &UnitName,
@@ -136,7 +136,7 @@ pub async fn replace_unit_file_as(
         text::read_record(client, unit).await?.filter(|it| it.record.hash != text.record.hash)
     {
         history::archive_unit_file(client, unit, &stored.record.hash).await?;
-        // Archive the new file too, in case a concurrent replacement has already read the record.
+        // Archive the new file too. A concurrent replacement may supersede it after having archived only the old file.
         history::archive_unit_file(client, unit, &text.record.hash).await?;
         if stored.record.update.is_some() {
             in_use = VersionsInUse::read(client, unit).await?;
@@ -146,7 +146,7 @@ pub async fn replace_unit_file_as(
     let (mut old_hashes, mut forgotten) = (BTreeSet::new(), Vec::new());
     let generation = update_unit_record(client, unit, |record| {
         old_hashes.extend(record.runnable_hashes().cloned());
-        // The hashes are equal if an earlier attempt succeeded without a response.
+        // Do not add a revision twice if an earlier attempt succeeded but its response was lost.
         if record.hash != text.record.hash {
             record.update = request_update(record, &text.record, &in_use);
             forgotten = history::add_revision(record, &text.record.hash, now, author);
@@ -169,7 +169,8 @@ pub async fn replace_unit_file_as(
     Ok(generation)
 }
 
-/// Starts the failed update in `failed`, a template's record, again. Does nothing if another update has replaced it.
+/// Retries a template's failed rolling update. `failed` is the template's record as read after the failure. Does
+/// nothing if another update has been requested since.
 pub async fn retry_update(
     client: &Client,
     template: &UnitName,

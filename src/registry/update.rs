@@ -1,4 +1,4 @@
-//! Requests for updates of replicas. The scheduler carries them out.
+//! Writes requests for rolling updates of a template's replicas. The scheduler carries them out.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,11 @@ use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitVers
 use crate::model::update::{self, UpdateProgress};
 use crate::model::{self, PLACEMENTS_DIR};
 
-/// The versions of a template that its placements or its progress record refer to.
+/// Versions of a template that its replicas may be running, according to their placements and the update's progress.
 #[derive(Debug, Default)]
 pub(super) struct VersionsInUse {
     progress: Option<UpdateProgress>,
-    /// `None` stands for the placements that name no version.
+    /// Version IDs in the replicas' placement records. `None` represents placements without a version.
     placed: BTreeSet<Option<u64>>,
 }
 
@@ -30,8 +30,8 @@ impl VersionsInUse {
         Ok(Self { progress: update::parse_progress(&files).remove(template), placed })
     }
 
-    /// Returns whether a replica may still run version `id`. The scheduler may have advanced since the read, but only
-    /// towards the stable version or a version at least as new as its target.
+    /// Returns whether a replica may still run version `id`. The scheduler may have changed placements since they were
+    /// read, so this also returns `true` for the stable version, the update's target version and any newer one.
     fn may_need(&self, request: &UpdateRequest, id: u64) -> bool {
         let progress = self.progress.as_ref().filter(|progress| request.has_version(progress.stable));
         let version_of = |placed: &Option<u64>| {
@@ -42,8 +42,8 @@ impl VersionsInUse {
     }
 }
 
-/// Returns the update that takes the running replicas of `current` to the unit file of `new`. Returns `None` if the file
-/// is to be replaced at once.
+/// Builds the request for a rolling update from the unit file of `current` to that of `new`. Returns `None` if `new`
+/// has no `Update=` or `current` has no started replicas; the file is then replaced for all at once.
 pub(super) fn request_update(
     current: &UnitRecord,
     new: &UnitRecord,
@@ -74,8 +74,8 @@ pub(super) fn request_update(
     }))
 }
 
-/// Applies `change` to the update `id` of a template, and does nothing if another update has replaced it. The record's
-/// generation stays the same, so that no replica is started.
+/// Applies `change` to the template's update request with the given `id`. Does nothing if a newer request has replaced
+/// it. The record's generation stays the same, because a higher one would make agents start the replicas.
 pub async fn change_update(
     client: &Client,
     template: &UnitName,

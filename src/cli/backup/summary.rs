@@ -38,7 +38,7 @@ pub fn render_v3_counts(summary: &BackupSummary) -> String {
     })
 }
 
-/// Returns the number of keys as text, for each API if the backup has v3 data.
+/// Formats the number of keys in a backup. If the backup has v3 data, gives separate counts for v2 and v3.
 pub fn render_key_count(summary: &BackupSummary) -> String {
     match summary.v3 {
         Some(v3) => format!("{} v2 keys, {} v3 keys", summary.counts.keys, v3.keys),

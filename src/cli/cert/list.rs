@@ -165,8 +165,8 @@ async fn revoke_matching_certificates(
     Ok(count)
 }
 
-/// Writes a record of issued or revoked certificates to the store at `key`. The record has a TTL and expires only after
-/// the certificates have become unusable.
+/// Writes a record of issued or revoked certificates to the store at `key`. The record's TTL is long enough to outlast
+/// the certificates.
 pub(in crate::cli) async fn put_certificate_record(
     client: &Client,
     key: &str,

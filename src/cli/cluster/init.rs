@@ -68,13 +68,14 @@ impl Init {
         block_on(async {
             let services = LocalServices::connect().await?;
             services.start(STORE_UNIT, changed).await?;
-            // The store listens on loopback even before it is opened to other machines.
+            // The store always listens on loopback, even while it does not yet accept connections from other machines.
             let endpoint = parse_urls(&[GeneratedConfig::client_url("127.0.0.1")])?;
             let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
             wait_for_store(&client).await?;
             enable_access_control(&client, &host).await?;
             record_first_certificates(&client, &directory, &host, &advertised_host, wall_time()).await?;
-            // Without --listen, the detected address may differ from the one that the machine was set up with.
+            // Update the peer URL only if the address is the configured one. Without --listen, detection may find
+            // another.
             if require_same_address(&directory, &advertised_host).is_ok() {
                 update_peer_url(&client, &advertised_host).await?;
             }
@@ -244,7 +245,7 @@ async fn wait_for_store(client: &Client) -> Result<(), Failure> {
 async fn enable_access_control(client: &Client, host: &LocalMachine) -> Result<(), Failure> {
     let enable = async || {
         client.ensure_shared_roles().await?;
-        // Without an existing guest role, enabling access control would give guests full access.
+        // Create the guest role first. If it were missing, enabling access control would create it with full access.
         client.ensure_role(&builtin_roles::guest_role()).await?;
         client.ensure_user(builtin_roles::ROOT, &[builtin_roles::ROOT.into()]).await?;
         client.ensure_machine_account(&host.id).await?;
@@ -278,7 +279,7 @@ async fn record_first_certificates(
             .iter()
             .filter_map(|installed| installed.certificate.common_name.clone())
             .collect(),
-        // The agent reports `keys` and `ca_state` once it runs.
+        // The agent fills in `keys` and `ca_state` after it starts.
         keys: None,
         machine: Some(host.id.clone()),
         hostname: host.hostname.clone(),

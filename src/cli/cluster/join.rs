@@ -182,7 +182,8 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
                 .trusted_certificates()
                 .await;
             match response {
-                // The token names a CA that is being replaced. The nodes already use the new CA, or soon will.
+                // The first certificate is the current CA. A token that matches a later one is for a CA that is being
+                // replaced.
                 Ok(certificates)
                     if Fingerprint::all_in_pem(&certificates)
                         .iter()
@@ -258,7 +259,7 @@ async fn request_certificates(
         };
         match store.join(&join_request).await {
             Ok(response) => return Ok(response),
-            // The conflict may be the presence key of this machine's previous boot, which expires soon.
+            // Retry a conflict: this machine may still be registered from its previous boot, and that key expires soon.
             Err(ClientError::Http { status: 409, message }) if Instant::now() < deadline => {
                 if !std::mem::replace(&mut has_reported, true) {
                     progress!("retrying in case this conflict is temporary: {message}");

@@ -90,7 +90,7 @@ impl Leave {
             let machine = |endpoints: &[Url]| {
                 create_client(&directory.client_settings(endpoints.to_vec(), Some(EnrollmentFile::Machine)))
             };
-            // The store may have members that the configuration does not list.
+            // Fetch the member list, because the store may have members that the configuration does not list.
             let preferred = machine(if others.is_empty() { &endpoints } else { &others })?;
             let listed = list_members_with_retry(&preferred).await;
             let removed = indicates_machine_removed(&listed);
@@ -103,7 +103,7 @@ impl Leave {
                     others.push(url);
                 }
             }
-            // Try other nodes first: the local node exits once it is removed and could not respond.
+            // Prefer other nodes for the removal: the local node exits when it is removed and might not respond.
             let preferred = others.iter().chain(endpoints.iter().filter(|url| !is_other(url))).cloned();
             let as_root = directory.client_settings(preferred.collect(), Some(EnrollmentFile::Root));
             let node = (has_store && !removed).then(|| create_client(&as_root)).transpose()?;
@@ -174,7 +174,7 @@ impl Leave {
                 }
             }
         }
-        // The remaining steps cannot be undone, so a signal now exits immediately.
+        // From here on, a signal exits immediately without a rollback, because the remaining steps cannot be undone.
         tokio::spawn(async move {
             signals.recv().await;
             errln!("muster: interrupted: run `muster leave` again, with --force if it asks for that");

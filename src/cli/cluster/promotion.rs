@@ -73,8 +73,8 @@ enum PromotionStep {
 
 fn next_promotion_step(members: &[MemberStatus], own_name: &str) -> PromotionStep {
     let voters = members.iter().filter(|member| member.role != ReportedMemberRole::Replica).count();
-    // If the store already has enough voters, promote only the joining member. Any other read replica is meant to stay
-    // one.
+    // If the store already has enough voters, promote only the joining member. Other read replicas are then assumed to
+    // be permanent.
     let is_candidate = |member: &&MemberStatus| {
         member.role == ReportedMemberRole::Replica
             && (voters < DEFAULT_STORE_MEMBER_COUNT || member.member.name == own_name)

@@ -109,7 +109,7 @@ impl LocalServices {
         retry_while_busy(&action, || install::disable(&self.bus, std::slice::from_ref(&name))).await?;
         self.reload().await?;
         retry_while_busy(&action, || self.systemd.stop(&name)).await?;
-        // A removed store node exits with an error, which leaves its unit failed.
+        // Clear the failed state: a store node that was removed from the cluster exits with an error.
         retry_while_busy(&action, || self.systemd.reset_failed(&name)).await?;
         progress!("{unit} is stopped");
         Ok(())
@@ -178,7 +178,8 @@ pub(in crate::cli) async fn wait_until_store_serves() -> bool {
             if !is("ActiveState", "active") {
                 return false;
             }
-            // A node of version 0.1 sets no status, and is active only once it serves.
+            // An empty status means a node of version 0.1, whose unit becomes active only when the node serves
+            // requests.
             if is("StatusText", StoreNodePhase::Serving.systemd_status_line()) || is("StatusText", "") {
                 return true;
             }

@@ -36,7 +36,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     let mut script = Vec::new();
     shell.write_registration(COMPLETION_ENV_VAR, "muster", "muster", "muster", &mut script)?;
     if args.shell == clap_complete::Shell::Zsh {
-        // If the script is autoloaded as _muster, it must also serve the first completion itself (zshcompsys(1)).
+        // When zsh autoloads the script as `_muster`, a completion is already pending, so run it too (zshcompsys(1)).
         script.extend_from_slice(
             b"[[ ${funcstack[1]} != _muster ]] || _clap_dynamic_completer_muster \"$@\"\n",
         );

@@ -55,7 +55,7 @@ impl DemoNodes {
                 .stdin(Stdio::null())
                 .stdout(log.try_clone()?)
                 .stderr(log)
-                // Keeps Ctrl-C from reaching the nodes, which the demo stops last.
+                // A separate process group keeps Ctrl-C from reaching the nodes. The demo stops them last.
                 .process_group(0)
                 .kill_on_drop(true)
                 .spawn()

@@ -42,7 +42,7 @@ pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
     }
     let omitted = invalid.len().saturating_sub(MAX_REPORTED_KEYS);
     let findings = invalid.into_iter().take(MAX_REPORTED_KEYS).map(|(key, reason)| {
-        // Removal is safe: a record that is needed gets written again.
+        // Removing an invalid record is safe, because Muster rewrites the records that it needs.
         Finding::failed(
             RECORD_CHECK_NAME,
             format!("{key} {reason}"),
@@ -96,8 +96,8 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the direct child of `directory` that equals or contains `key`. A key among the adoption records stands for
-/// itself, so that removing it keeps the others.
+/// Returns the key to remove in order to get rid of the invalid `key`: the direct child of `directory` that equals or
+/// contains it. Below [`ADOPTIONS_DIR`], returns `key` itself, so that the records of other adopted units are kept.
 fn top_level_key(directory: &str, key: &str) -> String {
     if key.starts_with(&format!("{ADOPTIONS_DIR}/")) {
         return key.into();

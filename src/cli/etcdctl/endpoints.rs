@@ -41,7 +41,7 @@ fn parse_endpoint(text: &str) -> Result<Url, String> {
             }
             let rest = text.trim_start_matches('/');
             let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-            // `//host:port` has a port but no scheme.
+            // Add the default port unless the URL has one, as `//host:port` does.
             let port = if host.contains(':') { "" } else { ":2379" };
             format!("http://{host}{port}/{path}")
         }

@@ -159,7 +159,7 @@ async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), 
     Ok(())
 }
 
-/// Terminates this process with SIGTERM, so that its parent sees the same exit status as with etcdctl.
+/// Terminates this process with SIGTERM. The parent then sees the same exit status as when SIGTERM kills etcdctl.
 ///
 /// Raising the signal directly would only run the installed signal handler. This function therefore calls `exec` to
 /// become a shell, which sends SIGTERM to itself.

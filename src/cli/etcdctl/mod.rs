@@ -80,7 +80,7 @@ fn run_subcommand(
     };
     match commands::find_command(group.subcommands, name) {
         Some(command) => run_command(command, &format!("{path} {name}"), rest, global),
-        // Without a command name, this prints the top-level help, as etcdctl does.
+        // `etcdctl GROUP help` without further arguments prints the top-level help, as the real etcdctl does.
         None if name == "help" || name == "h" => {
             print_help(group.subcommands, &path, rest.first(), &help::render_main_page())
         }
@@ -119,7 +119,7 @@ fn run_command(
     let page = help::render_command_page(path, command);
     let parsed = match flags::parse_command_arguments(&known, words) {
         Ok(parsed) => parsed,
-        // After the command name, using both names of one flag is reported as an ordinary syntax error.
+        // In a command's arguments, giving both a flag and its alias is reported as an ordinary syntax error.
         Err(ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) => {
             return Err(report_usage_error(ParseFlagsError::Syntax(text), ":", &page));
         }
@@ -165,8 +165,8 @@ async fn dispatch_command(command: &str, args: &EtcdctlArgs, global: &EtcdctlArg
     }
 }
 
-/// Runs `etcdctl backup`. Rejects the WAL flags and ignores `--with-v3`, because Muster has no separate WAL directory
-/// and no v3 data.
+/// Runs `etcdctl backup`. Rejects the WAL flags, because Muster has no separate WAL directory. Ignores `--with-v3`,
+/// because the copy always includes the v3 data.
 async fn run_backup(args: &EtcdctlArgs) -> Result<(), Failure> {
     let usage_failure = |message: &str| {
         errln!("{message}");

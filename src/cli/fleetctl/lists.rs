@@ -145,8 +145,7 @@ pub(super) async fn list_unit_files(fleet: &FleetClient, args: &FleetctlArgs) ->
     )
 }
 
-/// Returns whether a unit is global, which means that it runs on every eligible machine. A global unit is recognized by
-/// its missing current state, which fleet's API reports only for other units.
+/// Returns whether a unit runs on every eligible machine. fleet's API omits the current state of exactly these units.
 pub(super) fn is_global(unit: &FleetApiUnit) -> bool {
     unit.current_state.is_none()
 }

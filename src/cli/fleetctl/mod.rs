@@ -83,7 +83,7 @@ async fn dispatch(command: &str, names: &[String], args: &FleetctlArgs) -> Resul
     let needs_units =
         matches!(command, "submit" | "load" | "start" | "stop" | "unload" | "destroy" | "restart");
     if needs_units && names.is_empty() {
-        // fleetctl exits with 0 here.
+        // Like fleetctl, exit with status 0 if no units are given.
         errln!("No units given");
         return Ok(());
     }

@@ -126,7 +126,7 @@ async fn fetch_existing_units(
         }
     }
     if existing.is_empty() {
-        // fleetctl exits with 0 here.
+        // Like fleetctl, exit with status 0 if none of the units exists.
         errln!("Units not found in registry");
     }
     Ok(existing)

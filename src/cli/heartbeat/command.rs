@@ -51,11 +51,12 @@ pub(super) fn run(
             ended = wait_forwarding_signals(&mut child, &mut signals) => ended?,
             never = send_heartbeats(&mut reporter, &mut health) => match never {},
         };
-        // Delete the key only after an intended exit. After a failure it expires, so watchers see `lost`.
+        // Delete the heartbeat key only after an intended exit. After a failure, let it expire, so that watchers see
+        // `lost`.
         if status.success() || stop_requested {
             let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.stop()).await;
         } else if health.is_none() && !reporter.has_started() {
-            // The command failed before its first heartbeat. Create the key so that it can expire.
+            // The command failed before its first heartbeat. Create the key now, so that watchers see it expire.
             let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.beat()).await;
         }
         Ok(status)
@@ -74,13 +75,13 @@ async fn wait_forwarding_signals(
         tokio::select! {
             status = child.wait() => {
                 let status = status.map_err(|e| Failure::new(format!("cannot wait for the command: {e}")))?;
-                // SIGHUP often means reload, so it counts only if it killed the command.
+                // SIGHUP often means reload, so treat it as a stop request only if it killed the command.
                 return Ok((status, stop_requested || status.signal() == Some(Signal::SIGHUP as i32)));
             }
             Some(signal) = signals.recv() => {
                 stop_requested |= matches!(signal, Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT);
                 let by_terminal = matches!(signal, Signal::SIGINT | Signal::SIGQUIT) && std::io::stdin().is_terminal();
-                // The terminal has sent it to the command already.
+                // Do not forward a signal from the terminal: the command has received it too.
                 if by_terminal {
                     continue;
                 }

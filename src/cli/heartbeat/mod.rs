@@ -139,7 +139,8 @@ impl HeartbeatArgs {
         let ttl = HeartbeatSettings::try_from(fragment)?.ttl;
         let machine = this_machine::machine_id_or_local(self.machine)?;
         let store = context.machine_client_settings()?;
-        // A wrapped command must run even if its heartbeat is denied.
+        // Skip the certificate check for `muster heartbeat -- COMMAND`: the command must run even if heartbeats are
+        // denied.
         if !matches!(source, HeartbeatSource::Command) {
             machine_id::require_matching_certificate(&machine, &store)?;
         }
@@ -160,7 +161,8 @@ impl Args {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match (args.action, args.unit) {
         (Some(HeartbeatSubcommand::Beat { name, beat }), _) => {
-            // The parent process is the service or its loop.
+            // Report the parent's PID, because the parent is the service or the script that runs
+            // `muster heartbeat beat`.
             let caller = std::os::unix::process::parent_id();
             let sender = beat.into_sender(&name, HeartbeatSource::Beat, context)?.with_pid(Some(caller));
             block_on(async {

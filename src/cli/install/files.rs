@@ -63,14 +63,15 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
                 path.display()
             )));
         }
-        // Also replace a symlink or a copy with restrictive permissions, which the services could not use.
+        // Replace the file even if its content matches, if it is a symlink or its permissions would lock out the
+        // services.
         if !is_identical
             || existing.is_none_or(|found| !found.is_file() || found.permissions().mode() & mode != mode)
         {
             outdated.push((path, content, mode));
         }
     }
-    // The manifest goes first, so that an interrupted installation can be repeated or removed.
+    // Write the manifest first, so that an interrupted installation can be repeated or uninstalled.
     let manifest: String = manifest.iter().map(|name| format!("{name}\n")).collect();
     replace_file(&root.join(MANIFEST_PATH), manifest.as_bytes(), 0o644)?;
     for (path, content, mode) in &outdated {

@@ -67,7 +67,7 @@ impl JournalFollowers {
         this_boot: bool,
     ) -> Self {
         let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-        // These limits apply only to the history, which is read separately.
+        // Drop the line and time limits. They apply only to past entries, which are read separately.
         let query = LogQuery { lines: None, since: None, until: None, ..query };
         let shared = Arc::new(FollowState {
             agents: Mutex::new(agents),

@@ -69,8 +69,8 @@ async fn read_machine_journal(
     permits: &Semaphore,
     entries: &mpsc::Sender<JournalEntry>,
 ) -> Result<Option<String>, JournalReadError> {
-    // Release the permit once the response starts. The merge needs an entry from every machine, so holding it could
-    // deadlock.
+    // Release the semaphore permit once the response starts. The merge needs an entry from every machine, so it could
+    // deadlock if some machines still waited for a permit.
     let permit = permits.acquire().await;
     let mut response = JournalResponse::open(agents, machine, &query.parameters()).await?;
     drop(permit);

@@ -101,7 +101,7 @@ pub(in crate::cli) async fn add_member(
     let members = match client.members().await {
         Ok(members) => members,
         Err(error) => {
-            // The member was added despite this error.
+            // Report the new member despite the error, because it was already added.
             output.print_text_or_json(&first, &json!({"id": added.id}))?;
             return Err(output.report_admin_error(error));
         }
@@ -143,7 +143,8 @@ pub(in crate::cli) async fn remove_member(
         errln!("Couldn't find a member in the cluster with an ID of {id}.");
         return Err(Failure::with_code(1, ""));
     }
-    // An explicit `force=false` makes the server explain a refusal, which etcd's own error message does not.
+    // Send an explicit `force=false`. The server then explains why it refuses a removal, instead of returning etcd's
+    // generic error.
     let force = (output.style == MessageStyle::Muster).then_some(false);
     client.remove_member(id, force).await.map_err(|error| {
         errln!("Received an error trying to remove member {id}: {}", output.error_text(&error));

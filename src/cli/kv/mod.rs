@@ -41,7 +41,7 @@ use output::{KvOutput, KvOutputFormat};
      --recursive --sort /app\n  muster kv watch --recursive --forever /app"
 )]
 pub struct Args {
-    // `cli::kv_v3` takes the command line if the version is 3.
+    // With `--api 3`, `cli::kv_v3` parses the command line instead of this struct.
     /// Version of etcd's API; for the commands of version 3, see `muster kv --api 3 --help` [default: the setting
     /// client.api, or 2]
     #[arg(long, global = true, value_name = "VERSION", value_parser = ["2", "3"])]

@@ -242,7 +242,7 @@ async fn apply_role_change(
 ) -> Result<(), Failure> {
     let before = before.map_err(|error| output.report_admin_error(error))?;
     let after = change.await.map_err(|error| output.report_admin_error(error))?;
-    // etcdctl also omits the line feed here.
+    // The message has no trailing line feed, as in etcdctl.
     let unchanged = if before == after { format!("Role unchanged; already {action}") } else { String::new() };
     output.print_text_or_json(&format!("{unchanged}Role {} updated\n", after.name), &role_to_json(&after))
 }

@@ -184,7 +184,7 @@ async fn run_command_under_lock(
     notify::stopping();
     errln!("muster: the lock may be lost; terminating the command");
     group.signal(Signal::SIGTERM);
-    // Choose when to send SIGKILL: immediately if the lock is already lost, otherwise a third of the TTL before it can
+    // Send SIGKILL immediately if the lock is already lost. Otherwise send it one third of the TTL before the lock can
     // expire.
     let kill_at = match loss {
         LockLoss::MayExpire => session.earliest_expiry() - request.options.ttl / 3,

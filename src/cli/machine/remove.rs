@@ -163,7 +163,7 @@ async fn wait_for_guarded_units_to_stop(client: &Client, id: &MachineId, name: &
     let units: Vec<&str> = guarded.keys().map(UnitName::as_str).collect();
     let max_seconds = (partition::LEASE_TTL + stop_time).as_secs();
     errln!("{name}: waiting for the stop deadline of {} (at most {max_seconds}s)", units.join(", "));
-    // Wait for the machine's lease key to expire; the revoked machine cannot refresh it. Stop after one lease TTL, in
+    // Wait for the machine's lease key to expire; the revoked machine cannot refresh it. Wait at most one lease TTL, in
     // case the key was written without a TTL.
     let deadline = Instant::now() + partition::LEASE_TTL;
     while Instant::now() < deadline {

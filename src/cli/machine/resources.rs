@@ -1,4 +1,5 @@
-//! Capacity, claims and use of machines, for `muster machine ls` and `muster machine status`.
+//! Reports the CPU and memory of machines for `muster machine ls` and `status`: capacity, amounts claimed by units, and
+//! current usage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +22,8 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// CPU and memory in use on each machine, or the reason why that is unknown.
 pub(super) type MachineUsage = BTreeMap<MachineId, Result<ResourceAmounts, String>>;
 
-/// Asks the agents of the present machines among `ids` what their machines use now. Usage is not in the store, because
-/// an idle cluster would have to write it again and again.
+/// Fetches the current CPU and memory usage from the agents of the online machines among `ids`. Usage is not kept in
+/// the store, because that would cause constant writes even in an idle cluster.
 pub(super) async fn fetch_usage(
     settings: &ClientSettings,
     view: &ClusterView,

@@ -134,7 +134,7 @@ impl TextRenderer {
         let details: Vec<String> = details
             .map(|(column, cell)| match self.column_headings.get(column) {
                 Some(head) if column < last => format!("{head}: {cell}."),
-                // Label the last cell too, unless its heading is generic.
+                // Prefix the last cell with its column heading too, unless that heading is generic.
                 Some(head) if last > 1 && !matches!(head.as_str(), "" | "meaning" | "command") => {
                     format!("{head}: {cell}")
                 }

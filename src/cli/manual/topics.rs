@@ -70,7 +70,8 @@ pub(in crate::cli) fn handle_help_topic() -> Option<ExitCode> {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let [help, topic] = words.as_slice() else { return None };
-    // A topic wins over a command of the same name: the `install` page also describes the command.
+    // A topic takes precedence over a command of the same name. For example, the `install` page covers that command
+    // too.
     let is_topic = TOPICS.iter().any(|(name, _)| name == topic);
     if help != "help"
         || topic.starts_with('-')

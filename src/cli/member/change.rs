@@ -49,7 +49,8 @@ impl RemoveMemberArgs {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = match find_member(client, &self.member).await {
             Ok(member) => member,
-            // Send the request anyway: the server reports whether the member was already removed.
+            // Send the removal even though the lookup failed, because the server reports if the member was already
+            // removed.
             Err(lookup_error) => {
                 return match client.remove_member(&self.member, Some(self.force)).await {
                     Err(ClientError::Http { status: 410, message }) => Err(Failure::new(message)),

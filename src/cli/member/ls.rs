@@ -97,8 +97,8 @@ impl<'a> MemberListRow<'a> {
             (Some(false) | None, Some(Reachability::Refused), _) => "not running",
             (_, Some(Reachability::Refused | Reachability::Unreachable), _) => "unreachable from here",
             (Some(false), ..) => "unreachable from the leader",
-            // Only a leader knows whether a member is running, so a missing value means that there is no leader. The
-            // exception is a server other than Muster, which reports neither that value nor a version.
+            // Only the leader knows whether a member is running, so `running` is `None` if there is no leader. Servers
+            // other than Muster never report `running`; they are recognized by the missing version.
             (None, ..) if self.version.is_some() => "no leader",
             (.., Some(lag)) if self.role == "learner" => &format!("{lag} entries behind"),
             _ => return role.to_string(),

@@ -53,7 +53,7 @@ struct RebootTracker {
 
 impl RebootTracker {
     fn apply_request(&mut self, index: u64, exists: bool) {
-        // Older events concern an earlier request.
+        // Ignore older events, which belong to an earlier reboot request.
         if index >= self.request_index {
             self.requested = exists;
             self.update_outcome();
@@ -180,7 +180,7 @@ impl RebootWatch {
         let mut progress = ProgressReporter::default();
         loop {
             let overview = self.print_changes(lookup).await?;
-            // Any stuck machine ends the wait, even one that is not followed.
+            // Stop waiting if any machine stays unhealthy after its reboot, even one that this command does not track.
             if let Some(status) = overview.machines.iter().find(|status| status.stuck && self.stop_on_failure)
             {
                 let reason = status
@@ -208,15 +208,17 @@ impl RebootWatch {
                 change = next;
             }
             match change {
-                // A directory event does not list the affected keys.
+                // Reread everything, because an event for a directory does not list the affected keys.
                 Ok(event) if event.node.dir => self.resync().await?,
                 Ok(event) => self.apply_event(&event),
-                // The delay avoids a busy loop if the history is too short for any watch.
+                // Wait before rereading. Otherwise this would be a busy loop if the store's event history is too short
+                // to resume from.
                 Err(ClientError::HistoryCleared { .. }) => {
                     tokio::time::sleep(RETRY_DELAY).await;
                     self.resync().await?;
                 }
-                // The watch resumes from the same index. If permissions are missing, the next status read ends the wait.
+                // Retry the watch from the same index. If the error is a missing permission, the next status read ends
+                // the command.
                 Err(error) => {
                     errln!("muster: cannot watch the reboots: {error}; still waiting");
                     tokio::time::sleep(RETRY_DELAY).await;

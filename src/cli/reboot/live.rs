@@ -1,4 +1,5 @@
-//! Keeps the reads and the output of `reboot watch` and `--wait` proportional to the number of changes.
+//! Caches reboot records and filters output for `muster reboot watch` and `--wait`, so that one change in a large
+//! cluster causes few reads and few lines.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ impl RebootRecordCache {
     /// Updates the local copy from a watch event for a single key. `exists` is `false` if the key was deleted.
     pub(super) fn apply(&mut self, event: &WatchEvent, exists: bool) {
         let node = &event.node;
-        // The watch starts before the copy is loaded. Replaying its older events would restore deleted records.
+        // Skip events that are older than the copy, because the watch started first. They could restore deleted
+        // records.
         if node.modified_index > self.reboots.index {
             let value = node.value.as_deref().unwrap_or_default();
             let state = if exists { KeyState::File(value) } else { KeyState::Deleted };

@@ -90,7 +90,7 @@ pub(super) async fn request_reboots(
 
 /// Follows all pending reboots of a group.
 pub(super) async fn watch_reboots(client: Client, group: RebootGroup, output: Format) -> Result<(), Failure> {
-    // No retry here: a wrong endpoint must end the command.
+    // Do not retry the first request, so that a wrong endpoint makes the command fail instead of hang.
     let reboot_watch = RebootWatch::start(&client, &group, output).await?;
     let mut failures = 0;
     loop {
@@ -124,7 +124,7 @@ pub(super) async fn cancel_reboots(
         }
         records.remove_request(id, None).await?;
         let record = records.read_reboot_record(id).await?.map(|(record, _)| record);
-        // A machine also enters `releasing` after a cancellation. It has rebooted only if its shutdown time (`shutdown_started_at`) is
+        // The phase `releasing` follows both a reboot and a cancellation. Only after a reboot is `shutdown_started_at`
         // set.
         let phase = record
             .filter(|it| it.phase != RebootPhase::Releasing || it.shutdown_started_at.is_some())

@@ -65,9 +65,9 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     Ok(id)
 }
 
-/// Creates a key in the store, and retries if the response is lost. If the key already exists with the same value, an
-/// earlier attempt succeeded and the function returns `Ok`. An error in that case could lead the user to repeat `muster
-/// run`, which would execute the remote command twice.
+/// Creates a key in the store, and retries if the response is lost. Returns `Ok` if the key already has the same value,
+/// because an earlier attempt then succeeded. An error could make the user repeat `muster run` and so execute the
+/// command twice.
 async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
     let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
     loop {
@@ -211,8 +211,8 @@ async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool
     }
 }
 
-/// Waits for results from machines that the scheduler gave up on as offline, but that are online again and still
-/// executing the command of run `id`. Returns the run's progress and its directory tree in the store.
+/// Waits for the results of run `id` from machines that went offline during the run but are back and still executing
+/// the command. Returns the run's progress and its directory tree in the store.
 async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
     let deadline = Instant::now() + RESULT_TIMEOUT;
     loop {

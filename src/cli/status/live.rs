@@ -93,7 +93,7 @@ impl<'a> StatusWatcher<'a> {
 
     pub async fn report(&mut self) -> StatusReport {
         let (client, group) = (self.client, self.group);
-        // Mirrors keep their contents during an outage. Use them only while this quorum read succeeds.
+        // The local mirrors go stale during a store outage, so use them only if this quorum read succeeds.
         let semaphore = client.read_tree(&group.semaphore_key()).await;
         let view = self.machine_settings.read(|settings| ClusterView::from_mirrors(&self.units, settings));
         let (Ok(semaphore), Some(mut view), Some(refused)) =
@@ -107,7 +107,7 @@ impl<'a> StatusWatcher<'a> {
         }
         if !view.machines.keys().eq(&self.present_machines) {
             self.present_machines = view.machines.keys().cloned().collect();
-            // The reboot status names absent machines.
+            // Discard the cached reboot status, because it depends on which machines are absent.
             self.reboot.value = None;
         }
         self.invalidate_ca_warnings(&view);
@@ -120,7 +120,8 @@ impl<'a> StatusWatcher<'a> {
         };
         let (reboots, machines) = (self.reboot.source.clone(), &self.units.machines);
         let reboot = self.reboot.get(async move {
-            // Copy the records only after `get` has emptied the change feed, so that no change is missed.
+            // Copy the records inside this future, which runs after `get` has taken the pending changes. No change is
+            // then missed.
             let tree = reboots.read(|tree| Arc::new(tree.clone()));
             let snapshot =
                 tree.and_then(|tree| machines.read(|machines| RebootRecordsSnapshot::new(tree, machines)));

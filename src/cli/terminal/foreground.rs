@@ -20,7 +20,7 @@ impl ForegroundGroup {
         if !owns_terminal || tcsetpgrp(stdin(), group).is_err() {
             return None;
         }
-        // The group may already have been stopped for reading in the background.
+        // Resume the group, in case it read from the terminal while still in the background and got SIGTTIN.
         let _ = killpg(group, Signal::SIGCONT);
         Some(Self(group))
     }
@@ -43,7 +43,7 @@ impl ForegroundGroup {
 
 impl Drop for ForegroundGroup {
     fn drop(&mut self) {
-        // SIGTTOU would stop a background process that calls `tcsetpgrp`.
+        // Block SIGTTOU, which would otherwise stop this process when it calls `tcsetpgrp` from the background.
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGTTOU);
         let _ = signals.thread_block();

@@ -81,11 +81,11 @@ pub(in crate::cli) fn erase_lines(above: usize) {
 }
 
 fn write_stderr(text: &str) {
-    // There is no other place to report this error.
+    // Ignore write errors, because standard error is the only place to report them.
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-/// Makes `out!` and `outln!` print to standard error from now on, so that progress does not follow a JSON document.
+/// Makes `out!` and `outln!` print to standard error from now on. This keeps progress messages out of JSON output.
 pub(in crate::cli) fn send_text_to_stderr() {
     IS_TEXT_SENT_TO_STDERR.store(true, Ordering::Relaxed);
 }

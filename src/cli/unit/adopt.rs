@@ -1,4 +1,4 @@
-//! `muster unit adopt` and `release`, and how other commands show and protect adopted units.
+//! `muster unit adopt` and `release`. Also has helpers with which other commands display adopted units or refuse them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::model::{self, RecordTime};
 use crate::overview::ClusterView;
 use crate::registry;
 
-/// Time that an agent has to report on a new adoption record.
+/// Time to wait for an agent to report the state of a newly adopted unit.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which the command waits for the first health check of an active unit to pass.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
@@ -178,8 +178,8 @@ fn find_adopting_machine(view: &ClusterView, name: &str, units: &[UnitName]) -> 
     Err(Failure::new(format!("cannot adopt units on {}: {reason}", view.machine_name(&id))))
 }
 
-/// Writes the adoption record and waits for the machine's report. If the machine cannot load the unit or does not report,
-/// removes a new record again.
+/// Records that machine `id` adopts `unit`, and waits for the machine to report the unit's state. If the machine cannot
+/// load the unit or does not report, deletes the record unless it existed before.
 async fn adopt_unit(
     client: &Client,
     unit: &UnitName,
@@ -192,7 +192,7 @@ async fn adopt_unit(
     let since = before.as_ref().and_then(parse).map_or(record.since, |before| before.since);
     let value = serde_json::to_string(&AdoptionRecord { since, ..record.clone() })?;
     let modified_index = match &before {
-        // Rewriting the record would restart the health checks.
+        // Leave an identical record untouched, because rewriting it would restart the unit's health checks.
         Some(before) if before.value == value => before.modified_index,
         _ => {
             let put = PutOptions {
@@ -244,7 +244,8 @@ async fn wait_for_report(
 pub(super) async fn release_units(client: &Client, args: ReleaseArgs, format: Format) -> Result<(), Failure> {
     let records = read_tree(client, ADOPTIONS_DIR).await?.files;
     let adopted = adoption::adopted_units(&records, &Default::default());
-    // A machine that has left the cluster is known only by the ID in its records.
+    // Add the machine IDs from the adoption records, because a machine that has left the cluster is not listed
+    // elsewhere.
     let lookup = MachineLookup::load(client, adopted.iter().map(|it| (it.machine.clone(), None))).await?;
     let machines: Vec<MachineId> =
         expand_all_braces(&args.machines)?.iter().map(|name| lookup.find(name)).collect::<Result<_, _>>()?;
@@ -289,7 +290,7 @@ pub(super) async fn refuse_adopted_units(client: &Client, arguments: &[String]) 
     Ok(registry::require_not_adopted(client, &units).await?)
 }
 
-/// Returns the options of an adoption as they are given to `muster unit adopt`.
+/// Formats an adopted unit's options as the flags of `muster unit adopt`.
 pub(super) fn format_options(record: &AdoptionRecord) -> String {
     let port = record.port.map(|port| format!("--port {port}"));
     let lists = [("tag", &record.tags), ("health-check", &record.health_checks), ("budget", &record.budgets)];

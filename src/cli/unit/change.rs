@@ -337,8 +337,7 @@ async fn ensure_socket_service_template(
     Ok(())
 }
 
-/// Submits the service that `timer` starts, if the store lacks it and it is found next to the timer's file. Does nothing
-/// for other units.
+/// If `timer` is a timer unit whose service is not in the store, submits the service file from the timer's directory.
 async fn ensure_timer_service(client: &Client, argument: &str, timer: &UnitRecord) -> Result<(), Failure> {
     let Some((service, text)) = find_missing_service(client, argument, timer).await? else { return Ok(()) };
     require_known_machine(client, &service, &text.record.options).await?;

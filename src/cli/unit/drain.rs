@@ -124,7 +124,7 @@ fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName>
     here.map(|(unit, _)| unit.clone()).filter(needs_drain).collect()
 }
 
-/// Returns whether `unit` is a stopped job, which runs only by `muster unit run-now`.
+/// Returns whether `unit` is a job whose schedule is stopped, so that only `muster unit run-now` runs it.
 fn is_unscheduled_job(view: &ClusterView, unit: &UnitName) -> bool {
     job_state(view, unit).is_some_and(|job| job.schedule.is_none())
 }

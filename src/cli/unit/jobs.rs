@@ -91,7 +91,7 @@ pub(super) async fn list_runs(client: &Client, args: &RunsArgs, format: Format) 
     Ok(())
 }
 
-/// Formats the runs, oldest first. The simple format has the last output line of each run, and the wide one all lines.
+/// Formats a job's runs as a table, oldest first. Shows the last output line of each run, or all lines with `-o wide`.
 fn runs_table(job: &JobState, format: Format) -> String {
     let row = |start: &RunStart, seconds: u64, result: String, output: Option<&String>| {
         let (number, started) = (start.number.to_string(), start.started.to_string());
@@ -139,7 +139,7 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
     }
     let request_run = |record: &mut UnitRecord| {
         record.desired = record.desired.max(DesiredUnitState::Loaded);
-        // The update raises the generation to this value.
+        // Identify the request by the generation that the record will have after this update.
         record.run_now = Some(record.generation + 1);
     };
     let request = update_cached_record(client, &unit, view.stored_unit(&unit), request_run).await?;
@@ -183,7 +183,7 @@ enum RequestProgress {
     Pending(String),
     /// No machine is eligible.
     Blocked(String),
-    /// The run has started, or waits to be repeated.
+    /// The run has started, or is waiting for a retry.
     Started(String),
     Finished(FinishedRun),
     Withdrawn,

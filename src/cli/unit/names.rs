@@ -89,7 +89,7 @@ pub(super) async fn expand_replicas(client: &Client, units: &[UnitName]) -> Resu
 }
 
 fn is_pattern(text: &str) -> bool {
-    // The directories of a path can have any characters.
+    // Check only the file name, because directory names in a path may contain wildcard characters.
     text.rsplit('/').next().unwrap_or(text).contains(['*', '?', '['])
 }
 

@@ -37,7 +37,7 @@ pub(super) struct PlannedStart {
     record: UnitRecord,
     /// Whether the command also replaces the unit's file in the store.
     replaces_unit_file: bool,
-    /// For a scheduled job, whether its schedule is armed.
+    /// Whether the unit is running. For a scheduled job, whether its schedule is active.
     is_running: bool,
     /// Description of the machine or machines on which the unit is placed, for display. `None` if the scheduler must
     /// still choose a machine.
@@ -178,7 +178,8 @@ pub(super) async fn planned_starts(
         };
         record.desired = DesiredUnitState::Launched;
         if let Some((service, text)) = find_missing_service(client, argument, &record).await? {
-            // Insert it first, so that the record of a service that is also named wins.
+            // Put the timer's service first. If the command also names that service, the later entry then overrides
+            // this one.
             starts
                 .insert(0, PlannedStart { location: None, ..PlannedStart::new(&view, service, text.record) });
         }
@@ -189,8 +190,8 @@ pub(super) async fn planned_starts(
     Ok(starts)
 }
 
-/// Returns the existing replicas that start when a stopped `template` gets the record `next`. The cluster state holds a
-/// copy of the old record for each of them, which a new record of the template alone would not replace.
+/// Returns the existing replicas that would start if the stopped `template` got the record `next`. A dry run must
+/// update them separately, because the cluster state holds a copy of the template's record for each replica.
 fn stopped_replicas(view: &ClusterView, template: &UnitName, next: &UnitRecord) -> Vec<UnitName> {
     let stored = view.units.get(template).filter(|stored| stored.desired != DesiredUnitState::Launched);
     let before = stored.and_then(|stored| replicas::count(template, stored)).unwrap_or_default();

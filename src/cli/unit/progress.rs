@@ -162,8 +162,8 @@ fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Un
     }
 }
 
-/// Returns the status of enabling a job's schedule. During a run, does not wait for the machine to load `generation`,
-/// because the machine does that only after the run.
+/// Returns the status of enabling a job's schedule. While the job is running, does not wait for its machine to process
+/// version `generation` of the unit record, because the machine does that only after the run.
 fn job_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     if job_state(view, unit).is_none_or(|job| job.current.is_none())
         && let Err(progress) = unit_state_at_generation(view, unit, generation)

@@ -78,7 +78,7 @@ pub(super) fn read_local_template(
     Ok(read_file_beside(argument, template)?.map(|text| parse_unit(unit, text)).transpose()?)
 }
 
-/// Returns the text to store for a unit file. A Quadlet's text includes the files that it names.
+/// Reads a unit file and returns the text to store. For a Quadlet file, bundles the files that it refers to.
 fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
     let Some(text) = read_text(path).map_err(Failure::new)? else { return Ok(None) };
     let refuse = |problem: String| Failure::new(format!("{}: {problem}", path.display()));
@@ -86,10 +86,12 @@ fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
     quadlet::bundle(text, |name| read_text(&path.with_file_name(name))).map(Some).map_err(refuse)
 }
 
-/// Rejects the Quadlet files that are not units of their own, and `.container` files that would lose settings.
+/// Rejects Quadlet files that Muster cannot run: unsupported types, companion files such as `.volume`, and `.container`
+/// files that have drop-ins or no image.
 fn check_quadlet_kind(path: &Path, text: &str) -> Result<(), String> {
     let name = path.to_string_lossy();
-    // Older releases stored a service file named `a.image` as `a.image.service`.
+    // A file with `ExecStart=` is a plain service despite its extension. Older releases accepted `a.image` as a
+    // service.
     let is_service = text.lines().any(|line| line.trim_start().starts_with("ExecStart="));
     if name.ends_with(CONTAINER_SUFFIX) {
         if matches!(QuadletFiles::parse(text), Ok(None)) {

@@ -11,9 +11,9 @@ use crate::model::reserved_units::reserved_name_reason;
 use crate::model::unit::UnitRecord;
 use crate::registry::{self, ParsedUnit};
 
-/// Returns the service of `timer` with its unit file, if the store lacks it and the timer's directory or a template has
-/// it. `argument` is the path or name that the user gave for the timer. A service that is found nowhere is not an error:
-/// it may be a local unit of the machines, or be submitted later.
+/// Finds the service that `timer` starts, if that service is not in the store yet. Returns its name and unit file,
+/// taken from the timer's directory or from a template. `argument` is the path or name that the user gave for the
+/// timer. A missing service is not an error: it may be installed on the machines, or be submitted later.
 pub(super) async fn find_missing_service(
     client: &Client,
     argument: &str,

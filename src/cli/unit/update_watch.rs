@@ -15,7 +15,8 @@ use crate::ids::UnitName;
 use crate::overview::update_status::{UpdateState, UpdateStatus};
 use crate::overview::{ClusterView, LiveClusterView};
 
-/// Like [`wait::wait_for_unit_states`], but follows the update of each template for which the command has requested one.
+/// Like [`wait::wait_for_unit_states`], but if the command started a rolling update of a template, prints the progress
+/// of that update until it ends.
 pub(super) async fn wait_for_states_and_updates(
     client: &Client,
     mut goals: BTreeMap<UnitName, AwaitedUnitState>,
@@ -99,7 +100,8 @@ pub(super) async fn watch_update(
     }
 }
 
-/// Prints one line. The text of a failed update is left to [`update_result`].
+/// Prints the status of an update as one line. In text output, prints nothing for a failed update, because
+/// [`update_result`] reports that as an error.
 pub(super) fn print_update_status(status: &UpdateStatus, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         jsonln!(serde_json::to_string(status)?);

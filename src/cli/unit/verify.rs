@@ -68,7 +68,7 @@ pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> R
     analyze_unit_files(&files_to_analyze).await
 }
 
-/// Fails if this computer's podman rejects the files. If there is no podman here, only the machines check them.
+/// Checks Quadlet files with the local podman generator. Succeeds without a check if podman is not installed here.
 async fn verify_quadlet(unit: &UnitName, files: &QuadletFiles) -> Result<(), Failure> {
     let Some(generator) = facts::quadlet_generator() else { return Ok(()) };
     match quadlet_generator::generate(&generator, &files.generator_input(unit)).await {

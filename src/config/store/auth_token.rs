@@ -13,12 +13,12 @@ const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
 const JWT_OPTIONS: [&str; 4] = ["sign-method", "priv-key", "pub-key", "ttl"];
 
-/// Kind and lifetime of the tokens that v3 clients get for their password.
+/// Kind and lifetime of the tokens that v3 clients receive when they authenticate with a password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthTokenSettings {
-    /// Time for which a simple token may stay unused, or the whole lifetime of a JWT.
+    /// Idle timeout of etcd's `simple` tokens, or total lifetime of a JWT.
     pub ttl: Duration,
-    /// `None` for simple tokens.
+    /// JWT settings, or `None` if etcd's `simple` tokens are used.
     pub jwt: Option<JwtSettings>,
 }
 
@@ -26,7 +26,7 @@ pub struct AuthTokenSettings {
 pub struct JwtSettings {
     /// Name of the algorithm in RFC 7518, such as `RS256`.
     pub sign_method: String,
-    /// Without a private key, the node verifies tokens but issues none.
+    /// Key for signing JWTs. Without it, the node verifies tokens but issues none.
     pub private_key: Option<PathBuf>,
     pub public_key: Option<PathBuf>,
 }

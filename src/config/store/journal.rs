@@ -7,7 +7,7 @@ use super::fragment::setting_default;
 use super::urls::setting_error;
 use crate::config::ConfigError;
 
-/// sled allocates disk space in steps that a smaller limit could not honour.
+/// Smallest allowed `store.journal_bytes`. sled allocates disk space in large chunks and would exceed a lower limit.
 const MIN_JOURNAL_BYTES: u64 = 16 << 20;
 
 const MIN_JOURNAL_AGE: Duration = Duration::from_secs(1);
@@ -19,7 +19,7 @@ pub struct JournalLimits {
     pub max_age: Duration,
 }
 
-/// Returns `None` if the journal is switched off.
+/// Validates the size and age limits of the store's journal. Returns `None` if the journal is disabled.
 pub(super) fn parse_journal_limits(fragment: &StoreFragment) -> Result<Option<JournalLimits>, ConfigError> {
     let max_bytes = fragment.journal_bytes.unwrap_or_else(|| setting_default("journal_bytes"));
     if max_bytes < MIN_JOURNAL_BYTES {

@@ -41,7 +41,7 @@ pub struct StoreSettings {
     pub history_events: u64,
     /// Maximum size of the watch history.
     pub history_bytes: u64,
-    /// `None` if the journal is switched off.
+    /// Size and age limits of the journal of past changes; `None` if the journal is disabled.
     pub journal: Option<JournalLimits>,
     /// Limit on concurrent client connections.
     pub max_connections: usize,

@@ -36,7 +36,7 @@ pub(super) fn parse_urls(key: &str, given: Vec<String>) -> Result<Vec<Url>, Conf
 /// Parses a URL that a user typed.
 ///
 /// # Errors
-/// Says why the URL is invalid, without repeating a password in it.
+/// The URL is invalid. The message gives the reason and omits any password in the URL.
 pub fn parse_url(text: &str) -> Result<Url, String> {
     Url::parse(text).map_err(|error| ipv6_syntax_hint(text).unwrap_or_else(|| error.to_string()))
 }

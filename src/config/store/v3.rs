@@ -13,7 +13,7 @@ const MAX_REQUEST_BYTES_LIMIT: u64 = 10 << 20;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
-/// Range to which `watch_progress_interval` is limited. The lower end is etcd's.
+/// Lower bound of `watch_progress_interval`, as in etcd. A smaller value is raised to it.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_PROGRESS_INTERVAL: Duration = Duration::from_hours(24);
 
@@ -40,7 +40,7 @@ impl V3Settings {
         let limit = |key, given| nonzero(given).unwrap_or_else(|| setting_default(key));
         let max_request_bytes = limit("max_request_bytes", fragment.max_request_bytes);
         if max_request_bytes > MAX_REQUEST_BYTES_LIMIT {
-            // etcd starts with such a value, so an existing configuration must too.
+            // Warn instead of failing: etcd accepts a larger limit, so an existing etcd configuration must still start.
             tracing::warn!(
                 max_request_bytes,
                 "max_request_bytes is above 10 MiB; larger v3 requests are still refused"

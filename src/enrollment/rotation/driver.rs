@@ -51,14 +51,16 @@ impl CaRotation {
                 let record = AuthorityRecord { rotation: Some(change), ..status.ca_record.clone() };
                 return if skips_more { self.write_ca_record(&status, &record).await } else { Ok(()) };
             }
-            // The new key was lost with the machine that created it. It has signed nothing, so start over.
+            // No member has the new CA's key, so it is lost. That CA has signed nothing yet, so start over with
+            // another.
         }
         let certificates = &status.ca_record.certificates;
         let old =
             Fingerprint::first_in_pem(certificates).and_then(|first| first.find_certificate(certificates));
         let old = old.ok_or(AuthorityError::Certificate)?;
         let new = CertificateAuthority::create(now)?;
-        // The old key is not required as long as the certificates that it signed are valid.
+        // Continue even if the old CA's key cannot be loaded. Rotation needs only the valid certificates that it
+        // signed.
         let mut keys = self.directory.authority_keys().unwrap_or_default();
         keys.retain(|key| key_matches_certificate(key, &old));
         keys.push(PrivateKey::from_pem(&new.key_pem())?);
@@ -105,8 +107,8 @@ impl CaRotation {
         let new = status.ca_fingerprints.first();
         for holder in status.holders.iter().filter(is_skipped) {
             let mut names = vec![holder.name.clone()];
-            // An excluded store member may still have the new CA's key. Add its store user name to the revocation, which
-            // signals that another rotation is needed.
+            // An excluded store member may still have the new CA's key. Revoke its `store:ID` name too; that record
+            // later tells the operator to rotate the CA again.
             let keys = holder.ca_state.held_ca_keys.as_ref().zip(new);
             if holder.is_store_member && keys.is_none_or(|(keys, new)| keys.contains(new)) {
                 names.extend(holder.machine.as_ref().map(store_user_name));

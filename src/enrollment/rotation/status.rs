@@ -113,7 +113,7 @@ impl RotationStatus {
 
     pub(super) fn has_completed_stage(&self, holder: &CertificateHolder, stage: RotationStage) -> bool {
         let HolderCaState { trusted_cas: trusts, signed_by, held_ca_keys: keys } = &holder.ca_state;
-        // The new CA is listed second while the old one still signs.
+        // The signing CA is listed first. In the `Trust` stage that is still the old CA, so the new one is second.
         let new = if stage == RotationStage::Trust {
             self.ca_fingerprints.get(1)
         } else {
@@ -131,7 +131,8 @@ impl RotationStatus {
                 !is_machine || (includes(trusts) && (!holder.is_store_member || includes(keys)))
             }
             RotationStage::Renew => is_only_new_ca(signed_by),
-            // The old CA is no longer accepted, so absent machines can drop it later.
+            // Do not wait for absent machines. The cluster already rejects the old CA, and they remove it when they
+            // return.
             RotationStage::Forget => {
                 !holder.is_present
                     || (is_only_new_ca(trusts) && (!holder.is_store_member || is_only_new_ca(keys)))

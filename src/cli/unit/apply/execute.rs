@@ -1,4 +1,4 @@
-//! Carries out the plan of `muster apply` within the budgets.
+//! Carries out the plan of `muster apply` without exceeding the disruption budgets.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +32,7 @@ fn restarted_units(view: &ClusterView, step: &ApplyStep) -> Vec<UnitName> {
     }
 }
 
-/// Fails if the plan cannot be carried out within the budgets, however long the command waits.
+/// Fails if the plan stops more units at once than a disruption budget can ever allow, so that waiting would not help.
 pub(super) async fn check_budgets(
     client: &Client,
     plan: &ApplyPlan,
@@ -74,8 +74,9 @@ pub(super) async fn check_budgets(
     Ok(())
 }
 
-/// Prunes first, so that a renamed unit never runs under both names. Then applies the other changes in rounds: each round
-/// takes the steps for which the budgets have room, and waits for their units. Stops after a round that fails.
+/// Executes the plan of `muster apply`. Destroys pruned units first, so that a renamed unit never runs under both
+/// names. Then applies the other steps in rounds, as many per round as the disruption budgets allow. Waits for the
+/// units after each round, and stops if a round fails.
 pub(super) async fn execute(
     client: &Client,
     plan: &ApplyPlan,
@@ -87,7 +88,8 @@ pub(super) async fn execute(
     let outcome = async {
         let pruned: Vec<String> = plan.pruned_units().iter().map(UnitName::to_string).collect();
         if !pruned.is_empty() {
-            // `--no-block` must not let a new unit start while a pruned one still runs.
+            // If more steps follow, wait despite `--no-block`, so that no new unit starts while a pruned one still
+            // runs.
             let no_block = wait_args.no_block && pending.is_empty();
             change::destroy_units(client, &pruned, WaitArgs { no_block, ..wait_args }).await?;
         }
@@ -149,7 +151,8 @@ async fn apply_steps(client: &Client, steps: &[&ApplyStep], wait_args: WaitArgs)
     if !stored.is_empty() {
         change::submit_units(client, &stored, true).await?;
     }
-    // An activated unit follows its trigger's placement, so only the wait for the trigger can end.
+    // Do not wait for socket- or path-activated units to load. They are placed only with their trigger, which starts
+    // below.
     let loaded = files(&|step| step.desired == DesiredUnitState::Loaded);
     if !loaded.is_empty() {
         lifecycle::load_units(client, &loaded, WaitArgs { no_block: true, ..wait_args }).await?;
@@ -167,7 +170,7 @@ async fn apply_steps(client: &Client, steps: &[&ApplyStep], wait_args: WaitArgs)
     Ok(())
 }
 
-/// Marks the stored units of the folder as belonging to it, which allows a later `--prune` to remove them.
+/// Writes the folder's name into the records of its units, so that a later `muster apply --prune` can find them.
 async fn record_folder(client: &Client, plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
     let is_marked = |step: &&ApplyStep| {
         let folder = view.units.get(&step.unit).and_then(|record| record.folder.as_ref());

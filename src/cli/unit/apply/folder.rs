@@ -12,10 +12,10 @@ use crate::registry::ParsedUnit;
 
 const MAX_FOLDER_ENTRIES: usize = 10_000;
 
-/// Quadlet's file types that stand for a unit of their own. `read_local_unit` refuses those that Muster does not support.
+/// Extensions of the Quadlet files that define a unit. `read_local_unit` rejects those that Muster does not support.
 const QUADLET_UNIT_TYPES: [&str; 4] = ["container", "pod", "kube", "build"];
 
-/// File types that resemble a unit type, but are no typing mistakes.
+/// Common file extensions that resemble a unit type. They are not reported as misspelled unit types.
 const SIMILAR_FILE_TYPES: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
 
 pub(super) struct UnitFolder {
@@ -25,7 +25,7 @@ pub(super) struct UnitFolder {
 }
 
 pub(super) struct FolderFile {
-    /// Path of the file, as `muster unit start` takes it.
+    /// Path of the file, usable as an argument of `muster unit start`.
     pub path: String,
     pub parsed: ParsedUnit,
 }
@@ -87,7 +87,7 @@ impl UnitFolder {
     }
 }
 
-/// Makes an error message begin with the file's path, in place of its name.
+/// Builds a failure whose message starts with the file's full path instead of only its name.
 fn with_path(path: &Path, message: &str) -> Failure {
     let (name, path) = (path.file_name().unwrap_or_default().to_string_lossy(), path.display().to_string());
     let rest = message.strip_prefix(&format!("{name}: ")).unwrap_or(message);
@@ -109,8 +109,8 @@ fn entry_names(directory: &Path) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-/// Decides what to do with an entry of the folder. Returns an error if skipping the entry would probably lose something
-/// that the user meant to apply.
+/// Classifies a directory entry as a unit file, skipped or ignored. Fails for entries that the user probably meant to
+/// apply: drop-in directories and misspelled unit types.
 fn classify(name: &str, is_directory: bool) -> Result<EntryKind, String> {
     let types = || UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]).chain(QUADLET_UNIT_TYPES);
     let is_unit_file =

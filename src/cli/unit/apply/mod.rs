@@ -94,7 +94,7 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
     })
 }
 
-/// Fails if a file of the folder is stored but does not run, because the update to it has failed.
+/// Fails if a template's unit file is already stored, but the rolling update of its replicas to that file has failed.
 fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
     let kept =
         plan.steps.iter().filter(|step| !matches!(step.action, ApplyAction::Update | ApplyAction::Prune));
@@ -107,7 +107,7 @@ fn nothing_changed(failure: Failure) -> Failure {
     Failure { message: format!("{}\nmuster: nothing was changed", failure.message), ..failure }
 }
 
-/// Checks the folder against the cluster and returns the plan, with the view that it is based on.
+/// Compares the folder with the cluster. Returns the plan and the cluster view from which it was computed.
 async fn prepare(
     client: &Client,
     args: &Args,
@@ -158,14 +158,14 @@ fn reject_timers_of_scheduled_jobs(folder: &UnitFolder) -> Result<(), Failure> {
 }
 
 fn default_folder_name(directory: &Path) -> Result<String, Failure> {
-    // A link such as `current` keeps its own name; only `.` and `..` need resolving.
+    // Resolve only paths such as `.` and `..`. A symlink such as `current` must keep its own name.
     let path = if directory.file_name().is_some() { directory.into() } else { directory.canonicalize()? };
     let name = path.file_name().ok_or_else(|| Failure::usage("the folder has no name; use --name"))?;
     Ok(name.to_string_lossy().into_owned())
 }
 
-/// Returns the units whose file differs from the stored one only in line endings or a byte order mark. Such a difference
-/// comes from the checkout, and must not restart the unit.
+/// Returns the units whose local file differs from the stored one only in line endings or a byte order mark. Version
+/// control can introduce such differences, and they must not restart a unit.
 async fn units_with_same_text(
     client: &Client,
     folder: &UnitFolder,
@@ -176,7 +176,7 @@ async fn units_with_same_text(
         let stored = stored_record(view, unit).filter(|stored| stored.hash != file.parsed.record.hash);
         let Some(stored) = stored else { continue };
         let text = match registry::read_stored_unit_file(client, unit, &stored.hash).await {
-            // Updating the unit restores its missing file.
+            // Treat the unit as changed if its stored file is missing, so that the update writes the file again.
             Err(registry::RegistryError::Corrupt(_)) => continue,
             text => text?,
         };
@@ -189,7 +189,7 @@ async fn units_with_same_text(
     Ok(same)
 }
 
-/// Runs the scheduler's planner on the changed cluster, and notes the units that no machine would take and those that
+/// Simulates scheduling after the plan is applied. Adds a note to the plan for each unit that could not be placed or
 /// would be preempted.
 fn add_placement_notes(
     plan: &mut ApplyPlan,

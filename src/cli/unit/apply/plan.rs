@@ -21,9 +21,9 @@ pub(super) enum ApplyAction {
     Create,
     /// Replace the stored unit file.
     Update,
-    /// Raise the desired state of a unit whose file is unchanged.
+    /// Load or start a unit whose file is unchanged.
     Start,
-    /// Undo `muster unit scale`.
+    /// Restore the replica count from the unit file, which `muster unit scale` has overridden.
     Scale,
     Unchanged,
 }
@@ -45,15 +45,15 @@ impl ApplyAction {
 pub(super) struct ApplyStep {
     pub unit: UnitName,
     pub action: ApplyAction,
-    /// Lowest desired state that the unit has afterwards.
+    /// Desired state to which the step raises the unit, in the order inactive, loaded, launched. It is never lowered.
     pub desired: DesiredUnitState,
     pub file: Option<String>,
     pub stored_hash: Option<String>,
     pub hash: Option<String>,
-    /// Replica count to restore, if `muster unit scale` has overridden the file's.
+    /// Replica count from the unit file. Set only if `muster unit scale` has overridden that count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scale_to: Option<u32>,
-    /// The scheduler updates the replicas in steps and reserves their budget slots.
+    /// Whether the template has `Update=`. If so, the scheduler updates the replicas and reserves their budget slots.
     #[serde(skip)]
     pub has_update_policy: bool,
     pub notes: Vec<String>,
@@ -64,14 +64,17 @@ pub(super) struct ApplyPlan {
     /// Name that marks the stored units as belonging to this folder.
     pub folder_name: String,
     pub steps: Vec<ApplyStep>,
-    /// Units of this folder whose files are gone. Empty with `--prune`, which turns them into steps.
+    /// Stored units that were applied from this folder but whose files have been deleted. Empty with `--prune`, which
+    /// adds steps that destroy them instead.
     pub orphans: Vec<UnitName>,
-    /// None of the folder's files belongs to it yet, so another folder may have the same name.
+    /// Whether none of the folder's units has been applied under `folder_name` before. If so, units stored under that
+    /// name may come from a different folder, and pruning them is risky.
     pub is_folder_unfamiliar: bool,
 }
 
 impl ApplyPlan {
-    /// `same_text` has the units whose file differs from the stored one only in line endings or a byte order mark.
+    /// Computes the steps that make the cluster match `folder`. Units in `same_text` count as unchanged: their files
+    /// differ only in line endings or a byte order mark.
     pub fn new(
         folder: &UnitFolder,
         folder_name: &str,
@@ -117,14 +120,15 @@ impl ApplyPlan {
             .collect()
     }
 
-    /// Returns a unit that would be pruned although a unit of the folder activates it, and that activating unit.
+    /// Finds a unit that would be pruned although a trigger in the folder, such as a timer, still activates it. Returns
+    /// the unit and the trigger.
     pub fn pruned_trigger_target(&self, folder: &UnitFolder) -> Option<(UnitName, UnitName)> {
         let pruned = self.pruned_units();
         triggers_by_target(folder).into_iter().find(|(target, _)| pruned.contains(target))
     }
 
-    /// Returns the number for `--if-plan`. It covers the changes and both versions of each changed file, but not paths or
-    /// machines, so that a plan from one checkout is valid in another.
+    /// Returns the plan's ID for `--if-plan`: a hash of the steps and of the old and new content of each changed file.
+    /// Paths and machines are left out, so that the ID is the same in every copy of the folder.
     pub fn id(&self) -> String {
         let line = |step: &ApplyStep| {
             let ApplyStep { unit, action, desired, stored_hash, hash, scale_to, .. } = step;
@@ -137,12 +141,12 @@ impl ApplyPlan {
     }
 }
 
-/// Returns a unit's own record. A replica has none.
+/// Returns the record stored for `unit`. Returns `None` for a replica, which only shares its template's record.
 pub(super) fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
     view.units.get(unit).filter(|_| view.unit_modified_indexes.contains_key(unit))
 }
 
-/// Returns the units that share the record of `unit`: its replicas, or else the unit itself.
+/// Returns the replicas of `unit` if it is a replicated template, and otherwise only `unit`.
 pub(super) fn units_of_record(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
     match view.units.get(unit).and_then(|record| replicas::count(unit, record)) {
         Some(count) => {
@@ -156,7 +160,7 @@ pub(super) fn running_units_of_record(view: &ClusterView, unit: &UnitName) -> Ve
     units_of_record(view, unit).into_iter().filter(|unit| view.running_on(unit).is_some()).collect()
 }
 
-/// Maps each unit that a timer, path, socket or automount unit of the folder activates to that trigger.
+/// Finds the folder's timer, path, socket and automount units. Returns them keyed by the unit that each activates.
 fn triggers_by_target(folder: &UnitFolder) -> BTreeMap<UnitName, UnitName> {
     let pair = |(unit, file): (&UnitName, &FolderFile)| {
         Some((trigger::triggered_unit(unit, &file.parsed.text, &HostSpecifiers::new())?, unit.clone()))
@@ -176,7 +180,7 @@ fn file_step(
     let (desired, role) = match (trigger, count) {
         (_, None) if unit.is_template() => (DesiredUnitState::Inactive, Some("template, only stored".into())),
         (Some(trigger), _) => {
-            // A timer loads its service by itself.
+            // A timer's service can stay inactive, because Muster loads it automatically along with the timer.
             let is_timer_service = trigger.suffix() == "timer" && unit.suffix() == "service";
             let desired =
                 if is_timer_service { DesiredUnitState::Inactive } else { DesiredUnitState::Loaded };
@@ -184,7 +188,7 @@ fn file_step(
         }
         (None, count) => (DesiredUnitState::Launched, count.map(|count| format!("{count} replica(s)"))),
     };
-    // Replacing a file with another `Replicas=` ends the override by itself.
+    // A changed `Replicas=` needs no scale step: replacing the file clears the count set by `muster unit scale`.
     let stored_count = stored
         .filter(|stored| stored.options.replicas == record.options.replicas)
         .and_then(|stored| replicas::count(unit, stored));
@@ -232,7 +236,8 @@ fn file_step(
     }
 }
 
-/// Returns why a unit whose file is unchanged does not run as that file says.
+/// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or its rolling update is
+/// incomplete.
 fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     if let Some(update) = UpdateStatus::of(view, unit).filter(|update| update.state != UpdateState::Done) {
         return Some(format!("update not complete ({}); see `muster unit status {unit}`", update.state));

@@ -46,8 +46,8 @@ pub(super) async fn update(
     show(client, &template, watch, format).await
 }
 
-/// Returns the template's local file if it is to be submitted. A file that `argument` does not name in full is skipped
-/// if it holds an earlier revision, so that watching an update from an outdated directory reverts nothing.
+/// Returns the template's local file if it differs from the stored one. Skips a file that matches an earlier revision,
+/// unless `argument` is its exact path. This prevents an accidental rollback from an outdated working directory.
 fn changed_local_file(
     argument: &str,
     template: &UnitName,

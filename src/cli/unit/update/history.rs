@@ -14,11 +14,11 @@ use crate::overview::ClusterView;
 use crate::overview::update_status::{UpdateState, UpdateStatus, rollback_revision};
 use crate::registry;
 
-/// A unit that has a record of its own, with its revisions.
+/// A stored unit with the revisions of its unit file. The unit is never a replica, since replicas have no records.
 pub(super) struct UnitHistory {
     pub unit: UnitName,
     pub record: UnitRecord,
-    /// Oldest first; never empty.
+    /// Revisions of the unit file, oldest first; never empty.
     pub revisions: Vec<UnitRevision>,
 }
 
@@ -55,7 +55,8 @@ struct HistoryRow {
     #[serde(flatten)]
     revision: UnitRevision,
     current: bool,
-    /// Number of active copies. Of several revisions with the same file, the latest counts them.
+    /// Number of active units that run this revision's file. If several revisions have the same file, all but the
+    /// latest show 0.
     active: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     update: Option<UpdateState>,
